@@ -1,7 +1,7 @@
-"""Builds the Cython hot path of ``ext/`` into the package ``tenure.cluster``.
+"""Build the Cython modules in ``ext/`` into the package ``tenure.cluster``.
 
-The mirror tree ``ext/cluster`` with ``include_path=["ext"]`` lets the modules cimport each other by the names that they have
-once installed. Everything else about the distribution is in ``pyproject.toml``.
+The sources are in ``ext/cluster`` with ``include_path=["ext"]``, so that the modules can cimport each other. Everything
+else about the distribution is configured in ``pyproject.toml``.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from Cython.Build import cythonize
 from setuptools import Extension, find_packages, setup
 
 ROOT = Path(__file__).parent
-# They are compiled side by side, so the two large ones begin: _wire and _table.
+# The modules are compiled in parallel. Reverse order starts the two largest, _wire and _table, first.
 SOURCES = sorted((ROOT / "ext" / "cluster").glob("*.pyx"), reverse=True)
 GENERATED = Path("build/protocol")
-# Debug information takes a third of the compiler's time. Your CFLAGS come last and win: CFLAGS=-g brings it back.
+# Debug information takes a third of the compile time. CFLAGS take precedence, so CFLAGS=-g enables it again.
 FLAGS = ["-O3", "-g0", *shlex.split(os.environ.get("CFLAGS", ""))]
 
-# The numbers and arguments of the protocol stand in Python, in cluster/protocol.
+# Generate the Cython definitions of the protocol from the Python ones in cluster/protocol.
 sys.path.insert(0, str(ROOT / "src"))
 runpy.run_path(str(ROOT / "ext" / "protocol.py"))["write"](GENERATED)
 
 setup(
-    # src/tenure/cluster is a link to the folder cluster/.
+    # src/tenure/cluster is a symlink to the cluster/ directory.
     packages=find_packages("src"),
     py_modules=["cluster", "pytest_tenure"],
     package_dir={"": "src"},

@@ -1,7 +1,7 @@
-"""Prepares this checkout for a release: ``python .ci/prepare_release.py REPOSITORY_URL GIT_REF``.
+"""Prepare this checkout for a release: ``python .ci/prepare_release.py REPOSITORY_URL GIT_REF``.
 
-It checks that a tag, the version and the changelog agree. Then it writes the repository's address into the package's metadata. It also
-makes the README's links absolute, because a package index shows that page without the files beside it.
+The script checks that the tag, the version and the changelog agree, and adds the repository's URLs to the package
+metadata. It also makes the README's links absolute, because a package index shows the README without the other files.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Compiles the programs in C into ``build/bench/``, which is never committed, and runs the load generator."""
+"""Compile the C programs into ``build/bench/``, and run the load generator."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ RUN_WITHIN_S = 120.0
 
 
 class NoLoadGenerator(RuntimeError):
-    """This machine cannot build or run it; the message says why."""
+    """This machine cannot build or run the C programs. The message gives the reason."""
 
 
 def compiler() -> str:
-    """The C compiler: ``$CC``, or the first of cc, gcc and clang that is there."""
+    """Return ``$CC``, or else the first of cc, gcc and clang that is installed."""
     named = os.environ.get("CC")
     for name in (named,) if named else ("cc", "gcc", "clang"):
         if name and shutil.which(name):
@@ -37,10 +37,10 @@ def load_generator() -> Path:
 
 
 def compiled(name: str) -> Path:
-    """Path of the program of ``NAME.c``, built again when a source or the compiler changed.
+    """Return the path of the executable for ``NAME.c``, rebuilding it if a source file or the compiler changed.
 
     Raises:
-        NoLoadGenerator: not on Linux, no compiler, or it does not compile.
+        NoLoadGenerator: this is not Linux, there is no compiler, or the compilation failed.
     """
     if sys.platform != "linux":
         raise NoLoadGenerator(f"{name} uses epoll, which only Linux has")
@@ -64,7 +64,7 @@ def compiled(name: str) -> Path:
 
 @dataclass(frozen=True, slots=True)
 class Phase:
-    """What one phase of a run measured. Latencies in microseconds; ``client_cpu`` is the generator's own share of a core."""
+    """The results of one phase. ``client_cpu`` is the fraction of a core that the load generator used."""
 
     kind: str
     connections: int
@@ -89,13 +89,13 @@ def run_load(
     warmup_ms: int = 200,
     options: Sequence[str] = (),
 ) -> list[Phase]:
-    """Run the load generator against a raft leader or an echo server.
+    """Run the load generator against a Raft leader or an echo server.
 
     Args:
-        phases: (kind, milliseconds) each; see ``loadgen.c``.
+        phases: pairs of (kind, milliseconds). See ``loadgen.c``.
 
     Raises:
-        RuntimeError: a reply was not a success, or the connection broke; with what the generator said.
+        RuntimeError: a request failed or the connection broke. The message includes the generator's error output.
     """
     command = [str(load_generator()), "--connect", address, "--connections", str(connections)]
     command += ["--in-flight", str(in_flight), "--warmup-ms", str(warmup_ms), *options]

@@ -1,4 +1,4 @@
-"""Prints what was measured at the end of every run, whether it passed or not."""
+"""Print the measurements at the end of every run, whether or not it passed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _sections = pytest.StashKey[dict[str, list[str]]]()
 
 @pytest.fixture(scope="session")
 def show(request: pytest.FixtureRequest) -> Callable[[str, list[str]], None]:
-    """``show(title, lines)`` adds a section to the end of the run; the same title again replaces it."""
+    """``show(title, lines)`` adds a section to the final report, replacing any section with the same title."""
     sections = request.config.stash.setdefault(_sections, {})
 
     def add(title: str, lines: list[str]) -> None:

@@ -19,7 +19,7 @@
 /* Slots 2 and 3 are the two sockets of one connection, and so are 4 and 5, and so on. */
 enum { INPUT, LISTENER, FIRST, SLOTS = 1000, CHUNK_BYTES = 64 << 10, NS_PER_S = 1000000000 };
 
-/* Data on its way to a slot. A chunk without data ends the stream. The delay is constant, so one queue is in order. */
+/* Data in flight to a slot. An empty chunk ends the stream. Because the delay is constant, one FIFO queue suffices. */
 struct chunk {
     struct chunk *next;
     long due, size;

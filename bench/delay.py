@@ -1,4 +1,4 @@
-"""Puts a TCP server at a distance, for benchmarks and tests. The proxy itself is ``delay.c``."""
+"""Add network latency in front of a TCP server, for benchmarks and tests. The proxy itself is ``delay.c``."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class DelayProxy:
 
     @contextmanager
     def partitioned(self) -> Iterator[None]:
-        """Nothing passes during the block. As with TCP in a real network, what was sent meanwhile arrives afterwards."""
+        """Block all traffic inside this context. As with real TCP, the data sent meanwhile arrives afterwards."""
         os.kill(self.pid, signal.SIGSTOP)
         try:
             yield
@@ -51,7 +51,7 @@ def delayed(address: str, round_trip_s: float) -> Iterator[DelayProxy]:
 
 
 def measured_round_trip_s(round_trip_s: float, count: int = 200) -> float:
-    """The median time that one byte really takes through such a proxy and back."""
+    """Return the measured median round trip of one byte through a proxy with this delay."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         with delayed(f"127.0.0.1:{listener.getsockname()[1]}", round_trip_s) as proxy:
             host, port = proxy.address.split(":")

@@ -1,6 +1,6 @@
-"""A bare echo server: what this machine's loop and kernel allow at most, without any work between reading and writing.
+"""A bare echo server, which gives an upper bound for any server on this machine's event loop and kernel.
 
-python -m bench.echo        prints "HOST:PORT LOOP" once it listens, and runs until its standard input ends
+``python -m bench.echo`` prints "HOST:PORT LOOP" once it listens, and runs until its standard input is closed.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ async def serve(loop: asyncio.AbstractEventLoop) -> None:
     listener = await RealEnv(loop).listen(Address("127.0.0.1", 0), Echo)
     sys.stdout.write(f"{listener.address} {type(loop).__module__}\n")
     sys.stdout.flush()
-    # Who started this holds the other end; its end, however it comes, ends this.
+    # The parent holds the other end of standard input, so this server exits whenever the parent does.
     await loop.run_in_executor(None, sys.stdin.read)
     listener.close()
 

@@ -1,6 +1,7 @@
-"""Three real node processes and an echo server, started for a benchmark and always ended with it.
+"""Start real node processes and an echo server for a benchmark, and stop them afterwards.
 
-python -m bench.group        starts a raft group, prints the raft leader's address, and stops it when standard input ends
+``python -m bench.group`` starts a Raft group, prints the Raft leader's address, and runs until its standard input is
+closed.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ READY_WITHIN_S = 30.0
 
 
 def greet(connection: socket.socket) -> Welcome | None:
-    """Shake hands as a client. Returns what the node says of itself."""
+    """Perform the client handshake and return the node's welcome message."""
     handshake = DialerHandshake(Hello("client", "bench", os.urandom(16)), None, os.urandom(NONCE_BYTES))
     connection.sendall(frame(handshake.start()))
     while not handshake.done:
@@ -37,7 +38,7 @@ def greet(connection: socket.socket) -> Welcome | None:
 
 
 def probe(address: Address, timeout_s: float = 2.0) -> Welcome | None:
-    """What the node at this address says of itself to a client, or None if it does not answer."""
+    """Return the welcome message of the node at this address, or None if it is unreachable."""
     try:
         with socket.create_connection((address.host, address.port), timeout_s) as connection:
             return greet(connection)
@@ -61,7 +62,7 @@ def _read(connection: socket.socket, size: int) -> bytes:
 
 
 class BenchGroup:
-    """A running raft group. ``pids`` are its processes, ``leader()`` asks the nodes."""
+    """A running Raft group."""
 
     def __init__(self, group: NodeGroup) -> None:
         self._group = group
@@ -76,17 +77,17 @@ class BenchGroup:
         return self._group.endpoints
 
     def logs(self) -> str:
-        """The end of what each node wrote."""
+        """Return the tail of each node's log."""
         return self._group.logs()
 
     def log(self, address: str) -> str:
-        """All that one node wrote."""
+        """Return the complete log of one node."""
         return self._group.node(address).log()
 
     def leader(self) -> str:
-        """Address of the raft leader, as soon as it serves (it has an epoch)."""
+        """Wait until a Raft leader serves requests, and return its address."""
         try:
-            eventually(self._find, READY_WITHIN_S, "a raft leader that serves")
+            eventually(self._find, READY_WITHIN_S, "a Raft leader serves requests")
         except AssertionError as error:
             raise RuntimeError(f"{error}\n{self._group.logs()}") from None
         return self._leader
@@ -102,7 +103,7 @@ class BenchGroup:
 
 @contextmanager
 def running_group(size: int = 3, durability: str = "process") -> Iterator[BenchGroup]:
-    """A raft group of node processes on free loopback ports, its files in a temporary directory."""
+    """Run a Raft group on free loopback ports, with its data in a temporary directory."""
     with ExitStack() as stack:
         directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="tenure-bench-"))
         group = NodeGroup(Path(directory), size, ("--durability", durability, "--log-level", "info"))
@@ -116,7 +117,7 @@ def running_group(size: int = 3, durability: str = "process") -> Iterator[BenchG
 
 @contextmanager
 def running_echo() -> Iterator[tuple[str, str]]:
-    """An echo server process; gives its address and the name of its event loop's package."""
+    """Run an echo server process, and yield its address and the module name of its event loop."""
     process = subprocess.Popen(
         [sys.executable, "-m", "bench.echo"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT
     )

@@ -1,8 +1,10 @@
-"""For how long do two workers hold one name after a fault of the store? ``python -m bench.harm`` prints the table of docs/stores.md.
+"""Measure how long two workers hold the same lock after a fault of the store.
 
-Worker A holds a lease of 6 s and renews it. Then comes the fault, and worker B asks for the name ten times a second.
-The holder of the usual lock stops at the first refused renewal, or at its own deadline.
-It needs PostgreSQL, PgBouncer, Redis and libfaketime, and the packages of the tests.
+``python -m bench.harm`` prints the table for docs/stores.md. Worker A holds a 6-second lease and keeps renewing it.
+After the fault, worker B tries to acquire it ten times per second. The holder of the conventional lock stops when a
+renewal is refused or its own deadline passes.
+
+This needs PostgreSQL, PgBouncer, Redis, libfaketime and the test dependencies.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ class Worker(Protocol):
 
 
 class Usual:
-    """A lock with an expiry, renewed after each third of it."""
+    """A conventional expiring lock that is renewed after each third of its lifetime."""
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -92,7 +94,7 @@ class Tenure:
 
 
 class Scene(NamedTuple):
-    """The URLs of the two workers, and the fault."""
+    """The URLs that the two workers connect to, and the function that injects the fault."""
 
     first: str
     second: str
@@ -124,7 +126,7 @@ def _redis_failover(old_primary: str) -> Iterator[Scene]:
     with Redis().running() as primary, Redis(f"replicaof 127.0.0.1 {primary.port}").running() as replica:
         url = _prepared(primary)
         eventually(lambda: replica.execute("DBSIZE") == 1, 20.0, "the replica follows")
-        # From here on it lags.
+        # Stop replication, so that the replica lags.
         replica.execute("REPLICAOF", "127.0.0.1", 1)
 
         def promote() -> None:
@@ -164,7 +166,7 @@ def _postgres(fault: str) -> Iterator[Scene]:
                 other.start()
                 other.execute("SELECT pg_promote()")
 
-            # From here on it lags.
+            # Stop the replica, so that it lags.
             other.stop()
             yield Scene(url, other.url, promote)
 
@@ -175,7 +177,7 @@ CASES: list[tuple[str, str, Callable[[str], Worker], Stage, str]] = [
     ("Redis is flushed", "redis-py's", Usual, _redis, "flush"),
     ("Redis evicts", "redis-py's", Usual, _redis, "evict"),
     ("Redis fails over to a replica that lags", "redis-py's", Usual, _redis_failover, "dies"),
-    ("the same, and the old primary goes on serving A", "redis-py's", Usual, _redis_failover, "serves"),
+    ("the same, and the old primary keeps serving A", "redis-py's", Usual, _redis_failover, "serves"),
     ("PostgreSQL fails over to a replica that lags", "a row", Usual, _postgres, "failover"),
     ("PostgreSQL's clock jumps an hour ahead", "a row", Usual, _postgres, "clock"),
     ("PgBouncer in transaction mode", "advisory", Advisory, _postgres, "pooler"),
@@ -199,7 +201,7 @@ def both_work(worker: Callable[[str], Worker], stage: Stage, variant: str) -> st
             if isinstance(each, Tenure):
                 each.coordinator.close(limit=0)
     return (
-        f"from {WATCHED_S - (until - began):.0f} s on, without end"
+        f"from {WATCHED_S - (until - began):.0f} s on, indefinitely"
         if both
         else f"{both_s:.1f} s"
         if both_s
@@ -208,7 +210,7 @@ def both_work(worker: Callable[[str], Worker], stage: Stage, variant: str) -> st
 
 
 def main() -> None:
-    sys.stdout.write("| fault | the usual lock | two hold it | two hold tenure's |\n|---|---|---|---|\n")
+    sys.stdout.write("| fault | usual lock | its overlap | tenure's overlap |\n|---|---|---|---|\n")
     with ThreadPoolExecutor(4) as threads:
         runs = [
             [threads.submit(both_work, worker, stage, variant) for worker in (usual, Tenure)]

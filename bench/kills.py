@@ -1,6 +1,6 @@
-"""Periodic work in many processes, of which one is killed every few seconds: how often was each time handed out?
+"""Count duplicate and missed runs of periodic jobs while one of their processes is killed every few seconds.
 
-Knows: machines, kills, counting. Must not know: how the programs under test use their libraries (``bench.periodic``).
+The applications under test are in ``bench.periodic``.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from tenure.testing import NodeGroup, free_ports
 MACHINES = 3
 WORKERS = 3
 WARM_UP_S = 30
-# As systemd waits before it starts a service again.
+# The default restart delay of systemd.
 RESTART_S = 0.1
-# How often the victim is the process that worked last.
+# The probability of killing the process that most recently ran a job.
 LEADER_SHARE = 0.75
 
 FORMS = {
@@ -39,32 +39,34 @@ FORMS = {
     "redis": "with a Redis lock",
     "redis-kept": "with a Redis lock that is kept until it expires",
     "tenure": "with tenure",
-    "tenure-unseen": "with tenure, if nobody notices the death",
+    "tenure-unseen": "with tenure, without a witness",
 }
 PACKAGES = ("apscheduler", "celery", "celery-redbeat", "fastapi", "uvicorn", "redis")
 LIBRARIES = {"apscheduler": "APScheduler", "celery": "Celery beat", "fastapi": "FastAPI, uvicorn"}
 
 DESCRIPTION = f"""\
-Counts how often each time of a schedule is handed out while processes are killed.
+Counts how often each scheduled time (a tick) is dispatched while processes are killed.
 
-{MACHINES} "machines" run {WORKERS} workers each (Celery: one beat each; APScheduler and Celery alone: one process in all, as their
-documentation asks). One of {JOBS} jobs is due every {EVERY_S} s and works for {WORK_S} s.
-Leases and locks last {LEASE_S} s.
-Every few seconds one process of each form is killed with SIGKILL, mostly the one that worked last, and started again at once.
+{MACHINES} simulated machines run {WORKERS} workers each, or one Celery beat each. Without a lock, APScheduler and
+Celery run as a single process, as their documentation requires.
+One of {JOBS} jobs is due every {EVERY_S} s and takes {WORK_S} s. Leases and locks last {LEASE_S} s.
+Every few seconds, one process of each variant is killed with SIGKILL and restarted immediately. It is usually the
+process that most recently ran a job.
 """
 EPILOG = """\
-It needs redis-server on the PATH (Debian: redis-server; conda-forge: redis-server), and
+Requires redis-server on the PATH (Debian and conda-forge: redis-server), and:
     pip install '.[apscheduler,celery]' sqlalchemy fastapi uvicorn redis packaging celery-redbeat
-It prints a Markdown table. 500 ticks take about five minutes for each library: its forms run side by side. Use an idle machine.
+The output is a Markdown table. 500 ticks take about five minutes per library, whose variants run in parallel.
+Use an idle machine.
 
-    python -m bench.kills                            all of it
-    python -m bench.kills celery --ticks 60          a short look at one library
+    python -m bench.kills                            the full run
+    python -m bench.kills celery --ticks 60          a quick run for one library
 """
 
 
 @dataclass
 class Subject:
-    """One library in one form: its processes and what they wrote."""
+    """The processes and the output of one library in one variant."""
 
     name: str
     form: str
@@ -87,7 +89,7 @@ class Subject:
         return 1 if self.single else MACHINES if self.name == "celery" else MACHINES * WORKERS
 
     def commands(self) -> list[list[str]]:
-        """One for each process that a supervisor would start."""
+        """Return the command for each top-level process."""
         program = f"bench.periodic.with_{self.name}"
         if self.name == "apscheduler":
             return [[program]] * self.workers
@@ -115,14 +117,15 @@ class Subject:
         for stale in self.directory.glob("*.pid"):
             stale.unlink()
         with (self.directory / "log").open("a") as log:
-            # A group of its own: with it end the workers that it has started.
+            # Use a new process group, so that the workers that this process starts can be killed with it.
+            variables = {"PYTHONPATH": str(ROOT), "KILLS_FILE": str(self.file), "KILLS_FORM": self.form}
             return subprocess.Popen(
                 [sys.executable, "-m", *command], cwd=self.directory, stdout=log, stderr=log, start_new_session=True,
-                env=os.environ | self.variables | {"PYTHONPATH": str(ROOT), "KILLS_FILE": str(self.file), "KILLS_FORM": self.form},
+                env=os.environ | self.variables | variables,
             )  # fmt: skip
 
     def supervise(self) -> None:
-        """Start again what has ended."""
+        """Restart the processes that have exited."""
         for place, process in enumerate(self.running):
             if process.poll() is not None:
                 ended_at = self.ended_at.setdefault(process.pid, time.monotonic())
@@ -154,7 +157,7 @@ class Subject:
 
 @dataclass(frozen=True)
 class Count:
-    """How many times were handed out once, more than once, and never; and for how long a job was due while none was handed out."""
+    """How many ticks were dispatched once, more than once and never, and the longest stall while a job was due."""
 
     once: int
     more: int
@@ -163,10 +166,10 @@ class Count:
 
 
 def count(lines: Iterable[tuple[str, float, int]], begin_s: float, ticks: int) -> Count:
-    """Judge what the workers wrote.
+    """Count the outcomes in the workers' log.
 
-    A job that is handed out again within half of its interval was handed out twice for one time. A job may be late, and its next interval
-    may begin then. If that leaves fewer times than were due, the others are lost.
+    If a job is dispatched again within half of its interval, that is a duplicate. A job may be late, and its next
+    interval may then start late too. If that results in fewer runs than were due, the missing ones count as lost.
     """
     by_job: dict[int, list[float]] = defaultdict(list)
     for what, at, _ in lines:
@@ -207,7 +210,7 @@ def start_redis(directory: Path, stack: ExitStack) -> str:
 def run_library(
     library: str, forms: Sequence[str], options: argparse.Namespace, directory: Path, stack: ExitStack
 ) -> list[str]:
-    """Run all forms of a library side by side, each with its own store. Returns the rows of the table."""
+    """Run all variants of a library in parallel, each with its own store, and return the table rows."""
     subjects = []
     for form in forms:
         if form == "redis-kept" and library != "apscheduler":
@@ -246,7 +249,7 @@ def run_library(
                 draw = chance.random()
                 for subject in subjects:
                     subject.kill(draw)
-                # At any moment between two ticks.
+                # Kill at a random moment between two ticks.
                 kill_s = begin_s + (kills + 1) * options.kill_every + chance.random() * EVERY_S
                 if kills % 5 == 0:
                     say(
@@ -262,7 +265,8 @@ def run_library(
         found = count(subject.lines(), begin_s, options.ticks)
         title = "with RedBeat" if (library, subject.form) == ("celery", "redis") else FORMS[subject.form]
         rows.append(
-            f"| {LIBRARIES[library]} {title} | {found.once} | {found.more} | {found.lost} | {found.pause_s:.1f} s | {len(subject.killed)} |"
+            f"| {LIBRARIES[library]} {title} | {found.once} | {found.more} | {found.lost} "
+            f"| {found.pause_s:.1f} s | {len(subject.killed)} |"
         )
     return rows
 
@@ -270,15 +274,13 @@ def run_library(
 def main() -> None:
     parser = argument_parser("bench.kills", DESCRIPTION, EPILOG)
     parser.add_argument("libraries", nargs="*", metavar="LIBRARY", help=f"{', '.join(LIBRARIES)}; all by default")
-    parser.add_argument("--form", action="append", choices=list(FORMS), help="only this form; may be repeated")
-    parser.add_argument("--ticks", type=int, default=500, help="how many times are due (default 500)")
+    parser.add_argument("--form", action="append", choices=list(FORMS), help="run only this variant; may be repeated")
+    parser.add_argument("--ticks", type=int, default=500, help="number of scheduled times (default 500)")
     parser.add_argument(
         "--kill-every", type=float, default=5.0, metavar="S", help="seconds between two kills (default 5)"
     )
-    parser.add_argument("--seed", type=int, default=1, help="of the choice of victims (default 1)")
-    parser.add_argument(
-        "--keep", type=Path, metavar="DIR", help="a new directory for what the processes wrote and logged"
-    )
+    parser.add_argument("--seed", type=int, default=1, help="seed for choosing the processes to kill (default 1)")
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the output and logs in this new directory")
     options = parser.parse_args()
     libraries = options.libraries or list(LIBRARIES)
     if unknown := set(libraries) - set(LIBRARIES):

@@ -1,18 +1,16 @@
-/* Load for a raft leader or an echo server: N connections, K requests in flight on each, closed loop, one thread.
+/* A single-threaded, closed-loop load generator for a Raft leader or an echo server. It keeps K requests in flight on
+ * each of N connections.
  *
- * Knows: sockets, epoll, the phases of a run. Must not know: msgpack (loadgen_wire.h), counting (loadgen_hist.h), the command
- * line (loadgen_options.h).
+ *   loadgen --connect 127.0.0.1:7101 --connections 16 --in-flight 625 --phase acquire:800 --phase release:60000
  *
- * A reply makes its place in flight free and the next request is written in the same turn, so that a burst read at once is answered by one
- * write. Latency counts from the turn in which a request was written to the turn in which its reply was read. What the generator itself
- * takes of a core is printed as client_cpu: near 1 it would be the bottleneck.
+ * Each reply frees a slot, and the next request is written in the same loop iteration, so a burst of replies leads to
+ * a single write. Latency is measured from the iteration that wrote a request to the one that read its reply. The
+ * generator's own CPU share is reported as client_cpu. If it is close to 1, the generator is the bottleneck.
  *
- *   loadgen --connect 127.0.0.1:7101 --connections 16 --in-flight 625 --phase acquire:800 --phase renew:800 --phase release:60000
- *
- * Phases run one after the other on the same connections, each for the given milliseconds after the warm-up. acquire takes names that
- * nobody holds; renew goes round the leases that acquire got; release gives them back, and ends early when none is left; echo is for
- * bench/echo.py, without a handshake. The result is one JSON array on standard output; exit status 1 and one line on standard error if a
- * reply is anything but success.
+ * Phases run in sequence on the same connections, each for the given milliseconds after a warm-up. "acquire" acquires
+ * unused names, "renew" cycles through those leases, and "release" releases them and ends early when none are left.
+ * "echo" is for bench/echo.py and skips the handshake. The result is a JSON array on standard output. If any request
+ * fails, the program prints one line to standard error and exits with status 1.
  */
 #include <errno.h>
 #include <fcntl.h>
@@ -33,15 +31,15 @@
 enum { EVENTS_MAX = 1024, INPUT_SIZE = 256 * 1024, SILENCE_MAX_S = 15 };
 
 struct slot {
-    uint64_t rid; /* 0: nothing is in flight here */
+    uint64_t rid; /* 0 if this slot has no request in flight */
     uint64_t sent_ns;
     struct lease lease;
 };
 
 struct conn {
     int fd;
-    bool waits_for_room; /* the kernel's buffer is full: EPOLLOUT is asked for */
-    uint64_t turns;      /* requests sent; a request id is this number and the place in flight, so none is used twice */
+    bool waits_for_room; /* the send buffer is full, so EPOLLOUT is enabled */
+    uint64_t turns;      /* requests sent; combined with the slot index, this gives a unique request id */
     struct slot *slots;
     uint8_t *in;
     size_t in_size;
@@ -55,8 +53,8 @@ static struct {
     int epoll;
     struct conn *conns;
     uint64_t epoch, seed, now_ns, next_number, held_total, pushes, ops, busy;
-    bool issuing; /* places that become free are used again */
-    bool dry;     /* issuing ended before its time: nothing is left to release, or enough is held */
+    bool issuing; /* free slots are refilled with new requests */
+    bool dry;     /* issuing stopped early, because nothing is left to release or --held-max was reached */
     uint64_t dry_ns;
     struct template template;
     enum kind kind;
@@ -69,7 +67,7 @@ static uint64_t clock_ns(clockid_t clock) {
     return (uint64_t)t.tv_sec * 1000000000 + (uint64_t)t.tv_nsec;
 }
 
-/* Handshake: blocking, frame by frame. */
+/* The handshake, which uses blocking I/O. */
 
 static void send_frame(int fd, uint8_t *frame, const uint8_t *end) {
     put_be(frame, (uint64_t)(end - frame - 4), 4);
@@ -80,10 +78,10 @@ static void send_frame(int fd, uint8_t *frame, const uint8_t *end) {
 static size_t receive_frame(int fd, uint8_t *payload, size_t room) {
     uint8_t head[4];
     if (recv(fd, head, 4, MSG_WAITALL) != 4)
-        die("handshake: the connection ended or nothing came in time");
+        die("handshake: the connection was closed or timed out");
     size_t size = (size_t)get_be(head, 4);
     if (size == 0 || size > room || recv(fd, payload, size, MSG_WAITALL) != (ssize_t)size)
-        die("handshake: a frame of %zu bytes", size);
+        die("handshake: invalid frame of %zu bytes", size);
     if (size > 7 && memcmp(payload + 1, "\xa5" "error", 6) == 0)
         die("refused: %.*s", (int)size - 7, payload + 7);
     return size;
@@ -93,7 +91,7 @@ static void shake_hands(int fd, unsigned number) {
     uint8_t data[4096], incarnation[16] = {0}, nonce[32];
     char node_id[32];
     put_be(put_be(incarnation, run.seed, 8), number, 8);
-    memset(nonce, (int)number, sizeof nonce); /* Without a secret the nonce proves nothing. */
+    memset(nonce, (int)number, sizeof nonce); /* Without a secret, the nonce need not be random. */
     snprintf(node_id, sizeof node_id, "loadgen:%ld", (long)getpid());
     uint8_t *p = put_be(data + 4, 0x99, 1);
     p = put_be(put_str(p, "tenure"), 2, 1); /* The protocol version. */
@@ -102,14 +100,14 @@ static void shake_hands(int fd, unsigned number) {
     p = put_str(p, node_id);
     p = put_bin(p, incarnation, sizeof incarnation);
     p = put_bin(p, nonce, sizeof nonce);
-    send_frame(fd, data, put_be(put_be(p, 0x80, 1), 1, 1)); /* No info, and the format level. */
+    send_frame(fd, data, put_be(put_be(p, 0x80, 1), 1, 1)); /* An empty info map, then the format level. */
     receive_frame(fd, data, sizeof data);
     send_frame(fd, data, put_bin(put_be(data + 4, 0x91, 1), "", 0));
     size_t size = receive_frame(fd, data, sizeof data);
     if (size < 4 || data[0] != 0x93 || data[1] != 0 || get_uint(data + 2, data + size, &run.epoch) == NULL)
         die("handshake: the welcome cannot be read");
     if (run.epoch == 0)
-        die("this node is not the raft leader: connect to the one that is");
+        die("this node is not the Raft leader; connect to the leader");
 }
 
 static void open_conn(struct conn *c, unsigned number) {
@@ -162,7 +160,7 @@ static void stop_issuing(void) {
     }
 }
 
-/* Chooses what to ask for next; false if there is nothing. */
+/* Chooses the lease for the next request. Returns false if there is none. */
 static bool choose(struct conn *c, struct lease *lease) {
     if (run.kind == ACQUIRE) {
         if (run.held_total >= options.held_max) {
@@ -239,7 +237,7 @@ static void receive(struct conn *c) {
     while (c->in_size - at >= 4) {
         size_t size = (size_t)get_be(c->in + at, 4);
         if (size > INPUT_SIZE - 4)
-            die("a frame of %zu bytes", size);
+            die("invalid frame of %zu bytes", size);
         if (c->in_size - at - 4 < size)
             break;
         struct reply reply;
@@ -260,7 +258,7 @@ static void turn(void) {
     struct epoll_event events[EVENTS_MAX];
     int count = epoll_wait(run.epoll, events, EVENTS_MAX, SILENCE_MAX_S * 1000);
     if (count == 0)
-        die("nothing came for %d s", SILENCE_MAX_S);
+        die("no reply for %d s", SILENCE_MAX_S);
     for (int i = 0; i < count; i++) {
         struct conn *c = events[i].data.ptr;
         if (events[i].events & EPOLLOUT)
@@ -291,7 +289,7 @@ static void run_phase(const struct phase *phase, bool first) {
             issue(&run.conns[i], place);
         flush(&run.conns[i]);
     }
-    /* What was over before the warm-up was (nothing left to release) is measured from its beginning. */
+    /* A phase that ends during the warm-up, because nothing is left to release, is measured from its start. */
     while (run.issuing && run.now_ns < end && run.busy > 0) {
         turn();
         if (!warm && run.now_ns >= warm_until) {

@@ -1,7 +1,4 @@
-/* A histogram of durations: 64 steps to each power of two, so that a percentile is within 1.6 % of the sample that it stands for.
- *
- * Knows: counting. Must not know: what is measured.
- */
+/* A histogram of durations with 64 buckets per power of two, which makes percentiles accurate to within 1.6 %. */
 #ifndef LOADGEN_HIST_H
 #define LOADGEN_HIST_H
 
@@ -30,7 +27,7 @@ static inline void hist_add(struct hist *h, uint64_t ns) {
         h->max_ns = ns;
 }
 
-/* The middle of the step in which the given share of the samples is reached; 0 without samples. */
+/* Returns the midpoint of the bucket that contains the given percentile, or 0 if there are no samples. */
 static inline double hist_percentile_ns(const struct hist *h, double share) {
     uint64_t wanted = (uint64_t)(share * (double)h->total);
     uint64_t seen = 0;

@@ -1,7 +1,4 @@
-/* The command line of the load generator, and how it ends when something is wrong.
- *
- * Knows: option names and ranges. Must not know: what a run does with them.
- */
+/* Command-line parsing and fatal errors for the load generator. */
 #ifndef LOADGEN_OPTIONS_H
 #define LOADGEN_OPTIONS_H
 
@@ -61,7 +58,7 @@ static uint64_t number_of(const char *text, const char *what, uint64_t least, ui
 static void read_phase(char *text) {
     char *colon = strchr(text, ':');
     if (colon == NULL || options.phase_count == PHASES_MAX)
-        die("--phase %s: write kind:milliseconds, %d times at most", text, PHASES_MAX);
+        die("--phase %s: expected KIND:MILLISECONDS, at most %d times", text, PHASES_MAX);
     *colon = 0;
     struct phase *phase = &options.phases[options.phase_count++];
     phase->duration_ns = number_of(colon + 1, "--phase", 1, 3600000) * 1000000;
@@ -69,7 +66,7 @@ static void read_phase(char *text) {
         if (strcmp(text, KINDS[kind]) == 0) {
             phase->kind = (enum kind)kind;
             if ((kind == ECHO) != (options.phases[0].kind == ECHO))
-                die("echo does not mix with other kinds");
+                die("echo cannot be combined with other kinds of phases");
             return;
         }
     die("--phase %s: the kinds are echo, acquire, renew and release", text);
@@ -78,7 +75,7 @@ static void read_phase(char *text) {
 static void read_address(char *text) {
     char *colon = strrchr(text, ':');
     if (colon == NULL)
-        die("--connect %s: write host:port", text);
+        die("--connect %s: expected HOST:PORT", text);
     *colon = 0;
     options.address.sin_family = AF_INET;
     options.address.sin_port = htons((uint16_t)number_of(colon + 1, "port", 1, 65535));
@@ -110,7 +107,7 @@ static void read_options(int argc, char **argv) {
             exit(2);
     }
     if (optind != argc || options.phase_count == 0 || options.address.sin_port == 0)
-        die("--connect HOST:PORT and at least one --phase KIND:MS are needed, and nothing else");
+        die("expected --connect HOST:PORT, at least one --phase KIND:MS, and no positional arguments");
 }
 
 #endif

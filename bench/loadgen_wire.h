@@ -1,7 +1,5 @@
-/* The client protocol as the load generator needs it: request frames from templates, replies read in place.
- *
- * Knows: docs/protocol.md. Must not know: sockets, time, who sends what when.
- */
+/* The part of the client protocol (docs/protocol.md) that the load generator needs. Requests are built from templates,
+ * and replies are parsed in place. */
 #ifndef LOADGEN_WIRE_H
 #define LOADGEN_WIRE_H
 
@@ -14,13 +12,13 @@ enum kind { ECHO, ACQUIRE, RENEW, RELEASE };
 
 enum { ECHO_FRAME = 64, TEMPLATE_MAX = 192, NAME_SIZE = 24, NAME_DIGITS = 9 };
 
-/* One lease: the number from which its name and acquisition id are made, and its token. */
+/* A lease. Its name and acquisition id are derived from the number. */
 struct lease {
     uint64_t number;
     uint64_t token;
 };
 
-/* A request frame in which only these fields change from one request to the next; an offset of 0 means that it has no such field. */
+/* A request frame, with the offsets of the fields that change per request. An offset of 0 means there is no field. */
 struct template {
     uint8_t bytes[TEMPLATE_MAX];
     size_t size;
@@ -67,7 +65,7 @@ static inline uint8_t *put_str(uint8_t *p, const char *text) {
     return p + size;
 }
 
-/* Reads an unsigned integer of any width; returns where it ends, or NULL. */
+/* Reads an unsigned integer of any width. Returns a pointer past its end, or NULL if it is invalid. */
 static inline const uint8_t *get_uint(const uint8_t *p, const uint8_t *end, uint64_t *value) {
     if (p >= end)
         return NULL;
@@ -84,9 +82,9 @@ static inline const uint8_t *get_uint(const uint8_t *p, const uint8_t *end, uint
     return p + 1 + width;
 }
 
-/* Builds the template of a kind. ``prefix`` is the first NAME_SIZE - NAME_DIGITS characters of every name of this run. */
-static inline void make_template(struct template *t, enum kind kind, uint64_t epoch, const char *prefix, uint64_t seed, uint64_t lease_ms,
-                                 const char *node_id) {
+/* Builds the template for a kind of request. ``prefix`` is the first NAME_SIZE - NAME_DIGITS characters of each name. */
+static inline void make_template(struct template *t, enum kind kind, uint64_t epoch, const char *prefix, uint64_t seed,
+                                 uint64_t lease_ms, const char *node_id) {
     static const int arity[] = {[ACQUIRE] = 9, [RENEW] = 5, [RELEASE] = 5};
     static const int code[] = {[ACQUIRE] = 1, [RENEW] = 3, [RELEASE] = 5};
     uint8_t id[16] = {0}, name[NAME_SIZE];
@@ -125,7 +123,7 @@ static inline void make_template(struct template *t, enum kind kind, uint64_t ep
     put_be(t->bytes, t->size - 4, 4);
 }
 
-/* Writes one request of the template. */
+/* Writes one request based on the template. */
 static inline uint8_t *put_request(uint8_t *p, const struct template *t, uint64_t rid, const struct lease *lease) {
     memcpy(p, t->bytes, t->size);
     put_be(p + t->rid, rid, 8);
@@ -143,7 +141,7 @@ static inline uint8_t *put_request(uint8_t *p, const struct template *t, uint64_
     return p + t->size;
 }
 
-/* One reply. ``rid`` 0 is a push. ``number`` is what follows the status where that is an unsigned integer. */
+/* A reply, or a push if ``rid`` is 0. ``number`` is the value after the status, if that is an unsigned integer. */
 struct reply {
     uint64_t rid;
     uint64_t status;

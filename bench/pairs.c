@@ -1,9 +1,10 @@
-/* Acquires and releases one name after the other on each of its connections, with one request in flight on each.
+/* Acquires and releases one name after another on each connection, with one request in flight per connection.
  *
  *     pairs PROTOCOL WARM_UP_SECONDS SECONDS < connections
  *
- * bench/peers/thin.py opens the connections and makes the requests. Each line of the input is a descriptor, an acquire and a release,
- * both in hexadecimal. This program only fills in what changes, and finds the end of each reply. It fails if one is no success. */
+ * bench/peers/thin.py opens the connections and builds the requests. Each input line has a file descriptor, and an
+ * acquire and a release request in hexadecimal. This program only fills in the placeholders and finds the end of each
+ * reply. It exits with an error if a request fails. */
 #define _GNU_SOURCE
 #include <stdint.h>
 #include <stdio.h>
@@ -15,7 +16,7 @@
 
 enum { CONNECTIONS_MAX = 1024, REQUEST_MAX = 512, REPLY_MAX = 4096, PAIRS_MAX = 1 << 24, PLACE_BYTES = 8, SILENCE_MS = 10000 };
 
-/* Places in a request: for the number of the pair, and for the token of tenure's grant. */
+/* Placeholders in a request, for the number of the pair and for tenure's fencing token. */
 static const char NUMBER[] = "########", TOKEN[] = "$$$$$$$$";
 
 typedef struct {
@@ -60,7 +61,7 @@ static int zookeeper(Connection *c) {
     return c->got >= 4 && c->got >= 4 + big(c->reply, 4) && check(!big(c->reply + 16, 4), "ZooKeeper refused");
 }
 
-/* [number, [0, token, …]]. Pushes have the number 0. */
+/* A reply is [request id, [0, token, …]]. A push has the request id 0. */
 static int tenure(Connection *c) {
     for (uint8_t *at = c->reply, *end = at + c->got; at + 4 <= end && at + 4 + big(at, 4) <= end; at += 4 + big(at, 4)) {
         if (!at[5]) continue;
@@ -70,7 +71,7 @@ static int tenure(Connection *c) {
     return 0;
 }
 
-/* Frames of HTTP/2, up to the headers that end the stream. In the message, "succeeded" follows etcd's own header. */
+/* Reads HTTP/2 frames up to the trailers. In the message, the field "succeeded" follows etcd's response header. */
 static int etcd(Connection *c) {
     uint8_t *message = NULL;
     for (uint8_t *at = c->reply, *end = at + c->got; at + 9 <= end && at + 9 + big(at, 3) <= end; at += 9 + big(at, 3)) {
@@ -120,7 +121,7 @@ static void begin_all(int poller) {
         for (int k = 0; k < 2; k++)
             while (sscanf(text[k] + 2 * c->size[k], "%2hhx", c->request[k] + c->size[k]) == 1) c->size[k]++;
         c->stream = 1;
-        check(!epoll_ctl(poller, EPOLL_CTL_ADD, c->fd, &(struct epoll_event){EPOLLIN, {.ptr = c}}), "this is no connection");
+        check(!epoll_ctl(poller, EPOLL_CTL_ADD, c->fd, &(struct epoll_event){EPOLLIN, {.ptr = c}}), "invalid descriptor");
         send_next(c);
     }
 }
@@ -148,7 +149,7 @@ int main(int count, char **given) {
         }
     }
     worked = seconds_of(CLOCK_PROCESS_CPUTIME_ID) - worked;
-    check(pairs > 0, "no pair was complete in this time");
+    check(pairs > 0, "no pair completed in time");
     qsort(took_us, pairs, sizeof *took_us, ascending);
     printf("{\"per_s\": %f, \"p50_us\": %f, \"client\": %f}\n", pairs / seconds, took_us[pairs / 2], worked / seconds);
     return 0;

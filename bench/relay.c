@@ -1,9 +1,10 @@
-/* Three processes that do only what every replicated log must do: what a commit costs this machine, without any logic.
+/* Three processes that do only the I/O that any replicated log needs. This gives a lower bound on the cost of a commit.
  *
  *     relay PORT DIRECTORY process|fsync
  *
- * The leader sends the bytes of its clients to two followers. All three write them to a file. When the leader and one follower have
- * them, each client gets its own bytes back. One batch is under way at a time. It ends when the leader is killed. */
+ * The leader forwards its clients' bytes to two followers, and all three write them to a file. Once the leader and one
+ * follower have stored them, each client gets its own bytes back. One batch is in flight at a time. The followers exit
+ * when the leader is killed. */
 #define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <fcntl.h>
@@ -27,7 +28,7 @@ static long must(long result, const char *what) {
     return result;
 }
 
-/* The file is written once before it is used, and then again and again: no journal can be cheaper. */
+/* Preallocate the file and then overwrite it in place, which is the cheapest possible journal. */
 static void open_file(const char *directory) {
     file = must(open(directory, O_TMPFILE | O_WRONLY, 0600), directory);
     for (int at = 0; at < FILE_BYTES + BATCH_MAX; at += 4096) must(write(file, batch, 4096), "write");
@@ -49,7 +50,7 @@ static int watch(int poller, int fd) {
     return fd;
 }
 
-/* An acknowledgement says how many bytes the follower has stored. */
+/* A follower acknowledges with the total number of bytes that it has stored. */
 static void follow(int leader) {
     for (long size, stored = 0; (size = read(leader, batch, BATCH_MAX)) > 0;) {
         store(stored, size);

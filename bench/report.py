@@ -1,4 +1,4 @@
-"""The table that a benchmark run ends with: what was measured, on what, at which commit."""
+"""Helpers for benchmark reports: tables, and a description of the machine, versions and commit."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def surroundings(packages: Sequence[str] = PACKAGES) -> dict[str, str]:
 
 
 def columns(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """Lines of a table: the first column to the left, the others to the right."""
+    """Return the lines of a table, with the first column left-aligned and the others right-aligned."""
     table = [head, *rows]
     widths = [max(len(row[i]) for row in table) for i in range(len(head))]
     return [
@@ -72,7 +72,7 @@ def columns(head: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
 
 
 def argument_parser(module: str, description: str, epilog: str | None = None) -> argparse.ArgumentParser:
-    """Return the parser for ``python -m MODULE``. Its help keeps the line breaks of the description and the epilog."""
+    """Return the parser for ``python -m MODULE``. Its help keeps the line breaks of the description and epilog."""
     return argparse.ArgumentParser(
         f"python -m {module}",
         description=description,

@@ -1,7 +1,8 @@
-"""A raft group of three node processes under load, beside a bare echo in the same minute: rates, latencies, ratios.
+"""The throughput and latency of a three-node Raft group, compared with a bare echo server.
 
-Everything is measured first, in rounds of echo, group, echo, group, …; then each benchmark hands its rounds to pytest-benchmark, whose
-"time" is therefore the time per operation at the measured rate (1 / operations per second), not the duration of a Python call.
+All measurements are taken first, alternating between the echo server and the group. Each benchmark then replays its
+rounds to pytest-benchmark, so the reported "time" is the inverse of the measured rate and not the duration of a Python
+call.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _measured_s = 0.0
 
 
 def measured_seconds() -> float:
-    """A clock for pytest-benchmark that moves by what the load generator measured, and by nothing else."""
+    """A fake clock for pytest-benchmark that advances only by the times that the load generator measured."""
     return _measured_s
 
 
@@ -46,9 +47,9 @@ def shape_name(shape: tuple[int, int]) -> str:
 
 @dataclass
 class Measured:
-    """Phases by kind and shape, one for each round; the i-th of each kind were measured one after the other.
+    """The measured phases by kind and shape, with one entry per round.
 
-    ``lost``: why runs had to be repeated; the group gave an answer that was no success, as it does when its raft leader changes.
+    ``lost`` lists the errors of the runs that had to be repeated, for example because the Raft leader changed.
     """
 
     loop: str
@@ -67,7 +68,7 @@ class Measured:
         return median(of(phase) for phase in self.rounds(kind, shape))
 
     def to_echo(self, kind: str, shape: tuple[int, int], of: Callable[[Phase], float]) -> float:
-        """Median over the rounds of one figure divided by the echo's of the same round."""
+        """Return the median over all rounds of a figure divided by the echo server's figure in the same round."""
         pairs = zip(self.rounds(kind, shape), self.rounds("echo", shape), strict=True)
         return median(of(phase) / of(echo) for phase, echo in pairs)
 
@@ -106,7 +107,7 @@ def load_group(group: BenchGroup, shape: tuple[int, int], lost: list[str]) -> li
             return run_load(group.leader(), *shape, phases, warmup_ms=WARMUP_MS)
         except RuntimeError as reason:
             lost.append(str(reason))
-    raise AssertionError(f"no run of {shape_name(shape)} out of {LOST_MAX} went through: {lost}\n{group.logs()}")
+    raise AssertionError(f"all {LOST_MAX} runs of {shape_name(shape)} failed: {lost}\n{group.logs()}")
 
 
 def table(measured: Measured) -> list[str]:
@@ -129,11 +130,11 @@ def table(measured: Measured) -> list[str]:
 
 
 def replay(benchmark: BenchmarkFixture, measured: Measured, kind: str, shape: tuple[int, int]) -> None:
-    """Hand the measured rounds of one kind and shape to pytest-benchmark."""
+    """Replay the measured rounds of one kind and shape to pytest-benchmark."""
     rounds = iter(measured.rounds(kind, shape))
 
     def one_operation() -> None:
-        global _measured_s  # noqa: PLW0603 - the clock that the marker names has no other home
+        global _measured_s  # noqa: PLW0603 - the timer in the benchmark marker must be a module-level function
         _measured_s += 1 / next(rounds).ops_per_s
 
     fixture: Any = benchmark
@@ -171,7 +172,7 @@ def test_three_nodes_renew(benchmark: BenchmarkFixture, measured: Measured, shap
 
 
 def test_speed_floor(measured: Measured, show: Callable[[str, list[str]], None]) -> None:
-    """Said always, demanded only by ``tox -e bench``: a busy machine must not fail other runs."""
+    """The minimum speeds are only enforced under ``tox -e bench``, so that a busy machine cannot fail other runs."""
     acquire_to_echo = measured.to_echo("acquire", (256, 1), rate)
     latency_in_echoes = measured.to_echo("acquire", (1, 1), typical_us)
     renewals_per_s = measured.figure("renew", (16, 625), rate)

@@ -1,6 +1,6 @@
-"""How long callers wait when the raft leader dies or its table is huge, what a lease costs in memory, and a group of one.
+"""Failover time, latency and memory use with millions of leases, and the throughput of a single embedded node.
 
-It needs Linux. The figures are printed, and only what must never happen fails.
+These benchmarks need Linux. They print their results and only fail on incorrect behavior.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def test_killed_raft_leader(tmp_path: Path, show: Show, witness: str) -> None:
         for _ in range(KILLS):
             eventually(lambda: all(member.connected for member in coordinator.members.list()))
             leader = group.leader()
-            # A node does not vote right after its start. And the kill may come at any moment between two heartbeats.
+            # A node does not vote just after it starts. The random wait also varies the time since the last heartbeat.
             time.sleep(rng.uniform(0.5, 0.8))
             killed_at = time.perf_counter()
             leader.kill()
@@ -62,7 +62,7 @@ def test_killed_raft_leader(tmp_path: Path, show: Show, witness: str) -> None:
             lease.release()
             group.start()
     show(
-        f"kill -9 of an idle raft leader to the next grant, {witness} a witness",
+        f"from kill -9 of an idle Raft leader to the next grant, {witness} a witness",
         [f"p50 {median(took_ms):.0f} ms, max {max(took_ms):.0f} ms"],
     )
 
@@ -78,8 +78,8 @@ def test_group_of_one(tmp_path: Path, show: Show) -> None:
 
         io = IoThread("tenure-io", RealEnv)
 
-        def two_hand_overs(caller: int) -> int:
-            """No lease: to an event loop on another thread and back, as each operation goes."""
+        def two_thread_switches(caller: int) -> int:
+            """A baseline that only makes the two round trips to the I/O thread that a lease needs."""
             done = threading.Lock()
             done.acquire()
             for _ in range(2):
@@ -90,7 +90,8 @@ def test_group_of_one(tmp_path: Path, show: Show) -> None:
         rows = []
         for threads in (1, 16):
             rounds = [
-                [2 * in_threads(run, threads, 1.0)["per_s"] for run in (pair, two_hand_overs)] for _ in range(ROUNDS)
+                [2 * in_threads(run, threads, 1.0)["per_s"] for run in (pair, two_thread_switches)]
+                for _ in range(ROUNDS)
             ]
             rates = [f"{median(each):,.0f}" for each in zip(*rounds, strict=True)]
             rows.append([str(threads), *rates, f"{median(ours / bare for ours, bare in rounds):.2f}"])
@@ -99,12 +100,12 @@ def test_group_of_one(tmp_path: Path, show: Show) -> None:
 
 
 def worked_s(process: int) -> float:
-    """The processor time of a process's main thread. The kernel brings it up to date at each of its ticks."""
+    """Return the CPU time of a process's main thread, which the kernel updates at each scheduler tick."""
     return int(Path(f"/proc/{process}/schedstat").read_text().split()[0]) / 1e9
 
 
 def pings_ms(address: str, clock: Callable[[], float] = time.perf_counter, *, node: bool) -> list[float]:
-    """How long each answer took. The event loop answers a ping by itself."""
+    """Return the latency of each ping. A node replies to pings directly from its event loop."""
     host, port = address.split(":")
     ping, took_ms, until = frame(pack([1, 0, [int(Op.PING)]])), [], time.perf_counter() + WATCH_S
     with socket.create_connection((host, int(port)), WATCH_S) as connection:
@@ -144,8 +145,8 @@ def test_five_million_leases(show: Show) -> None:
         log, listing, listed, snapshots = group.log(leader), coordinator.leases(), 0, 0
         renewals: list[float] = []
         watchers = {
-            "raft leader": partial(pings_ms, leader, node=True),
-            "the work of its loop meanwhile": partial(pings_ms, leader, partial(worked_s, process), node=True),
+            "Raft leader": partial(pings_ms, leader, node=True),
+            "leader's CPU time during a ping": partial(pings_ms, leader, partial(worked_s, process), node=True),
             "idle echo": partial(pings_ms, echo, node=False),
         }
         took_ms: dict[str, list[float]] = {name: [] for name in watchers}
@@ -162,12 +163,13 @@ def test_five_million_leases(show: Show) -> None:
                 snapshots = group.log(leader).removeprefix(log).count("snapshot.saved")
         note_memory("after the load")
         assert coordinator.status().term == term
-    show("bytes of the raft leader for each lease", columns(("", "now", "at most"), memory))
+    show("bytes of Raft leader memory per lease", columns(("", "current", "peak"), memory))
     rows = [
         [name, *(f"{each[int(at * (len(each) - 1))]:.1f}" for at in (0.5, 0.99, 0.999, 1))]
         for name, each in took_ms.items()
     ]
     show(
-        f"pings during {median(renewals):,.0f} renewals a second, {snapshots} snapshots and a listing of {listed:,} leases",
+        f"pings during {median(renewals):,.0f} renewals per second, {snapshots} snapshots "
+        f"and a listing of {listed:,} leases",
         columns(("ms", "p50", "p99", "p99.9", "max"), rows),
     )

@@ -1,4 +1,4 @@
-"""The load of ``test_cluster.py`` in turns: alone, and while all nodes are scraped and a page of ``tenure web`` is open."""
+"""The load of ``test_cluster.py``, with and without metrics scrapes and an open ``tenure web`` dashboard."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from tests.system.support_metrics import MeteredGroup, fetch
 
 ROUNDS = 9
 LEASES = 10_000
-# As in ``page.js``. Prometheus asks far less often.
+# The polling interval of ``page.js``. Prometheus scrapes far less often.
 ASK_EVERY_S = 0.7
 
 
 @contextmanager
 def observed(urls: list[str]) -> Iterator[None]:
-    """Ask what Prometheus and the page ask. A browser would run on another machine."""
+    """Send the requests of Prometheus and the dashboard. A real browser would run on another machine."""
     over = threading.Event()
 
     def ask() -> None:

@@ -1,6 +1,7 @@
-"""The lease table by itself: batches in, replies out, on one core; beside the reference model in the same run.
+"""The speed of the lease table alone on one core, compared with the Python reference model.
 
-Every round is OPERATIONS operations, in batches of one or in one batch, on a table that holds STANDING other leases before and after it.
+Each round applies OPERATIONS operations, either one per batch or all in one batch, to a table that holds STANDING other
+leases.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def name(number: int) -> bytes:
 
 @dataclass
 class Bench:
-    """A table with leases. ``prepare`` makes batches whose stamps continue from round to round."""
+    """A table under test. The timestamps of the batches from ``prepare`` keep increasing across rounds."""
 
     table: Table
     batch_size: int
@@ -74,7 +75,7 @@ ABANDONS = [pack([6, acq_id(i), b"bench/measured/%09x" % i]) for i in range(OPER
 
 
 def with_tokens(tokens: list[int], code: int, last: int) -> list[bytes]:
-    """Operations of the measured leases that name their tokens: EXTEND (3) and RELEASE (5)."""
+    """Return an EXTEND (code 3) or RELEASE (code 5) operation for each of the measured leases."""
     return [pack([code, acq_id(i), b"bench/measured/%09x" % i, token, last]) for i, token in enumerate(tokens)]
 
 
@@ -104,7 +105,7 @@ def grants(bench: Bench) -> list[bytes]:
 
 
 def renewals(bench: Bench) -> list[bytes]:
-    # The same id asking again gets the same lease, so this also works from the second round on.
+    # Repeating an acquisition id returns the same lease, so this also works after the first round.
     return bench.prepare(with_tokens([answer[1] for answer in bench.set_up(GRANTS)], 3, LEASE_MS))
 
 

@@ -1,4 +1,4 @@
-"""Certificates for tests, made in the test run: authorities, and what they sign."""
+"""Certificate authorities and certificates that are generated during the test run."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ HOST = "127.0.0.1"
 
 
 class Authority:
-    """One authority, its files under a directory."""
+    """A certificate authority that keeps its files in ``directory``."""
 
     def __init__(self, directory: Path, name: str = "ours") -> None:
         self._directory = directory
@@ -23,7 +23,7 @@ class Authority:
         self._authority.cert_pem.write_to_path(self.ca)
 
     def issue(self, name: str, *hosts: str, ends_in: timedelta = timedelta(hours=1), ca: Path | None = None) -> Tls:
-        """A certificate that names ``hosts``, or as a client's nothing that can be dialled; ``ca``: whom its owner believes."""
+        """Issue a certificate for ``hosts``, or a client certificate if there are none. ``ca`` is the CA to trust."""
         now = datetime.now(timezone.utc)
         leaf = self._authority.issue_cert(
             *(hosts or (f"{name}.client.invalid",)), not_before=now - timedelta(days=2), not_after=now + ends_in
@@ -36,5 +36,5 @@ class Authority:
 
 
 def options(tls: Tls) -> list[str]:
-    """The same for the command line."""
+    """Return the command-line options for these TLS settings."""
     return ["--tls-cert", tls.cert, "--tls-key", tls.key, "--tls-ca", tls.ca]

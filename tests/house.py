@@ -1,4 +1,4 @@
-"""What the tests of the house look at: this project's files, and what Python files import and call."""
+"""Helpers for the architecture tests, which list the project's files and analyze their imports and functions."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parent.parent
 
 @cache
 def project_files() -> tuple[str, ...]:
-    """Paths of all files that are in git, or would be with the next commit, relative to the root."""
+    """Return the paths of all tracked and untracked files that git does not ignore, relative to the root."""
     listed = subprocess.run(
         ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
         cwd=ROOT,
@@ -28,13 +28,13 @@ def project_files() -> tuple[str, ...]:
 
 @cache
 def committed_files() -> tuple[str, ...]:
-    """Paths of the files that are in git."""
+    """Return the paths of the files that git tracks."""
     listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True)
     return tuple(sorted(name for name in listed.stdout.split("\0") if name))
 
 
 def files(*tops: str, suffixes: tuple[str, ...] = (".py",)) -> list[str]:
-    """The project's files under the given directories (or with the given names), by suffix."""
+    """Return the project's files that have one of the suffixes and are in, or equal to, one of ``tops``."""
     return [
         name
         for name in project_files()
@@ -54,12 +54,12 @@ def tree(name: str) -> ast.Module:
 
 @cache
 def nodes(name: str) -> tuple[ast.AST, ...]:
-    """Every node of a file's tree."""
+    """Return every node of a file's syntax tree."""
     return tuple(ast.walk(tree(name)))
 
 
 class Import(NamedTuple):
-    """One imported module: ``tenure.cluster.protocol.limits`` both for ``import`` and for ``from … import X``."""
+    """One import. ``module`` is ``a.b`` for both ``import a.b`` and ``from a.b import X``."""
 
     file: str
     line: int
@@ -69,7 +69,7 @@ class Import(NamedTuple):
 
 @cache
 def imports(name: str) -> tuple[Import, ...]:
-    """Every import of a Python file, those inside functions too. ``for_types``: under ``if TYPE_CHECKING``."""
+    """Return every import in a file, including inside functions. ``for_types`` marks those under TYPE_CHECKING."""
     typed: set[int] = set()
     for node in nodes(name):
         if isinstance(node, ast.If) and ast.unparse(node.test) in ("TYPE_CHECKING", "typing.TYPE_CHECKING"):
@@ -85,15 +85,15 @@ def imports(name: str) -> tuple[Import, ...]:
 
 
 def module_of(name: str) -> str:
-    """The module that a file of the product is, such as ``tenure.cluster.node``."""
+    """Return the module name for the path of a source file, such as ``tenure.cluster.node``."""
     path = name.rpartition(".")[0].removesuffix("/__init__").removeprefix("src/")
     return ("tenure." if name.startswith("cluster") else "") + path.replace("/", ".")
 
 
 def import_circles(names: list[str], ignored: tuple[str, str]) -> list[set[str]]:
-    """Groups of modules that import each other, directly or through others. Imports in functions and for types count.
+    """Return the groups of modules that form import cycles, counting imports in functions and for type checking.
 
-    ``ignored`` is one import that does not count, as the importing and the imported module.
+    ``ignored`` is one import to disregard, given as (importing module, imported module).
     """
     found = {module_of(name): name for name in names}
     imported = {
@@ -126,15 +126,15 @@ CYTHON_IMPORT = re.compile(r"^\s*(?:from\s+([\w.]+)\s+(c?import)\b|(c?import)\s+
 
 
 def cython_imports(name: str) -> Iterator[tuple[str, bool]]:
-    """``(module, whether it is a cimport)`` of a Cython file."""
+    """Yield ``(module, is_cimport)`` for each import in a Cython file."""
     for found in CYTHON_IMPORT.finditer(read(name)):
         module, kind, kind_too, module_too = found.groups()
         yield module or module_too, (kind or kind_too) == "cimport"
 
 
 def function_lengths(name: str) -> Iterator[tuple[str, int, int]]:
-    """``(name, first line, number of lines)`` of every function of a Python file, decorators not counted."""
-    # This reads every file of the project. Cached trees of them all would slow down each later garbage collection.
+    """Yield ``(name, first line, number of lines)`` for every function in a Python file, excluding decorators."""
+    # Bypass the cache, because keeping the trees of all files would slow down every later garbage collection.
     pending: list[ast.AST] = [ast.parse(read(name), name)]
     while pending:
         node = pending.pop()
@@ -148,14 +148,14 @@ CYTHON_FUNCTION = re.compile(r"^(\s*)(?:async\s+def|def|cdef|cpdef)\s[^=]*\(.*$"
 
 
 def cython_function_lengths(name: str) -> Iterator[tuple[str, int, int]]:
-    """The same for a Cython file, by indentation: a function ends before the next line that is not deeper than it."""
+    """Like ``function_lengths``, but for a Cython file. The end of a function is found by its indentation."""
     lines = read(name).splitlines()
     for at, line in enumerate(lines):
         found = CYTHON_FUNCTION.match(line)
         if not found:
             continue
         depth = len(found.group(1))
-        # The head may go over several lines, whose last one can stand at the function's own depth.
+        # A signature may span several lines, and the last of them may be indented no deeper than the function.
         head = at
         while head < len(lines) - 1 and not lines[head].rstrip().endswith(":"):
             head += 1

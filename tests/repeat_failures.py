@@ -1,7 +1,7 @@
-"""``pytest -p tests.repeat_failures``: at the end of a run, repeats each failed test that is marked ``timing``.
+"""A pytest plugin (``-p tests.repeat_failures``) that reruns failed tests marked ``timing`` at the end of a run.
 
 Such a test only checks a time limit, which a busy machine can exceed. If it passes when it runs alone, it is listed as
-flaky and does not fail the run. Every other failure is final, because a real race also passes on the second run.
+flaky and does not fail the run. Other failures are never retried, because a real race would also pass on a rerun.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Raft groups of real node processes: the product's own, from ``tenure.testing``."""
+"""Raft groups of real node processes, re-exported from ``tenure.testing``."""
 
 from __future__ import annotations
 

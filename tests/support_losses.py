@@ -13,7 +13,7 @@ PATIENCE_S = 30.0
 
 
 def decided_losses(coordinator: tenure.Coordinator) -> tuple[Loss, ...]:
-    """Wait until the decision about the last event is made, and return the losses."""
+    """Wait until the backend has determined whether the last incident lost writes, and return the losses."""
     backend, found = coordinator._backend, []
 
     def decided() -> bool:
@@ -27,7 +27,7 @@ def decided_losses(coordinator: tenure.Coordinator) -> tuple[Loss, ...]:
 
 
 def assert_covers(loss: Loss, coordinator: tenure.Coordinator, version: int, moment: float, copy: bool = False) -> None:
-    """Check that a loss covers a moment before the event and a version written before it, but no write from now on."""
+    """Check that a loss covers the time ``moment`` and the write ``version``, but no write made from now on."""
     assert 0 < loss.since <= moment <= loss.until <= time.time()
     assert version < loss.first_version <= coordinator.records.put("after-the-loss", b"").version
     assert loss.copy == copy

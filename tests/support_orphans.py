@@ -23,10 +23,10 @@ def _children() -> set[int]:
 
 @pytest.fixture
 def adopt_orphans() -> Iterator[None]:
-    """Adopt the test's orphans. Use it in every test whose orphans lose the witness's mark or belong to another user.
+    """Adopt the test's orphaned processes. Use this if they reset the witness's marker or belong to another user.
 
-    Otherwise init adopts them. Because init is an ancestor of every holder, the witnesses of all other tests would have to
-    wait for them before releasing a dead holder's leases.
+    Otherwise init adopts them. Because init is an ancestor of every holder, the witnesses of all other tests would have
+    to wait for them before releasing a dead holder's leases.
     """
     before = _children()
     assert prctl(_PR_SET_CHILD_SUBREAPER, 1)

@@ -1,4 +1,4 @@
-"""The fixture ``postgres``: a real PostgreSQL server. ``conftest.py`` offers it to all tests."""
+"""The ``postgres`` fixture, which runs a real PostgreSQL server. ``conftest.py`` makes it available to all tests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support_required import lacks, library
 
 
 def find_programs() -> Path:
-    """Where PostgreSQL's programs are."""
+    """Return the directory that contains PostgreSQL's executables."""
     found = shutil.which("initdb")
     directories = [Path(found).resolve().parent] if found else sorted(Path("/usr/lib/postgresql").glob("*/bin"))
     if not directories:
@@ -28,14 +28,17 @@ def find_programs() -> Path:
 
 @pytest.fixture(scope="module")
 def postgres() -> Iterator[str]:
-    """The address of a PostgreSQL server of this module's tests."""
+    """The URL of a PostgreSQL server that is shared by the tests of one module."""
     with running_postgres() as address:
         yield address
 
 
 @contextmanager
 def running_postgres(port: int | None = None) -> Iterator[str]:
-    """Gives the address of its Unix socket. With a ``port`` it also listens on 127.0.0.1, and keeps fsync on, as a store must."""
+    """Run a server and yield the URL of its Unix socket.
+
+    With a ``port``, the server also listens on 127.0.0.1 and keeps fsync on, which is required for use as a store.
+    """
     psycopg, programs = library("postgresql", "psycopg"), find_programs()
     # PostgreSQL refuses to run as root, and another user cannot see pytest's directories.
     user = "nobody" if os.getuid() == 0 else None

@@ -1,4 +1,4 @@
-"""A test skips if its store is not installed. ``.ci/run`` names the stores for which it must fail instead."""
+"""Skip a test if its store is not installed, or fail it if ``.ci/run`` lists the store as required."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 
 def lacks(store: str, reason: str) -> NoReturn:
-    """Skip. For a store that ``REQUIRED_STORES`` names, fail instead."""
+    """Skip the test, or fail it if the store is listed in ``REQUIRED_STORES``."""
     if store in os.environ.get("REQUIRED_STORES", "").split():
         pytest.fail(reason)
     pytest.skip(reason, allow_module_level=True)

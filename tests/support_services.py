@@ -19,7 +19,7 @@ import pytest
 
 from tests.support_cluster import free_ports
 
-# What an application does when it starts, except for the address.
+# The usual Stripe setup of an application, but pointing at the local server.
 CONFIGURE_STRIPE = """
 import os, stripe
 stripe.api_key, stripe.api_base, stripe.enable_telemetry = "sk_test_example", os.environ["STRIPE_API_BASE"], False
@@ -27,14 +27,15 @@ stripe.api_key, stripe.api_base, stripe.enable_telemetry = "sk_test_example", os
 
 
 class StripeServer(ThreadingHTTPServer):
-    """Creates payments, and answers a known idempotency key with the same payment.
+    """A fake Stripe API that creates payments and returns the same payment for a repeated idempotency key.
 
     Attributes:
-        requests: the customer of every request, including repeated and refused ones.
-        rate_limit: it accepts this many requests in any second, and answers the others with 429.
-        retry_after: the ``Retry-After`` header of those answers.
+        requests: the customer of every request, including repeated and rejected ones.
+        rate_limit: the number of requests accepted per second. The others get status 429.
+        retry_after: the ``Retry-After`` header of those responses.
         declined: the customers whose cards are declined.
-        hangs_for: the first request for this customer takes effect, but is never answered. ``hanging`` is set then.
+        hangs_for: a customer whose first request takes effect but gets no response. ``hanging`` is set when that
+            happens.
     """
 
     request_queue_size = 128
@@ -144,8 +145,9 @@ class MailServer(ExitStack):
     """An SMTP server that refuses connections until ``start`` is called. Use it in a ``with`` block.
 
     Attributes:
-        faults: each new connection takes the first of these. ``"busy"`` greets with 421, ``"early_close"`` closes before the greeting,
-            ``"refused_recipient"`` answers RCPT with 450, and ``"late_close"`` accepts the message but closes before its reply.
+        faults: each new connection consumes the first of these. ``"busy"`` greets with 421, ``"early_close"`` closes
+            before the greeting, ``"refused_recipient"`` replies to RCPT with 450, and ``"late_close"`` accepts the
+            message but closes before replying.
     """
 
     def __init__(self) -> None:
@@ -161,7 +163,7 @@ class MailServer(ExitStack):
         controller = self._controller(self, "127.0.0.1", self.port, server_hostname="localhost", ready_timeout=60)
         controller.start()
         self.callback(controller.stop)
-        # The controller makes a connection of its own while it starts, which must not take a fault.
+        # Install the faults only now, because the controller makes a test connection while it starts.
         healthy = controller.factory
         controller.factory = lambda: self._protocol(healthy)
 

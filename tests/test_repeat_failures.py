@@ -1,4 +1,4 @@
-"""``-p tests.repeat_failures``: which failures it excuses, and which not."""
+"""Which failures the ``tests.repeat_failures`` plugin retries, and which remain failures."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""What a user may not do, also where the tests run as the superuser.
+"""Run a program as an unprivileged user, even if the tests run as root.
 
-The work is a program of its own. It imports, and does once what it is about to do, before it calls ``become_anybody``: afterwards it may
-not even read the interpreter's files.
+The program must finish its imports, including lazy ones, before it calls ``drop_privileges``, because afterwards it may
+be unable to read the interpreter's files.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ CANNOT = 77
 ROOT = Path(__file__).resolve().parent.parent
 
 
-def become_anybody() -> int:
-    """Give up the superuser's rights, if this process has them, for good. Returns the user that it is then."""
+def drop_privileges() -> int:
+    """Permanently switch to the user ``nobody`` if this process runs as root. Return the resulting user id."""
     if os.geteuid() == 0:
         try:
             os.setgroups([])
@@ -30,8 +30,8 @@ def become_anybody() -> int:
     return os.geteuid()
 
 
-def run_as_anybody(program: str, *arguments: str) -> str:
-    """What the program prints. Skips the test where no other user can be had, or where the program exits with CANNOT."""
+def run_unprivileged(program: str, *arguments: str) -> str:
+    """Run the program and return its output. The test is skipped if the program exits with the status CANNOT."""
     done = subprocess.run(
         [sys.executable, "-c", program, *arguments],
         cwd=ROOT,
@@ -42,6 +42,6 @@ def run_as_anybody(program: str, *arguments: str) -> str:
         check=False,
     )
     if done.returncode == CANNOT:
-        pytest.skip("the superuser cannot become another user here, or that user has no directory")
+        pytest.skip("root cannot switch to another user here, or that user has no usable directory")
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

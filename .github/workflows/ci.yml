@@ -1,4 +1,4 @@
-# Runs .ci/run. The nightly run matters: another store is tested each day.
+# Runs .ci/run. The nightly run is needed because a different store is tested each day.
 name: CI
 
 on:
@@ -17,14 +17,15 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:
-      # .ci/run installs Debian's packages. The tests of faults make network namespaces, and their killed processes need a reaper.
+      # .ci/run installs Debian packages. The fault tests need privileges to create network namespaces, and an init
+      # process to reap the processes that they kill.
       image: python:3.11-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-          # The test of a rolling update builds an earlier commit.
+          # The rolling upgrade test builds an earlier commit, so it needs the full history.
           fetch-depth: 0
       - uses: mamba-org/setup-micromamba@v2
         with:

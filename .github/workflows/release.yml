@@ -1,4 +1,5 @@
-# A tag such as v0.1.0 tests, builds and publishes a release. Started by hand, it only tests and builds. See docs/contributing.md.
+# Pushing a tag such as v0.1.0 tests, builds and publishes a release. A manual run only tests and builds.
+# See docs/contributing.md.
 name: Release
 
 on:
@@ -42,7 +43,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
-      # The wheels come from the sdist, so they prove that it is complete.
+      # Building the wheels from the sdist proves that the sdist is complete.
       - run: python -m pip install cibuildwheel && cibuildwheel --output-dir dist tenure-*.tar.gz
       - uses: actions/upload-artifact@v4
         with:

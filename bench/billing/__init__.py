@@ -1,1 +1,1 @@
-"""Billing under every fault at once. ``python -m bench.billing --help`` says more."""
+"""A billing workload under many simultaneous faults. See ``python -m bench.billing --help``."""

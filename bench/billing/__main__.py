@@ -1,4 +1,4 @@
-"""The command: its options, its servers, the progress bar and the verdict."""
+"""The command line of the billing benchmark, which starts the servers, shows progress and reports the result."""
 
 from __future__ import annotations
 
@@ -28,23 +28,25 @@ BAR = 30
 ONE_SERVER = "postgresql"
 
 DESCRIPTION = f"""\
-Bills customers through an HTTP service and writes their invoices to PostgreSQL, while everything fails.
+Bills customers through an HTTP service and writes their invoices to PostgreSQL while faults are injected.
 
-{WORKERS} workers are killed, frozen for longer than their leases, and cut off. Raft leaders are killed. Tenants come and go.
-Two more jobs write the same row. Release 2, which also sends receipts, replaces release 1 and is rolled back. The service counts.
+{WORKERS} workers are killed, frozen for longer than their leases, and cut off from the network. Raft leaders are
+killed, and tenants are added and removed. Two more jobs update the same row. Release 2, which also sends receipts,
+replaces release 1 and is then rolled back. The HTTP service counts all charges and receipts.
 
-The exit status is 1 if a charge or a receipt is doubled or lost, an update is lost, or the work comes to a halt.
-With keys it is also 1 if a customer is in doubt, except for a receipt that was open at the rollback: release 1 has no such step.
+The exit status is 1 if a charge or a receipt is duplicated or lost, an update is lost, or the work stalls.
+With idempotency keys it is also 1 if a customer is left in doubt. The exception is a receipt that was in flight
+during the rollback, because release 1 has no such step.
 """
 EPILOG = """\
-It needs Linux, PostgreSQL's programs (Debian: postgresql), and the packages psycopg and pytest.
+Requires Linux, the PostgreSQL server executables (Debian: postgresql), and the packages psycopg and pytest.
 
-    python -m bench.billing --items 1000 --kills 20     a first look
-    python -m bench.billing                             all of it
-    python -m bench.billing --no-keys                   a service that knows no idempotency keys
+    python -m bench.billing --items 1000 --kills 20     a quick run
+    python -m bench.billing                             the full run
+    python -m bench.billing --no-keys                   a service that does not support idempotency keys
     python -m bench.billing --items 10000 --kills 100 --connect postgresql
-                                                        no nodes: the new PostgreSQL server is the only one
-    python -m bench.billing.compare                     a table with redis-py's Lock and DBOS
+                                                        use the new PostgreSQL server as the backend instead of Raft
+    python -m bench.billing.compare                     compare with redis-py's Lock and DBOS
 """
 
 
@@ -54,9 +56,9 @@ def parse() -> argparse.Namespace:
     add("--items", type=int, default=100_000, help="customers to bill (default 100000)")
     add("--kills", type=int, default=1000, help="SIGKILLs of workers (default 1000)")
     add("--freezes", type=int, help="SIGSTOPs that outlast the lease (default 1 + kills / 50)")
-    add("--cuts", type=int, help="times that a worker is cut off from a coordinator on TCP (default 1 + kills / 100)")
-    add("--node-kills", type=int, help="SIGKILLs of the raft leader, without --connect (default 1 + kills / 100)")
-    add("--no-keys", action="store_true", help="the service charges at every call")
+    add("--cuts", type=int, help="network partitions between a worker and the backend (default 1 + kills / 100)")
+    add("--node-kills", type=int, help="SIGKILLs of the Raft leader, without --connect (default 1 + kills / 100)")
+    add("--no-keys", action="store_true", help="the service ignores idempotency keys and charges on every call")
     add("--item-concurrency", type=int, default=1, metavar="N", help="concurrent items in each loop (default 1)")
     add("--lease", type=int, default=3, metavar="S", help="the lease time in seconds (default 3)")
     add("--latency", type=float, default=0.02, metavar="S", help="seconds that a call takes (default 0.02)")
@@ -65,25 +67,23 @@ def parse() -> argparse.Namespace:
         type=float,
         default=0.003,
         metavar="SHARE",
-        help="of the calls, which get no answer (default 0.003)",
+        help="fraction of calls that take effect but get no response (default 0.003)",
     )
-    add("--no-restart", action="store_true", help="a killed worker never returns; needs --billing-only")
-    add("--billing-only", action="store_true", help="one release, and no jobs on the shared row")
+    add("--no-restart", action="store_true", help="do not restart killed workers; requires --billing-only")
+    add("--billing-only", action="store_true", help="skip the deployment and the jobs that update the shared row")
     add(
         "--calm",
         action="store_true",
-        help="measure speed: --billing-only without faults or latency, and all tenants at once",
+        help="measure speed: --billing-only without faults or latency, with all tenants concurrently",
     )
-    add("--system", choices=("tenure", "redis", "dbos"), default="tenure", help="the other two imply --billing-only")
-    add(
-        "--patience", type=int, default=60, metavar="S", help="give up when nobody was charged for so long (default 60)"
-    )
-    add("--no-fsync", action="store_true", help="the new nodes and their database do not wait for the disk")
-    add("--seed", type=int, default=1, help="of the faults' moments and victims (default 1)")
+    add("--system", choices=("tenure", "redis", "dbos"), default="tenure", help="redis and dbos imply --billing-only")
+    add("--patience", type=int, default=60, metavar="S", help="give up after this long without a charge (default 60)")
+    add("--no-fsync", action="store_true", help="disable fsync for the new nodes and the new database")
+    add("--seed", type=int, default=1, help="seed for the timing and targets of faults (default 1)")
     add(
         "--connect",
         metavar="TARGET",
-        help="raft nodes or a store's URL, with no jobs in it yet (default: three new nodes)",
+        help="Raft nodes or the URL of a store, which must have no jobs yet (default: three new nodes)",
     )
     add("--database", metavar="URL", help="an empty PostgreSQL database for the invoices (default: a new server)")
     add("--keep", type=Path, metavar="DIR", help="a new directory for the logs")
@@ -98,16 +98,16 @@ def parse() -> argparse.Namespace:
     if options.item_concurrency < 1 or (options.item_concurrency > 1 and options.system != "tenure"):
         parser.error("--item-concurrency must be at least 1, and applies only to tenure")
     if options.no_fsync and (options.connect or options.system != "tenure"):
-        parser.error("--no-fsync is for new nodes: leave out --connect and --system")
+        parser.error("--no-fsync only applies to new nodes, so it cannot be combined with --connect or --system")
     for name, kills_for_one in (("freezes", 50), ("cuts", 100), ("node_kills", 100)):
         if getattr(options, name) is None:
             setattr(options, name, 1 + options.kills // kills_for_one)
     if options.items < max(200, 10 * options.kills):
-        parser.error("give at least 200 items, and 10 for each kill")
+        parser.error("--items must be at least 200, and at least 10 per kill")
     if options.connect == "local":
-        parser.error("the workers are processes, and cannot share local: give nodes or a URL")
+        parser.error("worker processes cannot share the local backend; pass Raft nodes or a URL to --connect")
     if options.connect == ONE_SERVER and options.database:
-        parser.error("--connect postgresql starts a server: with --database, give --connect a URL")
+        parser.error("--connect postgresql starts its own server; with --database, pass a URL to --connect")
     return options
 
 
@@ -118,7 +118,7 @@ def draw(director: Director, charged: int, end: str = "") -> None:
 
 
 def direct(director: Director) -> tuple[list[RunState], bool]:
-    """Returns the runs in doubt, and whether all others are done. If not, the work has come to a halt."""
+    """Run until the work finishes or stalls. Return the runs in doubt, and whether all other runs finished."""
     charged, moved_at, next_look = 0, time.monotonic(), 0.0
     while (now := time.monotonic()) < moved_at + director.options.patience:
         director.step()
@@ -131,7 +131,7 @@ def direct(director: Director) -> tuple[list[RunState], bool]:
                 draw(director, charged, "\n")
                 return doubts, True
         time.sleep(0.01)
-    say(f"\nnobody was charged for {director.options.patience} s", sys.stderr)
+    say(f"\nno customer was charged for {director.options.patience} s", sys.stderr)
     left = list(director.coordinator.jobs.runs("billing")) if director.coordinator else []
     for run in left:
         if run.state != "in_doubt":
@@ -144,13 +144,13 @@ def percentiles(seconds: list[float]) -> str:
 
 
 def judge(director: Director, doubts: list[RunState], seconds: float) -> bool:
-    """Print the figures, and return whether the promises were kept."""
+    """Print the results, and return whether the guarantees held."""
 
     def column(query: str) -> list[Any]:
         return [row[0] for row in director.database.execute(query)]
 
     service, keys = director.service, not director.options.no_keys
-    # With keys, release 2 would have repeated these calls. Release 1 cannot.
+    # Release 2 would have retried these calls with their idempotency keys, but release 1 has no such step.
     rolled_back = [
         run
         for run in doubts
@@ -171,7 +171,7 @@ def judge(director: Director, doubts: list[RunState], seconds: float) -> bool:
         "receipts lost": len(set(by_release_2) - set(service.receipts)),
         "lost updates of the shared row": column("SELECT (SELECT count(*) FROM writes) - total FROM totals")[0],
     }
-    # Without the start, and the end, when some loops are done.
+    # Exclude the ramp-up, and the end, when some loops have already finished.
     busy = service.charged_at[len(service.charged_at) // 10 : len(service.charged_at) * 8 // 10]
     takeovers = director.takeovers(quiet=False)
     figures = {
@@ -179,32 +179,32 @@ def judge(director: Director, doubts: list[RunState], seconds: float) -> bool:
         **harm,
         "in doubt": found.in_doubt,
         "receipts left in doubt by the rollback": len(rolled_back),
-        "repeats that a key stopped": service.repeats,
+        "retries deduplicated by key": service.repeats,
         **{f"updates by {job}": column("SELECT job FROM writes").count(job) for job in ("aggregate", "backfill")},
         "invoices by release 2": len(by_release_2),
         **director.happened,
         "takeover after a kill, p50 and p99": percentiles(takeovers),
-        "takeover amid kills alone, p50 and p99": percentiles(director.takeovers(quiet=True)),
+        "takeover without other faults, p50 and p99": percentiles(director.takeovers(quiet=True)),
         "longest takeover": f"{takeovers[-1]:.2f} s" if takeovers else "none",
-        "items a second": f"{len(busy) / (busy[-1] - busy[0]):.0f}" if len(busy) > 1 else "0",
+        "items per second": f"{len(busy) / (busy[-1] - busy[0]):.0f}" if len(busy) > 1 else "0",
         "time": f"{seconds:.0f} s",
-        "load of the machine": f"{os.getloadavg()[1]:.1f}",
+        "load average": f"{os.getloadavg()[1]:.1f}",
     }
     say("\n".join(f"{name}: {value}" for name, value in figures.items()))
     return not (any(harm.values()) or (found.in_doubt and keys))
 
 
 def start_servers(stack: ExitStack, options: argparse.Namespace, directory: Path) -> NodeGroup | None:
-    """Start what the options do not name, and write its addresses into them."""
+    """Start the servers that the options do not specify, and store their addresses in the options."""
     if options.system != "tenure":
         install.libraries("job-peers", (options.system,))
-        # The fork server imports the library, and finds it only here.
+        # The fork server must import the library, and can only find it through PYTHONPATH.
         os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
     if options.database is None:
         (port,) = free_ports(1)
         options.database = stack.enter_context(running_postgres(None if options.no_fsync else port))
         if options.connect == ONE_SERVER or options.system == "dbos":
-            # On TCP, so that a worker can be cut off from it.
+            # Use TCP, so that a worker can be cut off from the server.
             options.connect = f"postgresql://shop@127.0.0.1:{port}/postgres"
     if options.system == "redis" and not options.connect:
         options.connect = f"redis://{stack.enter_context(servers.redis(directory))()}"

@@ -1,4 +1,4 @@
-"""The application's tables, and the comparison of them with the service's charges."""
+"""The application's tables, and their reconciliation with the charges that the service recorded."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CREATE TABLE writes (job text NOT NULL);
 
 @dataclass(frozen=True)
 class Count:
-    """Numbers of customers."""
+    """The number of customers with each outcome."""
 
     once: int
     twice: int
@@ -28,7 +28,7 @@ class Count:
 def count(
     owing: Iterable[int], charges: Mapping[int, int], invoiced: Collection[int], listed: Collection[int]
 ) -> Count:
-    """Judge a run. A customer whose tenant has left owes nothing, but a charge that was made needs its invoice."""
+    """Count the outcomes. A customer whose tenant has left owes nothing, but every charge needs an invoice."""
     finished = {customer for customer in charges if customer in invoiced}
     lost = {*owing, *charges, *invoiced} - finished - set(listed)
     twice = sum(times > 1 for times in charges.values())

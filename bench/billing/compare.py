@@ -1,4 +1,4 @@
-"""``python -m bench.billing.compare``: the same customers and faults for tenure, redis-py's ``Lock`` and DBOS, in one table."""
+"""Run the billing benchmark with tenure, redis-py's ``Lock`` and DBOS, and print the results as one table."""
 
 from __future__ import annotations
 
@@ -17,20 +17,21 @@ ROWS = {
     "DBOS": ["--system=dbos"],
 }
 FAULTS_HEAD = (
-    "twice, with keys", "twice, without", "in doubt, without", "lost", "goes on after a kill, p50 and p99", "if the worker never returns",
+    "duplicates, with keys", "duplicates, no keys", "in doubt, no keys", "lost",
+    "takeover after a kill, p50 and p99", "takeover without a restart",
 )  # fmt: skip
-SPEED_HEAD = ("items a second", "times DBOS's")
+SPEED_HEAD = ("items per second", "relative to DBOS")
 PATIENCE_S = 20
 
 
 def run(*arguments: str) -> dict[str, str]:
-    """The figures of one run. Its exit status only says whether they are all zero."""
+    """Run the benchmark and return its figures. The exit status is ignored, because duplicates are a valid result."""
     say(" ".join(["python -m bench.billing", *arguments]), sys.stderr)
     done = subprocess.run(
         [sys.executable, "-m", "bench.billing", *arguments], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False
     )
     if not done.stdout:
-        raise SystemExit("that run has failed")
+        raise SystemExit("the benchmark failed without printing results")
     return dict(line.split(": ") for line in done.stdout.splitlines())
 
 
@@ -44,15 +45,15 @@ def under_faults(row: list[str], options: argparse.Namespace) -> list[str]:
         no_keys["charged twice"],
         no_keys["in doubt"],
         str(int(keys["lost"]) + int(no_keys["lost"])),
-        keys["takeover amid kills alone, p50 and p99"],
+        keys["takeover without other faults, p50 and p99"],
         gone["longest takeover"] if gone["lost"] == "0" else f"{gone['lost']} of 600 still wait after {PATIENCE_S} s",
     ]
 
 
 def speeds(options: argparse.Namespace) -> dict[str, list[str]]:
-    """The libraries take turns, and each ratio is taken within one round."""
+    """Measure the libraries in turn, and compute each ratio within one round."""
     rounds = [
-        {name: float(run(*row, "--calm", f"--items={options.items}")["items a second"]) for name, row in ROWS.items()}
+        {name: float(run(*row, "--calm", f"--items={options.items}")["items per second"]) for name, row in ROWS.items()}
         for _ in range(options.rounds)
     ]
     cells = {}
@@ -71,7 +72,7 @@ def main() -> None:
     parser.add_argument("--items", type=int, default=3000, help="customers in each run (default 3000)")
     parser.add_argument("--kills", type=int, default=30, help="SIGKILLs in each run with faults (default 30)")
     parser.add_argument("--rounds", type=int, default=3, help="runs without faults, for each library (default 3)")
-    parser.add_argument("--seed", type=int, default=1, help="of the faults' moments and victims (default 1)")
+    parser.add_argument("--seed", type=int, default=1, help="seed for the timing and targets of faults (default 1)")
     parser.add_argument("--only", choices=("faults", "speed"), help="measure only these columns")
     options = parser.parse_args()
     install.libraries("job-peers", ("dbos", "redis"))

@@ -1,6 +1,7 @@
-"""Cuts this process off from its coordinator, whatever the client library is. It needs Linux, but no privileges.
+"""Cut this process off from its backend, whichever client library it uses. This needs Linux, but not root.
 
-A socket filter makes the kernel drop all that arrives on the process's TCP connections. Python's own attempts to connect fail.
+A socket filter makes the kernel drop all incoming packets on the process's TCP connections, and an audit hook makes new
+connections from Python fail.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class Network:
             raise OSError(errno.ENETUNREACH, "this worker is cut off")
 
     def _keep_cut(self) -> None:
-        # Again and again, for libraries that connect without Python.
+        # Reapply the filter continuously, because C libraries can open connections without triggering the hook.
         while time.monotonic() < self._until:
             self._set_on_all(SO_ATTACH_FILTER, _DROP_ALL)
             time.sleep(0.01)

@@ -1,4 +1,7 @@
-"""Starts the workers, and does them harm. Faults are due at numbers of charges, so a slow machine gets as many as a fast one."""
+"""Start the workers and inject the faults.
+
+Faults are scheduled by the number of charges instead of by time, so a slow machine gets as many as a fast one.
+"""
 
 from __future__ import annotations
 
@@ -24,19 +27,19 @@ from tenure.jobs import RunState
 from tenure.testing import NodeGroup
 
 TENANTS = 24
-# So many tenants are billed at a time.
-ABREAST = 6
-# These come besides the others, and leave before all their customers are billed.
+# The number of tenants that are billed concurrently.
+CONCURRENT_TENANTS = 6
+# These additional tenants leave before all their customers are billed.
 LEAVING = (101, 102)
-# Each fault comes within this share of the charges, so that it meets work.
+# All faults occur within this fraction of the charges, so that work is still in progress.
 FAULTS_UNTIL = 0.85
 TICK_S = 0.1
-# Returns False if it must be tried again.
+# An event returns False if it could not happen yet and must be retried.
 Event = Callable[[], bool]
 
 
 class Director:
-    """One run. ``happened`` counts the faults that took place."""
+    """Drives one run of the benchmark. ``happened`` counts the faults that were injected."""
 
     def __init__(
         self,
@@ -63,20 +66,20 @@ class Director:
         self._workers = Workers(shop, service, self._chance, log)
         self._timers: list[tuple[float, Callable[[], object]]] = []
         self._tenants: set[int] = set()
-        # The ticks in which a fault other than a kill was under way.
+        # The ticks during which a fault other than a kill was active.
         self._troubled: set[int] = set()
         self._deploying = False
         self._events = sorted(self._plan(), key=lambda event: event[0])
 
     def _plan(self) -> list[tuple[float, Event]]:
         options = self.options
-        tenants, abreast = (WORKERS * AT_ONCE,) * 2 if options.calm else (TENANTS, ABREAST)
+        tenants, concurrent = (WORKERS * AT_ONCE,) * 2 if options.calm else (TENANTS, CONCURRENT_TENANTS)
         events: list[tuple[float, Event]] = []
         for tenant in range(tenants):
             ids = range(options.items * tenant // tenants + 1, options.items * (tenant + 1) // tenants + 1)
             events.append(
                 (
-                    max(0, tenant - abreast + 1) * options.items / tenants * FAULTS_UNTIL,
+                    max(0, tenant - concurrent + 1) * options.items / tenants * FAULTS_UNTIL,
                     partial(self._come, tenant, ids),
                 )
             )
@@ -89,14 +92,14 @@ class Director:
             for place in range(WORKERS):
                 events.append(((0.25 + place / 20) * options.items, partial(self._deploy, place, 2)))
                 events.append(((0.6 + place / 20) * options.items, partial(self._deploy, place, 1)))
-            # Together with the last deployment: without it, nobody may be charged any more.
+            # Schedule this together with the last deployment, because billing may stall until it happens.
             events.append((events[-1][0], self._hand_back))
         faults = [self._kill] * options.kills + [self._freeze] * options.freezes + [self._cut_off] * options.cuts
         faults += [self._kill_node] * (options.node_kills if self.group else 0)
         return events + [(self._chance.uniform(0.02, FAULTS_UNTIL) * options.items, fault) for fault in faults]
 
     def step(self) -> None:
-        """Do what is due, and replace the workers that have ended."""
+        """Trigger the events that are due, and replace the workers that have exited."""
         now, charged = time.monotonic(), len(self.service.charges)
         if self._timers or self._deploying:
             self._troubled.add(int(now / TICK_S))
@@ -108,7 +111,9 @@ class Director:
             self._events = [(at, event) for at, event in self._events if at > charged or not event()]
 
     def takeovers(self, *, quiet: bool) -> list[float]:
-        """Seconds from a kill until a run goes on, sorted. ``quiet``: only where nothing but kills happened meanwhile."""
+        """Return the sorted seconds from a kill until its run resumed. ``quiet`` excludes overlaps with
+        other faults.
+        """
         return sorted(
             end - start
             for start, end in self.service.takeovers
@@ -116,7 +121,7 @@ class Director:
         )
 
     def doubts(self) -> list[RunState] | None:
-        """The runs in doubt, once nothing else is left to do. Until then None."""
+        """Return the runs in doubt once all other work has finished, and None until then."""
         if self._timers:
             return None
         if self.coordinator is None:
@@ -169,7 +174,7 @@ class Director:
 
     def _cut_off(self) -> bool:
         if victim := self._strike("cut-offs", signal.SIGUSR1, 2 * self.options.lease):
-            # It ends by itself. The timer says that it is under way.
+            # The partition ends by itself. The timer only marks it as active.
             self._timers.append((victim.spared_until, lambda: None))
         return victim is not None
 
@@ -180,7 +185,7 @@ class Director:
         leader = self.group.leader()
         leader.kill()
         self._timers.append((time.monotonic() + 1, leader.start))
-        self.happened["killed raft leaders"] += 1
+        self.happened["killed Raft leaders"] += 1
         return True
 
     def _deploy(self, place: int, release: int) -> bool:
@@ -190,7 +195,7 @@ class Director:
         return True
 
     def _hand_back(self) -> bool:
-        """What an operator does after the rollback: give the runs of release 2 to release 1."""
+        """Reassign the runs of release 2 to release 1, as an operator would after the rollback."""
         assert self.coordinator is not None
         if any(worker.ending for worker in self._workers.current):
             return False

@@ -1,4 +1,4 @@
-"""The payment service. It keeps the books by which a run is judged, and knows nothing of tenure."""
+"""A fake payment service that records every charge. It is independent of tenure, so it can verify a run."""
 
 from __future__ import annotations
 
@@ -12,20 +12,21 @@ from socketserver import StreamRequestHandler, ThreadingTCPServer
 
 
 class Payments(ThreadingTCPServer):
-    """Answers ``POST /EFFECT/TENANT/CUSTOMER/WORKER/KEY`` with the number of the charge or receipt.
+    """Responds to ``POST /EFFECT/TENANT/CUSTOMER/WORKER/KEY`` with the number of the charge or receipt.
 
     Args:
-        unanswered: this share of the calls has its effect, but gets no answer.
+        unanswered: the fraction of calls that take effect but get no response.
 
     Attributes:
-        charges, receipts: how many each customer got.
+        charges, receipts: the count per customer.
         charged_at: the time of each charge.
-        repeats: the calls that a known key has made harmless.
-        last_caller: by tenant, the worker that called last.
-        takeovers: the time of a kill, and of the next call for a tenant of the killed worker.
-        down: while this is set, calls have no effect and get no answer. ``dropped`` counts them.
-        limiting: while this is set, calls get HTTP 429, every second one with ``Retry-After``. ``refused`` has their tenants.
-        hangs_next: the next new charge for whose tenant this is true hangs until ``hang_ends`` is set. ``hung`` has their customers.
+        repeats: the number of calls that were deduplicated by their idempotency key.
+        last_caller: maps each tenant to the worker that made its latest call.
+        takeovers: pairs of the time of a kill and the time of the next call for one of that worker's tenants.
+        down: while set, calls have no effect and get no response. ``dropped`` counts them.
+        limiting: while set, calls get HTTP 429, every other one with ``Retry-After``. ``refused`` lists their tenants.
+        hangs_next: a predicate on the tenant. The next new charge that matches hangs until ``hang_ends`` is set, and
+            its customer is added to ``hung``.
     """
 
     request_queue_size = 1024
@@ -91,12 +92,12 @@ class Payments(ThreadingTCPServer):
 
 
 class _Handler(StreamRequestHandler):
-    """HTTP/1.1 for requests without a body. ``http.server`` would cost more than the libraries that are measured."""
+    """A minimal HTTP/1.1 handler, because ``http.server`` would use more CPU than the libraries being measured."""
 
     server: Payments
 
     def handle(self) -> None:
-        # Callers are killed.
+        # A client may be killed at any moment.
         with suppress(ConnectionError):
             for line in self.rfile:
                 if line.startswith(b"POST ") and not self._answer(line.split()[1].decode()):

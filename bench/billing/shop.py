@@ -1,4 +1,4 @@
-"""What the application has besides its job library: its settings, its database and its payment service."""
+"""The parts of the application that do not depend on the job library: settings, database and payment client."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ import psycopg
 
 from bench.billing.cut_off import Network
 
-# Loops that one worker runs at once.
+# The number of loops that one worker runs concurrently.
 AT_ONCE = 4
-# A worker's threads share this many connections to the database, because the server has too few for one each.
+# A worker's threads share this many database connections, because the server does not allow one per thread.
 CONNECTIONS = 8
 _mine = threading.local()
 _free = threading.Semaphore(CONNECTIONS)
@@ -27,7 +27,7 @@ _idle: queue.SimpleQueue[psycopg.Connection[Any]] = queue.SimpleQueue()
 
 
 class TooManyRequests(Exception):
-    """The service has answered with HTTP 429."""
+    """The service responded with HTTP 429."""
 
     def __init__(self, retry_after: str | None) -> None:
         super().__init__(f"Retry-After: {retry_after}")
@@ -36,16 +36,16 @@ class TooManyRequests(Exception):
 
 @dataclass(frozen=True)
 class Shop:
-    """One worker's view of the application.
+    """The application's settings and services for one worker.
 
     Attributes:
-        program: the module whose function ``work`` is the worker's code.
-        connect: the address of the library's server.
-        port: of the payment service.
-        place: the same for a worker and all that replace it.
-        serial: different for each process.
-        billing_only: leave out the two jobs that write the same row.
-        call_timeout: the seconds after which a call of the service fails. None: it waits for ever.
+        program: the module whose ``work`` function the worker runs.
+        connect: the address of the job library's backend.
+        port: the port of the payment service.
+        place: the worker's index, which its replacements inherit.
+        serial: a number that is unique to each process.
+        billing_only: skip the two jobs that update the same row.
+        call_timeout: the timeout in seconds for a call to the service, or None for no timeout.
     """
 
     program: str
@@ -62,7 +62,7 @@ class Shop:
     serial: int = 0
 
     def work(self, log: str) -> None:
-        """Be a worker, until TERM. SIGUSR1 cuts it off for two lease times."""
+        """Run the worker until SIGTERM. SIGUSR1 cuts it off from the network for twice the lease time."""
         with open(log, "a") as file:
             os.dup2(file.fileno(), 1)
             os.dup2(file.fileno(), 2)
@@ -72,7 +72,7 @@ class Shop:
         importlib.import_module(self.program).work(self)
 
     def sql(self, statement: str, *values: object) -> list[Any]:
-        """Each statement is a transaction, so a frozen worker holds no row locks. Returns the first column."""
+        """Run a statement and return the first column. It autocommits, so that a frozen worker holds no row locks."""
         with _free:
             try:
                 database = _idle.get_nowait()
@@ -93,7 +93,7 @@ class Shop:
         )
 
     def post(self, effect: str, tenant: int, customer: int, key: str) -> int:
-        """Ask the service for a ``charge`` or a ``receipt``, and return its number."""
+        """Request a ``charge`` or a ``receipt`` from the service, and return its number."""
         if not hasattr(_mine, "service"):
             _mine.service = HTTPConnection("127.0.0.1", self.port, timeout=self.call_timeout)
         try:

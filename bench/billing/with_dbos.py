@@ -1,6 +1,7 @@
-"""The application with DBOS: a workflow for each tenant on a queue, and a step for each call.
+"""The application on DBOS, with a queued workflow for each tenant and a step for each call.
 
-It runs without Conductor, as DBOS documents for several servers: each worker has an executor id, and gets it again after a restart.
+It runs without Conductor, in the way DBOS documents for multiple servers: each worker has an executor id that it keeps
+across restarts.
 """
 
 from __future__ import annotations

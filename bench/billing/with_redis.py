@@ -1,6 +1,6 @@
-"""The application with redis-py's ``Lock``: a lock with a timeout for each tenant, renewed before each customer.
+"""The application on redis-py's ``Lock``, with one expiring lock per tenant that is renewed before each customer.
 
-A lock remembers no progress. So the newest invoice is the cursor, and the customer's number is the idempotency key.
+A lock does not store progress, so the newest invoice serves as the cursor and the customer id as the idempotency key.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import redis
 
 from bench.billing.shop import AT_ONCE, Shop
 
-# As often as a blocking ``Lock`` asks by default.
+# The default polling interval of a blocking ``Lock``.
 SLEEP_S = 0.1
 CURSOR = "SELECT max(customer) FROM invoices JOIN customers ON id = customer WHERE tenant = %s"
 

@@ -1,4 +1,4 @@
-"""The application, as a user of tenure writes it. Release 2 has a further step: it sends a receipt."""
+"""The application on tenure. Release 2 adds a step that sends a receipt."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def work(shop: Shop) -> None:
 
 
 def add_one(shop: Shop, job: str) -> None:
-    """Read, think, write. If two of these overlap and both write, the total ends below the number of writes."""
+    """Increment the total with a slow read-modify-write. A lost update leaves it below the number of writes."""
     token = tenure.assert_leader("totals").token
     for total in shop.sql("UPDATE totals SET token = %s WHERE token <= %s RETURNING total", token, token):
         time.sleep(0.1)

@@ -1,4 +1,4 @@
-"""The worker processes of a benchmark: starts them, sends them signals, and replaces those that were told to end."""
+"""Start and signal the worker processes of a benchmark, and replace those that were stopped on purpose."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from bench.billing.shop import Shop
 WORKERS = 3
 # A worker counts as working if it has called the service this recently.
 WORKING_S = 0.3
-# tenure imports these when it connects. The fork server does it once for all workers.
+# tenure imports these when it connects, so let the fork server import them once for all workers.
 BACKENDS = ("tenure.cluster.client.backend", "tenure.stores.backend", "tenure.stores.providers.postgresql")
 
 
 @dataclass
 class Worker:
-    """``spared_until``: it is frozen or cut off until then. Infinite once it was told to end."""
+    """A worker process. It is frozen or cut off until ``spared_until``, which is infinite once it is being stopped."""
 
     serial: int
     process: BaseProcess
@@ -44,7 +44,7 @@ class Worker:
 
 
 class Workers:
-    """``current`` and ``releases`` are indexed by a worker's place, which its replacement inherits."""
+    """All workers. ``current`` and ``releases`` are indexed by the worker's place, which its replacement inherits."""
 
     def __init__(self, shop: Shop, service: Payments, chance: random.Random, log: Path) -> None:
         self._shop, self._service, self._chance, self._log = shop, service, chance, log
@@ -61,16 +61,16 @@ class Workers:
         return Worker(shop.serial, process)
 
     def supervise(self, *, restart: bool = True) -> None:
-        """Replace the workers that have ended. Exits if one has ended although it was not told to."""
+        """Replace the workers that have exited. Abort the benchmark if one exited unexpectedly."""
         for place, worker in enumerate(self.current):
             if (status := worker.process.exitcode) is not None:
                 if not worker.ending:
-                    raise SystemExit(f"a worker ended by itself with status {status}:\n{self._log.read_text()[-3000:]}")
+                    raise SystemExit(f"a worker exited unexpectedly ({status}):\n{self._log.read_text()[-3000:]}")
                 if restart:
                     self.current[place] = self._start(place)
 
     def strike(self, number: int, spared_s: float = math.inf) -> Worker | None:
-        """Send a signal to a worker that is working. Returns None if there is none at present."""
+        """Send a signal to a random busy worker and return it, or return None if no worker is busy."""
         now, called_at = time.monotonic(), self._service.called_at
         working = [
             each for each in self.current if now - called_at.get(each.serial, 0) < WORKING_S and each.spared_until < now

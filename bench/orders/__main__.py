@@ -1,4 +1,4 @@
-"""The command: it starts PostgreSQL and the shop's processes, kills them, and counts the outcome."""
+"""Start PostgreSQL and the shop's processes, kill them repeatedly, and count the outcomes."""
 
 from __future__ import annotations
 
@@ -26,28 +26,30 @@ SUBMITTERS: Final = 2
 KILLED_UNTIL: Final = 0.85
 
 DESCRIPTION = f"""\
-Checks that transactions lose and repeat nothing when processes are killed.
+Checks that transactional submits and steps are neither lost nor repeated when processes are killed.
 
-{SUBMITTERS} processes insert orders, and submit a run for each in the same transaction. Every fifth transaction is rolled back.
-{WORKERS} workers write a credit and a receipt for each order, in two steps with connection=. Submitters and workers get SIGKILL in turn.
+{SUBMITTERS} processes insert orders and submit a run for each in the same transaction. Every fifth transaction is
+rolled back. {WORKERS} workers write a credit and a receipt for each order, in two steps that use connection=.
+Submitters and workers are killed in turn with SIGKILL.
 
-The exit status is 0 if no order was lost or credited twice, no run is in doubt or open, and no rolled-back order has a run.
+The exit status is 0 if no order was lost or credited twice, no run is unfinished or in doubt, and no rolled-back
+order has a run.
 """
 EPILOG = """\
-It starts its own PostgreSQL server, and needs PostgreSQL's programs and the packages pytest and psycopg.
+Starts its own PostgreSQL server. Requires the PostgreSQL server executables and the packages pytest and psycopg.
 
     python -m bench.orders                           2,000 orders and 50 kills
-    python -m bench.orders --orders 100 --kills 4    a first look
+    python -m bench.orders --orders 100 --kills 4    a quick run
 """
 
 
 def parse() -> argparse.Namespace:
     parser = argument_parser("bench.orders", DESCRIPTION, EPILOG)
     add = parser.add_argument
-    add("--orders", type=int, default=2000, help="how many, including those that are rolled back (default 2000)")
+    add("--orders", type=int, default=2000, help="number of orders, including rolled-back ones (default 2000)")
     add("--kills", type=int, default=50, help="SIGKILLs of submitters and workers together (default 50)")
     add("--patience", type=int, default=90, metavar="S", help="give up if the work stops for this long (default 90)")
-    add("--seed", type=int, default=1, help="chooses the killed processes and the moments (default 1)")
+    add("--seed", type=int, default=1, help="seed for the timing and targets of kills (default 1)")
     options = parser.parse_args()
     if options.orders < SUBMITTERS or options.kills < 0:
         parser.error(f"--orders must be at least {SUBMITTERS}, and --kills must not be negative")
@@ -55,7 +57,7 @@ def parse() -> argparse.Namespace:
 
 
 class Processes:
-    """The shop's submitters and workers, by their arguments."""
+    """The shop's submitter and worker processes, keyed by their command-line arguments."""
 
     def __init__(self, url: str, orders: int) -> None:
         self._url = url
@@ -85,7 +87,7 @@ class Processes:
 
 
 def disturb(options: argparse.Namespace, db: Any, coordinator: tenure.Coordinator, processes: Processes) -> None:
-    """Kill processes as the work advances. Returns when it is done, or has stopped."""
+    """Kill processes as the work progresses, until it has finished or stalled."""
     chance, expected = random.Random(options.seed), options.orders - options.orders // ROLLED_BACK_EVERY
     receipts, progress_at = 0, time.monotonic()
     while time.monotonic() < progress_at + options.patience:

@@ -11,7 +11,7 @@ import psycopg
 
 import tenure
 
-# No constraint prevents a second credit.
+# There is deliberately no unique constraint, so that a duplicate credit would be visible.
 TABLES: Final = """CREATE TABLE orders (id integer PRIMARY KEY);
     CREATE TABLE credits (id serial, order_id integer);
     CREATE TABLE receipts (order_id integer, credit_id integer)"""
@@ -19,7 +19,7 @@ ROLLED_BACK_EVERY: Final = 5
 LEASE_S: Final = 3
 # Time spent inside each transaction, so that many kills hit one.
 WORK_S: Final = 0.02
-# Submitters stay this close to the workers, so that both are busy until the end.
+# Submitters stay at most this many orders ahead of the workers, so that both are busy until the end.
 BACKLOG: Final = 40
 
 
@@ -41,7 +41,7 @@ def fulfil_job(coordinator: tenure.Coordinator, url: str) -> tenure.jobs.Job[Any
 
 
 def place_orders(job: tenure.jobs.Job[Any], url: str, numbers: range) -> None:
-    """A committed order is never submitted again, so a run that was lost stays lost."""
+    """Place the remaining orders. A committed order is never resubmitted, so that a lost run would be noticed."""
     with psycopg.connect(url, autocommit=True) as db:
         placed = [number for (number,) in db.execute("SELECT id FROM orders") if number in numbers]
         for number in numbers[numbers.index(max(placed)) + 1 :] if placed else numbers:

@@ -1,4 +1,4 @@
-"""Compares tenure with Redis, PostgreSQL, etcd, ZooKeeper and their locks on this machine, and writes ``docs/performance.md``."""
+"""Compare tenure with the locks of Redis, PostgreSQL, etcd and ZooKeeper, and update ``docs/performance.md``."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from bench.report import ROOT, argument_parser, say, surroundings
 
 ROUNDS = 5
 SECONDS = 1.0
-# The part "stores" has many rows, and is meant to be run often.
+# The "stores" part uses fewer and shorter rounds, because it has many rows and is meant to be run often.
 STORE_ROUNDS = 3
 STORE_SECONDS = 0.6
 QUICK_SECONDS = 0.3
@@ -30,26 +30,26 @@ PACKAGES = ("uvloop", "redis", "hiredis", "psycopg", "tooz", "celery-redbeat", "
 SAVED = install.HOME / "parts.json"
 
 DESCRIPTION = """\
-Compares tenure with Redis, PostgreSQL, etcd, ZooKeeper and their locks on this machine.
+Compares tenure with the locks of Redis, PostgreSQL, etcd and ZooKeeper on this machine.
 
-It starts the servers on loopback, measures them in turns, stops them, and writes the tables and plots of docs/performance.md.
-Each part takes two to five minutes. Use an idle machine.
+It starts the servers on the loopback interface, measures them in turn, and updates the tables and plots of
+docs/performance.md. Each part takes two to five minutes. Use an idle machine.
 """
 EPILOG = """\
-The first run gets what is missing into build/peers: etcd and ZooKeeper with apt-get, redis-server and Java with micromamba, and the
-Python clients with pip. A redis-server, etcd or java on your PATH is used instead. Nothing is installed in the system.
-PostgreSQL and pytest must be installed already.
+The first run downloads missing software into build/peers: etcd and ZooKeeper with apt-get, redis-server and Java with
+micromamba, and the Python clients with pip. A redis-server, etcd or java on your PATH is used instead. Nothing is
+installed system-wide. PostgreSQL and pytest must already be installed.
 
-    python -m bench.peers                            everything, and the page
-    python -m bench.peers --part stores              only PostgreSQL and Redis, and their section of the page
-    python -m bench.peers --part kill                one part; the page is written once every part has run
-    python -m bench.peers --quick                    one short round, which is only printed
-    python -m bench.peers --quick --only redis       only tenure and Redis
+    python -m bench.peers                            run everything and update the page
+    python -m bench.peers --part stores              run only PostgreSQL and Redis, and update their section
+    python -m bench.peers --part kill                run one part; the page is updated once every part has run
+    python -m bench.peers --quick                    run one short round and only print the results
+    python -m bench.peers --quick --only redis       compare only tenure and Redis
 """
 
 
 def measure(group: Group, system: str, leader: Leader, seconds: float) -> page.Figures | None:
-    """One measurement in a process of its own, or None if it failed."""
+    """Run one measurement in a separate process. Return its figures, or None if it failed."""
     command = [sys.executable, "-m", f"bench.peers.{group.client}", system, leader(), *group.arguments, str(seconds)]
     try:
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=MEASURED_WITHIN_S, check=True)
@@ -64,16 +64,16 @@ def measure(group: Group, system: str, leader: Leader, seconds: float) -> page.F
 
 
 def measure_distant(group: Group, system: str, proxy: DelayProxy, seconds: float) -> page.Figures | None:
-    """Also reports how much of a core the proxy used. Near 1, the proxy would be what is measured."""
+    """Measure through the proxy and add its CPU share, which shows whether the proxy was the bottleneck."""
     began, cpu_s = time.monotonic(), proxy.cpu_s()
     figures = measure(group, system, lambda: proxy.address, seconds)
-    # The proxy is idle while the client starts, so a rate is divided only by the time under load.
+    # The proxy is idle while the client starts, so count only the time under load when measuring a rate.
     busy_s = WARM_UP_S + seconds if group.client == "users" else time.monotonic() - began
     return figures and {**figures, "proxy": (proxy.cpu_s() - cpu_s) / busy_s}
 
 
 def run_round(number: int, groups: list[Group], leaders: dict[str, Leader], seconds: float, results: Results) -> None:
-    """Measure every group with every system, one after the other. Each round begins with another system."""
+    """Measure every group on every system. Each round starts with a different system."""
     for group in groups:
         systems = [system for system in group.names if server_of(system) in leaders]
         if not systems or (group.once and number):
@@ -96,7 +96,7 @@ def run_round(number: int, groups: list[Group], leaders: dict[str, Leader], seco
 
 
 def flush_us(directory: Path) -> float:
-    """How long this disk takes to keep 4 KiB: the median of 200."""
+    """Return the median time in microseconds for an fdatasync after a 4 KiB write."""
     took = []
     with (directory / "flush").open("wb", buffering=0) as file:
         for _ in range(200):
@@ -108,7 +108,7 @@ def flush_us(directory: Path) -> float:
 
 
 def run_part(part: str, peers: list[str], rounds: int, seconds: float) -> tuple[Results, dict[str, str]]:
-    """Start the servers that one part needs, and measure it. Also returns its surroundings."""
+    """Start the servers that one part needs and measure it. Return the results and the environment."""
     groups = [group for group in GROUPS if group.part == part]
     needed = dict.fromkeys(server_of(system) for group in groups for system in group.names)
     about, results, leaders = surroundings(PACKAGES), Results(), {}
@@ -125,7 +125,7 @@ def run_part(part: str, peers: list[str], rounds: int, seconds: float) -> tuple[
         if any(group.distant for group in groups):
             about["round trip"] = f"{measured_round_trip_s(page.ROUND_TRIP_S) * 1000:.2f} ms"
         if "zookeeper" in leaders and seconds == SECONDS:
-            say("a round that does not count: Java compiles ZooKeeper", sys.stderr)
+            say("warm-up round for ZooKeeper's JIT compiler", sys.stderr)
             run_round(0, groups, {"zookeeper": leaders["zookeeper"]}, 3 * seconds, {})
         for number in range(rounds):
             run_round(number, groups, leaders, seconds, results)
@@ -134,10 +134,10 @@ def run_part(part: str, peers: list[str], rounds: int, seconds: float) -> tuple[
 
 def main() -> None:
     parser = argument_parser("bench.peers", DESCRIPTION, EPILOG)
-    parser.add_argument("--part", action="append", choices=PARTS, help="only this part; you may give several")
-    parser.add_argument("--quick", action="store_true", help="one round of short measurements; the page is not written")
-    parser.add_argument("--only", help="the peers to compare with, such as redis,etcd; the page is not written")
-    parser.add_argument("--rounds", type=int, help=f"how many (default {ROUNDS}, and {STORE_ROUNDS} for stores)")
+    parser.add_argument("--part", action="append", choices=PARTS, help="run only this part; may be repeated")
+    parser.add_argument("--quick", action="store_true", help="run one short round without updating the page")
+    parser.add_argument("--only", help="compare only with these systems, such as redis,etcd; does not update the page")
+    parser.add_argument("--rounds", type=int, help=f"number of rounds (default {ROUNDS}, or {STORE_ROUNDS} for stores)")
     options = parser.parse_args()
     peers = options.only.split(",") if options.only else list(PEERS)
     if unknown := set(peers) - set(PEERS):
@@ -147,7 +147,7 @@ def main() -> None:
     if counts and options.part and SAVED.exists():
         results, about = json.loads(SAVED.read_text())
     try:
-        say("getting what is missing", sys.stderr)
+        say("installing missing dependencies", sys.stderr)
         install.libraries(modules=install.STORE_CLIENTS if options.part == ["stores"] else install.CLIENTS)
         for part in options.part or PARTS:
             rounds, seconds = (STORE_ROUNDS, STORE_SECONDS) if part == "stores" else (ROUNDS, SECONDS)
@@ -162,7 +162,7 @@ def main() -> None:
     parts = page.parts(results, about)
     say("\n\n".join(parts.values()))
     if counts:
-        # The other sections share their description of the machine, so they are written once all their parts have run.
+        # The other sections share one description of the machine, so write them only once all their parts have run.
         complete = about.keys() >= set(PARTS) - {"stores"}
         page.write({name: text for name, text in parts.items() if complete or name == "stores"}, results)
 

@@ -1,4 +1,4 @@
-"""Gets the peers' servers and clients into ``build/peers/``. It installs nothing in the system and starts no service."""
+"""Download the other systems' servers and clients into ``build/peers/``, without installing anything system-wide."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pathlib import Path
 from bench.report import ROOT
 
 HOME = ROOT / "build" / "peers"
-# The release whose packages have a current etcd and ZooKeeper. Both run on other releases, too.
+# The Debian release that has recent etcd and ZooKeeper packages. They also run on other releases.
 RELEASE = "trixie"
 ZOOKEEPER = (
     "libzookeeper-java",
@@ -25,14 +25,14 @@ ZOOKEEPER = (
     "libcommons-io-java",
     "libnetty-java",
 )
-# ``zookeeper`` comes last. Its manifest adds jars of /usr/share/java, and those of another release would hide the ones after it.
+# ``zookeeper`` must be last, because its manifest adds the system's jars, which would shadow any listed after it.
 JARS = ("zookeeper-jute", "slf4j-api", "slf4j-nop", "metrics-core", "snappy-java", "commons-io", "netty-*", "zookeeper")
 STORE_CLIENTS = ("redis", "psycopg", "matplotlib")
 CLIENTS = (*STORE_CLIENTS, "kazoo", "etcd3gw", "aetcd", "psycopg2", "tooz", "redbeat")
 
 
 class CannotInstall(RuntimeError):
-    """The message says what is missing, and what to do about it."""
+    """A dependency could not be installed. The message says which one and what to do."""
 
 
 def run(command: Sequence[str], hint: str, cwd: Path | None = None) -> str:
@@ -46,13 +46,13 @@ def run(command: Sequence[str], hint: str, cwd: Path | None = None) -> str:
 
 
 def libraries(group: str = "peers", modules: Sequence[str] = CLIENTS) -> None:
-    """Make the ``modules`` of a dependency group importable. Those that your environment has come first."""
+    """Make the ``modules`` of a dependency group importable, preferring those that are already installed."""
     target = str(HOME / group)
     if target not in sys.path:
         sys.path.append(target)
     if all(importlib.util.find_spec(name) for name in modules):
         return
-    # Not ``--group``, which needs pip 25.1. Not ``tomllib``, which needs Python 3.11.
+    # Parse the file with a regex, because ``pip --group`` needs pip 25.1 and ``tomllib`` needs Python 3.11.
     (line,) = re.findall(rf"^{group} = (.*)$", (ROOT / "pyproject.toml").read_text(), re.MULTILINE)
     wanted = json.loads(line)
     run(
@@ -63,7 +63,7 @@ def libraries(group: str = "peers", modules: Sequence[str] = CLIENTS) -> None:
 
 
 def from_conda(package: str, program: str) -> str:
-    """Path of a program: yours if it is on the PATH, else conda-forge's."""
+    """Return the path of a program on the PATH, or else install it from conda-forge."""
     if found := shutil.which(program):
         return found
     prefix = HOME / package
@@ -77,14 +77,14 @@ def from_conda(package: str, program: str) -> str:
 
 
 def from_debian(packages: Sequence[str]) -> Path:
-    """The directory with the unpacked packages. ``apt-get`` only downloads, with lists of its own."""
+    """Download and unpack Debian packages, using private package lists, and return their directory."""
     target = HOME / packages[0]
     if target.exists():
         return target
     apt = HOME / "apt"
     for part in ("lists/partial", "cache/archives/partial", "packages"):
         (apt / part).mkdir(parents=True, exist_ok=True)
-    hint = "this needs Debian; leave the system out with --only"
+    hint = "this requires Debian; use --only to skip this system"
     mirror = run(["apt-get", "indextargets", "--format", "$(SITE)", "Created-By: Packages"], hint).splitlines()[0]
     (apt / "sources.list").write_text(f"deb {mirror} {RELEASE} main\n")
     options = {"Dir::Etc::SourceList": "sources.list", "Dir::State::Lists": "lists", "Dir::Cache": "cache"}

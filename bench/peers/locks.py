@@ -1,4 +1,4 @@
-"""The lock of each system, for a caller that blocks. ``SERVER/CLIENT`` names a client other than the server's usual one."""
+"""A blocking lock for each system. ``SERVER/CLIENT`` selects a client other than the server's usual one."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import tenure
 
 WAIT_S = 60
-# How often a waiter for a row tries again. This is the default of redis-py's Lock.
+# The polling interval while waiting for a row lock, chosen to match the default of redis-py's Lock.
 ROW_POLL_S = 0.1
 ROW_TABLE = "CREATE TABLE locks (name text PRIMARY KEY, holder text NOT NULL, expires timestamptz NOT NULL)"
 ROW_ACQUIRE = """
@@ -23,17 +23,17 @@ ROW_ACQUIRE = """
 """
 
 Locks = Callable[[str], AbstractContextManager[Any]]
-"""One caller's way to a lock by name. Entering the lock waits for it."""
+"""Returns one client's lock for a name. Entering the lock blocks until it is acquired."""
 
 
 class Terms(NamedTuple):
-    """``renewed``: the holder renews its lease three times in each ``lease_s``."""
+    """The lock's settings. With ``renewed``, the holder renews the lease three times per ``lease_s``."""
 
     lease_s: int = 60
     renewed: bool = False
 
     def keep(self, renew: Callable[[], object]) -> None:
-        """Renew until the process ends."""
+        """If renewal is enabled, call ``renew`` periodically until the process exits."""
 
         def loop() -> None:
             while True:
@@ -45,7 +45,7 @@ class Terms(NamedTuple):
 
 
 def url(system: str, address: str) -> str:
-    """What tenure connects to."""
+    """Return the URL or address of this system's server."""
     urls = {
         "redis": f"redis://{address}",
         "postgresql": f"postgresql://shop@{address}/postgres",
@@ -68,14 +68,14 @@ def _tenure(system: str, address: str, terms: Terms) -> Locks:
 def _redis(system: str, address: str, terms: Terms) -> Locks:
     import redis
 
-    # WAIT waits for the writes of its own connection.
+    # WAIT only covers the writes of its own connection, so the durable variant must use a single connection.
     server: Any = redis.Redis.from_url(f"redis://{address}", single_connection_client=system == "redis-durable")
 
     @contextmanager
     def lock(name: str) -> Iterator[None]:
         with server.lock(name, timeout=terms.lease_s, thread_local=False) as held:
             if system == "redis-durable":
-                # The replica syncs before it answers. WAITAOF promises the same, but often took a second for one caller.
+                # The replica syncs before it acknowledges. WAITAOF guarantees the same, but often took a second.
                 server.wait(1, 0)
             terms.keep(held.reacquire)
             yield
@@ -98,7 +98,7 @@ def _advisory(system: str, address: str, terms: Terms) -> Locks:
 
 
 def _row(system: str, address: str, terms: Terms) -> Locks:
-    """A lease in a table row, as applications write it by hand. It is durable: the grant and the release are commits."""
+    """A lease in a table row, as applications often implement it. Acquire and release are durable commits."""
     import psycopg
 
     connection, holder = psycopg.connect(url(system, address), autocommit=True), os.urandom(8).hex()
@@ -118,7 +118,7 @@ def _row(system: str, address: str, terms: Terms) -> Locks:
 
 
 def _etcd(system: str, address: str, terms: Terms) -> Locks:
-    """etcd's own lock service, with one lease for all locks of a caller."""
+    """etcd's own lock service, with one etcd lease for all locks of a client."""
     import etcd3gw
 
     host, port = address.split(":")
@@ -156,7 +156,7 @@ def _tooz(system: str, address: str, terms: Terms) -> Locks:
 
 
 def _redbeat(system: str, address: str, terms: Terms) -> Locks:
-    """A real Celery beat. It has its lock when it announces its start, and never releases it."""
+    """A real Celery beat, which holds its lock by the time it sends ``beat_init`` and never releases it."""
     from celery import Celery
     from celery.beat import Service
     from celery.signals import beat_init
@@ -180,7 +180,7 @@ def is_tenure(system: str) -> bool:
 
 
 def locks_of(system: str, address: str, terms: Terms) -> Locks:
-    """Connect as one caller."""
+    """Connect to a system as one client, and return its lock factory."""
     others = {"redis": _redis, "durable": _redis, "postgresql": _advisory, "etcd": _etcd, "zookeeper": _zookeeper}
     others |= {"row": _row, "tooz": _tooz, "redbeat": _redbeat}
     client = system.replace("-", "/").rpartition("/")[2]

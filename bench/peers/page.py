@@ -1,4 +1,4 @@
-"""The tables and plots of ``docs/performance.md``. What is measured there stands between two comments, and is replaced."""
+"""Generate the tables and plots of ``docs/performance.md``, replacing the text between its marker comments."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ BUSY_LOAD = 0.7
 
 Figures = dict[str, float]
 Results = dict[str, dict[str, list[Figures | None]]]
-"""By group and system: one measurement of each round, None if it failed."""
+"""The measurements by group and system, with one entry per round, or None for a failed one."""
 About = dict[str, dict[str, str]]
-"""By part: the surroundings of its run."""
+"""The description of the environment in which each part was measured."""
 
 OURS = ("tenure", "tenure-process")
 THREADS = {
@@ -72,11 +72,11 @@ KILLS = 7
 
 @dataclass(frozen=True)
 class Group:
-    """Measurements that are compared with each other: the same client's work on several systems. A part can be run alone.
+    """One workload, measured on several systems for comparison. Each ``part`` can be run separately.
 
     Attributes:
-        distant: the clients reach the servers through a proxy that adds ``ROUND_TRIP_S``.
-        once: one measurement is already the median of several waits, so only the first round takes it.
+        distant: whether the clients reach the servers through a proxy that adds ``ROUND_TRIP_S``.
+        once: measure only in the first round, because one measurement is already the median of several waits.
     """
 
     part: str
@@ -128,7 +128,7 @@ def middle(rounds: Sequence[Figures | None], name: str) -> float:
 
 
 def ratio(ours: Sequence[Figures | None], theirs: Sequence[Figures | None]) -> str:
-    """How many times as fast we are: the median of the ratios inside each round, and their range."""
+    """Return tenure's speed relative to another system, as the median and range of the per-round ratios."""
     found = [our["per_s"] / their["per_s"] for our, their in zip(ours, theirs, strict=True) if our and their]
     if not found:
         return "?"
@@ -152,18 +152,18 @@ def table(group: Group, results: Results) -> str:
         if any(rounds := measured.get(system, [])):
             ratios = ["", ""] if system in OURS else [ratio(measured[own], rounds) for own in OURS]
             body.append([name, f"{middle(rounds, 'per_s'):,.0f}", duration(middle(rounds, "p50_us")), *ratios])
-    return rows([group.title, "a second", "p50", "tenure / it", "without fsync / it"], body)
+    return rows([group.title, "ops/s", "p50", "speedup", "speedup, no fsync"], body)
 
 
 def store_table(groups: Sequence[Group], results: Results) -> str:
-    """One row for each system of the last group."""
+    """Return a table with one column per group and one row per system of the last group."""
 
     def cell(group: Group, system: str) -> str:
         if not any(rounds := results.get(group.key, {}).get(system, [])):
             return ""
         return duration(middle(rounds, "p50_us")) if group.client == "waits" else f"{middle(rounds, 'per_s'):,.0f}"
 
-    head = [group.title if group.client == "waits" else f"{group.title}, a second" for group in groups]
+    head = [group.title if group.client == "waits" else f"{group.title}, ops/s" for group in groups]
     systems = groups[-1].names
     return rows(["", *head], ([name, *(cell(group, system) for group in groups)] for system, name in systems.items()))
 
@@ -175,11 +175,11 @@ def store_ratios(groups: Sequence[Group], results: Results) -> str:
 
     peers = {system: name for system, name in groups[0].names.items() if "tenure" not in system}
     body = ([name, *(cell(group, system) for group in groups)] for system, name in peers.items())
-    return rows(["tenure on the same server / it", *(group.title for group in groups)], body)
+    return rows(["tenure's speedup, same server", *(group.title for group in groups)], body)
 
 
 def stores_section(results: Results, about: dict[str, str]) -> str:
-    """The section for PostgreSQL and Redis. It describes its own run, so that it can be replaced alone."""
+    """Return the PostgreSQL and Redis section. It describes its own environment, so it can be updated separately."""
     busiest = max(
         (each["proxy"] for group in DISTANT for rounds in results[group.key].values() for each in rounds if each),
         default=0.0,
@@ -200,7 +200,7 @@ def stores_section(results: Results, about: dict[str, str]) -> str:
 
 
 def parts(results: Results, about: About) -> dict[str, str]:
-    """The measured sections of the page by name, for the parts in ``about``."""
+    """Return the generated sections by name, for the parts in ``about``."""
     others = {part: found for part, found in about.items() if part != "stores"}
     sections = other_sections(results, others) if others else {}
     return {"stores": stores_section(results, about["stores"]), **sections} if "stores" in about else sections
@@ -220,39 +220,39 @@ def other_sections(results: Results, about: About) -> dict[str, str]:
         "servers": "\n\n".join(table(group, results) for group in THIN),
         "surroundings": rows(["", ""], [*surroundings, ["client", shares(results)]])
         + "\n\n"
-        + rows(["part", "rounds", "load at its start", "fdatasync of 4 KiB"], runs),
+        + rows(["part", "rounds", "initial load", "fdatasync of 4 KiB"], runs),
     }
 
 
 def busy(load: float) -> str:
-    """What the reader must know of the other programs on the machine."""
+    """Return a note on how busy the machine was during the measurements."""
     if load < BUSY_LOAD:
-        return "The machine had nothing else to do."
+        return "The machine was otherwise idle."
     return (
-        f"**The machine was busy** with other programs (load up to {load:.0f}) when this was measured, so the ranges are wide. "
-        "That slows three servers that wait for each other more than a single one."
+        f"**The machine was busy** (load up to {load:.0f}) during the measurements, so the ranges are wide. "
+        "This slows a replicated group more than a single server."
     )
 
 
 def shares(results: Results) -> str:
-    """How much of a core the thin client itself takes: near 1 it would be what is measured."""
+    """Describe the CPU share of the thin client, which would be the bottleneck if that were close to 1."""
     measured = {name: rounds for name, rounds in results.get(THIN[-1].key, {}).items() if any(rounds)}
     found = ", ".join(f"{name} {middle(rounds, 'client'):.2f}" for name, rounds in measured.items())
-    return f"of a core at 256 connections: {found}"
+    return f"CPU cores at 256 connections: {found}"
 
 
 def fill(text: str, parts: dict[str, str]) -> str:
-    """The page's text with the measured parts replaced."""
+    """Return the page's text with the generated sections replaced."""
     for name, part in parts.items():
         before, mark, rest = text.partition(f"<!-- measured: {name} -->\n")
         _, end, after = rest.partition("\n<!-- end -->")
-        assert end, f"{PAGE} has no place for {name}"
+        assert end, f"{PAGE} has no marker comments for {name}"
         text = before + mark + part + end + after
     return text
 
 
 def write(parts: dict[str, str], results: Results) -> None:
-    """Put what was measured into the page, and draw its plots."""
+    """Write the results into the page and draw its plots."""
     PAGE.write_text(fill(PAGE.read_text(), parts))
     for section, groups in {"python": PYTHON, "servers": THIN, "stores": NEAR[:2]}.items():
         if section in parts:
@@ -260,7 +260,7 @@ def write(parts: dict[str, str], results: Results) -> None:
 
 
 def draw(file: str, groups: Sequence[Group], results: Results) -> None:
-    """One plot with bars for each group, in colours for light and dark pages."""
+    """Draw one bar chart per group, in colors that work on both light and dark backgrounds."""
     import matplotlib as mpl
     from matplotlib.figure import Figure
 

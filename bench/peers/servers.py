@@ -1,6 +1,7 @@
-"""Starts and stops the systems, each on free ports of the loopback interface, with its data in a temporary directory.
+"""Start and stop the servers, each on free loopback ports and with its data in a temporary directory.
 
-A system is a function that yields ``leader()``: the address to connect to, which is the leader's where there is one.
+Each system is a context manager that yields a function ``leader()``. It returns the address to connect to, which is the
+leader's in a replicated system.
 """
 
 from __future__ import annotations
@@ -28,12 +29,12 @@ from tests.support_postgres import running_postgres
 
 Leader = Callable[[], str]
 READY_WITHIN_S = 60.0
-# Ends the server when its standard input ends: so no server outlives the benchmark, however that ends.
+# This wrapper kills the server when standard input is closed, so that no server outlives the benchmark.
 GUARD = '"$@" </dev/null & cat; kill -9 $!; wait'
 
 
 def start(stack: ExitStack, command: Sequence[str], log: Path) -> None:
-    """Start a server that ends with the stack."""
+    """Start a server that is stopped when ``stack`` closes."""
     with log.open("ab") as output:
         process = subprocess.Popen(
             ["sh", "-c", GUARD, "sh", *command],
@@ -48,7 +49,7 @@ def start(stack: ExitStack, command: Sequence[str], log: Path) -> None:
 
 
 def find(addresses: Sequence[str], leads: Callable[[str], bool]) -> str:
-    """The first address that leads, as soon as one does."""
+    """Wait until ``leads`` is true for one of the addresses, and return that address."""
     found: list[str] = []
 
     def look() -> bool:
@@ -66,7 +67,7 @@ def find(addresses: Sequence[str], leads: Callable[[str], bool]) -> str:
 
 
 def ask(address: str, question: bytes) -> str:
-    """What a server answers to one line."""
+    """Send one request to a server and return its response."""
     host, port = address.split(":")
     with socket.create_connection((host, int(port)), 2) as connection:
         connection.sendall(question)
@@ -108,14 +109,14 @@ def start_redis(stack: ExitStack, directory: Path, *options: str) -> str:
 def redis(directory: Path) -> Iterator[Leader]:
     with ExitStack() as stack:
         address = start_redis(stack, directory)
-        # As ``tenure init`` does: the first lease need not wait.
+        # Initialize the store as ``tenure init`` does, so that the first lease is granted without a wait.
         prepare(lookup.find(f"redis://{address}"), READY_WITHIN_S)
         yield lambda: address
 
 
 @contextmanager
 def durable_redis(directory: Path) -> Iterator[Leader]:
-    """A primary and a replica, which sync each write to disk."""
+    """Run a primary and a replica that both sync every write to disk."""
     options = ("--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", "0")
     with ExitStack() as stack:
         primary = start_redis(stack, directory, *options)
@@ -132,7 +133,7 @@ def postgresql(directory: Path) -> Iterator[Leader]:
         try:
             stack.enter_context(running_postgres(port))
         except pytest.skip.Exception as reason:
-            raise install.CannotInstall(f"{reason}; or leave it out with --only") from None
+            raise install.CannotInstall(f"{reason}; install it, or use --only to skip it") from None
         with psycopg.connect(url("postgresql", f"127.0.0.1:{port}")) as connection:
             connection.execute(ROW_TABLE)
         yield lambda: f"127.0.0.1:{port}"
@@ -209,7 +210,7 @@ SYSTEMS: dict[str, Callable[[Path], AbstractContextManager[Leader]]] = {
 
 
 def version(system: str, leader: Leader) -> str:
-    """Name and version of a running peer."""
+    """Return the name and version of a running server."""
     if system == "redis":
         found = re.search(r"redis_version:(\S+)", ask(leader(), b"INFO server\r\n"))
     elif system == "postgresql":

@@ -1,9 +1,9 @@
-"""The thinnest client of each system: plain sockets, one thread, one request in flight on each connection.
+"""A minimal client for each system, with plain sockets, one thread and one request in flight per connection.
 
     python -m bench.peers.thin SYSTEM ADDRESS CONNECTIONS SECONDS
 
-It acquires a name that was never used before, releases it, and goes on with the next. Only what every client must send is sent.
-This module connects and makes the requests. ``bench/pairs.c`` sends them, since Python would be slower than the fastest servers.
+It repeatedly acquires and releases a new name, and sends only the requests that any client would need. This module
+connects and builds the requests. ``bench/pairs.c`` sends them, because Python would be slower than the fastest servers.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tenure.core.values import Outcome
 
 LEASE_MS = 60_000
 WARM_UP_S = 0.4
-# Places in a request that bench/pairs.c fills in.
+# Placeholders in a request that bench/pairs.c fills in.
 NUMBER = b"########"
 TOKEN = int.from_bytes(b"$$$$$$$$", "big")
 
@@ -39,12 +39,12 @@ class Wire(Protocol):
 
 def check(succeeded: bool, data: bytes) -> bool:
     if not succeeded:
-        raise RuntimeError(f"no success: {data[:200]!r}")
+        raise RuntimeError(f"request failed: {data[:200]!r}")
     return True
 
 
 class Echo:
-    """No lock at all: what this client, the kernel and an event loop take for the same number of messages."""
+    """A baseline without a lock, which shows the cost of the client, the kernel and an event loop."""
 
     def __init__(self, connection: socket.socket) -> None:
         pass
@@ -123,11 +123,11 @@ def field(number: int, value: int | bytes) -> bytes:
 
 
 class Etcd:
-    """gRPC by hand. One transaction creates the key if it does not exist, another deletes it if it is still ours."""
+    """A hand-written gRPC client. One transaction creates the key if absent, and another deletes it if unchanged."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._stream = -1
-        # The window: so large that it is never used up.
+        # Make the flow control window large enough that it is never exhausted.
         connection.sendall(
             b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
             + self._part(4, 0, b"")
@@ -165,14 +165,14 @@ class Etcd:
         return self._call(b"/etcdserverpb.KV/Txn", field(1, ours) + field(2, field(3, field(1, name))))
 
     def _granted(self, data: bytes) -> bool:
-        """Whether the reply to the request for a lease is whole."""
+        """Return whether the complete response to the lease request has arrived."""
         message = b""
         while len(data) >= 9 and len(data) >= (end := 9 + int.from_bytes(data[:3], "big")):
             kind, flags, stream = struct.unpack(">BBI", data[3:9])
             if kind == 0:
                 message += data[9:end]
             elif kind == 1 and flags & 1 and stream == self._stream:
-                # After the length comes the header; then the lease's id.
+                # The length prefix is followed by the response header, and then by the lease id.
                 return check(len(message) > 7 and message[7 + message[6]] == 2 << 3, data)
             data = data[end:]
         return False

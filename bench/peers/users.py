@@ -1,8 +1,8 @@
-"""What a Python user gets: a trivial function under a lock, with the client library of each system.
+"""Measure what a Python application gets: a trivial function under a lock, using each system's client library.
 
     python -m bench.peers.users SYSTEM ADDRESS threads|tasks CALLERS SECONDS
 
-Each caller has a name of its own, so nobody waits for another.
+Each thread or task uses its own lock name, so there is no contention.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from bench.peers.locks import Terms, is_tenure, locks_of, url
 
 LEASE_S = 60
 WARM_UP_S = 0.4
-# An earlier measurement may have left a lock behind.
+# The name includes the process id, because an earlier measurement may have left a lock behind.
 NAME = f"job-{os.getpid()}"
 
 
@@ -38,7 +38,7 @@ async def work_async() -> int:
 
 
 def blocking(system: str, address: str, callers: int) -> Callable[[int], int | None]:
-    """A function that runs the work once under the lock of this caller."""
+    """Return a function that runs the work once under the lock with the given number."""
     if is_tenure(system):
         options = tenure.ElectionOptions(auto_extend=system == "tenure/auto-extend")
         elector = tenure.LeaderElector(tenure.connect(url(system, address)), options)
@@ -56,7 +56,7 @@ def blocking(system: str, address: str, callers: int) -> Callable[[int], int | N
 
 
 def two_messages(connection: socket.socket) -> Callable[[int], int]:
-    """The least that one caller can do for a lock: one message for the acquisition, and one for the release."""
+    """Return a function with the minimum I/O for any lock: one round trip to acquire and one to release."""
 
     def run(caller: int) -> int:
         for _ in range(2):
@@ -68,7 +68,7 @@ def two_messages(connection: socket.socket) -> Callable[[int], int]:
 
 
 async def awaitable(system: str, address: str) -> Callable[[int], Awaitable[int | None]]:
-    """The same for asyncio."""
+    """Like ``blocking``, but for asyncio."""
     host, port = address.split(":")
     if is_tenure(system):
         elector = tenure.electors.AsyncLeaderElector(await tenure.aio.connect(address))
@@ -101,7 +101,7 @@ class Clock:
         self._begin = time.perf_counter() + WARM_UP_S
         self._took: list[float] = []
 
-    def goes_on(self) -> bool:
+    def running(self) -> bool:
         return time.perf_counter() < self._begin + self._seconds
 
     def count(self, begun: float, result: int | None) -> None:
@@ -118,7 +118,7 @@ def in_threads(run: Callable[[int], int | None], callers: int, seconds: float) -
     clock = Clock(seconds)
 
     def loop(caller: int) -> None:
-        while clock.goes_on():
+        while clock.running():
             clock.count(time.perf_counter(), run(caller))
 
     threads = [threading.Thread(target=loop, args=(caller,)) for caller in range(callers)]
@@ -134,7 +134,7 @@ async def in_tasks(system: str, address: str, callers: int, seconds: float) -> d
     clock = Clock(seconds)
 
     async def loop(caller: int) -> None:
-        while clock.goes_on():
+        while clock.running():
             clock.count(time.perf_counter(), await run(caller))
 
     await asyncio.gather(*map(loop, range(callers)))
@@ -154,7 +154,7 @@ def main(system: str, address: str, kind: str, callers: int, seconds: float) -> 
         figures = uvloop.run(in_tasks(system, address, callers, seconds))
     json.dump(figures, sys.stdout)
     sys.stdout.flush()
-    # The clients' own threads and connections are of no interest any more.
+    # Exit immediately, without waiting for the client libraries' threads.
     os._exit(0)
 
 

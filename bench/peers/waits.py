@@ -1,4 +1,4 @@
-"""How long a waiter waits for a lock: after its holder has released it, and after its holder was killed.
+"""Measure how long a waiting client takes to get a lock after its holder releases it or is killed.
 
 python -m bench.peers.waits SYSTEM ADDRESS release SECONDS
 python -m bench.peers.waits SYSTEM ADDRESS kill HOLDERS
@@ -36,7 +36,7 @@ def after_release(system: str, address: str, name: str, seconds: float) -> float
         while len(took) < RELEASES_MIN or time.monotonic() < until:
             with holder(name):
                 entered = thread.submit(entered_at, waiter, name)
-                # At random, since some waiters poll.
+                # Release at a random moment, because some clients poll.
                 time.sleep(random.uniform(0.1, 0.2))
                 released = time.monotonic()
             took.append(entered.result() - released)
@@ -45,9 +45,9 @@ def after_release(system: str, address: str, name: str, seconds: float) -> float
 
 
 def after_kill(system: str, address: str, prefix: str, count: int) -> float:
-    """The median of ``count`` takeovers. They use different names and overlap, because they mostly consist of waiting."""
+    """Return the median of ``count`` takeovers. They run concurrently on different names, since they mostly wait."""
     names = [f"{prefix}-{number}" for number in range(count)]
-    # The waiters connect first, so that tenure's witness is this process, and not a holder that is about to be killed.
+    # Connect the waiters first, so that this process becomes tenure's witness rather than a holder that gets killed.
     waiters = [locks_of(system, address, KILLED) for _ in names]
     command = [sys.executable, "-m", "bench.peers.waits", system, address, "hold"]
 
@@ -63,7 +63,7 @@ def after_kill(system: str, address: str, prefix: str, count: int) -> float:
         assert killed, "two callers held the lock"
         return entered - killed[0]
 
-    # The kills are spread evenly over one renewal interval, from a random start, so that they do not disturb each other.
+    # Spread the kills evenly over one renewal interval, from a random start, so that they do not interfere.
     offset = random.random()
     delays = [KILLED.lease_s / 3 * (1 + (number + offset) / count) for number in range(count)]
     with ExitStack() as stack, ThreadPoolExecutor(count) as threads:
@@ -89,7 +89,7 @@ def main(system: str, address: str, kind: str, last: str) -> None:
             else after_release(system, address, name, float(last))
         )
         os.write(1, json.dumps({"per_s": 1 / took, "p50_us": took * 1e6}).encode())
-    # The clients' own threads and connections are of no interest any more.
+    # Exit immediately, without waiting for the client libraries' threads.
     os._exit(0)
 
 

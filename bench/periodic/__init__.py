@@ -1,1 +1,1 @@
-"""Periodic work with each library, as ``bench.kills`` starts and kills it: alone, with a Redis lock, and with tenure."""
+"""The applications for ``bench.kills``. Each runs periodic jobs without a lock, with a Redis lock or with tenure."""

@@ -1,6 +1,7 @@
-"""Twenty jobs, each due every ten seconds, so that one is due every half second. A file says when each was handed out, and to whom.
+"""The schedule and the log that all the applications share.
 
-Knows: the times and the file. Must not know: any library.
+There are twenty jobs, each due every ten seconds, so one is due every half second. The log records when each job was
+dispatched and by which process.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Final
 JOBS: Final = 20
 EVERY_S: Final = 0.5
 TURN_S: Final = JOBS * EVERY_S
-# How long each job works.
+# The duration of each job.
 WORK_S: Final = 0.1
 # The lease time, and the timeout of the Redis locks.
 LEASE_S: Final = 3
@@ -25,19 +26,19 @@ NODES: Final = os.environ.get("TENURE_CONNECT", "")
 
 
 def first(job: int) -> datetime:
-    """When a job is due for the first time."""
+    """Return the first scheduled time of a job."""
     return datetime.fromtimestamp(BEGIN_S + job * EVERY_S, timezone.utc)
 
 
 def write(what: object) -> None:
-    """Add a line that survives a kill: one write to a file that is open for appending."""
+    """Append a line to the log in a single unbuffered write, so that it survives a kill."""
     file = os.open(os.environ["KILLS_FILE"], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
     os.write(file, f"{what} {time.time():.3f} {os.getpid()}\n".encode())
     os.close(file)
 
 
 def started() -> None:
-    """This process could hand out jobs from now on."""
+    """Log that this process is ready to dispatch jobs."""
     write("started")
 
 

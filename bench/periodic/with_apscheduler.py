@@ -1,7 +1,8 @@
-"""One process with APScheduler 3.
+"""One process running APScheduler 3.
 
-Alone, its documentation asks for a single process with the job store. With the Redis lock, every process has all jobs, and a job works
-only if it gets its lock. With tenure, all processes share the job store.
+Without a lock, there is a single process with a job store, as the documentation requires. With the Redis lock, every
+process schedules all jobs and runs a job only if it gets that job's lock. With tenure, all processes share the job
+store.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""The application of ``celery beat``. A task counts as handed out when beat has sent it.
+"""The application for ``celery beat``. A task counts as dispatched when beat has sent it.
 
-Alone, Celery's documentation asks for a single beat. RedBeat and tenure are schedulers of their own, chosen by ``-S``.
+Without a lock, there is a single beat, as Celery's documentation requires. RedBeat and tenure are alternative
+schedulers that are selected with ``-S``.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ app.conf.beat_schedule = {
     }
     for job in range(JOBS)
 }
-# Beat alone saves its schedule every three minutes, and after a kill sends again what it sent since. So let it save after each task.
+# Save after each task. By default, beat saves every three minutes and resends the later tasks after a kill.
 app.conf.beat_sync_every = 1
 # By default, RedBeat's lock outlives a killed process by 25 minutes.
 app.conf.redbeat_lock_timeout = LEASE_S

@@ -1,7 +1,7 @@
-"""A FastAPI application with periodic work in its lifespan, for several workers of uvicorn.
+"""A FastAPI application that runs periodic work in its lifespan, under several uvicorn workers.
 
-Alone, each worker does the work. With the Redis lock, the worker that has it does the work and extends the lock each time. With tenure, the
-work is a schedule.
+Without a lock, every worker does the work. With the Redis lock, only the holder does, and it extends the lock each
+time. With tenure, the work is a schedule.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Submitted runs with tenure, Procrastinate, pgqueuer and DBOS on one PostgreSQL. See ``python -m bench.queues --help``."""
+"""Compare tenure with Procrastinate, pgqueuer and DBOS on PostgreSQL. See ``python -m bench.queues --help``."""

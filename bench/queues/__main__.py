@@ -1,4 +1,4 @@
-"""The command: its options, the order of the measurements, and the tables."""
+"""The command line of the queue benchmark, which runs the measurements and prints the tables."""
 
 from __future__ import annotations
 
@@ -26,17 +26,19 @@ PARTS = ("latency", "throughput", "kill", "billing", "loop")
 WORKER_COUNTS = (1, 4)
 
 DESCRIPTION = """\
-Compares tenure with Procrastinate, pgqueuer and DBOS on one new PostgreSQL server with fsync on. Each has its own database.
-A run does nothing but report its start. In the row tenure-step it does so inside a step with an idempotency key.
+Compares tenure with Procrastinate, pgqueuer and DBOS on a new PostgreSQL server with fsync on. Each library has its
+own database. A run only reports that it started. In the row tenure-step, it does so inside a step with an idempotency
+key.
 
-  latency     from the call of submit until the run starts on one idle worker
-  throughput  submits per second from one thread, and runs per second while one or four worker processes drain that backlog
-  kill        from the SIGKILL of a worker until its run starts on another worker of the same machine
-  billing     items per second of "python -m bench.billing --calm", for tenure and DBOS. Both run twelve loops with one item at a
-              time. tenure is also measured with --item-concurrency, which has no counterpart in that DBOS application.
-  loop        one loop of tenure with --item-concurrency and calls of 100 ms: its share of the ideal rate, and the error of item_rate
+  latency     the time from calling submit until the run starts on an idle worker
+  throughput  submits per second from one thread, and runs per second while one or four workers drain that backlog
+  kill        the time from the SIGKILL of a worker until its run starts on another worker on the same machine
+  billing     items per second in "python -m bench.billing --calm", for tenure and DBOS. Both run twelve loops with
+              one item at a time. tenure is also measured with --item-concurrency, which the DBOS application lacks.
+  loop        one tenure loop with --item-concurrency and 100 ms calls: the fraction of the ideal rate that it
+              reaches, and the accuracy of item_rate
 
-All libraries have their default settings unless you pass --concurrency. Use an otherwise idle machine.
+All libraries use their default settings unless you pass --concurrency. Use an otherwise idle machine.
 The other libraries are installed into build/peers/ if your environment lacks them.
 """
 
@@ -47,10 +49,10 @@ def parse() -> argparse.Namespace:
     add("--only", nargs="+", choices=LIBRARIES, default=LIBRARIES, metavar="LIBRARY", help=", ".join(LIBRARIES))
     add("--parts", nargs="+", choices=PARTS, default=PARTS, metavar="PART", help=", ".join(PARTS))
     add("--runs", type=int, default=1000, help="the size of each backlog (default 1000)")
-    add("--samples", type=int, default=50, help="of the latency (default 50)")
-    add("--kills", type=int, default=3, help="for each library (default 3)")
-    add("--items", type=int, default=3000, help="customers to bill, and items of the loop (default 3000)")
-    add("--item-concurrency", type=int, default=32, metavar="N", help="of tenure's loops (default 32)")
+    add("--samples", type=int, default=50, help="number of latency samples (default 50)")
+    add("--kills", type=int, default=3, help="number of kills per library (default 3)")
+    add("--items", type=int, default=3000, help="number of customers to bill, and of items in the loop (default 3000)")
+    add("--item-concurrency", type=int, default=32, metavar="N", help="concurrent items in tenure's loops (default 32)")
     add("--concurrency", type=int, help="concurrent runs in each worker, at least 2 (default: the library's own)")
     options = parser.parse_args()
     if options.runs < 10 or min(options.samples, options.kills) < 1 or (options.concurrency or 2) < 2:
@@ -73,7 +75,7 @@ def bench_for(library: str, server: DurablePostgres, options: argparse.Namespace
 
 
 def measure(library: str, server: DurablePostgres, options: argparse.Namespace) -> dict[str, str]:
-    """One row of the table. Each measurement gets a new database, so that it meets no runs of killed workers."""
+    """Return one table row. Each measurement uses a new database, so that no runs of killed workers are left over."""
     row = {}
     if "latency" in options.parts:
         with bench_for(library, server, options) as bench, bench.workers(1):
@@ -94,7 +96,7 @@ def measure(library: str, server: DurablePostgres, options: argparse.Namespace) 
 
 
 def bill(server: DurablePostgres, options: argparse.Namespace) -> dict[str, float]:
-    """The items per second of each variant."""
+    """Return the items per second of each variant of the billing benchmark."""
     variants = {name: f"--system={name}" for name in ("tenure", "dbos") if name in options.only}
     if "tenure" in variants:
         width = options.item_concurrency
@@ -102,7 +104,7 @@ def bill(server: DurablePostgres, options: argparse.Namespace) -> dict[str, floa
     rates = {}
     for name, variant in variants.items():
         places = (f"--connect={server.new_database()}", f"--database={server.new_database()}")
-        rates[name] = float(compare.run(variant, "--calm", f"--items={options.items}", *places)["items a second"])
+        rates[name] = float(compare.run(variant, "--calm", f"--items={options.items}", *places)["items per second"])
     return rates
 
 
@@ -110,7 +112,7 @@ def main() -> None:
     options = parse()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     install.libraries("job-peers", [library for library in options.only if library in PEERS])
-    # The fork server imports the libraries, and finds them only here.
+    # The fork server must import the libraries, and can only find them through PYTHONPATH.
     os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
     multiprocessing.set_forkserver_preload([*map(program_of, options.only), *BACKENDS])
     about, rows, rates = surroundings((*PEERS, "psycopg")), {}, {}

@@ -1,4 +1,4 @@
-"""The speed of one loop of tenure with concurrent items. Each item has one step, whose call sleeps for the latency of a service."""
+"""Measure one tenure loop with concurrent items. Each item has one step, which sleeps to simulate a remote call."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tenure.jobs import AsyncRun, Run
 LATENCY_S = 0.1
 PAGE = 200
 RATES = (10, 100, 200)
-# Each rate is measured for one second for every so many items that the command asks for.
+# Each rate is measured for ``items / ITEMS_PER_SECOND_OF_RATE`` seconds.
 ITEMS_PER_SECOND_OF_RATE = 600
 
 
@@ -57,7 +57,10 @@ def measure_loops(url: str, items: int, concurrency: int) -> Iterator[str]:
         coordinator.jobs.names()
         for form in ("blocking", "asyncio"):
             rate = items / _call_times(coordinator, form, items, item_concurrency=concurrency)[1]
-            yield f"{form}, item_concurrency={concurrency}: {rate:.0f} items/s, {rate / ideal:.0%} of the ideal {ideal:.0f}"
+            yield (
+                f"{form}, item_concurrency={concurrency}: {rate:.0f} items/s, "
+                f"{rate / ideal:.0%} of the ideal {ideal:.0f}"
+            )
             for wanted in (each for each in RATES if each < ideal):
                 count = max(2, items * wanted // ITEMS_PER_SECOND_OF_RATE)
                 times, _ = _call_times(coordinator, form, count, item_concurrency=concurrency, item_rate=wanted)

@@ -17,7 +17,7 @@ from multiprocessing.process import BaseProcess
 from bench.queues.setting import Setting, Start
 
 PATIENCE_S = 120.0
-# A library that polls needs too long for all samples, or for the whole backlog.
+# Time limits, because a library that polls would take too long for all samples or for the whole backlog.
 SAMPLING_S = 4.0
 DRAINING_S = 8.0
 RESUME_WITHIN_S = 2.0
@@ -73,7 +73,8 @@ class Bench:
         seconds: list[float] = []
         deadline = time.monotonic() + SAMPLING_S
         while len(seconds) < samples and (len(seconds) < 5 or time.monotonic() < deadline):
-            # The pause lets the worker become idle. It grows with the latency, so that a poll is met at a random phase.
+            # Let the worker become idle. The random pause scales with the latency, so that submits hit a polling worker
+            # at random points of its cycle.
             time.sleep(0.02 + random.uniform(0, max(seconds, default=0.0)))
             seconds.append(self._time_one(next(self._numbers))[0])
         return statistics.median(seconds)
@@ -96,13 +97,13 @@ class Bench:
         return (len(counted) - 1) / (counted[-1] - counted[0])
 
     def resumption(self, kills: int) -> float | None:
-        """The median seconds from a worker's SIGKILL until its run starts on another. None if it does not do so promptly."""
+        """Return the median seconds from a SIGKILL until the run restarts on another worker, or None on a timeout."""
         seconds = []
         for _ in range(kills):
-            # Each kill has a run of its own, because a run that keeps losing its worker may be delayed on purpose.
+            # Use a new run for each kill, because a library may back off if a run keeps losing its worker.
             number = -next(self._numbers)
             victim = self._time_one(number)[1].pid
-            # The other worker must be up, and the run must have become one that is in progress.
+            # Wait until the other worker is up and the library has recorded the run as in progress.
             self.latency(5)
             time.sleep(1.0)
             killed = time.monotonic()

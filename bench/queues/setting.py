@@ -1,7 +1,8 @@
-"""What each ``with_*`` module gets. Such a module has two functions.
+"""The settings that are passed to each ``with_*`` module, which must define two functions.
 
-``submitter(setting)`` is a context manager that creates the library's tables and yields a function that submits run number N.
-``work(setting)`` is a worker that calls ``setting.started(N)`` in each run, and then sleeps for as long as that returns.
+``submitter(setting)`` is a context manager that creates the library's tables and yields a function that submits run
+number N. ``work(setting)`` runs a worker that calls ``setting.started(N)`` in each run, and then sleeps for the number
+of seconds that this returns.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""pgqueuer with asyncpg, and on uvloop as under its own ``pgq run``."""
+"""pgqueuer with asyncpg, running on uvloop as its own ``pgq run`` command does."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def work(setting: Setting) -> None:
     async def serve() -> None:
         manager = QueueManager(Queries(AsyncpgDriver(await asyncpg.connect(setting.url))))
         manager.entrypoint("task")(task)
-        # Its limit must be at least twice the size of a batch.
+        # pgqueuer requires the concurrency limit to be at least twice the batch size.
         batches = {} if setting.concurrency is None else {"batch_size": min(10, setting.concurrency // 2)}
         await manager.run(**setting.limit("max_concurrent_tasks"), **batches)
 

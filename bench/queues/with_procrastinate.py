@@ -1,4 +1,4 @@
-"""Procrastinate with an asyncio task, which is its faster kind."""
+"""Procrastinate with an asyncio task, which is faster than its synchronous tasks."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Jobs go through crashes and maintenance without an operator. See ``python -m bench.unattended --help``."""
+"""Check that jobs survive crashes and maintenance without an operator. See ``python -m bench.unattended --help``."""

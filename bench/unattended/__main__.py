@@ -1,4 +1,4 @@
-"""The command: its options, the order of the faults, the progress lines and the verdict."""
+"""The command line of the benchmark, which injects the faults in order, shows progress and reports the result."""
 
 from __future__ import annotations
 
@@ -19,26 +19,27 @@ from bench.unattended.stores import STORES, Fault
 from bench.unattended.trial import Halted, Trial
 
 DESCRIPTION = f"""\
-Checks that jobs get through crashes and maintenance without an operator.
+Checks that jobs survive crashes and maintenance without an operator.
 
-{WORKERS} worker processes bill all customers every "night", which comes every few seconds, and execute a submitted run for each order.
-Charges have idempotency keys. An order also sends a receipt, which has no key. An HTTP service counts both.
-On PostgreSQL each order is submitted in a transaction, and every fifth is rolled back, so it must not be charged.
-Each round has worker kills, a rolling deployment, an outage of the service, HTTP 429, calls that hang, and the faults of the store:
+{WORKERS} worker processes bill all customers every "night", which comes every few seconds, and execute a submitted run
+for each order. Charges have idempotency keys. An order also sends a receipt, which has no key. An HTTP service counts
+both. On PostgreSQL, each order is submitted in a transaction, and every fifth is rolled back and must not be charged.
+
+Each round has worker kills, a rolling deployment, a service outage, HTTP 429, hanging calls, and these backend faults:
 
   postgresql  a base backup, a vacuum, a crash with and without surviving workers, a switchover to a synchronous standby
   raft        a killed leader, a killed follower, a restart of all nodes with and without surviving workers
-  redis       a restart and a failover, which both lose writes; the ids are then submitted again, and there are no receipts
+  redis       a restart and a failover, which both lose writes; the orders are then resubmitted, and have no receipts
 
 The exit status is 0 if nothing happened twice, nothing was lost, and coordinator.jobs.problems() is empty at the end.
 The only exception is a receipt whose call was interrupted, which must be listed as in doubt. Otherwise the status is 1.
 """
 EPILOG = """\
-It starts its own servers, and needs Linux and the packages pytest and psycopg.
-For postgresql it also needs PostgreSQL's programs, and for redis the program redis-server and the package redis.
+Starts its own servers. Requires Linux and the packages pytest and psycopg. postgresql also requires the PostgreSQL
+server executables, and redis requires redis-server and the redis package.
 
-    python -m bench.unattended                          all three stores, one after the other
-    python -m bench.unattended postgresql --rounds 1    a first look
+    python -m bench.unattended                          all three backends, one after the other
+    python -m bench.unattended postgresql --rounds 1    a quick run
     python -m bench.unattended raft --keep logs         keep the workers' log
 """
 COMMON: dict[str, Fault] = {
@@ -56,16 +57,16 @@ def parse() -> argparse.Namespace:
     add("stores", nargs="*", metavar="STORE", help=f"{', '.join(STORES)} (default: all)")
     add("--rounds", type=int, default=3, help="how often each fault occurs (default 3)")
     add("--kills", type=int, default=10, help="SIGKILLs of workers in each round (default 10)")
-    add("--rate", type=float, default=30, help="the most orders per second (default 30)")
+    add("--rate", type=float, default=30, help="maximum orders per second (default 30)")
     add("--night", type=int, default=5, metavar="S", help="the time from one nightly run to the next (default 5)")
-    add("--customers", type=int, default=25, help="how many are billed each night (default 25)")
-    add("--item-concurrency", type=int, default=4, metavar="N", help="how many are billed concurrently (default 4)")
+    add("--customers", type=int, default=25, help="customers billed each night (default 25)")
+    add("--item-concurrency", type=int, default=4, metavar="N", help="customers billed concurrently (default 4)")
     add("--timeout", type=float, default=5, metavar="S", help="the timeout of both jobs (default 5)")
     add("--outage", type=float, default=4, metavar="S", help="how long the service or the store is down (default 4)")
     add("--pause", type=float, default=2, metavar="S", help="undisturbed time before each fault (default 2)")
     add("--lease", type=int, default=3, metavar="S", help="the lease time and the store's grace period (default 3)")
     add("--patience", type=int, default=150, metavar="S", help="fail if the work stops for this long (default 150)")
-    add("--seed", type=int, default=1, help="chooses the killed workers and the unanswered calls (default 1)")
+    add("--seed", type=int, default=1, help="seed for choosing the killed workers and unanswered calls (default 1)")
     add("--keep", type=Path, metavar="DIR", help="a new directory for the logs")
     options = parser.parse_args()
     if unknown := set(options.stores) - set(STORES):
@@ -89,7 +90,7 @@ def parse() -> argparse.Namespace:
 
 
 def go_through(trial: Trial, store: str, faults: dict[str, Fault]) -> None:
-    """Cause each fault, and wait until the work continues. Raises Halted if it does not."""
+    """Inject each fault and wait until the work continues. Raises Halted if it does not."""
     plan = list(faults.items()) * trial.options.rounds
     trial.await_new_order()
     trial.await_night()
@@ -101,13 +102,13 @@ def go_through(trial: Trial, store: str, faults: dict[str, Fault]) -> None:
         fault(trial)
         trial.await_new_order()
         took = time.monotonic() - began
-        say(f"over after {took:.1f} s, {len(trial.service.charges)} charges so far", sys.stderr)
+        say(f"recovered after {took:.1f} s, {len(trial.service.charges)} charges so far", sys.stderr)
     say(f"{store}: waiting for the remaining work", sys.stderr)
     trial.drain()
 
 
 def run(store: str, options: argparse.Namespace, directory: Path) -> bool:
-    """Print the figures and the verdict for one store, and return whether it has passed."""
+    """Run the benchmark on one backend, print the results, and return whether it passed."""
     directory.mkdir(parents=True)
     with ExitStack() as stack:
         servers = STORES[store](stack, options, directory)

@@ -1,4 +1,4 @@
-"""The application under test: a scheduled loop that bills every customer each "night", and one submitted run for each order."""
+"""The application under test: a scheduled loop that bills all customers each "night", and a run for each order."""
 
 from __future__ import annotations
 
@@ -10,13 +10,17 @@ import tenure
 from bench.billing.shop import Shop, TooManyRequests
 from tenure.jobs import Job, Run
 
-# The service files the orders under tenant 0, and each night's charges under the number of that night.
+# The service records orders under tenant 0, and each night's charges under the number of that night.
 ORDERS = 0
 
 
 @dataclass(frozen=True, kw_only=True)
 class NightlyShop(Shop):
-    """``night_s``: the seconds from one night to the next. ``timeout_s``: the jobs' timeout, which alone ends a call that hangs."""
+    """The application's settings.
+
+    ``night_s`` is the time between nightly runs. ``timeout_s`` is the jobs' timeout, which is the only limit on a
+    hanging call.
+    """
 
     call_timeout: float | None = None
     timeout_s: float
@@ -27,12 +31,12 @@ class NightlyShop(Shop):
         return int(timestamp // self.night_s)
 
     def accounts(self, night: int) -> range:
-        """The numbers under which the service counts one night's charges. They are far above the numbers of the orders."""
+        """Return the account numbers for one night's charges. They are far higher than any order number."""
         return range(night * self.customers_per_night, (night + 1) * self.customers_per_night)
 
 
 def declare(coordinator: tenure.Coordinator, shop: NightlyShop) -> tuple[Job, Job]:
-    """Return the nightly job and the job for orders. Unless ``shop.billing_only`` is set, an order has a step without a key."""
+    """Return the nightly job and the orders job. Unless ``billing_only`` is set, orders have a step without a key."""
     job = partial(
         tenure.job, coordinator, version=shop.release, lease_time=shop.lease, backoff=(0.2, 5), timeout=shop.timeout_s
     )

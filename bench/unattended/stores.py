@@ -1,4 +1,4 @@
-"""The servers that hold the jobs, and what happens to each kind."""
+"""The backends that store the jobs, and the faults of each."""
 
 from __future__ import annotations
 
@@ -19,9 +19,12 @@ Fault = Callable[[Trial], None]
 
 
 class Servers(Protocol):
-    """Attributes:
-    database: the URL under which the application can use the store for its own transactions. Empty if it cannot.
-    loses_writes: tenure refuses steps without a key on this store, so the application has none.
+    """The servers of one backend.
+
+    Attributes:
+        database: the URL that the application can use for its own transactions, or an empty string if there is none.
+        loses_writes: whether the store can lose writes. If so, tenure rejects steps without an idempotency key, so the
+            application uses none.
     """
 
     url: str
@@ -60,7 +63,7 @@ class PostgreSQL:
         standby.url = standby.url.replace(f":{standby.port}/", f":{port}/")
         standby.port = port
         standby.command += ["-p", str(port)]
-        # Commits wait from now on. If the standby were asynchronous at first, tenure would refuse steps without a key meanwhile.
+        # Make replication synchronous first, because tenure rejects steps without a key while it is asynchronous.
         self._primary.set("synchronous_standby_names", "walreceiver")
         self._stack.enter_context(standby.running())
         return standby
@@ -92,7 +95,7 @@ class PostgreSQL:
 
 
 class Raft:
-    """Three nodes that wait for the disk."""
+    """Three nodes with fsync durability."""
 
     database = ""
     loses_writes = False
@@ -164,7 +167,7 @@ class Redis:
         trial.submitter.submit_all_again()
 
     def _ask_for_failover(self) -> bool:
-        """Return whether Sentinel names the replica as the primary. It refuses the command while a failover is in progress."""
+        """Request a failover and return whether it has finished. Sentinel rejects the request during a failover."""
         if self._sentinel.execute("SENTINEL", "get-master-addr-by-name", "shop")[1] == str(self._replica.port):
             return True
         with suppress(self._sentinel.redis.ResponseError):

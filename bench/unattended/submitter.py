@@ -14,13 +14,13 @@ from bench.billing.service import Payments
 from bench.unattended.application import NightlyShop, declare
 from tenure.jobs import Job
 
-# It waits while this many orders have not been charged, so that a slow machine builds up no endless backlog.
+# Pause while this many orders are uncharged, so that the backlog stays bounded on a slow machine.
 BACKLOG = 50
 ROLLBACK_EVERY = 5
 
 
 class _Checkout:
-    """Submits an order. If the shop has a database, that happens in a transaction which also saves the order, and may roll back."""
+    """Submits an order. If the shop has a database, the order is saved in the same transaction, which may roll back."""
 
     def __init__(self, job: Job, database: str) -> None:
         self._job, self._database = job, database
@@ -43,10 +43,10 @@ class _Checkout:
 
 
 class Submitter:
-    """Submits the orders 1, 2, 3 and so on from a thread, and repeats a submit until it is confirmed.
+    """Submits consecutively numbered orders from a thread, and retries each submit until it is confirmed.
 
     Attributes:
-        newest: the number of the last order that it has begun to submit.
+        newest: the number of the last order that it has started to submit.
     """
 
     def __init__(self, shop: NightlyShop, service: Payments, rate: float) -> None:
@@ -66,7 +66,7 @@ class Submitter:
         return bool(self._shop.database) and order % ROLLBACK_EVERY == 0
 
     def start(self) -> None:
-        """Connect anew, so that nothing is remembered about the store, as after a restart of the process."""
+        """Start submitting through a new coordinator, which knows nothing about the store, as after a restart."""
         self._stopping.clear()
         self._thread = threading.Thread(target=self._submit, daemon=True)
         self._thread.start()
@@ -77,7 +77,7 @@ class Submitter:
             self._thread.join()
 
     def submit_all_again(self) -> None:
-        """What an application does after its store may have lost writes."""
+        """Resubmit all orders, as an application should when its store may have lost writes."""
         self._unconfirmed.extend(range(self.newest, 0, -1))
 
     def _submit(self) -> None:

@@ -1,4 +1,4 @@
-"""One run on one store: the application's processes, the faults that need no particular store, and the final count."""
+"""One run on one backend: the application's processes, the backend-independent faults, and the final count."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ DROPPED_CALLS = 10
 
 
 class Halted(Exception):
-    """The work has stopped. The message says what did not happen."""
+    """The work has stalled. The message says what the benchmark was waiting for."""
 
 
 class Trial:
-    """It gives tenure no command: it only submits orders, and reads the state of the jobs at the end."""
+    """One run of the benchmark. It never acts as an operator, and only submits orders and reads the final state."""
 
     def __init__(self, options: argparse.Namespace, shop: NightlyShop, service: Payments, log: Path) -> None:
         self.options, self.shop, self.service = options, shop, service
@@ -41,11 +41,11 @@ class Trial:
         self.submitter.stop()
 
     def wait(self, condition: Callable[[], object], what: str, poll_s: float = 0.02) -> None:
-        """Replace ended workers until the condition holds. Raises Halted if that takes longer than ``--patience``."""
+        """Keep replacing exited workers until the condition holds. Raises Halted after ``--patience`` seconds."""
         deadline = time.monotonic() + self.options.patience
         while not condition():
             if time.monotonic() > deadline:
-                raise Halted(f"waited {self.options.patience} s in vain until {what}")
+                raise Halted(f"timed out after {self.options.patience} s waiting until {what}")
             self.workers.supervise()
             time.sleep(poll_s)
 
@@ -56,7 +56,7 @@ class Trial:
             time.sleep(0.02)
 
     def await_new_order(self) -> None:
-        """Wait until an order that does not exist yet has been charged."""
+        """Wait until an order submitted after this call has been charged."""
         order = self.submitter.newest + 2
         order += self.submitter.rolls_back(order)
         self.wait(lambda: order in self.service.charges, "a new order is charged")
@@ -90,7 +90,7 @@ class Trial:
         self.service.down = False
 
     def limit_rate(self) -> None:
-        """Answer with HTTP 429, at least until an order and a customer of the nightly job have been refused."""
+        """Respond with HTTP 429, at least until a call from each of the two jobs has been rejected."""
         service, before = self.service, len(self.service.refused)
         service.limiting = True
         self.wait(lambda: len({each == ORDERS for each in service.refused[before:]}) == 2, "both jobs are refused")
@@ -98,7 +98,7 @@ class Trial:
         service.limiting = False
 
     def hang_calls(self) -> None:
-        """One charge of each job hangs until it has been repeated. Then it arrives too."""
+        """Make one charge of each job hang until it has been retried, and then let the original call through too."""
         service = self.service
         service.hang_ends.clear()
         for tenants in (ORDERS.__ne__, ORDERS.__eq__):
@@ -109,16 +109,16 @@ class Trial:
 
     @contextmanager
     def application_down(self) -> Iterator[None]:
-        """No worker or submitter survives the block, so none can tell tenure what the store had confirmed before it."""
+        """Stop all workers and the submitter, so that no process remembers what the store had confirmed before."""
         self.submitter.stop()
         self.workers.kill_all()
         yield
         self.submitter.start()
 
-    # The end.
+    # Finishing and checking the run.
 
     def drain(self) -> None:
-        """Take no more orders, and wait until all work up to the current night is done or in doubt."""
+        """Stop taking orders, and wait until all work up to the current night is done or in doubt."""
         self.submitter.taking_orders = False
         self._last_night = self.shop.night_at(time.time())
         while missing := len(self._owed() - set(self.service.charges)):
@@ -141,7 +141,7 @@ class Trial:
         return [order for order in range(1, submitter.newest + 1) if submitter.rolls_back(order) == rolled_back]
 
     def _owed(self) -> set[int]:
-        """All orders, and all customers for each night since the first."""
+        """Return all expected charges: every order, and every customer for each night since the first."""
         billed = self._nights()
         nights = range(billed[0], (self._last_night or self.shop.night_at(time.time())) + 1) if billed else ()
         return {*self._orders(), *(account for night in nights for account in self.shop.accounts(night))}
@@ -153,7 +153,7 @@ class Trial:
         return problems, [run for run in jobs.runs("orders") if not _is_interrupted_receipt(run)]
 
     def judge(self) -> tuple[dict[str, int], list[str]]:
-        """Return the figures, and what is wrong."""
+        """Return the figures and a list of failures."""
         with tenure.connect(self.shop.connect) as coordinator:
             problems, runs = self._unexpected(coordinator)
             doubts = [run for run in coordinator.jobs.runs("orders") if _is_interrupted_receipt(run)]
@@ -175,7 +175,7 @@ class Trial:
             "orders rolled back": len(self._orders(rolled_back=True)),
             "nights": len(self._nights()),
             "charged once": charged.once,
-            "repeats that a key stopped": self.service.repeats,
+            "retries deduplicated by key": self.service.repeats,
             "calls that hung": len(self.service.hung),
             "calls refused with HTTP 429": len(self.service.refused),
             "receipts sent once": sent.once,
@@ -189,5 +189,5 @@ class Trial:
 
 
 def _is_interrupted_receipt(run: RunState) -> bool:
-    """A doubt without a node id stands for no call: tenure suspects that the store has lost writes, which is wrong here."""
+    """Return whether a receipt call was interrupted. Without a node id, the doubt is a false alarm of lost writes."""
     return run.state == "in_doubt" and run.doubt is not None and run.doubt.step == "receipt" and bool(run.doubt.node_id)

@@ -1,4 +1,4 @@
-"""A node that grants everything, for the load generator to run against: it checks each request and remembers what it saw."""
+"""A fake node for testing the load generator. It grants everything, and validates and records each request."""
 
 from __future__ import annotations
 
@@ -18,7 +18,11 @@ OWN = Hello("peer", "127.0.0.1:1", b"n" * 16, b"c" * 16)
 
 
 class FakeNode:
-    """Serves on its own thread until closed. ``leading=False`` welcomes without an epoch; ``status`` is what every answer begins with."""
+    """Serves requests on its own thread for the duration of a ``with`` block.
+
+    With ``leading=False`` it reports that it is not the Raft leader. A nonzero ``status`` is sent as the reply to every
+    request.
+    """
 
     def __init__(self, *, leading: bool = True, status: int = 0, push: bool = False) -> None:
         self.leading = leading

@@ -1,4 +1,4 @@
-"""``bench.billing``: what it counts, and a tiny run of it."""
+"""The counting logic of ``bench.billing``, and a very small run of the benchmark."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_each_outcome_is_counted(
 @pytest.mark.parametrize(
     "service", [pytest.param([], id="keys"), pytest.param(["--no-keys"], id="no keys", marks=pytest.mark.long)]
 )
-def test_nobody_is_charged_twice_or_lost_under_all_faults(service: list[str]) -> None:
+def test_no_charge_is_repeated_or_lost_under_all_faults(service: list[str]) -> None:
     pytest.importorskip("psycopg")
     find_programs()
     command = [
@@ -53,4 +53,4 @@ def test_nobody_is_charged_twice_or_lost_under_all_faults(service: list[str]) ->
     assert done.returncode == 0, done.stdout + done.stderr
     figures = dict(line.split(": ") for line in done.stdout.splitlines())
     assert int(figures["charged once"]) + int(figures["in doubt"]) >= 200
-    assert [figures[fault] for fault in ("kills", "freezes", "cut-offs", "killed raft leaders")] == ["2", "1", "1", "1"]
+    assert [figures[fault] for fault in ("kills", "freezes", "cut-offs", "killed Raft leaders")] == ["2", "1", "1", "1"]

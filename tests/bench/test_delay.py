@@ -1,4 +1,4 @@
-"""The delaying proxy that the benchmarks and the tests of regions use."""
+"""The delaying proxy that the benchmarks and the multi-region tests use."""
 
 from __future__ import annotations
 

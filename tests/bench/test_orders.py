@@ -1,4 +1,4 @@
-"""``bench.orders`` in a small size."""
+"""A small run of ``bench.orders``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The comparison with other systems: what its tables say, and a limit for how slow one acquire may become."""
+"""The tables that compare tenure with other systems, and an upper bound on the latency of an acquire."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import pytest
 from bench.group import running_echo, running_group
 from bench.peers import page, thin
 
-# It is about 5 on an idle machine. With a wait for the disk, or with the Python code of a commit, it was over 9.
+# The ratio is about 5 on an idle machine. It was above 9 when a commit waited for the disk or ran in Python.
 ACQUIRE_IN_ECHOES_MAX = 9.0
 ROUNDS_MAX = 15
 
 
 @pytest.mark.timing
-def test_an_acquire_takes_a_few_echoes() -> None:
-    """A ratio inside one round, never a time. Another user of the machine can spoil a round, but not all of them."""
+def test_acquire_latency_is_a_small_multiple_of_an_echo() -> None:
+    """Compare with an echo in the same round, because other load can distort one round but rarely all of them."""
     found = []
     with running_group() as group, running_echo() as (echo, _):
         for _ in range(ROUNDS_MAX):
@@ -24,7 +24,7 @@ def test_an_acquire_takes_a_few_echoes() -> None:
             found.append(thin.measure("tenure", group.leader(), 1, 0.2)["p50_us"] / bare)
             if found[-1] <= ACQUIRE_IN_ECHOES_MAX:
                 return
-    raise AssertionError(f"an acquire took as long as so many echoes, in {ROUNDS_MAX} rounds: {found}")
+    raise AssertionError(f"the ratio of acquire to echo latency was too high in all {ROUNDS_MAX} rounds: {found}")
 
 
 def figures(*rates: float | None) -> list[Any]:
@@ -32,7 +32,7 @@ def figures(*rates: float | None) -> list[Any]:
 
 
 def test_ratios_are_taken_inside_a_round() -> None:
-    """The machine became ten times as slow in the second round, and one measurement failed."""
+    """In this data, the machine is ten times slower in the second round, and one measurement failed."""
     assert page.ratio(figures(200, 20, 200, None), figures(100, 10, 50, 100)) == "**2.00** (2.00 to 4.00)"
     assert page.ratio(figures(None), figures(1)) == "?"
 
@@ -53,4 +53,4 @@ def test_a_new_measurement_replaces_the_last_one_on_the_page() -> None:
     assert filled.count(" 12,345 ") == rates
     assert "a machine of this test" in filled
     assert "(load up to 3)" in filled
-    assert "nothing else to do" in page.fill(filled, page.parts(results, {"threads": {**about, "load": "0.1"}}))
+    assert "otherwise idle" in page.fill(filled, page.parts(results, {"threads": {**about, "load": "0.1"}}))

@@ -25,7 +25,7 @@ from tests.client.fake_cluster import LOST_REQUEST
 from tests.client.support import World, simulate
 from tests.net.support import run
 from tests.support_cluster import NodeGroup
-from tests.unprivileged import run_as_anybody
+from tests.unprivileged import run_unprivileged
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems leave it to time")
 
@@ -65,11 +65,11 @@ finally:
 FALSE_REPORTER = """
 import select, socket, sys
 from tenure.core.runtime.processes import _MESSAGE, own_mark
-from tests.unprivileged import become_anybody
+from tests.unprivileged import drop_privileges
 cluster, client, user = sys.argv[1:]
 claim = _MESSAGE.pack(bytes.fromhex(client), own_mark())
 if user == "another":
-    become_anybody()
+    drop_privileges()
 with open("/proc/net/unix") as file:
     places = {line.split()[-1][1:] for line in file if f"@tenure-{cluster}" in line}
 met = [socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) for _ in places]
@@ -248,7 +248,7 @@ def test_death_reports_are_accepted_only_from_same_user(tenure_group: NodeGroup,
         lease = holder.acquire("job", lease_time=60.0)
         assert lease is not None
         cluster = holder.status().cluster_id
-        assert run_as_anybody(FALSE_REPORTER, cluster, raft_of(holder)._id.hex(), user) != "0\n"
+        assert run_unprivileged(FALSE_REPORTER, cluster, raft_of(holder)._id.hex(), user) != "0\n"
         taken = other.acquire("job", wait_time=2.0)
         assert (taken is None) == (user == "another")
         if taken is None:

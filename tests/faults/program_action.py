@@ -1,6 +1,7 @@
-"""An elector's action that waits for a line on its standard input, and whose very next statement is ``check()``.
+"""Runs an elector whose action waits for a line on standard input and then immediately calls ``check()``.
 
-Arguments: ENDPOINTS NAME LEASE_S FORM, a form of ``FORMS``. Says one JSON object before it waits, one of its check, one of the outcome.
+Arguments: ENDPOINTS NAME LEASE_S FORM, where FORM is a key of ``FORMS``. The program prints three JSON objects: the
+token, the result of the check, and the outcome of the election.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def work() -> None:
 
 
 async def async_work() -> None:
-    # It blocks its loop, as what is stopped does: nothing of this process has run when it goes on.
+    # Block the event loop on purpose, so that no other task can run between SIGCONT and the check.
     work()
 
 

@@ -1,7 +1,9 @@
-"""A holder whose test says when it goes on: takes the name, writes a record, reads the counters, checks its lease; and after a line on its
-standard input writes again, whatever it finds.
+"""A lease holder that the test pauses between checking its lease and writing.
 
-Arguments: ENDPOINTS NAME LEASE_S PLAIN_PORT FENCED_PORT. Says one JSON object before it stops to wait, and one at its end.
+It acquires the lease, writes a record, reads the counters and checks the lease. After a line on standard input, it
+writes again regardless of the state of the lease.
+
+Arguments: ENDPOINTS NAME LEASE_S PLAIN_PORT FENCED_PORT. It prints one JSON object before it waits and one at the end.
 """
 
 from __future__ import annotations

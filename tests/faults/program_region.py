@@ -1,6 +1,6 @@
-"""A worker in one region. It competes for three names, and logs every moment at which it believes that it holds one.
+"""A worker in one region. It competes for three leases and logs the times at which it believes it holds each.
 
-Arguments: URL REGION LOG_FILE. It connects after a line on its standard input, and exits when that is closed.
+Arguments: URL REGION LOG_FILE. It connects after reading a line from standard input, and exits when that is closed.
 """
 
 from __future__ import annotations

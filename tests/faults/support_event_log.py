@@ -1,7 +1,7 @@
-"""What a process did and saw, as events of ``tests.history`` in a file of its own; and those of several processes as one history.
+"""Per-process logs of ``tests.history`` events, and a function that merges them into one history.
 
-A process may be stopped between any two instructions. So a call is written down before it is made, its return afterwards, and a look only
-where the clock says that nothing came in between: what a history says of a moment was so at that moment.
+A process may be paused between any two instructions. To keep the timestamps truthful, a call is logged before it is
+made and its return afterwards, and a lease check is only logged if the clock shows that it was not interrupted.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from tenure.core.runtime.env import boot_clock
 from tests.history.recorder import Record, Recorder, load
 
 LOOK_TAKES_S = 0.005
-"""Less than the checker's slack: what a holder counts is compared across its looks."""
+"""This must be below the checker's tolerance, because the checker compares the remaining time across lease checks."""
 
 _NUMBERS_MAX = 1_000
 
 
 class _Lines(list[Record]):
-    """Events, each written out in one piece: a kill leaves whole lines."""
+    """A list that also appends each event to a file in a single write, so that a kill never leaves a partial line."""
 
     def __init__(self, path: Path) -> None:
         super().__init__()
@@ -45,7 +45,7 @@ class EventLog(Recorder):
         self.events = self._lines
 
     def look_at(self, process: str, lease: tenure.Lease) -> bool:
-        """Whether the lease is held, as its holder sees it."""
+        """Return whether the holder still considers the lease held, and log the result."""
         at = boot_clock()
         held = lease.confidence != "lost"
         left = lease.remaining()
@@ -60,7 +60,7 @@ class EventLog(Recorder):
 
 
 def merged(paths: Sequence[Path], *more: Sequence[Record]) -> list[Record]:
-    """The diaries of several processes (and lives of processes) as one history, in the order of time, calls numbered anew."""
+    """Merge the logs of several processes into one history, sorted by time and with unique call ids."""
     assert len(paths) < _NUMBERS_MAX
     events: list[Record] = [event for each in more for event in each]
     for number, path in enumerate(paths):

@@ -1,4 +1,4 @@
-"""Random faults over a raft group and its workers: which there are, whom they meet, and that everything is put right again."""
+"""Inject random faults into a real Raft group and its workers, and undo them afterwards."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support_cluster import NodeProcess
 
 READY_WITHIN_S = 60.0
 NO_SPACE = "No space left on device"
-STRANGERS = 60
+IDLE_CONNECTIONS = 60
 SPARE_DESCRIPTORS = 12
 LEADER = "leader"
 FOLLOWER = "follower"
@@ -36,21 +36,22 @@ LOOKS_MAX = 30
 STEPS_S = (-3600, 0, 3600)
 
 
-class EndedByItself(AssertionError):
-    """A process that no fault had ended."""
+class UnexpectedExit(AssertionError):
+    """A process exited although no fault had killed it."""
 
 
 class FaultInjector:
-    """Draws faults from ``rng``, up to three at a time. ``counts``: how often each came, and in which role it met whom.
+    """Injects up to three random faults at a time. ``counts`` counts them by fault and by the target's role.
 
-    Each comes again only when all have come, and meets the raft leader about as often as a follower: so in a long storm none is missing.
+    Faults are drawn without replacement and hit the Raft leader about as often as a follower, so a long run covers all
+    combinations.
     """
 
     def __init__(
-        self, group: LinkedGroup, crew: Sequence[WorkerProcess], names: Sequence[str], rng: random.Random
+        self, group: LinkedGroup, workers: Sequence[WorkerProcess], names: Sequence[str], rng: random.Random
     ) -> None:
         self.group = group
-        self.crew = crew
+        self.workers = workers
         self.asking: tenure.Coordinator | None = None
         self.disks: Mapping[NodeProcess, SmallDisk] = {}
         self.clocks: Sequence[WallClock] = ()
@@ -59,13 +60,13 @@ class FaultInjector:
         self._rng = rng
         self._lives = 0
         self._leader = group.nodes[0]
-        self._struck: set[object] = set()
-        # Whose disk was full in this round, and in the one before.
+        self._targeted: set[object] = set()
+        # The nodes whose disk was filled in this round and in the previous one.
         self._filled: tuple[set[NodeProcess], set[NodeProcess]] = (set(), set())
         self._deck: list[str] = []
 
     def node_faults(self) -> dict[str, Callable[[], AbstractContextManager[None]]]:
-        """Those of them that meet one node, the raft leader or a follower."""
+        """Return the faults that target a single node, which can be the Raft leader or a follower."""
         found: dict[str, Callable[[], AbstractContextManager[None]]] = {
             "node killed": self._kill_node,
             "node stopped": self._stop_node,
@@ -81,7 +82,7 @@ class FaultInjector:
         return found
 
     def faults(self) -> dict[str, Callable[[], AbstractContextManager[None]]]:
-        """Those that this machine can have."""
+        """Return all faults that this machine supports."""
         found = {
             **self.node_faults(),
             ALL_KILLED: self._kill_all,
@@ -94,7 +95,7 @@ class FaultInjector:
         return found
 
     def missing(self) -> list[str]:
-        """What has not come yet: each fault that this machine can have, and those of one node in both roles."""
+        """Return the supported faults that have not been injected yet. Node faults must occur in both roles."""
         of_nodes = self.node_faults()
         wanted = [(name, role) for name in of_nodes for role in ROLES]
         came = {name for name, _ in self.counts}
@@ -104,25 +105,26 @@ class FaultInjector:
         ]
 
     def draw(self) -> list[str]:
-        """The faults of the next round."""
+        """Choose the faults for the next round."""
         chosen: list[str] = []
         for _ in range(self._rng.choice((1, 1, 2))):
             if not set(self._deck) - set(chosen):
                 self._deck += self._rng.sample(sorted(self.faults()), len(self.faults()))
             chosen.append(self._deck.pop(next(at for at, name in enumerate(self._deck) if name not in chosen)))
         if ALL_KILLED in chosen:
-            # Alone: the other one comes next.
+            # This fault runs alone, so postpone the other one to the next round.
             self._deck[:0] = [name for name in chosen if name != ALL_KILLED]
             return [ALL_KILLED]
         if WORKER_STOPPED not in chosen and self._rng.random() < 0.6:
-            # First, while it is known who holds: what only the gate guards against is a stop between looking and writing.
+            # Pause a worker first, while the holder can still be looked up. A pause between checking the lease and
+            # writing is the case that only fencing protects against.
             chosen.insert(0, WORKER_STOPPED)
         return chosen
 
     def one_round(self, until: float) -> None:
-        """One round: one to three faults for a while, all put right, and the group serves again before this returns."""
+        """Inject one to three faults for a while, undo them, and wait until the group serves requests again."""
         self._leader = self.group.leader(READY_WITHIN_S)
-        self._struck = set()
+        self._targeted = set()
         self._filled = (set(), self._filled[0])
         faults = self.faults()
         with ExitStack() as stack:
@@ -143,44 +145,44 @@ class FaultInjector:
         for node in self.group.nodes:
             if not node.alive:
                 self._ended(node)
-        for member in self.crew:
+        for member in self.workers:
             if not member.alive:
-                raise EndedByItself(f"{member.me} ended by itself\n{member.said()}")
+                raise UnexpectedExit(f"{member.me} exited unexpectedly\n{member.said()}")
 
     def _ended(self, node: NodeProcess) -> None:
-        """Of a full disk it may end, and says so. It may still be ending when that has space again and the others serve."""
+        """Restart a node that exited because its disk was full, which may happen one round late. Otherwise fail."""
         if node not in set().union(*self._filled) or NO_SPACE not in node.log().splitlines()[-1]:
-            raise EndedByItself(f"node {node.address} ended by itself\n{node.log()[-3000:]}")
+            raise UnexpectedExit(f"node {node.address} exited unexpectedly\n{node.log()[-3000:]}")
         self.counts["disk full", "ended with a clear error"] += 1
         forget_faketime(node.pid)
         node.start()
 
-    # Whom.
+    # Choosing a target.
 
     def _node(self, what: str) -> NodeProcess:
-        """A node that no other fault of this round has met; the leader as often as all others together."""
-        free = [node for node in self.group.nodes if node not in self._struck]
+        """Choose a node that this round has not hit yet. The Raft leader is chosen about half of the time."""
+        free = [node for node in self.group.nodes if node not in self._targeted]
         followers = [node for node in free if node is not self._leader]
         ahead = self.counts[what, LEADER] - self.counts[what, FOLLOWER]
         leads = self._leader in free and (not followers or ahead < 0 or (ahead == 0 and self._rng.random() < 0.5))
         node = self._leader if leads else self._rng.choice(followers)
-        self._struck.add(node)
+        self._targeted.add(node)
         self.counts[what, LEADER if leads else FOLLOWER] += 1
         return node
 
     def _member(self, what: str) -> WorkerProcess:
-        """A worker: mostly the one that holds a name at this very moment."""
-        free = [member for member in self.crew if member not in self._struck]
+        """Choose a worker, preferring one that currently holds a lease."""
+        free = [member for member in self.workers if member not in self._targeted]
         holder = self._holder()
         holding = [member for member in free if member.me == holder]
         holds = bool(holding) and self._rng.random() < 0.8
         member = holding[0] if holds else self._rng.choice(free)
-        self._struck.add(member)
+        self._targeted.add(member)
         self.counts[what, "holder" if holds else "any worker"] += 1
         return member
 
     def _holder(self) -> str | None:
-        """Who holds one of the names; None: nobody was seen to, or nobody can say."""
+        """Return the node id of a current holder, or None if there is none or the group is unavailable."""
         assert self.asking is not None
         with contextlib.suppress(tenure.CoordinationError):
             for _ in range(LOOKS_MAX):
@@ -189,7 +191,7 @@ class FaultInjector:
                     return state.leader.node_id
         return None
 
-    # What.
+    # The faults.
 
     @contextmanager
     def _kill_node(self) -> Iterator[None]:
@@ -214,7 +216,7 @@ class FaultInjector:
     @contextmanager
     def _stop_node(self) -> Iterator[None]:
         node = self._node("node stopped")
-        # It may have ended since the round began: of a disk that was full in the one before.
+        # The node may have exited since the round began, because its disk was full in the previous round.
         if node.alive:
             node.pause()
         yield
@@ -234,7 +236,7 @@ class FaultInjector:
         member = self._member(WORKER_STOPPED)
         member.stop()
         yield
-        member.go_on()
+        member.resume()
 
     @contextmanager
     def _isolate(self) -> Iterator[None]:
@@ -278,22 +280,25 @@ class FaultInjector:
             yield
             return
         host, _, port = node.listen.rpartition(":")
-        with descriptors_limited(node.pid, open_descriptors(node.pid) + SPARE_DESCRIPTORS), ExitStack() as strangers:
-            for _ in range(STRANGERS):
+        with (
+            descriptors_limited(node.pid, open_descriptors(node.pid) + SPARE_DESCRIPTORS),
+            ExitStack() as idle_connections,
+        ):
+            for _ in range(IDLE_CONNECTIONS):
                 with contextlib.suppress(OSError):
-                    strangers.enter_context(socket.create_connection((host, int(port)), timeout=1.0))
+                    idle_connections.enter_context(socket.create_connection((host, int(port)), timeout=1.0))
             yield
 
     @contextmanager
     def _fill_disk(self) -> Iterator[None]:
-        """Nothing can be written that is not there already: it shows when a term or a vote has to be, so there is an election."""
+        """Fill a node's disk and force an election, because saving a new term or vote needs free space."""
         node = self._node("disk full")
         self.disks[node].fill()
         term_changes = self._leader if self._leader is not node else self._rng.choice(self.group.other_than(node))
         if self._leader is node:
             self.group.links.isolate(node.address)
-        elif term_changes.alive and term_changes not in self._struck:
-            self._struck.add(term_changes)
+        elif term_changes.alive and term_changes not in self._targeted:
+            self._targeted.add(term_changes)
             term_changes.pause()
         yield
         self.group.links.heal()

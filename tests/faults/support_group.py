@@ -1,4 +1,4 @@
-"""A raft group of real nodes that reach each other, and are reached by clients, through ``Links`` only."""
+"""A Raft group of real nodes whose connections, including those from clients, all pass through ``Links``."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from tests.support import eventually
 from tests.support_cluster import NodeGroup, NodeProcess, free_ports
 
 NODE_PORT = 7101
-OWN_WORD_S = 20.0
+STATUS_WITHIN_S = 20.0
 
 
 class LinkedGroup(NodeGroup):
-    """A ``NodeGroup`` with ``links`` between its nodes. A node's ``address`` is that of the proxy in front of it.
+    """A ``NodeGroup`` with a proxy in front of each node. A node's ``address`` is the address of its proxy.
 
-    ``delay_s``: so long takes everything from one node to another, from the beginning on.
+    ``delay_s`` is the initial one-way delay between nodes.
     """
 
     def __init__(
@@ -36,31 +36,34 @@ class LinkedGroup(NodeGroup):
         self.links = Links(dict(zip(shown, ports[size:], strict=True)))
         self.nodes = [
             NodeProcess(address, shown, directory, options, listen=f"127.0.0.1:{port}")
-            for address, port in self.links.doors.items()
+            for address, port in self.links.real_ports.items()
         ]
-        self._doors = contextlib.ExitStack()
-        self._doors_open = False
+        self._proxies = contextlib.ExitStack()
+        self._proxies_running = False
         self._delay_s = delay_s
 
     def start(self) -> None:
-        if not self._doors_open:
-            self._doors.enter_context(self.links.running())
-            self._doors_open = True
+        if not self._proxies_running:
+            self._proxies.enter_context(self.links.running())
+            self._proxies_running = True
             if self._delay_s:
                 self.links.delay_nodes(self._delay_s)
         super().start()
 
     def close(self) -> None:
         super().close()
-        self._doors.close()
+        self._proxies.close()
 
     def other_than(self, node: NodeProcess) -> list[NodeProcess]:
         return [each for each in self.nodes if each is not node]
 
 
-def own_status(node: NodeProcess, within_s: float = OWN_WORD_S) -> Any:
-    """What this very node says, or None if it does not within the time, or has ended. A client that is told of a raft leader moves on to
-    it, and may be answered there; and on a busy machine an answer may take longer than one attempt: so it is asked anew."""
+def own_status(node: NodeProcess, within_s: float = STATUS_WITHIN_S) -> Any:
+    """Return the status of this particular node, or None if it is down or does not reply in time.
+
+    This retries because the client may be redirected to the Raft leader, and because an attempt can time out on a busy
+    machine.
+    """
     until = boot_clock() + within_s
     while node.alive and not node.paused:
         status = node.status()
@@ -72,14 +75,14 @@ def own_status(node: NodeProcess, within_s: float = OWN_WORD_S) -> Any:
 
 
 def said(node: NodeProcess) -> Any:
-    """``own_status`` of a node that must answer. A node that does not fails the test with what it wrote."""
+    """Like ``own_status``, but fail the test and show the node's log if there is no reply."""
     status = own_status(node)
-    assert status is not None, f"{node.address} says nothing, alive: {node.alive}\n{node.log()}"
+    assert status is not None, f"{node.address} does not reply, alive: {node.alive}\n{node.log()}"
     return status
 
 
 def caught_up(group: NodeGroup, node: NodeProcess, all_but: int = 0) -> bool:
-    """Whether a node hears a raft leader and has applied what that one has committed."""
+    """Return whether a node is in contact with the Raft leader and has applied what the leader has committed."""
     mine, leaders = own_status(node), own_status(group.leader())
     if mine is None or leaders is None:
         return False
@@ -92,23 +95,23 @@ def leads(node: NodeProcess) -> bool:
 
 
 def follows(node: NodeProcess) -> bool:
-    """Whether it hears a raft leader, or is one that a majority hears."""
+    """Return whether the node is in contact with a Raft leader, or is a leader in contact with a majority."""
     status = own_status(node)
     return status is not None and status.has_quorum
 
 
 def wait(seconds: float) -> None:
-    """Let time pass in which something must not happen. Nothing that must happen is waited for like this."""
+    """Wait for a period in which something must not happen. To wait for something to happen, use ``eventually``."""
     until = boot_clock() + seconds
-    eventually(lambda: boot_clock() >= until, seconds + 5.0, "the clock goes on")
+    eventually(lambda: boot_clock() >= until, seconds + 5.0, "the clock advances")
 
 
 class NamespaceGroup(NodeGroup):
-    """A ``NodeGroup`` with each node on a machine of a ``Network``. Who asks it anything must be inside the network's hub."""
+    """A ``NodeGroup`` with each node in its own namespace of a ``Network``. Clients must run in the hub namespace."""
 
     def __init__(self, directory: Path, network: Network, options: Sequence[str]) -> None:
         addresses = [f"{host}:{NODE_PORT}" for host in network.addresses]
-        # Nobody but this test can connect to these addresses.
+        # --insecure is safe because only this test can reach these addresses.
         self.nodes = [NodeProcess(address, addresses, directory, (*options, "--insecure")) for address in addresses]
         for node, host in zip(self.nodes, network.addresses, strict=True):
             node.prefix = ["ip", "netns", "exec", network.machine(host)]

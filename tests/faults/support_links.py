@@ -1,8 +1,8 @@
-"""The network between nodes, and from clients to nodes, as proxies that a test can disturb link by link.
+"""TCP proxies in front of the nodes, which let a test inject faults on individual links.
 
-A link is a direction, from one node (or from ``CLIENT``, or ``ANY``) to another. As in a real network a blocked link loses nothing: what
-was sent stays under way, and arrives late when the link is healed, the end of a connection too. ``cut`` ends connections at once; ``drop``
-has what is sent on them vanish from then on, as a firewall does that has forgotten them.
+A link is one direction from a node (or ``CLIENT`` or ``ANY``) to another node. As with real TCP, a blocked link loses
+nothing: data and the end of the stream stay in flight and arrive when the link is healed. ``cut`` resets connections
+immediately. ``drop`` silently discards their data from then on, like a firewall that has lost its connection state.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ CLIENT = "client"
 ANY = "any"
 HELLO_MAX_BYTES = 4096
 CHUNK_BYTES = 16 << 10
-# So much of one direction is under way at most; then the sender finds its socket full.
+# The most chunks in flight per direction. Beyond that, the sender's socket buffer fills up.
 CHUNKS_MAX = 32
 ANSWERS_WITHIN_S = 60.0
 
@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 @dataclass
 class Rule:
-    """What is wrong with one link: nothing passes; everything takes longer (seconds); so many bytes a second pass (0: all)."""
+    """The faults on one link. A ``bytes_per_s`` of 0 means unlimited bandwidth."""
 
     blocked: bool = False
     delay_s: float = 0.0
@@ -40,7 +40,7 @@ class Rule:
 
 @dataclass(eq=False)
 class Pipe:
-    """One connection through a proxy. ``lost``: what is sent on it vanishes."""
+    """One connection through a proxy. If ``lost`` is set, all data sent on it is discarded."""
 
     source: str
     target: str
@@ -50,14 +50,15 @@ class Pipe:
 
 
 class Links:
-    """Proxies in front of nodes. ``doors``: the address that everybody is told, and the port on which that node really listens.
+    """Proxies in front of the nodes. ``real_ports`` maps each advertised address to the port the node really listens
+    on.
 
     Attributes:
-        clients: by process id, a name to use in place of ``CLIENT``, so that a client can have links of its own.
+        clients: maps a process id to a name to use instead of ``CLIENT``, so that the client has its own links.
     """
 
-    def __init__(self, doors: Mapping[str, int]) -> None:
-        self.doors = dict(doors)
+    def __init__(self, real_ports: Mapping[str, int]) -> None:
+        self.real_ports = dict(real_ports)
         self.clients: dict[int, str] = {}
         self.carried: Counter[tuple[str, str]] = Counter()
         self._rules: dict[tuple[str, str], Rule] = {}
@@ -68,20 +69,20 @@ class Links:
         self._changed = asyncio.Event()
         self._thread = threading.Thread(target=self._loop.run_forever, name="links", daemon=True)
 
-    # What a test does.
+    # The interface for tests.
 
     def block(self, source: str, target: str) -> None:
-        """Nothing passes from ``source`` to ``target`` any more; the other direction is untouched."""
+        """Block traffic from ``source`` to ``target``. The opposite direction is not affected."""
         self._change(lambda: setattr(self._rule(source, target), "blocked", True))
 
     def part(self, one: str, other: str) -> None:
-        """Nothing passes between the two."""
+        """Block traffic between the two in both directions."""
         self.block(one, other)
         self.block(other, one)
 
     def isolate(self, node: str) -> None:
-        """Nothing passes between this node and the other nodes. Clients still reach it."""
-        for other in self.doors:
+        """Block traffic between this node and all other nodes. Clients can still reach it."""
+        for other in self.real_ports:
             if other != node:
                 self.part(node, other)
 
@@ -89,30 +90,30 @@ class Links:
         self._change(lambda: setattr(self._rule(source, target), "delay_s", seconds))
 
     def delay_nodes(self, seconds: float) -> None:
-        """Everything between any two nodes takes this long, in each direction."""
-        for one, other in itertools.permutations(self.doors, 2):
+        """Add this one-way delay between every pair of nodes."""
+        for one, other in itertools.permutations(self.real_ports, 2):
             self.delay(one, other, seconds)
 
     def throttle(self, source: str, target: str, bytes_per_s: float) -> None:
         self._change(lambda: setattr(self._rule(source, target), "bytes_per_s", bytes_per_s))
 
     def cut(self, one: str, other: str) -> int:
-        """End all connections between the two at once, whoever opened them. Returns how many there were."""
+        """Reset all connections between the two, whichever side opened them, and return how many there were."""
         return self._call(lambda: self._cut(one, other))
 
     def drop(self, one: str, other: str) -> int:
-        """From now on whatever is sent on the present connections between the two vanishes. Returns how many these are."""
+        """Silently discard all further data on the existing connections between the two, and return their number."""
         return self._call(lambda: self._drop(one, other))
 
     def heal(self) -> None:
-        """Take back all that is wrong with links. Connections that were dropped stay so until their ends give them up."""
+        """Remove all link faults. Dropped connections keep discarding data until they are closed."""
         self._change(self._rules.clear)
 
     @property
     def disturbed(self) -> bool:
         return bool(self._rules)
 
-    # How it is done, on the loop's thread.
+    # The implementation, which runs on the event loop's thread.
 
     def _rule(self, source: str, target: str) -> Rule:
         return self._rules.setdefault((source, target), Rule())
@@ -146,7 +147,7 @@ class Links:
         self._changed = asyncio.Event()
 
     async def _open(self) -> None:
-        for address, port in self.doors.items():
+        for address, port in self.real_ports.items():
             host, _, shown = address.rpartition(":")
             self._servers.append(await asyncio.start_server(self._acceptor(address, port), host, int(shown)))
 
@@ -180,7 +181,7 @@ class Links:
         try:
             await asyncio.wait(pipe.tasks, return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
-            # The loop ends: what a stopped node has not taken by now is never sent, and a mere ``close`` would wait for it.
+            # The loop is shutting down. Abort, because ``close`` would wait for a paused node to read its data.
             for each in pipe.writers:
                 each.transport.abort()
             raise
@@ -193,7 +194,7 @@ class Links:
                 each.close()
 
     async def _who(self, reader: asyncio.StreamReader) -> tuple[bytes, str]:
-        """The first message of a connection, and whose it is."""
+        """Read the first message of a connection, and return it with the name of its sender."""
         head = await reader.readexactly(4)
         size = int.from_bytes(head, "big")
         if size > HELLO_MAX_BYTES:
@@ -201,7 +202,7 @@ class Links:
         payload = await reader.readexactly(size)
         hello = unpack(payload)
         role, node_id = (hello[2], str(hello[4])) if isinstance(hello, list) and len(hello) > 4 else ("", "")
-        if role == "peer" and node_id in self.doors:
+        if role == "peer" and node_id in self.real_ports:
             return head + payload, node_id
         # A client introduces itself as hostname:pid.
         return head + payload, next((name for pid, name in self.clients.items() if node_id.endswith(f":{pid}")), CLIENT)
@@ -209,8 +210,8 @@ class Links:
     async def _carry(
         self, pipe: Pipe, source: str, target: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """One direction of a connection, until its end has been carried too."""
-        under_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(CHUNKS_MAX)
+        """Forward one direction of a connection, up to and including the end of the stream."""
+        in_flight: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(CHUNKS_MAX)
 
         async def take() -> None:
             data = b"-"
@@ -219,12 +220,12 @@ class Links:
                 with contextlib.suppress(OSError):
                     data = await reader.read(CHUNK_BYTES)
                 rule = self._rules.get((source, target))
-                await under_way.put((self._loop.time() + (rule.delay_s if rule is not None else 0.0), data))
+                await in_flight.put((self._loop.time() + (rule.delay_s if rule is not None else 0.0), data))
 
         taking = self._loop.create_task(take())
         try:
             while True:
-                due, data = await under_way.get()
+                due, data = await in_flight.get()
                 await asyncio.sleep(max(0.0, due - self._loop.time()))
                 await self._passable((source, target))
                 if pipe.lost:
@@ -251,7 +252,7 @@ class Links:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    # From other threads.
+    # Calls from other threads.
 
     def _call(self, work: Callable[[], T]) -> T:
         async def run() -> T:
@@ -268,7 +269,7 @@ class Links:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[Links]:
-        """Open the doors for the time of a ``with`` block."""
+        """Run the proxies for the duration of a ``with`` block."""
         self._thread.start()
         try:
             asyncio.run_coroutine_threadsafe(self._open(), self._loop).result(ANSWERS_WITHIN_S)

@@ -1,7 +1,8 @@
-"""Faults of the machine under a node: a disk that is full, a wall clock that is set, file descriptors that run out.
+"""Machine-level faults for a node: a full disk, a wall clock that jumps, and running out of file descriptors.
 
-Everything is made in a place of its own and ends with the process that asked for it, also when that is killed: the small disk is mounted in
-a mount namespace that only its keeper and the nodes on it are in.
+Every fault is isolated from the rest of the machine and disappears with the test process, even if that is killed. For
+example, the small disk is mounted in a mount namespace that contains only a helper process and the nodes using the
+disk.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ ANSWERS_WITHIN_S = 60.0
 FAKETIME_LIBRARIES = "/usr/lib/*/faketime/libfaketimeMT.so.1"
 FILL_CHUNK_BYTES = 1 << 20
 
-# Run in a mount namespace of its own; the mount is gone when standard input ends.
+# This script runs in its own mount namespace, so the mount disappears when standard input is closed.
 _KEEPER = 'mount -t tmpfs -o "size=$1,mode=0700" tenure-faults "$2" && echo mounted && read _'
 
 _PROBE = """
@@ -33,7 +34,10 @@ print(time.time() - float(sys.argv[1]), time.clock_gettime(time.CLOCK_BOOTTIME) 
 
 
 class SmallDisk:
-    """A tmpfs of ``size_bytes`` on ``directory``, seen only by who is started with ``prefix``; ``inside`` is its path from elsewhere."""
+    """A tmpfs of ``size_bytes`` mounted on ``directory``.
+
+    Only commands started with ``prefix`` see the mount. Other processes can reach it through the path ``inside``.
+    """
 
     def __init__(self, directory: Path, size_bytes: int) -> None:
         self._directory = directory
@@ -43,7 +47,7 @@ class SmallDisk:
         self.why_not = ""
 
     def mount(self) -> bool:
-        """Whether it could be mounted; else ``why_not`` says what is in the way."""
+        """Mount the disk and return whether that worked. If not, ``why_not`` holds the reason."""
         self._directory.mkdir(parents=True, exist_ok=True)
         if not sys.platform.startswith("linux"):
             self.why_not = "a small disk is a tmpfs in a mount namespace, which only Linux has"
@@ -79,18 +83,18 @@ class SmallDisk:
         return Path(f"/proc/{self._keeper.pid}/root") / self._directory.relative_to("/")
 
     def fill(self) -> None:
-        """Leave no byte free."""
+        """Use up all free space."""
         with contextlib.suppress(OSError), (self.inside / "filler").open("ab", buffering=0) as filler:
             while True:
                 filler.write(bytes(FILL_CHUNK_BYTES))
 
     def empty(self) -> None:
-        """Give the space back."""
+        """Free the space that ``fill`` used."""
         with contextlib.suppress(FileNotFoundError):
             (self.inside / "filler").unlink()
 
     def close(self) -> None:
-        """Unmount: the nodes on it must have ended."""
+        """Unmount the disk. The nodes that use it must have exited."""
         keeper, self._keeper = self._keeper, None
         if keeper is not None:
             assert keeper.stdin is not None
@@ -107,7 +111,7 @@ def _close_pipes(process: subprocess.Popen[str]) -> None:
 
 @contextlib.contextmanager
 def small_disk(directory: Path, size_bytes: int) -> Iterator[SmallDisk]:
-    """A ``SmallDisk`` for the time of a ``with`` block; the test is skipped where none can be had."""
+    """Provide a ``SmallDisk`` for a ``with`` block, or skip the test if it cannot be mounted."""
     disk = SmallDisk(directory, size_bytes)
     if not disk.mount():
         pytest.skip(disk.why_not)
@@ -118,7 +122,7 @@ def small_disk(directory: Path, size_bytes: int) -> Iterator[SmallDisk]:
 
 
 class WallClock:
-    """What processes started with ``environ`` take for the time of day; it can be set while they run. No other clock is touched."""
+    """An adjustable wall clock for processes started with ``environ``. Monotonic clocks are not affected."""
 
     def __init__(self, file: Path, library: str) -> None:
         self._file = file
@@ -131,14 +135,14 @@ class WallClock:
         }
 
     def set(self, ahead_s: int) -> None:
-        """So many seconds ahead of the real one; negative: behind."""
+        """Set the clock this many seconds ahead of the real one, or behind it if negative."""
         new = self._file.with_suffix(".new")
         new.write_text(f"{ahead_s:+d}\n")
         new.rename(self._file)
 
 
 def wall_clock(file: Path) -> WallClock | str:
-    """A wall clock to set, or why there is none here."""
+    """Return an adjustable wall clock, or the reason that this machine cannot provide one."""
     found = sorted(glob.glob(FAKETIME_LIBRARIES))
     if not found:
         return "libfaketime is not installed (Debian: libfaketime)"
@@ -149,7 +153,7 @@ def wall_clock(file: Path) -> WallClock | str:
 
 @functools.cache
 def _does_not_work(library: str, directory: str) -> str:
-    """It must set this clock and no other: tried in a process that is a day ahead."""
+    """Check in a subprocess that libfaketime shifts only the wall clock. Return the problem, or an empty string."""
     import time
 
     clock = WallClock(Path(directory) / "probe-of-the-wall-clock", library)
@@ -168,12 +172,12 @@ def _does_not_work(library: str, directory: str) -> str:
     except ValueError:
         return f"libfaketime does not work here: {probe.stderr.strip()[-200:]}"
     if not 86_000 < wall_s < 87_000 or not 0 <= boot_s < 100:
-        return f"libfaketime sets other clocks than the wall clock here: {wall_s:.0f} s, {boot_s:.0f} s"
+        return f"libfaketime does not shift only the wall clock here: wall {wall_s:.0f} s, boot {boot_s:.0f} s"
     return ""
 
 
 def forget_faketime(*pids: int) -> None:
-    """What libfaketime leaves in shared memory of processes that were killed."""
+    """Remove the shared memory that libfaketime leaves behind when a process is killed."""
     for name in (name for pid in pids for name in (f"faketime_shm_{pid}", f"sem.faketime_sem_{pid}")):
         with contextlib.suppress(FileNotFoundError):
             os.unlink(f"/dev/shm/{name}")
@@ -185,7 +189,7 @@ def open_descriptors(pid: int) -> int:
 
 @contextlib.contextmanager
 def descriptors_limited(pid: int, limit: int) -> Iterator[None]:
-    """The process may open no descriptor with this number or a larger one, for the time of a ``with`` block."""
+    """Lower the file descriptor limit of another process for the duration of a ``with`` block."""
     before = resource.prlimit(pid, resource.RLIMIT_NOFILE)
     resource.prlimit(pid, resource.RLIMIT_NOFILE, (limit, before[1]))
     try:

@@ -1,7 +1,7 @@
-"""Machines on a network of their own, as network namespaces: one for each node, and one with the bridge between them, where clients are.
+"""A private network built from network namespaces: one per node, plus a hub that holds the bridge and the clients.
 
-Everything is inside namespaces that are made here; nothing else of the machine's network is touched. Their names hold this process's
-number: what a killed run left behind is removed by the next.
+The machine's own network is not changed. The names of the namespaces include the process id, so that the next run can
+remove those left behind by a run that was killed.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ CLONE_NEWNET = 0x40000000
 
 
 class NotPermitted(Exception):
-    """This machine has no such network for us; the message says why."""
+    """Network namespaces cannot be created on this machine. The message gives the reason."""
 
 
 def _ip(*arguments: str) -> str:
@@ -38,7 +38,7 @@ def _ip(*arguments: str) -> str:
 
 
 class Network:
-    """``size`` machines, 10.213.77.1 and on, around a hub."""
+    """``size`` machines, with addresses starting at 10.213.77.1, connected through a hub."""
 
     def __init__(self, size: int) -> None:
         self.addresses = [f"{NETWORK}.{number}" for number in range(1, size + 1)]
@@ -46,15 +46,15 @@ class Network:
         self.hub = f"{self._mark}-hub"
 
     def machine(self, address: str) -> str:
-        """The namespace of a machine."""
+        """Return the name of the namespace for this address."""
         return f"{self._mark}-{address.rpartition('.')[2]}"
 
     def make(self) -> None:
-        """Raises NotPermitted; nothing is left behind then."""
+        """Create the namespaces. If that fails, clean up and raise NotPermitted."""
         if not sys.platform.startswith("linux") or shutil.which("ip") is None:
             raise NotPermitted("network namespaces need Linux and ip (Debian: iproute2)")
         if os.geteuid() != 0:
-            raise NotPermitted("making network namespaces is for root only")
+            raise NotPermitted("creating network namespaces requires root")
         _remove_abandoned()
         try:
             _ip("netns", "add", self.hub)
@@ -64,7 +64,7 @@ class Network:
             self._hub("link", "set", "bridge", "up")
             for address in self.addresses:
                 self._add(address)
-            # How the nodes are started.
+            # Check that `ip netns exec` works, because the nodes are started with it.
             _ip("netns", "exec", self.hub, "true")
         except BaseException:
             self.remove()
@@ -87,18 +87,18 @@ class Network:
         return f"port{address.rpartition('.')[2]}"
 
     def map_ports(self) -> list[str]:
-        """Give each machine a second address that only the machines reach, as containers have; from the hub, packets to it vanish."""
+        """Give each machine a second, container-like address that the other machines can reach but the hub cannot."""
         inner = [address.replace(NETWORK, INNER_NETWORK) for address in self.addresses]
         for address, second in zip(self.addresses, inner, strict=True):
             _ip("-n", self.machine(address), "address", "add", f"{second}/24", "dev", "uplink")
         self._hub("route", "add", f"{INNER_NETWORK}.0/24", "dev", "bridge")
         for second in inner:
-            # A card that nobody has.
+            # No interface has this MAC address, so packets from the hub are silently dropped.
             self._hub("neighbour", "add", second, "lladdr", "02:00:00:00:00:99", "dev", "bridge")
         return inner
 
     def unplug(self, address: str) -> None:
-        """Take the machine's link down: nothing comes or goes, and nobody is told."""
+        """Take the machine's link down, so that its packets are dropped without any error."""
         self._hub("link", "set", self._port(address), "down")
 
     def plug(self, address: str) -> None:
@@ -120,7 +120,7 @@ def _remove_abandoned() -> None:
 
 @contextlib.contextmanager
 def inside(namespace: str) -> Iterator[None]:
-    """This thread is in a network namespace for the time of a ``with`` block, and so are the threads and processes that it starts."""
+    """Move this thread into a network namespace for a ``with`` block. New threads and processes inherit it."""
     libc = ctypes.CDLL(None, use_errno=True)
     here = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     there = os.open(f"/run/netns/{namespace}", os.O_RDONLY | os.O_CLOEXEC)
@@ -142,7 +142,7 @@ def inside(namespace: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def network(size: int) -> Iterator[Network]:
-    """A ``Network`` for the time of a ``with`` block; the test is skipped where none can be had."""
+    """Provide a ``Network`` for a ``with`` block, or skip the test if it cannot be created."""
     made = Network(size)
     try:
         made.make()

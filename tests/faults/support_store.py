@@ -1,8 +1,8 @@
-"""A counter in a place of its own, which processes read and write over a socket; with or without a fencing gate in front of it.
+"""A counter that processes read and write over a socket, optionally protected by a fencing gate.
 
-One request a line, as JSON: ``["read", process, token]`` is answered with the value, ``["write", process, token, value]`` with whether it
-was taken. With the gate a read needs its token too: a write stands on what was read, so a successor that has read must keep its
-predecessor from writing, also when it has not written itself.
+Each request is one line of JSON. ``["read", process, token]`` returns the value, and ``["write", process, token,
+value]`` returns whether the write was accepted. Reads pass through the gate too, because a write depends on the value
+that was read: once a new holder has read the counter, the previous holder must not be able to change it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ ANSWERS_WITHIN_S = 30.0
 
 
 class Store(socketserver.ThreadingTCPServer):
-    """Serves ``counter`` on a loopback port of its own. ``events``: what it was asked to write, as ``tests.history.counter`` reads it."""
+    """Serves one counter on a loopback port. ``events`` lists the writes in the format of ``tests.history.counter``."""
 
     allow_reuse_address = True
     daemon_threads = True
@@ -43,7 +43,7 @@ class Store(socketserver.ThreadingTCPServer):
         return int(self.server_address[1])
 
     def answer(self, what: str, process: str, token: int, *value: int) -> Any:
-        """What a request is answered with; None: a read that is refused."""
+        """Handle a request and return the reply. A rejected read returns None."""
         with self._lock, contextlib.ExitStack() as admitted:
             took = True
             if self._gate is not None:
@@ -75,7 +75,7 @@ class _Caller(socketserver.StreamRequestHandler):
     server: Store
 
     def handle(self) -> None:
-        # A caller may be killed at any moment.
+        # The client may be killed at any moment.
         with contextlib.suppress(OSError):
             for line in self.rfile:
                 self.wfile.write(json.dumps(self.server.answer(*json.loads(line))).encode() + b"\n")
@@ -90,7 +90,7 @@ class StoreClient:
         self._file = self._socket.makefile("rw")
 
     def read(self, token: int) -> int | None:
-        """The value; None: the gate refuses this token."""
+        """Return the value, or None if the gate rejects this token."""
         value: int | None = self._ask("read", self._process, token)
         return value
 

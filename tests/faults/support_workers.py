@@ -1,4 +1,4 @@
-"""Starts, stops, kills and replaces the workers under faults, and puts together what they wrote down."""
+"""Start, pause, kill and restart the worker processes of the fault tests, and collect their event logs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ENDS_WITHIN_S = 30.0
 
 
 class WorkerProcess:
-    """A worker process, and its later lives."""
+    """A worker process that can be restarted, with one event log per start."""
 
     def __init__(
         self, me: str, directory: Path, arguments: Sequence[str], extra: Mapping[str, str] | None = None
@@ -30,10 +30,10 @@ class WorkerProcess:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self, seed: int) -> None:
-        diary = self._directory / f"{self.me}-{len(self.event_logs)}.jsonl"
-        diary.touch()
-        self.event_logs.append(diary)
-        arguments = [*self._arguments, "--diary", str(diary), "--seed", str(seed)]
+        event_log = self._directory / f"{self.me}-{len(self.event_logs)}.jsonl"
+        event_log.touch()
+        self.event_logs.append(event_log)
+        arguments = [*self._arguments, "--event-log", str(event_log), "--seed", str(seed)]
         with (self._directory / f"{self.me}.err").open("ab") as errors:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "tests.faults.worker_program", *arguments],
@@ -57,12 +57,12 @@ class WorkerProcess:
         self.stopped = True
         os.kill(self.pid, signal.SIGSTOP)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         self.stopped = False
         os.kill(self.pid, signal.SIGCONT)
 
     def kill(self) -> None:
-        """SIGKILL, which ends a stopped process too."""
+        """Send SIGKILL, which also works on a paused process."""
         self.stopped = False
         if self._process is not None:
             self._process.kill()
@@ -71,30 +71,30 @@ class WorkerProcess:
                 self._process.stdin.close()
 
     def end(self) -> None:
-        """SIGTERM. Fails when it does not end in time, or ended before, or not well: an error of an unknown class, a traceback."""
+        """Send SIGTERM, and fail unless the process exits in time with status 0."""
         assert self._process is not None
         self._process.terminate()
         try:
             status = self._process.wait(ENDS_WITHIN_S)
         except subprocess.TimeoutExpired:
             raise AssertionError(f"{self.me} hangs\n{self.said()}") from None
-        assert status == 0, f"{self.me} ended with {status}\n{self.said()}"
+        assert status == 0, f"{self.me} exited with status {status}\n{self.said()}"
 
     def said(self) -> str:
         return (self._directory / f"{self.me}.err").read_text(errors="replace")[-3000:]
 
 
 @contextmanager
-def running_workers(crew: Sequence[WorkerProcess], seed: int) -> Iterator[None]:
-    """Start all; none is left at the end, however the block is left."""
+def running_workers(workers: Sequence[WorkerProcess], seed: int) -> Iterator[None]:
+    """Start all workers, and kill any that remain when the block exits."""
     try:
-        for number, member in enumerate(crew):
+        for number, member in enumerate(workers):
             member.start(seed + number)
         yield
     finally:
-        for member in crew:
+        for member in workers:
             member.kill()
 
 
-def event_logs(crew: Sequence[WorkerProcess]) -> list[Path]:
-    return [diary for member in crew for diary in member.event_logs]
+def event_logs(workers: Sequence[WorkerProcess]) -> list[Path]:
+    return [event_log for member in workers for event_log in member.event_logs]

@@ -1,4 +1,4 @@
-"""Strangers use up the file descriptors of a node: it takes part in an election all the same, and its door is open again afterwards."""
+"""A node whose file descriptors are exhausted by idle connections can still vote, and recovers afterwards."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
 MORE = 24
-STRANGERS = 120
+IDLE_CONNECTIONS = 120
 
 
-@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="sets another process's limits, which only Linux does")
+@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="only Linux can set the limits of another process")
 @pytest.mark.shows("E14", "G5")
 def test_descriptors_run_out_and_come_back(tmp_path: Path) -> None:
     with NodeGroup(tmp_path) as group, tenure.connect(group.endpoints, timeout=20.0) as coordinator:
@@ -27,12 +27,12 @@ def test_descriptors_run_out_and_come_back(tmp_path: Path) -> None:
         leader, victim = group.leader(), group.followers()[0]
         limit = open_descriptors(victim.pid) + MORE
         host, _, port = victim.address.rpartition(":")
-        with descriptors_limited(victim.pid, limit), contextlib.ExitStack() as strangers:
-            for _ in range(STRANGERS):
-                strangers.enter_context(socket.create_connection((host, int(port)), timeout=10.0))
-            # Whoever was let in got a descriptor; the rest stands at the door, and the last descriptors are not for them.
-            eventually(lambda: open_descriptors(victim.pid) > limit - MORE, 10.0, "strangers were let in")
-            # Without its vote, which it has to write down in a new file, there is no other leader.
+        with descriptors_limited(victim.pid, limit), contextlib.ExitStack() as idle_connections:
+            for _ in range(IDLE_CONNECTIONS):
+                idle_connections.enter_context(socket.create_connection((host, int(port)), timeout=10.0))
+            # The node accepts only some of the connections, because it reserves its last descriptors for itself.
+            eventually(lambda: open_descriptors(victim.pid) > limit - MORE, 10.0, "some connections are accepted")
+            # Electing a new leader needs this node's vote, which it must save in a new file.
             leader.kill()
             other = coordinator.acquire("other", lease_time=60.0)
             assert other is not None

@@ -1,4 +1,4 @@
-"""The raft leader's disk is full: it ends with a clear error, the others go on, and it is back when there is space again."""
+"""A Raft leader with a full disk exits with a clear error, the others continue, and it rejoins once there is space."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.faults.support_machine import small_disk
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
-# Two segments of the journal, of which each has its full size from the beginning, and no third one.
+# Enough for two preallocated journal segments, but not for a third.
 DISK_BYTES = 20 << 20
 METADATA = {"note": "m" * 4000}
 LEASES_AT_ONCE = 400
@@ -22,7 +22,7 @@ ROUNDS_MAX = 30
 
 
 async def _grants(coordinator: tenure.Coordinator, turn: int) -> dict[str, int]:
-    """Many grants at once; those that were acknowledged."""
+    """Acquire many leases concurrently, and return the tokens of those that were confirmed."""
     names = [f"load-{turn}-{number}" for number in range(LEASES_AT_ONCE)]
     asked = (coordinator.aio.acquire(name, lease_time=3600.0, metadata=METADATA) for name in names)
     found = await asyncio.gather(*asked, return_exceptions=True)
@@ -33,7 +33,7 @@ async def _grants(coordinator: tenure.Coordinator, turn: int) -> dict[str, int]:
 
 
 @pytest.mark.shows("E7", "I9")
-def test_a_leader_whose_disk_is_full(tmp_path: Path) -> None:
+def test_leader_with_full_disk_exits_and_rejoins(tmp_path: Path) -> None:
     with ExitStack() as stack:
         group = NodeGroup(tmp_path)
         disks = {node: stack.enter_context(small_disk(node.data_dir, DISK_BYTES)) for node in group.nodes}
@@ -54,11 +54,11 @@ def test_a_leader_whose_disk_is_full(tmp_path: Path) -> None:
         assert "Traceback" not in said
 
         after = coordinator.acquire("after", lease_time=3600.0)
-        assert after is not None, "the others go on"
+        assert after is not None, "the other nodes continue"
         assert after.token > max(acknowledged.values())
         disks[full].empty()
         full.start()
-        eventually(lambda: caught_up(group, full), 60.0, f"it has caught up\n{group.logs()}")
+        eventually(lambda: caught_up(group, full), 60.0, f"the node has caught up\n{group.logs()}")
         found = {lease.name: lease.token for lease in coordinator.leases("load-")}
-        assert acknowledged.items() <= found.items(), "nothing acknowledged is gone"
+        assert acknowledged.items() <= found.items(), "no confirmed grant may be lost"
         coordinator.close(limit=0.1)

@@ -1,4 +1,4 @@
-"""Reads beside a follower that lags behind the raft leader: what was written before is seen, and what has expired is free."""
+"""Reads through a lagging follower see all earlier writes and do not show expired leases."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ROUNDS = 5
 def test_reads_by_a_lagging_follower(tmp_path: Path) -> None:
     with LinkedGroup(tmp_path, options=("--durability", "process", "--election-timeout", "2")) as group:
         leader, lagging = group.leader(), group.followers()[0]
-        # What the leader tells it comes late, and its answers do. It votes for nobody meanwhile, since it hears its leader.
+        # Delay the leader's messages to the follower. The follower still receives them, so it starts no election.
         group.links.delay(leader.address, lagging.address, LAG_S)
         lagged = 0
         with (
@@ -38,12 +38,12 @@ def test_reads_by_a_lagging_follower(tmp_path: Path) -> None:
                 assert lease.release()
                 assert reader.state("job", consistent=True).leader is None
 
-            assert lagged, "nothing was shown: the follower never lagged"
+            assert lagged, "the follower never lagged, so the test proves nothing"
             short = writer.acquire("short", lease_time=LEASE_S)
             assert short is not None
             wait(LEASE_S)
-            eventually(lambda: short.confidence == "lost", 5.0, "its holder knows that it is over")
-            # Nothing else happens in this group: nobody has proposed anything since, and the name is free nevertheless.
+            eventually(lambda: short.confidence == "lost", 5.0, "the holder notices the expiry")
+            # The lease must be shown as free even though nothing has been proposed since it expired.
             eventually(lambda: reader.state("short").leader is None, 5.0, "an expired lease is not shown")
             taken = reader.acquire("short", lease_time=60.0)
             assert taken is not None

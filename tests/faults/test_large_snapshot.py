@@ -1,4 +1,4 @@
-"""A follower that was away for long gets a large snapshot over a slow link that breaks in the middle."""
+"""A follower that was down for a long time receives a large snapshot over a slow link that breaks halfway."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tests.support import eventually
 
 VALUE = bytes(60_000)
 RECORDS = 1_000
-# More than the log keeps: the follower cannot be caught up from the log.
+# More writes than the log retains, so the follower needs a snapshot.
 WRITES = 1_800
 AT_ONCE = 16
 STATE_BYTES = RECORDS * len(VALUE)
 BYTES_PER_S = 6e6
 TRANSFER_WITHIN_S = 120.0
-# Besides the snapshot itself, which the leader reads once: what is under way, and the log that grows meanwhile.
+# The memory allowed on top of one copy of the snapshot, for chunks in flight and the growing log.
 MORE_MEMORY_BYTES = 200 << 20
 SERVED_WITHIN_S = 5.0
 
@@ -46,7 +46,7 @@ async def _write(coordinator: tenure.Coordinator) -> None:
 
 
 @pytest.mark.shows("E10")
-def test_a_large_snapshot_over_a_slow_link_that_breaks(tmp_path: Path) -> None:
+def test_large_snapshot_resumes_after_the_link_breaks(tmp_path: Path) -> None:
     with LinkedGroup(tmp_path) as group, tenure.connect(group.endpoints, timeout=60.0) as coordinator:
         leader, away = group.leader(), group.followers()[0]
         away.kill()
@@ -74,19 +74,21 @@ def test_a_large_snapshot_over_a_slow_link_that_breaks(tmp_path: Path) -> None:
             assert lease.release()
             return caught_up(group, away, all_but=100)
 
-        eventually(lambda: is_done() or carried() > STATE_BYTES / 2, TRANSFER_WITHIN_S, "half of it is there")
+        eventually(lambda: is_done() or carried() > STATE_BYTES / 2, TRANSFER_WITHIN_S, "half is transferred")
         half = carried()
         assert group.links.cut(leader.address, away.address) > 0
         installed = "raft.snapshot_installed"
-        eventually(lambda: is_done() or installed in away.log(), TRANSFER_WITHIN_S, f"it is all there\n{group.logs()}")
-        # Without the log behind it, which may be half as large again.
+        eventually(
+            lambda: is_done() or installed in away.log(), TRANSFER_WITHIN_S, f"all is transferred\n{group.logs()}"
+        )
+        # Measure now, before the log entries after the snapshot are sent, because they can add another 50 %.
         sent = carried()
         eventually(is_done, TRANSFER_WITHIN_S, f"the follower has caught up\n{group.logs()}")
         assert half > STATE_BYTES / 2
-        assert sent < 1.4 * STATE_BYTES, f"{sent} bytes were sent: it went on where it was, and did not begin anew"
+        assert sent < 1.4 * STATE_BYTES, f"{sent} bytes were sent, so the transfer restarted instead of resuming"
         assert slowest_s < SERVED_WITHIN_S, f"others waited for {slowest_s:.2f} s"
         assert memory - memory_before < STATE_BYTES + MORE_MEMORY_BYTES, f"{memory - memory_before} bytes more"
-        assert said(leader).term == term, "nobody stood for election"
+        assert said(leader).term == term, "there must be no election"
     sys.stderr.write(
         f"{sent / 1e6:.0f} MB in {boot_clock() - begun:.1f} s, slowest grant {slowest_s:.2f} s, "
         f"leader's memory +{(memory - memory_before) / 1e6:.0f} MB\n"

@@ -1,4 +1,4 @@
-"""The raft leader's link is taken down, in the kernel: nobody is told, packets are just gone."""
+"""The Raft leader's network link is taken down in the kernel, so its packets are dropped without any error."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ELECTION_S = 1.2
 
 
 @pytest.mark.shows("E2", "E3", "A4")
-def test_the_leaders_link_is_taken_down_and_up_again(tmp_path: Path) -> None:
+def test_leader_link_goes_down_and_up_again(tmp_path: Path) -> None:
     options = ("--durability", "process", "--election-timeout", str(ELECTION_S))
     with (
         network(3) as net,
@@ -31,8 +31,8 @@ def test_the_leaders_link_is_taken_down_and_up_again(tmp_path: Path) -> None:
         machine = old.address.rpartition(":")[0]
         net.unplug(machine)
         others = [node for node in group.nodes if node is not old]
-        eventually(lambda: any(leads(node) for node in others), 20.0, f"another leads\n{group.logs()}")
-        # The client's connection to the old leader is dead, and nobody said so: it finds the new one nevertheless.
+        eventually(lambda: any(leads(node) for node in others), 20.0, f"another node leads\n{group.logs()}")
+        # The client must find the new leader, although its connection to the old one was never closed.
         other = coordinator.acquire("other", lease_time=60.0)
         assert other is not None
         assert other.token > lease.token
@@ -42,7 +42,7 @@ def test_the_leaders_link_is_taken_down_and_up_again(tmp_path: Path) -> None:
         net.plug(machine)
         eventually(lambda: follows(old), 30.0, f"the old leader is back\n{group.logs()}")
         wait(2 * ELECTION_S)
-        assert [said(node).term for node in group.nodes] == [term] * 3, "who returns topples nobody"
+        assert [said(node).term for node in group.nodes] == [term] * 3, "a returning node must not depose the leader"
         assert leads(new)
         assert coordinator.acquire("job") is None
         assert other.release()
@@ -50,16 +50,16 @@ def test_the_leaders_link_is_taken_down_and_up_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.shows("H10")
-def test_a_silent_leaders_successor_is_found_about_as_soon_as_after_a_kill(tmp_path: Path) -> None:
+def test_client_quickly_finds_the_successor_of_a_silent_leader(tmp_path: Path) -> None:
     with network(3) as net, inside(net.hub), NamespaceGroup(tmp_path, net, ("--durability", "process")) as group:
-        # The best of three attempts counts, because a busy machine can only add time. The election itself takes up to 0.6 s.
-        assert any(_asks_after(group, net) < 1.8 for _ in range(3))
+        # Use the best of three attempts, because a busy machine can only add time. The election takes up to 0.6 s.
+        assert any(_acquire_time_after_unplug(group, net) < 1.8 for _ in range(3))
 
 
 @pytest.mark.shows("H8")
-def test_behind_mapped_ports_the_next_leader_is_found_as_soon(tmp_path: Path) -> None:
+def test_client_quickly_finds_the_new_leader_behind_mapped_ports(tmp_path: Path) -> None:
     with network(3) as net, inside(net.hub):
-        # The nodes name each other by addresses that no client reaches.
+        # The nodes know each other by addresses that clients cannot reach.
         inner = [f"{address}:{NODE_PORT}" for address in net.map_ports()]
         nodes = {}
         for address, host in zip(inner, net.addresses, strict=True):
@@ -92,8 +92,8 @@ def _all_connected(coordinator: tenure.Coordinator) -> bool:
     return all(member.connected for member in coordinator.members.list())
 
 
-def _asks_after(group: NamespaceGroup, net: Network) -> float:
-    """The raft leader's machine goes silent: how long a client that is connected to it waits for a lease. It loses none of 3 s."""
+def _acquire_time_after_unplug(group: NamespaceGroup, net: Network) -> float:
+    """Unplug the Raft leader, and return how long the next acquire takes. A 3-second lease must survive this."""
     with tenure.connect(group.endpoints, timeout=20.0) as coordinator:
         lease = coordinator.acquire("job", lease_time=3.0, auto_extend=True)
         assert lease is not None

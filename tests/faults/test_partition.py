@@ -1,6 +1,6 @@
-"""Partitions between real nodes: an isolated leader, a node that returns, a node that is deaf.
+"""Partitions between real nodes: an isolated leader, a node that comes back, and a node that receives nothing.
 
-The election timeout is raised, so that what a busy machine adds is small against it: nothing here may come from a node that was late.
+The election timeout is raised so that scheduling delays on a busy machine cannot cause an election.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from tests.support import eventually
 from tests.support_cluster import NodeProcess
 
 ELECTION_S = 1.2
-# A node draws its timeout up to twice the shortest one.
+# A node's random election timeout is at most twice the configured one.
 LONGEST_S = 2 * ELECTION_S
-# The machine may be busy. The exact bound is shown in virtual time.
+# Allows for a busy machine. The simulation checks the exact bound.
 SLACK_S = 3.0
 TRIES = 3
-QUESTIONS = (
+READ_REQUESTS = (
     acquire("remembered", b"q"),
     wait_for(10, acquire("remembered", b"r")),
     [int(Op.RECORD_GET), b"remembered"],
@@ -46,19 +46,19 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LinkedGroup]:
 @pytest.fixture
 def group(started: LinkedGroup) -> LinkedGroup:
     started.links.heal()
-    eventually(lambda: all(follows(node) for node in started.nodes), 30.0, "all nodes hear a leader")
+    eventually(lambda: all(follows(node) for node in started.nodes), 30.0, "all nodes know the leader")
     return started
 
 
 @pytest.mark.shows("E2", "E3", "I1")
-def test_an_isolated_leader_steps_down_and_answers_nothing(group: LinkedGroup) -> None:
+def test_isolated_leader_steps_down_and_serves_nothing(group: LinkedGroup) -> None:
     old = group.leader()
     with tenure.connect(old.address, timeout=0.5) as near_old:
         lease = near_old.acquire("job", lease_time=60.0)
         assert lease is not None
         isolated_at = boot_clock()
         group.links.isolate(old.address)
-        # Within an election timeout nobody else can lead: until then it may answer. From then on it must not, leader or not.
+        # The old leader may reply for one election timeout, because no other node can be elected before then.
         wait(ELECTION_S)
         with pytest.raises(tenure.CoordinationError):
             near_old.state("job", consistent=True)
@@ -77,9 +77,9 @@ def test_an_isolated_leader_steps_down_and_answers_nothing(group: LinkedGroup) -
             new[:] = [node for node in group.other_than(old) if leads(node)]
             return bool(new)
 
-        eventually(led_by_another, 4 * LONGEST_S, "another leads")
+        eventually(led_by_another, 4 * LONGEST_S, "another node leads")
         with tenure.connect(others) as elsewhere:
-            # The lease outlives the change of the raft leader, its holder still has it, and only it.
+            # The lease survives the change of Raft leader and still belongs to the same holder.
             assert elsewhere.acquire("job") is None
             assert elsewhere.state("job", consistent=True).leader is not None
             assert lease.confidence == "held"
@@ -87,17 +87,17 @@ def test_an_isolated_leader_steps_down_and_answers_nothing(group: LinkedGroup) -
             assert other is not None
             before = said(new[0])
             group.links.heal()
-            eventually(lambda: follows(old), 20.0, "the old one is back")
+            eventually(lambda: follows(old), 20.0, "the old leader is back")
             wait(LONGEST_S)
             after = said(new[0])
-            assert (after.role, after.term) == ("leader", before.term), "who returns topples nobody"
+            assert (after.role, after.term) == ("leader", before.term), "a returning node must not depose the leader"
             assert [said(node).term for node in group.nodes] == 3 * [before.term]
             assert other.release()
         assert lease.release()
 
 
 @pytest.mark.shows("A2")
-def test_a_holder_that_is_cut_off_learns_why_it_lost_its_lease(group: LinkedGroup) -> None:
+def test_partitioned_holder_learns_why_it_lost_its_lease(group: LinkedGroup) -> None:
     with tenure.connect(group.endpoints, timeout=0.5) as holder:
         lease = holder.acquire("cut-off", lease_time=3.0, auto_extend=True)
         assert lease is not None
@@ -110,34 +110,34 @@ def test_a_holder_that_is_cut_off_learns_why_it_lost_its_lease(group: LinkedGrou
 
 
 @pytest.mark.shows("E2")
-def test_an_isolated_leader_answers_nothing_from_memory_while_it_still_leads(group: LinkedGroup) -> None:
-    """From one election timeout after the cut on no answer of a majority is fresh, and until it steps down it believes that it leads."""
+def test_isolated_leader_serves_no_reads_before_it_steps_down(group: LinkedGroup) -> None:
+    """One election timeout after the partition, the node still considers itself the leader but must not reply."""
     for _ in range(TRIES):
         answers = _answers_without_a_majority(group)
         if answers:
             break
-        # It had stepped down before this process came to ask it.
+        # The leader stepped down before any request reached it, so try again.
         group.links.heal()
-        eventually(lambda: all(follows(node) for node in group.nodes), 30.0, "all nodes hear a leader")
+        eventually(lambda: all(follows(node) for node in group.nodes), 30.0, "all nodes know the leader")
     assert answers
     assert {answer[0] for answer in answers} <= REFUSALS, answers
 
 
 def _answers_without_a_majority(group: LinkedGroup) -> list[list[Any]]:
-    """What an isolated raft leader answers to what it reads an election timeout after the cut and later, and before it steps down."""
+    """Return the replies of an isolated Raft leader between one election timeout and the moment it steps down."""
     old = group.leader()
     with FrameClient(old, 1) as holder, FrameClient(old, 2) as waiter, FrameClient(old, 3) as asking:
         assert holder.ask(acquire("remembered", b"h"))[0][0] == Status.OK
         waits = waiter.send(wait_for(60_000, acquire("remembered", b"w")))
-        eventually(lambda: _status(waiter)["waiters"] == 1, 20.0, "somebody stands in line")
-        answered = [answer[0] for answer in asking.ask(*QUESTIONS)]
+        eventually(lambda: _status(waiter)["waiters"] == 1, 20.0, "a client is waiting")
+        answered = [answer[0] for answer in asking.ask(*READ_REQUESTS)]
         assert answered == [Status.HELD, Status.HELD, Status.OK, Status.OK, Status.OK]
         group.links.isolate(old.address)
         wait(ELECTION_S)
         asked: list[int] = []
         while True:
-            numbers = asking.send(*QUESTIONS)
-            # A node reads in order what one connection brings: it led when it read the questions.
+            numbers = asking.send(*READ_REQUESTS)
+            # Requests on one connection are handled in order, so a leader here was also the leader for those above.
             if _status(asking)["role"] != "leader":
                 break
             asked += numbers
@@ -152,7 +152,7 @@ def _status(asking: FrameClient) -> dict[str, Any]:
 
 
 @pytest.mark.shows("E3")
-def test_a_node_that_hears_nobody_deposes_nobody(group: LinkedGroup) -> None:
+def test_node_that_receives_nothing_does_not_depose_the_leader(group: LinkedGroup) -> None:
     leader = group.leader()
     before = said(leader)
     deaf = group.other_than(leader)[0]
@@ -160,6 +160,6 @@ def test_a_node_that_hears_nobody_deposes_nobody(group: LinkedGroup) -> None:
         group.links.block(node.address, deaf.address)
     wait(1.5 * LONGEST_S)
     group.links.heal()
-    eventually(lambda: follows(deaf), 20.0, "the deaf one hears again")
+    eventually(lambda: follows(deaf), 20.0, "the node follows the leader again")
     after = said(leader)
     assert (after.role, after.term) == ("leader", before.term)

@@ -1,4 +1,4 @@
-"""Nodes in three regions, 100 ms round trip between any two: a stable raft leader, grants, a failover, consistent reads."""
+"""Leadership, grants, failover and consistent reads with nodes in three regions that are 100 ms (round trip) apart."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from tests.faults.support_group import LinkedGroup, said
 
 ONE_WAY_S = 0.05
 ROUNDS = 20
-# The rhythm that is documented for it.
+# The election timeouts that the documentation recommends for this setup.
 SHORTEST_S, LONGEST_S, _ = ELECTIONS["region"]
-# The longest patience, two round trips for votes and one for the first entry; and the machine may be busy.
+# The longest election timeout, two round trips for votes, one for the first entry, and slack for a busy machine.
 FAILOVER_S = LONGEST_S + 6 * ONE_WAY_S + 5.0
 
 
@@ -40,7 +40,7 @@ def test_a_group_in_three_regions(tmp_path: Path) -> None:
             took_s.append(boot_clock() - begun)
             assert lease is not None
             assert lease.release()
-        assert said(leader).term == term, f"nobody stood for election\n{group.logs()}"
+        assert said(leader).term == term, f"there must be no election\n{group.logs()}"
         assert min(took_s) >= 2 * ONE_WAY_S, "a grant takes a round trip to a majority"
 
         leader.kill()

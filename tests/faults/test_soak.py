@@ -1,4 +1,4 @@
-"""Workers and nodes under random faults; the verdict is the history checker's. More of it: ``python -m tests.faults.soak``."""
+"""Run real workers and nodes under random faults and check the history. See also ``python -m tests.faults.soak``."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ LONG_S = 600.0
 
 def _soak(directory: Path, seconds: float, seed: int) -> None:
     verdict = soak(directory, seconds, seed)
-    if verdict.objections:
+    if verdict.violations:
         history = directory / "history.jsonl"
         save(verdict.history, history)
-        pytest.fail("\n".join([*verdict.lines(), f"check it again: python -m tests.history {history}"]))
+        pytest.fail("\n".join([*verdict.lines(), f"to recheck: python -m tests.history {history}"]))
     assert verdict.grants > 0
     assert verdict.increments > 0
 
@@ -34,6 +34,6 @@ def test_a_short_soak(tmp_path: Path) -> None:
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.shows("I1", "I2", "I4", "I5", "I8")
 def test_ten_minutes_of_faults(tmp_path: Path, seed: int, capsys: pytest.CaptureFixture[str]) -> None:
-    # It says how far it is, and which faults this machine cannot have.
+    # Show the soak's progress and which faults this machine does not support.
     with capsys.disabled():
         _soak(tmp_path, LONG_S, seed)

@@ -1,7 +1,7 @@
-"""A holder is stopped between looking at its lease and writing, for longer than its lease lasts.
+"""A holder is paused between checking its lease and writing, for longer than the lease time.
 
-The write of a process that was stopped cannot be helped by any lease: the counter without a gate loses an increment, here every time.
-The one behind the gate does not.
+No lease can prevent the late write of a paused process. The counter without fencing therefore loses an increment every
+time, while the counter behind a fencing gate does not.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ NAME = "job"
 
 
 class Holder:
-    """A process of ``program_holder`` or ``program_action``."""
+    """A process running ``program_holder`` or ``program_action``."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
@@ -39,15 +39,15 @@ class Holder:
     def says(self) -> dict[str, Any]:
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
-        assert line, "the holder ended before it had said anything"
+        assert line, "the holder exited without printing a result"
         found: dict[str, Any] = json.loads(line)
         return found
 
     def stop(self) -> None:
         os.kill(self.process.pid, signal.SIGSTOP)
 
-    def go_on(self) -> None:
-        """Its next statement is under way before anything of its process has run."""
+    def resume(self) -> None:
+        """Write the input before sending SIGCONT, so that the holder continues as soon as it wakes up."""
         assert self.process.stdin is not None
         self.process.stdin.write("go\n")
         self.process.stdin.flush()
@@ -74,7 +74,7 @@ def holder(program: str, arguments: Sequence[object], errors: Path) -> Iterator[
 
 
 @pytest.mark.shows("B2", "A6", "C1", "I4", "I8", "I10")
-def test_a_holder_stopped_past_its_lease(tmp_path: Path) -> None:
+def test_holder_paused_past_its_lease_is_fenced(tmp_path: Path) -> None:
     plain, fenced = Store("plain", fenced=False), Store("fenced", fenced=True)
     with (
         NodeGroup(tmp_path) as group,
@@ -99,27 +99,27 @@ def test_a_holder_stopped_past_its_lease(tmp_path: Path) -> None:
         assert found is not None
         assert found.value == b"first"
         written = coordinator.records.put(RECORD, b"second", lease=successor)
-        stale.go_on()
+        stale.resume()
         after = stale.says()
         assert after["confidence"] == "lost", "its first statement finds the lease lost"
         assert after["check_refused"], "check() raises"
         assert after["put_refused"]
         assert coordinator.records.get(RECORD) == written, "its write of the record changes nothing"
         assert not after["released"], "its release frees nothing"
-        assert after["took"] == [True, False], "the gate refuses what nothing else could"
+        assert after["took"] == [True, False], "only the fenced counter rejects the late write"
         state = coordinator.state(NAME, consistent=True)
         assert state.leader is not None
         assert state.leader.token == successor.token
         assert successor.confidence == "held"
         assert successor.release(), "the successor is unharmed"
     lost = lost_increments(plain.events)
-    assert len(lost) == 1, "a counter that trusts in the lease alone loses an increment"
+    assert len(lost) == 1, "the counter without fencing loses an increment"
     assert f"under token {before['token']}" in lost[0]
     assert not lost_increments(fenced.events)
 
 
 @pytest.mark.shows("A6", "B2", "I8")
-def test_check_is_the_first_statement_of_an_action_that_was_stopped_past_its_lease(tmp_path: Path) -> None:
+def test_check_raises_immediately_after_a_pause_past_the_lease(tmp_path: Path) -> None:
     with NodeGroup(tmp_path) as group, tenure.connect(group.endpoints) as coordinator, ExitStack() as stack:
         tokens: dict[str, int] = {}
         stale: dict[str, Holder] = {}
@@ -133,7 +133,7 @@ def test_check_is_the_first_statement_of_an_action_that_was_stopped_past_its_lea
             successor = coordinator.acquire(form, lease_time=60.0, wait_time=30.0)
             assert successor is not None
             assert successor.token > tokens[form]
-            action.go_on()
+            action.resume()
             assert action.says() == {"check": "raised"}
             assert action.says() == {"outcome": "LeaseLost"}
             state = coordinator.state(form, consistent=True)

@@ -1,6 +1,6 @@
-"""A node is stopped (SIGSTOP) for longer than an election takes, and goes on: what slept in its sockets, what it believes of itself.
+"""A node is paused with SIGSTOP for longer than an election takes, and resumes with stale requests and stale state.
 
-The election timeout is raised, so that what a busy machine adds is small against it: nothing here may come from a node that was late.
+The election timeout is raised so that scheduling delays on a busy machine cannot cause an election.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
 ELECTION_S = 1.2
-# A node draws its timeout up to twice the shortest one.
+# A node's random election timeout is at most twice the configured one.
 LONGEST_S = 2 * ELECTION_S
 SETTLED_WITHIN_S = 30.0
 
@@ -32,7 +32,7 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeGroup]:
 
 @pytest.fixture
 def group(started: NodeGroup) -> Iterator[NodeGroup]:
-    eventually(lambda: all(follows(node) for node in started.nodes), SETTLED_WITHIN_S, "all nodes hear a leader")
+    eventually(lambda: all(follows(node) for node in started.nodes), SETTLED_WITHIN_S, "all nodes know the leader")
     yield started
     for node in started.nodes:
         node.resume()
@@ -43,7 +43,7 @@ def _terms(group: NodeGroup) -> dict[str, tuple[str, int]]:
 
 
 @pytest.mark.shows("B2", "E3", "I1", "I4")
-def test_a_request_that_slept_in_a_stopped_leader_grants_nothing(group: NodeGroup) -> None:
+def test_request_queued_at_a_paused_leader_is_not_granted(group: NodeGroup) -> None:
     old = group.leader()
     others = [node for node in group.nodes if node is not old]
     with (
@@ -51,7 +51,7 @@ def test_a_request_that_slept_in_a_stopped_leader_grants_nothing(group: NodeGrou
         tenure.connect([node.address for node in others], timeout=SETTLED_WITHIN_S) as elsewhere,
     ):
         ((status, token, *_),) = late.ask(acquire("late/before", b"b"))
-        assert status == Status.OK, "this client and its requests are good"
+        assert status == Status.OK, "the client works before the pause"
         old.pause()
         sent = late.send(
             acquire("late/taken", b"t"),
@@ -59,7 +59,7 @@ def test_a_request_that_slept_in_a_stopped_leader_grants_nothing(group: NodeGrou
             acquire("late/free", b"f"),
             [int(Op.RELEASE), b"b" * 16, b"late/before", token, 0],
         )
-        eventually(lambda: any(leads(node) for node in others), SETTLED_WITHIN_S, "another leads")
+        eventually(lambda: any(leads(node) for node in others), SETTLED_WITHIN_S, "another node leads")
         taken = elsewhere.acquire("late/taken", lease_time=600.0)
         assert taken is not None
         assert taken.token > token
@@ -72,7 +72,7 @@ def test_a_request_that_slept_in_a_stopped_leader_grants_nothing(group: NodeGrou
         wait(LONGEST_S)
         assert _terms(group) == {
             node.address: ("leader" if node is new else "follower", term) for node in group.nodes
-        }, "who returns topples nobody"
+        }, "a returning node must not depose the leader"
         found = {lease.name: (lease.token, lease.node_id) for lease in elsewhere.leases("late/")}
         assert found == {"late/before": (token, "asking"), "late/taken": (taken.token, taken.node_id)}
         assert taken.confidence == "held"
@@ -80,7 +80,7 @@ def test_a_request_that_slept_in_a_stopped_leader_grants_nothing(group: NodeGrou
 
 
 @pytest.mark.shows("E3")
-def test_a_stopped_follower_is_not_missed_and_deposes_nobody(group: NodeGroup) -> None:
+def test_paused_follower_causes_no_outage_and_no_election(group: NodeGroup) -> None:
     leader = group.leader()
     before = said(leader)
     sleeper = group.followers()[0]
@@ -92,7 +92,7 @@ def test_a_stopped_follower_is_not_missed_and_deposes_nobody(group: NodeGroup) -
             assert lease is not None
             assert lease.release()
         sleeper.resume()
-        eventually(lambda: caught_up(group, sleeper), SETTLED_WITHIN_S, "it has what it slept through")
+        eventually(lambda: caught_up(group, sleeper), SETTLED_WITHIN_S, "the follower has caught up")
         wait(LONGEST_S)
         assert coordinator.acquire("job") is not None
     assert _terms(group) == {

@@ -102,7 +102,7 @@ def check_regions(home: Worker, far: Worker, partitioned: Callable[[], AbstractC
         periods = sorted([*home.periods(name), *far.periods(name)], key=lambda period: period.first)
         for earlier, later in itertools.pairwise(periods):
             assert earlier.last < later.first, f"two holders of {name}"
-            assert earlier.token < later.token, f"the tokens of {name} do not rise"
+            assert earlier.token < later.token, f"the tokens of {name} do not increase"
 
 
 def test_postgresql_in_two_regions(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The wall clocks of nodes and clients are set forth and back by an hour while they run: nothing happens."""
+"""Moving the wall clocks of running nodes and clients by an hour in either direction has no effect."""
 
 from __future__ import annotations
 
@@ -17,31 +17,31 @@ from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
 HOUR_S = 3600
-# What the nodes, one by one, and the client are ahead.
+# The clock offsets in each step, for the three nodes and then the client.
 STEPS = ((HOUR_S, 0, -HOUR_S, HOUR_S), (-HOUR_S, HOUR_S, HOUR_S, -HOUR_S))
-# So much of a lease that lasts an hour and a half is gone at most when the test looks at it.
+# The lease time, and the most of it that may have elapsed when the test checks the lease.
 LEASE_S, GONE_S = 5400.0, 60.0
 
 
 def wait_for_grants(worker: WorkerProcess, when: str) -> None:
-    """Some more grants than there have been so far."""
+    """Wait until the worker has been granted a few more leases."""
 
     def count() -> int:
         return worker.event_logs[0].read_text().count('"grants": [[')
 
     seen = count()
-    eventually(lambda: count() > seen + 2, 20.0, f"grants go on {when}\n{worker.said()}")
+    eventually(lambda: count() > seen + 2, 20.0, f"grants continue {when}\n{worker.said()}")
 
 
 @pytest.mark.shows("B1", "B3", "I3")
-def test_wall_clocks_are_set_by_an_hour(tmp_path: Path) -> None:
+def test_wall_clock_jumps_have_no_effect(tmp_path: Path) -> None:
     clocks: list[WallClock] = []
     for number in range(4):
         clock = wall_clock(tmp_path / f"clock-{number}")
         if isinstance(clock, str):
             pytest.skip(clock)
         clocks.append(clock)
-    # Raised, so that an election would come of a clock that was set, not of a machine that is busy.
+    # The election timeout is raised so that only a clock jump, not a busy machine, could cause an election.
     group = NodeGroup(tmp_path, options=("--durability", "process", "--election-timeout", "1.2"))
     for node, clock in zip(group.nodes, clocks, strict=False):
         node.environ.update(clock.environ)
@@ -64,7 +64,7 @@ def test_wall_clocks_are_set_by_an_hour(tmp_path: Path) -> None:
                 assert state.leader is not None
                 assert state.leader.token == lease.token
                 assert LEASE_S - GONE_S < state.leader.expires_in <= LEASE_S
-            assert said(group.leader()).term == term, "nobody stood for election"
+            assert said(group.leader()).term == term, "there must be no election"
             worker.end()
             assert lease.release()
     assert not check(merged(event_logs([worker])))

@@ -1,7 +1,7 @@
-"""A worker under faults, a process of its own: contends for one name, holds, and writes down what it saw.
+"""A worker process for the fault tests, which competes for one lease and logs its calls and their results.
 
-What it does while it holds: ``mutex``: look at its lease again and again; ``counter``: increment a counter in a store. An error of an
-unknown class ends it with a traceback and status 1, which its test refuses.
+While it holds the lease, it either checks the lease repeatedly (``mutex``) or increments a shared counter
+(``counter``). An unexpected exception makes it exit with status 1, which fails the test.
 """
 
 from __future__ import annotations
@@ -27,19 +27,17 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--me", required=True)
     parser.add_argument("--work", choices=("mutex", "counter"), required=True)
     parser.add_argument("--store", type=int, default=0)
-    parser.add_argument("--diary", type=Path, required=True)
+    parser.add_argument("--event-log", type=Path, required=True)
     parser.add_argument("--seed", type=int, required=True)
     return parser.parse_args()
 
 
 class Worker:
-    """One life of a worker."""
-
-    def __init__(self, args: argparse.Namespace, coordinator: tenure.Coordinator, diary: EventLog) -> None:
+    def __init__(self, args: argparse.Namespace, coordinator: tenure.Coordinator, event_log: EventLog) -> None:
         self.stopped = threading.Event()
         self._args = args
         self._coordinator = coordinator
-        self._diary = diary
+        self._event_log = event_log
         self._rng = random.Random(args.seed)
         self._store = StoreClient(args.store, args.me) if args.work == "counter" else None
 
@@ -63,14 +61,14 @@ class Worker:
         if lease is None:
             return
         if self._store is None:
-            self._look_on(lease, lease_s)
+            self._keep_checking(lease, lease_s)
         else:
             self._increment(lease, self._store)
         self._release(lease)
 
-    def _look_on(self, lease: tenure.Lease, lease_s: float) -> None:
+    def _keep_checking(self, lease: tenure.Lease, lease_s: float) -> None:
         for _ in range(self._rng.randint(1, 6)):
-            if not self._diary.look_at(self._args.me, lease):
+            if not self._event_log.look_at(self._args.me, lease):
                 return
             if self._rng.random() < 0.2:
                 self._extend(lease, self._rng.choice([None, 2 * lease_s]))
@@ -79,16 +77,16 @@ class Worker:
     def _increment(self, lease: tenure.Lease, store: StoreClient) -> None:
         value = store.read(lease.token)
         self._pause(self._rng.expovariate(1 / 0.01))
-        if value is not None and self._diary.look_at(self._args.me, lease):
-            # Here lies the gap: between this look and the write the process may be stopped for as long as it takes.
+        if value is not None and self._event_log.look_at(self._args.me, lease):
+            # This is the race that fencing guards against: the process can be paused between the check and the write.
             self._pause(self._rng.choice([0.0, 0.0, 0.0, 0.1]))
             store.write(lease.token, value + 1)
 
-    # The verbs, written down.
+    # Coordinator operations that are recorded in the history.
 
     def _acquire(self, lease_s: float, auto_extend: bool) -> tenure.Lease | None:
         name, wait_s = self._args.name, self._rng.choice([0.0, 0.3, 2.0])
-        number = self._diary.call(self._args.me, "acquire", [name], max_leaders=1, wait=wait_s, lease=lease_s)
+        number = self._event_log.call(self._args.me, "acquire", [name], max_leaders=1, wait=wait_s, lease=lease_s)
         try:
             lease = self._coordinator.acquire(
                 name,
@@ -99,35 +97,35 @@ class Worker:
                 timeout=3.0,
             )
         except tenure.CoordinationError as error:
-            self._diary.returned(number, _result(error))
+            self._event_log.returned(number, _result(error))
             raise
         grants = [] if lease is None else [[lease.name, lease.slot, lease.token]]
-        self._diary.returned(number, "no" if lease is None else "ok", grants=grants)
+        self._event_log.returned(number, "no" if lease is None else "ok", grants=grants)
         return lease
 
     def _extend(self, lease: tenure.Lease, lease_s: float | None) -> None:
-        number = self._diary.call(self._args.me, "extend", [lease.name], token=lease.token)
+        number = self._event_log.call(self._args.me, "extend", [lease.name], token=lease.token)
         outcome = lease.extend(lease_s)
         found = {tenure.types.Extended: "ok", tenure.types.NotHeld: "no"}.get(type(outcome), "unknown")
-        self._diary.returned(number, found)
+        self._event_log.returned(number, found)
 
     def _release(self, lease: tenure.Lease) -> None:
-        number = self._diary.call(self._args.me, "release", [lease.name], token=lease.token, min_lease=False)
+        number = self._event_log.call(self._args.me, "release", [lease.name], token=lease.token, min_lease=False)
         try:
             freed = lease.release()
         except tenure.CoordinationError as error:
-            self._diary.returned(number, _result(error))
+            self._event_log.returned(number, _result(error))
             raise
-        self._diary.returned(number, "ok" if freed else "no")
+        self._event_log.returned(number, "ok" if freed else "no")
 
     def _read(self) -> None:
-        number = self._diary.call(self._args.me, "read", [self._args.name])
+        number = self._event_log.call(self._args.me, "read", [self._args.name])
         try:
             state = self._coordinator.group_state(self._args.name, consistent=True, timeout=3.0)
         except tenure.CoordinationError as error:
-            self._diary.returned(number, _result(error))
+            self._event_log.returned(number, _result(error))
             raise
-        self._diary.returned(number, "ok", slots=[[leader.slot, leader.token] for leader in state.leaders])
+        self._event_log.returned(number, "ok", slots=[[leader.slot, leader.token] for leader in state.leaders])
 
 
 def _result(error: tenure.CoordinationError) -> str:
@@ -135,7 +133,7 @@ def _result(error: tenure.CoordinationError) -> str:
 
 
 def _connect(endpoints: str) -> tenure.Coordinator:
-    """As soon as any node answers: it may start while none does."""
+    """Retry until a node replies, because the worker may start during an outage."""
     while True:
         try:
             return tenure.connect(endpoints, timeout=3.0)
@@ -146,12 +144,12 @@ def _connect(endpoints: str) -> tenure.Coordinator:
 def main() -> None:
     args = _arguments()
     end_with_parent()
-    diary = EventLog(args.diary)
+    event_log = EventLog(args.event_log)
     with _connect(args.connect) as coordinator:
-        worker = Worker(args, coordinator, diary)
+        worker = Worker(args, coordinator, event_log)
         signal.signal(signal.SIGTERM, lambda *_: worker.stopped.set())
         worker.run()
-    diary.close()
+    event_log.close()
 
 
 if __name__ == "__main__":

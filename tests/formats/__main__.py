@@ -19,7 +19,7 @@ BATCHES = 120
 
 
 def script(seed: int) -> list[str]:
-    """Random batches for a table of this level."""
+    """Return a list of random batches for the current format level, in hex."""
     author, table = Author(random.Random(seed)), LeaseTable()
     batches = [batch_of(pack([int(Op.RAISE_LEVEL), FORMAT_LEVEL]), 0, 0)]
     table.apply(batches[0])
@@ -28,7 +28,7 @@ def script(seed: int) -> list[str]:
         author.heard(table.apply(batch)[0])
         if table.level > FORMAT_LEVEL:
             break
-        # A later release would read a batch of a higher level.
+        # Skip batches of a higher level, because a later release would interpret them differently.
         if batch[:1] <= bytes([FORMAT_LEVEL]):
             batches.append(batch)
     return [batch.hex() for batch in batches]

@@ -1,4 +1,7 @@
-"""One sample of each kind of job record, with every field set. ``python -m tests.formats.job_samples`` stores the new ones."""
+"""One sample of each kind of job record, with every field set.
+
+``python -m tests.formats.job_samples`` adds new samples to ``jobs.json``.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +96,7 @@ SAMPLES: list[Stored] = [
 
 
 def stored() -> dict[str, list[str]]:
-    """By kind, every sample that has been stored, oldest first."""
+    """Return every stored sample by its kind, oldest first."""
     found: dict[str, list[str]] = json.loads(STORED.read_text())
     return found
 

@@ -1,4 +1,4 @@
-"""Makes samples of everything that tenure sends or stores, from fixed input. Each sample is a text with a name."""
+"""Generate named samples of everything that a Raft group sends or stores, from fixed input."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ REQUESTS: list[list[Any]] = [
 
 
 class FixedEnv(RealEnv):
-    """Its clocks stand still, and its random bytes are always the same."""
+    """An environment with frozen clocks and constant random bytes."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop)
@@ -89,7 +89,7 @@ def definitions() -> Samples:
         yield from ((f"{label} {member.name}", member.value) for member in enum)
     for code, names in ARGUMENTS.items():
         yield f"arguments of {code.name}", [list(FIELDS[name]) for name in names]
-    # They decide what the table answers, and no script reaches them.
+    # These limits affect the table's replies, but none of the scripts reaches them.
     for name in (
         *codes.LimitCode.__members__,
         "SWEEP_MAX_PER_BATCH",
@@ -101,7 +101,7 @@ def definitions() -> Samples:
 
 
 def table(scripts: list[list[str]]) -> Samples:
-    """For each script of batches: a checksum of all replies, events and states, and the last state."""
+    """For each script of batches, yield a checksum of all replies, events and states, and the final snapshot."""
     for number, script in enumerate(scripts):
         machine, seen = LeaseTable(), hashlib.sha256()
         for batch in script:
@@ -125,8 +125,9 @@ def raft() -> Samples:
     yield "append", messages.append_frame(1, 2.5, 3, 4, 5, [(6, b"command")])
     yield "ack", messages.ack_frame(1, 2.5, 3, True, False)
     fields: dict[str, list[Any]] = {
-        "PIECE": [1, 2.5, 3, 4, 5, 6, 7, 8, b"data"], "PIECE_ACK": [1, 2.5, 3, 4, 5, True], "REQUEST_VOTE": [1, 2, 3, True], "VOTE": [1],
-        "TIMEOUT_NOW": [1], "PRE_VOTE": [1, 2, 3, 4], "PRE_GRANT": [1, 2], "ADMIT": [1, 2], "LEADER_ENDED": [1],
+        "PIECE": [1, 2.5, 3, 4, 5, 6, 7, 8, b"data"], "PIECE_ACK": [1, 2.5, 3, 4, 5, True],
+        "REQUEST_VOTE": [1, 2, 3, True], "VOTE": [1], "TIMEOUT_NOW": [1], "PRE_VOTE": [1, 2, 3, 4],
+        "PRE_GRANT": [1, 2], "ADMIT": [1, 2], "LEADER_ENDED": [1],
     }  # fmt: skip
     for kind, values in fields.items():
         yield kind, messages.encode(*messages.decode(pack([getattr(messages, kind), *values])))
@@ -190,7 +191,7 @@ async def _of_a_node() -> dict[str, Any]:
 
 
 def make(level: int, scripts: list[list[str]]) -> dict[str, Any]:
-    """All samples, as this release writes them in a raft group of that level."""
+    """Return all samples as this release writes them in a Raft group at this format level."""
     found = dict([*definitions(), *table(scripts), *handshake(level), *raft(), *own_records()]) | asyncio.run(
         _of_a_node()
     )

@@ -1,4 +1,4 @@
-"""What a format level stands for never changes."""
+"""The wire and disk formats of an existing format level never change."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_formats_change_only_with_a_new_level(level: int) -> None:
     now = make(level, then["scripts"])
     if level < FORMAT_LEVEL:
         now = {name: value for name, value in now.items() if name in then["samples"]}
-    # Requests that never enter the log may be added: an older node refuses them.
+    # New requests that never enter the log are allowed, because an older node simply rejects them.
     added = {f"{about} {code.name}" for code in set(Op) - LOGGED for about in ("Op", "arguments of")} - then[
         "samples"
     ].keys()

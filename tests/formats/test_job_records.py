@@ -1,4 +1,7 @@
-"""Processes of two releases read each other's job records. ``jobs.json`` has stored samples, and ``jobs-1.json`` those of format 1."""
+"""Different releases can read each other's job records.
+
+``jobs.json`` holds the stored samples, and ``jobs-1.json`` holds samples of format 1.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +68,7 @@ def test_every_stored_sample_survives_a_save(sample: Stored) -> None:
         assert json.loads(encode(decode(type(sample), "key", text.encode()))) == json.loads(text), ADVICE
 
 
-def test_idempotency_keys_and_ids_of_times_are_those_of_format_1() -> None:
+def test_idempotency_keys_and_scheduled_run_ids_match_format_1() -> None:
     assert [key_of(ITEM, "charge", 0), key_of(ITEM, "charge", 1)] == FORMAT_1["idempotency keys"], ADVICE
     assert [run_id(1000), run_id(1001)] == FORMAT_1["ids of times"], ADVICE
 
@@ -149,9 +152,7 @@ def test_each_kind_has_its_own_format_number(sample: Stored, monkeypatch: pytest
 
 
 @pytest.mark.parametrize("key", ["job/about/billing", "job/run/billing/a", "job/history/billing"])
-def test_worker_leaves_a_record_of_a_newer_format_alone_and_does_the_rest(
-    key: str, tenure_local: tenure.Coordinator
-) -> None:
+def test_worker_skips_only_the_record_with_a_newer_format(key: str, tenure_local: tenure.Coordinator) -> None:
     ran: list[str] = []
     job = tenure.job(tenure_local, "billing", concurrency=1)(lambda run: ran.append(run.id))
     job.submit("a")
@@ -174,7 +175,7 @@ def test_worker_leaves_a_record_of_a_newer_format_alone_and_does_the_rest(
 @pytest.mark.parametrize("name", ["run", "marker", "verdict", "suspect", "about"])
 def test_record_of_format_1_is_refused_as_every_kind(name: str) -> None:
     for sample in SAMPLES:
-        with pytest.raises(Unreadable, match="format 1 of a development version") as refusal:
+        with pytest.raises(Unreadable, match="format 1, which was written by a development version") as refusal:
             decode(type(sample), name, FORMAT_1[name].encode())
         assert not isinstance(refusal.value, NewerFormat)
 
@@ -182,13 +183,13 @@ def test_record_of_format_1_is_refused_as_every_kind(name: str) -> None:
 def test_job_with_records_of_format_1_does_no_work_until_they_are_deleted(
     tenure_local: tenure.Coordinator, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Its open and finished runs have keys that are no longer read, so any of them could run a second time."""
+    """Format 1 stored runs under keys that are no longer read, so a finished run could otherwise run again."""
     tenure_local.records.put("job/about/billing", FORMAT_1["about"].encode())
     tenure_local.records.put("job/open/billing/night", FORMAT_1["run"].encode())
     ran: list[str] = []
     job = tenure.job(tenure_local, "billing", every=0.1)(lambda run: ran.append(run.id))
     for attempt in (job.submit, job.run):
-        with pytest.raises(tenure.UsageError, match=r"format 1 .* delete the records"):
+        with pytest.raises(tenure.UsageError, match=r"format 1, .* delete the records"):
             attempt("night")
     with job:
         eventually(lambda: "format 1 of a development version" in caplog.text, 20)

@@ -1,4 +1,4 @@
-"""The records of Celery beat and APScheduler, byte for byte. Two releases of a program read each other's, so a change needs a new level."""
+"""The exact bytes of the Celery beat and APScheduler records, which different releases must be able to share."""
 
 from __future__ import annotations
 

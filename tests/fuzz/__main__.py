@@ -1,4 +1,4 @@
-"""``python -m tests.fuzz [--seconds N] [--seed S] [TARGET …]``: give mutated bytes to the readers until one does what it must not."""
+"""Feed mutated input to the parsers until one misbehaves: ``python -m tests.fuzz [--seconds N] [TARGET …]``."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ def _lasting(seconds: float) -> Callable[[int], bool]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(
-        prog="python -m tests.fuzz", description="Fuzz the readers of bytes from strangers and disks."
+        prog="python -m tests.fuzz", description="Fuzz the parsers for data from the network and from disk."
     )
-    parser.add_argument("--seconds", type=float, default=10.0, help="for each target [10]")
+    parser.add_argument("--seconds", type=float, default=10.0, help="time per target (default: 10)")
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("targets", nargs="*", metavar="TARGET", help=f"of {', '.join(TARGETS)}; all if none is named")
+    parser.add_argument("targets", nargs="*", metavar="TARGET", help=f"any of {', '.join(TARGETS)} (default: all)")
     found = parser.parse_args()
     status = 0
     for name in found.targets or TARGETS:
         if name not in TARGETS:
-            parser.error(f"there is no target {name!r}; there are {', '.join(TARGETS)}")
+            parser.error(f"unknown target {name!r}; choose from {', '.join(TARGETS)}")
         try:
             report = fuzz(TARGETS[name], found.seed, _lasting(found.seconds))
         except Found as error:

@@ -1,6 +1,7 @@
-"""A small fuzzer that is guided by coverage: mutate what is kept, keep what shows something new.
+"""A small coverage-guided fuzzer, which mutates inputs from a corpus and keeps those that trigger new behavior.
 
-Readers in Python are watched line by line. Compiled ones show only what they answer, so the shape of the answer counts as well.
+Python parsers are traced line by line. Compiled parsers cannot be traced, so a new kind of result also counts as new
+behavior.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any, Final
 
-# Bytes that mean something in msgpack, at limits, or in length fields.
+# Bytes that are msgpack type markers, boundary values or typical lengths.
 INTERESTING_BYTES: Final = bytes.fromhex("00 01 7f 80 81 90 9f a0 bf c0 c1 c4 c6 cf d3 d4 dc dd df ff")
 KEPT_MAX: Final = 2_000
 SIZE_MAX: Final = 1 << 16
@@ -21,26 +22,26 @@ SIZE_MAX: Final = 1 << 16
 
 @dataclass(frozen=True)
 class Target:
-    """One reader.
+    """A parser to fuzz.
 
     Attributes:
-        name: as the command line says it.
-        seeds: real inputs.
-        read: gives bytes to the reader; returns what may count as a new kind of answer. Whatever the reader may raise for bad input is
-            such an answer too; anything else that it raises is a find.
-        mend: makes checksums right again, so that what lies behind them is reached; None: there are none.
-        watched: modules whose lines count.
+        name: the name used on the command line.
+        seeds: returns valid inputs for the initial corpus.
+        read: passes bytes to the parser and returns a value that classifies the result. It catches the errors that the
+            parser may raise for bad input, so any exception counts as a bug.
+        mend: repairs the checksums of a mutated input, so that the code behind them is reached. None if there are none.
+        watched: the modules whose line coverage is traced.
     """
 
     name: str
     seeds: Callable[[], Sequence[bytes]]
     read: Callable[[bytes], object]
-    mend: Callable[[bytes], bytes] | None = None
+    fix_checksums: Callable[[bytes], bytes] | None = None
     watched: tuple[str, ...] = ()
 
 
 class Found(AssertionError):
-    """A reader did what it must not. The message has the input, and how to repeat it."""
+    """The fuzzer found a bug. The message contains the input and the command to reproduce it."""
 
 
 @dataclass
@@ -78,7 +79,7 @@ def mutated(data: bytes, rng: random.Random, others: Sequence[bytes]) -> bytes:
 
 @contextmanager
 def lines_of(modules: tuple[str, ...], reached: set[object]) -> Iterator[None]:
-    """Note each (file, line) of these modules that is reached meanwhile."""
+    """Add each (file, line) of these modules that runs inside this context to ``reached``."""
     files = {sys.modules[module].__file__ for module in modules}
 
     def trace(frame: FrameType, event: str, argument: Any) -> Any:
@@ -96,7 +97,7 @@ def lines_of(modules: tuple[str, ...], reached: set[object]) -> Iterator[None]:
 
 
 def features_of(target: Target, data: bytes, how: str) -> set[object]:
-    """What one input shows. Raises Found."""
+    """Return the lines that an input reaches and the kind of result. Raises Found if the parser fails."""
     reached: set[object] = set()
     try:
         with lines_of(target.watched, reached):
@@ -108,7 +109,7 @@ def features_of(target: Target, data: bytes, how: str) -> set[object]:
 
 
 def fuzz(target: Target, seed: int, enough: Callable[[int], bool]) -> Report:
-    """Run until ``enough(runs)``. Raises Found at the first find."""
+    """Fuzz the target until ``enough(runs)`` returns true. Raises Found at the first bug."""
     rng = random.Random(f"{target.name} {seed}")
     how = f"python -m tests.fuzz --seed {seed} {target.name}"
     kept, known, report = list(target.seeds()), set[object](), Report()
@@ -116,8 +117,8 @@ def fuzz(target: Target, seed: int, enough: Callable[[int], bool]) -> Report:
         known |= features_of(target, data, how)
     while not enough(report.runs):
         data = mutated(rng.choice(kept), rng, kept)
-        if target.mend is not None and rng.random() < 0.7:
-            data = target.mend(data)
+        if target.fix_checksums is not None and rng.random() < 0.7:
+            data = target.fix_checksums(data)
         found = features_of(target, data, how)
         report.runs += 1
         if not found <= known and len(kept) < KEPT_MAX:

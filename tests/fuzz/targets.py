@@ -1,4 +1,4 @@
-"""Every reader of bytes that may come from a stranger, or from a damaged disk: what it is given first, and what it may answer."""
+"""The fuzz targets: every parser of untrusted network data or possibly damaged files, with its seed inputs."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def _crc(data: bytes) -> bytes:
     return struct.pack("<I", zlib.crc32(data))
 
 
-# Frames of clients: into the queue, and from there into a table.
+# Client frames, which pass through the request queue into a lease table.
 
 
 def _frames() -> list[bytes]:
@@ -66,7 +66,7 @@ def _read_frames(data: bytes) -> object:
     table.apply(batch([[8]], 0, EPOCH))
     while (sealed := queue.seal(1_000)) is not None:
         replies, _ = table.apply(sealed.batch)
-        # What enters a batch is readable: no operation may make the table refuse the ones after it.
+        # Every batched operation must be valid, so that it cannot make the table reject the ones after it.
         routed, _ = sealed.route(replies)
         codes |= {answer[0] for _, sent in routed for answer in _answers(sent)}
         assert sum(len(_answers(sent)) for _, sent in routed) == sealed.count
@@ -103,7 +103,7 @@ def _read_batch(data: bytes) -> object:
         return "a level of the future"
     three = LeaseTable()
     three.restore(state)
-    assert three.snapshot() == state, "a state restored is another"
+    assert three.snapshot() == state, "the restored state differs"
     return tuple(sorted(codes))
 
 
@@ -122,8 +122,8 @@ def _read_state(data: bytes) -> object:
     try:
         table.restore(data)
     except ValueError as error:
-        assert table.snapshot() == before, "a refused state left something"
-        # How far it was read says most.
+        assert table.snapshot() == before, "a rejected snapshot changed the table"
+        # The message includes the offset, which shows how far the parser got.
         return str(error)[:110]
     twin = LeaseTable()
     twin.restore(table.snapshot())
@@ -185,7 +185,7 @@ def _read_request(data: bytes) -> object:
 
 
 def _script(secret: str | None) -> list[bytes]:
-    """What both sides send in a handshake that succeeds, each with the number of what came before it."""
+    """Return the messages of a successful handshake, in the order they are sent."""
     one, two = _dialer(secret), _acceptor(secret)
     said = [one.start()]
     while not one.done:
@@ -207,12 +207,12 @@ def _acceptor(secret: str | None) -> AcceptorHandshake:
 _SCRIPTS = {secret: _script(secret) for secret in (SECRET, None)}
 
 
-def _shakes() -> list[bytes]:
+def _handshakes() -> list[bytes]:
     return [payload for said in _SCRIPTS.values() for payload in said] + [pack(["error", "secret", "no"])]
 
 
-def _read_shake(data: bytes) -> object:
-    """Given to either side, at every step, with a secret and without."""
+def _read_handshake(data: bytes) -> object:
+    """Feed the input to both sides at every step of the handshake, with and without a secret."""
     answers = []
     for secret, said in _SCRIPTS.items():
         for step in range(len(said)):
@@ -224,7 +224,7 @@ def _read_shake(data: bytes) -> object:
             try:
                 side.receive(data)
                 answers.append(side.done)
-                # Who does not know the secret is not let in.
+                # A client that does not know the secret must not be accepted.
                 assert side is one or secret is None or not two.done or data in said
             except Refused as refused:
                 answers.append(refused.code == "protocol")
@@ -238,8 +238,8 @@ def _journals() -> list[bytes]:
     return [segment.data for groups in (1, 3, 6) for segment in segments_of(written(groups, close=groups == 3)[0])]
 
 
-def _mend_journal(data: bytes) -> bytes:
-    """Right checksums for the header, and for every record as far as their lengths lead."""
+def _fix_journal(data: bytes) -> bytes:
+    """Repair the checksums of the header and of every record that can be found by following the lengths."""
     if len(data) < r.HEADER_BYTES:
         return data
     made = bytearray(data)
@@ -274,7 +274,7 @@ def _metas() -> list[bytes]:
     return [meta.encode(state) for state in states]
 
 
-def _mend_meta(data: bytes) -> bytes:
+def _fix_meta(data: bytes) -> bytes:
     if len(data) < 24:
         return data
     body = data[24:]
@@ -300,7 +300,7 @@ def _snapshots() -> list[bytes]:
     return made
 
 
-def _mend_snapshot(data: bytes) -> bytes:
+def _fix_snapshot(data: bytes) -> bytes:
     if len(data) < 44:
         return data
     front = data[:-4][:40]
@@ -343,15 +343,15 @@ TARGETS = _all(
     Target("peer", _peer_messages, _read_peer),
     Target("codec", _values, _read_value, watched=("tenure.cluster.protocol.codec",)),
     Target("request", _requests, _read_request, watched=("tenure.cluster.server.validation",)),
-    Target("handshake", _shakes, _read_shake, watched=("tenure.cluster.net.handshake",)),
+    Target("handshake", _handshakes, _read_handshake, watched=("tenure.cluster.net.handshake",)),
     Target(
         "journal",
         _journals,
         _read_journal,
-        _mend_journal,
+        _fix_journal,
         ("tenure.cluster.storage.replay", "tenure.cluster.storage.journal_format"),
     ),
-    Target("meta", _metas, _read_meta, _mend_meta, ("tenure.cluster.storage.meta",)),
-    Target("snapshot", _snapshots, _read_snapshot, _mend_snapshot, ("tenure.cluster.storage.snapshots",)),
+    Target("meta", _metas, _read_meta, _fix_meta, ("tenure.cluster.storage.meta",)),
+    Target("snapshot", _snapshots, _read_snapshot, _fix_snapshot, ("tenure.cluster.storage.snapshots",)),
     Target("secrets", _secret_files, _read_secrets, watched=("tenure.cluster.net.secrets",)),
 )

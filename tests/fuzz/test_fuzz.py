@@ -1,4 +1,4 @@
-"""Each reader under some thousand mutated inputs, and the fuzzer itself on readers that are broken."""
+"""Fuzz each parser briefly, and test the fuzzer itself on parsers that are known to be broken."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ from tests.fuzz.fuzzer import Found, Target, fuzz
 from tests.fuzz.targets import TARGETS
 
 RUNS = 1_500
-# A handshake is played up to each of its steps for every input.
+# Fewer runs, because each input replays the handshake up to each of its steps.
 HANDSHAKES = 150
 
 
 @pytest.mark.parametrize("name", TARGETS)
 @pytest.mark.shows("I7")
-def test_no_bytes_make_a_reader_do_what_it_must_not(name: str) -> None:
+def test_parser_survives_mutated_input(name: str) -> None:
     enough = HANDSHAKES if name == "handshake" else RUNS
     report = fuzz(TARGETS[name], 0, lambda runs: runs >= enough)
     assert report.runs == enough
-    assert report.kept > len(TARGETS[name].seeds()), "something new was shown"
+    assert report.kept > len(TARGETS[name].seeds()), "the fuzzer must find at least one new behavior"
 
 
-def test_a_find_says_how_to_repeat_it() -> None:
+def test_failure_includes_the_command_to_reproduce_it() -> None:
     def broken(data: bytes) -> object:
         return data[4] if len(data) > 3 else None
 
@@ -29,8 +29,8 @@ def test_a_find_says_how_to_repeat_it() -> None:
         fuzz(Target("broken", lambda: [b"12345678"], broken), 7, lambda runs: runs >= 5_000)
 
 
-def test_what_is_new_is_kept_so_that_one_byte_after_the_other_is_found() -> None:
-    """Four right bytes at once are one in four thousand millions; one after the other they are found soon."""
+def test_corpus_lets_the_fuzzer_find_a_magic_value_byte_by_byte() -> None:
+    """Guessing four bytes at once has a chance of one in four billion, but finding them one at a time is quick."""
 
     def lock(data: bytes) -> object:
         right = 0

@@ -1,4 +1,4 @@
-"""``python -m tests.history FILE``: check a history that was written down."""
+"""Check a saved history: ``python -m tests.history FILE``."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def main() -> int:
         found = check(events)
         wrong += found
         sys.stdout.write("".join(f"{name}: {text}\n" for text in found))
-        sys.stdout.write(f"{name}: {len(events)} events, {len(found)} objections\n")
+        sys.stdout.write(f"{name}: {len(events)} events, {len(found)} violations\n")
     return 1 if wrong else 0
 
 

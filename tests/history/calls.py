@@ -1,4 +1,4 @@
-"""A history read: calls with their intervals, and what is certain about each lease."""
+"""Parse a history into calls with their time intervals, and derive what is certain about each lease."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.history.recorder import Record
 
 @dataclass
 class Call:
-    """One call, from ``began`` to ``ended`` (infinite: it never returned)."""
+    """One call, from ``began`` to ``ended``. ``ended`` is infinite if the call never returned."""
 
     id: int
     process: str
@@ -27,14 +27,14 @@ class Call:
 
 @dataclass
 class Hold:
-    """One grant, as far as clients know of it.
+    """What the clients know about one grant.
 
     Attributes:
-        asked: when its acquire was called; the grant is not older.
-        told: when it returned; the grant is not younger. Infinite: no client was told.
-        held_at: the last moment at which its holder could act on it.
-        over_at: its occupancy certainly was over then: when its release was confirmed, or its holder's successor was told of its grant.
-        looks: (when, held, seconds left) by its holder.
+        asked: when acquire was called, which is the earliest possible time of the grant.
+        told: when acquire returned, which is the latest possible time of the grant. Infinite if no client received it.
+        held_at: the last time at which the holder considered the lease valid.
+        over_at: when its release was confirmed, after which the slot was certainly free.
+        looks: the holder's lease checks, as (time, held, seconds left).
     """
 
     name: str
@@ -50,14 +50,14 @@ class Hold:
 
 
 class Malformed(ValueError):
-    """These events are no history."""
+    """The events do not form a well-formed history."""
 
 
 def read_calls(events: Iterable[Record]) -> dict[int, Call]:
-    """All calls, by number.
+    """Return all calls by id.
 
     Raises:
-        Malformed: a return without a call, two returns of one, time that goes back.
+        Malformed: a return has no call, a call returns twice, or the events are not in time order.
     """
     calls: dict[int, Call] = {}
     now = -inf
@@ -79,7 +79,7 @@ def read_calls(events: Iterable[Record]) -> dict[int, Call]:
 
 
 def read_holds(calls: dict[int, Call], events: Iterable[Record]) -> tuple[dict[int, Hold], list[str]]:
-    """Every grant that a client was told of, by token; and what is wrong already: a token told twice (I2, I5)."""
+    """Return the grants that clients received, by token, and any violations such as a reused token (I2, I5)."""
     holds: dict[int, Hold] = {}
     wrong = []
     for call in calls.values():
@@ -90,7 +90,7 @@ def read_holds(calls: dict[int, Call], events: Iterable[Record]) -> tuple[dict[i
         for name, slot, token in call.found["grants"]:
             if token in holds:
                 wrong.append(
-                    f"token {token} was told to two calls, for {holds[token].name!r} and for {name!r} (I2, I5)"
+                    f"token {token} was returned by two calls, for {holds[token].name!r} and for {name!r} (I2, I5)"
                 )
             holds[token] = Hold(
                 name, slot, token, call.process, call.began, call.ended, call.about.get("max_leaders", 1)

@@ -1,7 +1,8 @@
-"""Decides whether a history is one of a lease service.
+"""Check whether a correct lease service could have produced a history.
 
-Prior art: Jepsen's and Porcupine's checkers. Theirs search for an order; here tokens give the order of a slot's grants, so one pass from
-the earliest possible times decides. "Unknown" may have happened at any time after its call, or not at all.
+The approach comes from the checkers of Jepsen and Porcupine. Those search for a valid order of operations. Here the
+fencing tokens already give the order of a slot's grants, so a single pass using the earliest possible times is enough.
+A call with an unknown outcome may have taken effect at any time after it began, or never.
 """
 
 from __future__ import annotations
@@ -15,11 +16,11 @@ from tests.history.record_checker import check_records
 from tests.history.recorder import Record
 
 CLOCK_SLACK_S = 0.02
-"""A holder's clock may change its rate within the declared bound between two looks; less than this, a second, is not a shortening."""
+"""The tolerance per second of remaining time, because a holder's clock may drift between two lease checks."""
 
 
 def check(events: Sequence[Record]) -> list[str]:
-    """What is wrong, in words; empty: a history of a lease service."""
+    """Return a description of each violation. An empty list means that the history is valid."""
     calls = read_calls(events)
     holds, wrong = read_holds(calls, events)
     releases = [call for call in calls.values() if call.op == "release" and call.result == "ok"]
@@ -27,8 +28,8 @@ def check(events: Sequence[Record]) -> list[str]:
         hold = holds.get(call.about["token"])
         if hold is not None and not call.about.get("min_lease"):
             hold.over_at = min(hold.over_at, call.ended)
-    wrong += tokens_rise(holds.values())
-    wrong += handles_keep(holds.values())
+    wrong += tokens_increase(holds.values())
+    wrong += deadlines_hold(holds.values())
     wrong += lost_increments(events)
     wrong += check_records(read_calls(until_a_restore(events)).values())
     reads = [call for call in calls.values() if call.op == "read" and call.result == "ok"]
@@ -36,7 +37,7 @@ def check(events: Sequence[Record]) -> list[str]:
     for name in sorted({hold.name for hold in holds.values()} | {call.names[0] for call in reads}):
         mine = sorted((hold for hold in holds.values() if hold.name == name), key=lambda hold: hold.token)
         wrong += exclusive(mine)
-        guesses = _guesses(calls.values(), name)
+        guesses = _earliest_unseen_grant(calls.values(), name)
         wrong += linear(name, mine, [call for call in reads if call.names[0] == name], guesses, restores)
         wrong += refusals(name, mine, calls.values())
         wrong += too_late(mine, calls.values())
@@ -44,26 +45,26 @@ def check(events: Sequence[Record]) -> list[str]:
 
 
 def until_a_restore(events: Sequence[Record]) -> Sequence[Record]:
-    """A restore takes records back to those of the backup: what is seen of them afterwards is another history. Leases are one, whatever."""
+    """Return the events before the first restore, which rolls records back and so starts a new record history."""
     at = next((position for position, event in enumerate(events) if event["kind"] == "restored"), len(events))
     return events[:at]
 
 
-def tokens_rise(holds: Iterable[Hold]) -> list[str]:
-    """I2: who was told before another asked has the smaller token, whatever the names."""
+def tokens_increase(holds: Iterable[Hold]) -> list[str]:
+    """Check I2: a request sent after another grant was received gets a higher token, whatever the lease name."""
     wrong = []
     newest = 0
     order = [(hold.asked, 1, hold.token) for hold in holds] + [(hold.told, 0, hold.token) for hold in holds]
     for at, asks, token in sorted(order):
         if asks and token <= newest:
-            wrong.append(f"at {at:.4f} token {token} was asked for, when {newest} had been told already (I2)")
+            wrong.append(f"token {token} was requested at {at:.4f}, after token {newest} had been received (I2)")
         elif not asks:
             newest = max(newest, token)
     return wrong
 
 
-def handles_keep(holds: Iterable[Hold]) -> list[str]:
-    """I4: what a holder counts on is never taken back, and what is lost stays lost."""
+def deadlines_hold(holds: Iterable[Hold]) -> list[str]:
+    """Check I4: a holder's deadline never moves earlier, and a lost lease stays lost."""
     wrong = []
     for hold in holds:
         until, lost = -inf, False
@@ -78,30 +79,35 @@ def handles_keep(holds: Iterable[Hold]) -> list[str]:
 
 
 def exclusive(holds: Sequence[Hold]) -> list[str]:
-    """Of one name, by token: in a slot the earlier holder has stopped before the later one is told (I1, I8); slots within every limit."""
+    """Check I1 and I8 for the grants of one name, sorted by token.
+
+    The previous holder of a slot must have stopped before the next one receives its grant, and the number of holders
+    must be within the ``max_leaders`` of each of them.
+    """
     wrong = []
     for position, later in enumerate(holds):
         if later.slot >= later.max_leaders:
             wrong.append(
-                f"slot {later.slot} of {later.name!r} was granted to one who asked for {later.max_leaders} at most (I1)"
+                f"slot {later.slot} of {later.name!r} was granted despite max_leaders={later.max_leaders} (I1)"
             )
         for earlier in holds[:position]:
             if earlier.slot == later.slot and earlier.held_at > later.told:
                 wrong.append(
-                    f"slot {later.slot} of {later.name!r}: token {earlier.token} was held at {earlier.held_at:.4f}, when {later.process} "
-                    f"had been told of token {later.token} at {later.told:.4f} (I8)"
+                    f"slot {later.slot} of {later.name!r}: token {earlier.token} was held at {earlier.held_at:.4f}, "
+                    f"after {later.process} received token {later.token} at {later.told:.4f} (I8)"
                 )
         beside = [earlier for earlier in holds[:position] if earlier.held_at > later.told]
         limit = min(hold.max_leaders for hold in (later, *beside))
         if len(beside) >= limit:
             wrong.append(
-                f"{later.name!r}: tokens {[hold.token for hold in (*beside, later)]} were held at once, where one asked for {limit} (I1)"
+                f"{later.name!r}: tokens {[hold.token for hold in (*beside, later)]} were held at the same time "
+                f"despite max_leaders={limit} (I1)"
             )
     return wrong
 
 
 def too_late(holds: Sequence[Hold], calls: Iterable[Call]) -> list[str]:
-    """I4: a release or an extension that was asked for when another had been told of the slot changes nothing."""
+    """Check I4: a release or an extension must fail once the slot has been granted to the next holder."""
     known = {hold.token: hold for hold in holds}
     wrong = []
     for call in calls:
@@ -113,16 +119,19 @@ def too_late(holds: Sequence[Hold], calls: Iterable[Call]) -> list[str]:
         for later in holds:
             if later.slot == hold.slot and later.token > hold.token and later.told < call.began:
                 wrong.append(
-                    f"slot {hold.slot} of {hold.name!r}: {call.op} of token {hold.token} at {call.began:.4f} was confirmed, when "
-                    f"{later.process} had been told of token {later.token} at {later.told:.4f} (I4)"
+                    f"slot {hold.slot} of {hold.name!r}: {call.op} of token {hold.token} at {call.began:.4f} "
+                    f"succeeded after {later.process} received token {later.token} at {later.told:.4f} (I4)"
                 )
                 break
     return wrong
 
 
-def _guesses(calls: Iterable[Call], name: str) -> float:
-    """From when on the name may be held by a grant that no client was told of: one whose reply came too late to be of use, so that its
-    client asked again, and was refused or told of another token. Only what certainly failed cannot have left one."""
+def _earliest_unseen_grant(calls: Iterable[Call], name: str) -> float:
+    """Return the earliest time at which the name could be held by a grant that no client received.
+
+    Any acquire that did not definitely fail can leave such a grant, because the client discards a reply that arrives
+    too late and sends the request again.
+    """
     return min(
         (call.began for call in calls if call.op == "acquire" and name in call.names and call.result != "fail"),
         default=inf,
@@ -132,9 +141,10 @@ def _guesses(calls: Iterable[Call], name: str) -> float:
 def linear(
     name: str, holds: Sequence[Hold], reads: Sequence[Call], unknown_from: float, restores: Sequence[float] = ()
 ) -> list[str]:
-    """Consistent reads, slot by slot: there is a point within each at which the slot was as it says.
+    """Check that consistent reads are linearizable: each slot had the reported holder at some point during the read.
 
-    A restore ends all leases: their holders find out at their next renewal, and until then others are shown nobody, and granted nothing.
+    A restore ends all leases. Their holders only find out at their next renewal, and until then reads show no holder
+    and nothing is granted.
     """
     wrong = []
     by_slot: dict[int, dict[int, Hold]] = {}
@@ -145,7 +155,7 @@ def linear(
         for slot, token in read.found["slots"]:
             seen.setdefault((slot, token), []).append(read)
             if token not in by_slot.setdefault(slot, {}):
-                # Granted, and no client was told.
+                # The token was granted, but no client received it.
                 by_slot[slot][token] = Hold(name, slot, token, "?", unknown_from, inf)
     for slot, known in by_slot.items():
         wrong += _one_slot(name, slot, [known[token] for token in sorted(known)], seen, reads, restores)
@@ -168,12 +178,14 @@ def _one_slot(
         granted = max(now, hold.asked)
         if granted > granted_by:
             wrong.append(
-                f"slot {slot} of {name!r}: token {hold.token} was seen at {granted_by:.4f}, before its begin at {granted:.4f}"
+                f"slot {slot} of {name!r}: token {hold.token} was seen at {granted_by:.4f}, "
+                f"before its earliest possible grant at {granted:.4f}"
             )
         over = max([granted, hold.held_at, *(read.began for read in mine)])
         if over > hold.over_at:
             wrong.append(
-                f"slot {slot} of {name!r}: token {hold.token} was seen at {over:.4f}, after its end at {hold.over_at:.4f}"
+                f"slot {slot} of {name!r}: token {hold.token} was seen at {over:.4f}, "
+                f"after its end at {hold.over_at:.4f}"
             )
         for read in reads:
             if (
@@ -183,15 +195,16 @@ def _one_slot(
                 and [slot, hold.token] not in [list(pair) for pair in read.found["slots"]]
             ):
                 wrong.append(
-                    f"slot {slot} of {name!r}: the read from {read.began:.4f} to {read.ended:.4f} saw {read.found['slots']}, "
-                    f"while token {hold.token} was there from {granted_by:.4f} to {over:.4f}"
+                    f"slot {slot} of {name!r}: the read from {read.began:.4f} to {read.ended:.4f} saw "
+                    f"{read.found['slots']}, but token {hold.token} was held "
+                    f"from {granted_by:.4f} to {over:.4f}"
                 )
         now = over
     return wrong
 
 
 def refusals(name: str, holds: Sequence[Hold], calls: Iterable[Call]) -> list[str]:
-    """Who is refused was so with a reason: somebody held the name, or stood in line, or may have."""
+    """Check that every refusal has a possible reason: another client held the lease or was waiting for it."""
     asking = [call for call in calls if call.op == "acquire" and name in call.names]
     endless = [hold.asked for hold in holds if hold.over_at == inf]
     first_endless = min(endless, default=inf)
@@ -208,5 +221,5 @@ def refusals(name: str, holds: Sequence[Hold], calls: Iterable[Call]) -> list[st
         )
         if not occupied and not others:
             when = f"between {call.began:.4f} and {call.ended:.4f}"
-            wrong.append(f"{call.process} was refused {name!r} {when}, when nobody held or wanted it")
+            wrong.append(f"{call.process} was refused {name!r} {when}, but no other client held or requested it")
     return wrong

@@ -1,7 +1,7 @@
-"""A counter that several processes increment, each by reading it and writing one more: was an increment lost?
+"""Detect lost updates of a counter that several processes increment by reading it and writing the next value.
 
-An event of the counter's own: ``write``, with ``name`` of the counter, ``process``, ``token``, ``value``, and ``took``: false when it was
-refused. What a counter did not take changes nothing. The first value that it takes is 1.
+The counter records ``write`` events with the fields ``name``, ``process``, ``token``, ``value`` and ``took``. ``took``
+is false if the write was rejected, in which case it has no effect. The counter starts at 0.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from tests.history.recorder import Record
 
 
 def lost_increments(events: Iterable[Record]) -> list[str]:
-    """Every write that does not stand on the one before it, in words."""
+    """Return a description of every accepted write that is not exactly one more than the previous value."""
     wrong = []
     last: dict[str, Record] = {}
     for event in events:
@@ -21,8 +21,9 @@ def lost_increments(events: Iterable[Record]) -> list[str]:
         before = last.get(event["name"], {"value": 0, "process": "nobody", "token": 0})
         if event["value"] != before["value"] + 1:
             wrong.append(
-                f"counter {event['name']!r}: {event['process']} wrote {event['value']} under token {event['token']} at {event['at']:.4f} "
-                f"over {before['value']} of {before['process']} under token {before['token']}: an increment is lost"
+                f"counter {event['name']!r}: {event['process']} wrote {event['value']} under token {event['token']} "
+                f"at {event['at']:.4f}, overwriting {before['value']} from {before['process']} under token "
+                f"{before['token']}: an increment is lost"
             )
         last[event["name"]] = event
     return wrong

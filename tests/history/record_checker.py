@@ -1,11 +1,11 @@
-"""Records in a history: was each read and write one of a register that is written once per version, by live tokens only?
+"""Check that each record in a history behaves like a linearizable register that rejects stale fencing tokens.
 
-Versions give the order of a key's writes, so that no order has to be searched for. Every write of a history has a value of its own, by
-which a read names the write that it saw. Keys that are deleted must not be in it.
+Versions give the order of a key's writes, so there is no need to search for one. Every write must use a unique value,
+so that a read identifies the write that it saw. The history must not contain deletes.
 
-- ``put``: ``value``, ``expected``, ``token`` (0: under no lease); its return, when it is ok, ``version``. Its results, beside those that
-  ``record`` has: ``fenced`` and ``conflict``, which changed nothing.
-- ``get``: its return, when it is ok, ``version`` (0: no record), ``value`` and ``token``.
+- A ``put`` call has ``value``, ``expected`` and ``token`` (0 without a lease), and returns ``version`` on success.
+  Besides the results listed in ``recorder``, it can return ``fenced`` or ``conflict``, which mean that nothing changed.
+- A successful ``get`` returns ``version`` (0 if there is no record), ``value`` and ``token``.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _CHANGED_NOTHING = ("fenced", "conflict", "fail")
 
 
 def check_records(calls: Iterable[Call]) -> list[str]:
-    """What is wrong, in words."""
+    """Return a description of each violation."""
     by_key: dict[str, list[Call]] = {}
     for call in calls:
         if call.op in ("put", "get"):
@@ -29,13 +29,13 @@ def check_records(calls: Iterable[Call]) -> list[str]:
         reads = [call for call in mine if call.op == "get" and call.result == "ok"]
         versions = _versions(key, writes, reads, wrong)
         wrong += _in_real_time(key, writes, reads, versions)
-        wrong += _tokens_rise(key, writes, versions)
+        wrong += _tokens_increase(key, writes, versions)
         wrong += _expected(key, writes, versions)
     return wrong
 
 
 def _versions(key: str, writes: Sequence[Call], reads: Sequence[Call], wrong: list[str]) -> dict[str, int]:
-    """The version of each value that is known to have been written; what cannot be goes to ``wrong``."""
+    """Return the version of each value that is known to have been written, and add contradictions to ``wrong``."""
     by_value = {write.about["value"]: write for write in writes}
     versions: dict[str, int] = {}
     told = [(write.about["value"], write.found["version"], write) for write in writes if write.result == "ok"]
@@ -43,7 +43,7 @@ def _versions(key: str, writes: Sequence[Call], reads: Sequence[Call], wrong: li
     for value, version, call in told:
         written = by_value.get(value)
         if written is None:
-            wrong.append(f"record {key!r}: {call.process} read {value!r}, which nobody wrote")
+            wrong.append(f"record {key!r}: {call.process} read {value!r}, which was never written")
             continue
         if written.result in _CHANGED_NOTHING:
             wrong.append(
@@ -56,14 +56,14 @@ def _versions(key: str, writes: Sequence[Call], reads: Sequence[Call], wrong: li
     owners: dict[int, str] = {}
     for value, version in versions.items():
         if owners.setdefault(version, value) != value:
-            wrong.append(f"record {key!r}: version {version} is that of {owners[version]!r} and of {value!r} (I2)")
+            wrong.append(f"record {key!r}: version {version} belongs to both {owners[version]!r} and {value!r} (I2)")
     return versions
 
 
 def _in_real_time(key: str, writes: Sequence[Call], reads: Sequence[Call], versions: dict[str, int]) -> list[str]:
-    """Whoever asked after an answer sees at least what was answered, and writes above it."""
+    """Check that a call which starts after a reply reads at least that version, or writes a higher one."""
     wrong = []
-    # A write that was not answered was there at the latest when somebody had read it.
+    # A write without a reply took effect no later than the first read that saw it.
     seen = [(read.ended, read.found["version"], read) for read in reads]
     seen += [(write.ended, write.found["version"], write) for write in writes if write.result == "ok"]
     asked = [(read.began, read.found["version"], read) for read in reads]
@@ -79,14 +79,14 @@ def _in_real_time(key: str, writes: Sequence[Call], reads: Sequence[Call], versi
             position += 1
         if version < newest or (call.op == "put" and version == newest):
             wrong.append(
-                f"record {key!r}: {call.process} asked to {call.op} at {began:.4f} and had version {version}, when {by} had been answered "
-                f"version {newest} before"
+                f"record {key!r}: the {call.op} of {call.process} at {began:.4f} had version {version}, "
+                f"but {by} had already received version {newest}"
             )
     return wrong
 
 
-def _tokens_rise(key: str, writes: Sequence[Call], versions: dict[str, int]) -> list[str]:
-    """Under a name with one leader at a time, no write of an earlier holder stands above one of its successor (I10)."""
+def _tokens_increase(key: str, writes: Sequence[Call], versions: dict[str, int]) -> list[str]:
+    """Check I10: under a single-holder lease, a former holder never overwrites its successor's write."""
     wrong = []
     order = [(versions[write.about["value"]], write) for write in _known(writes, versions)]
     largest = 0
@@ -94,14 +94,15 @@ def _tokens_rise(key: str, writes: Sequence[Call], versions: dict[str, int]) -> 
         token = write.about["token"]
         if token < largest:
             wrong.append(
-                f"record {key!r}: {write.process} wrote version {version} under token {token}, after one of {largest} (I10)"
+                f"record {key!r}: {write.process} wrote version {version} under token {token}, "
+                f"after a write under token {largest} (I10)"
             )
         largest = max(largest, token)
     return wrong
 
 
 def _expected(key: str, writes: Sequence[Call], versions: dict[str, int]) -> list[str]:
-    """Between the version that a write expected and its own there is none."""
+    """Check that no other write came between the version that a write expected and the version it created."""
     wrong = []
     every = sorted(versions.values())
     for write in _known(writes, versions):

@@ -1,12 +1,14 @@
-"""What clients did and saw, as a list of events in real time.
+"""Record the clients' calls and their results as a list of events in real time.
 
-One clock must serve all clients of a history (that of the simulation, or of one machine). Events, each with ``at`` in seconds:
+All clients of a history must share one clock, either the simulation's or that of a single machine. Every event has a
+time ``at`` in seconds, and is one of these kinds:
 
-- ``call``: ``id``, ``process``, ``op`` (acquire, extend, release, read), ``names``, and what was asked for.
-- ``return``: ``id``, ``result``: ``ok``; ``no`` (refused: held, or others wait); ``fail`` (it certainly did not happen); ``unknown``.
-  An acquire that is ok has ``grants``, ``[[name, slot, token], …]``; a read that is ok has ``slots``, ``[[slot, token], …]``. A call
-  without a return is unknown. For the calls ``put`` and ``get`` see ``records``.
-- ``look``: ``process``, ``token``, ``held``: whether its holder could act on it at this moment; ``left``: for how long, as it counts.
+- ``call`` has ``id``, ``process``, ``op`` (acquire, extend, release or read), ``names`` and the call's arguments. For
+  ``put`` and ``get``, see ``record_checker``.
+- ``return`` has ``id`` and a ``result``: ``ok``, ``no`` (refused), ``fail`` (definitely not applied) or ``unknown``. A
+  successful acquire has ``grants``, a list of ``[name, slot, token]``, and a successful read has ``slots``, a list of
+  ``[slot, token]``. A call that never returns counts as unknown.
+- ``look`` is a holder checking its lease. It has ``process``, ``token``, ``held`` and the remaining seconds ``left``.
 """
 
 from __future__ import annotations
@@ -20,14 +22,14 @@ Record = dict[str, Any]
 
 
 class Recorder:
-    """Collects events. Calls come from one thread, or under the callers' own lock."""
+    """Collects events. It is not thread-safe."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self.events: list[Record] = []
 
     def call(self, process: str, op: str, names: Sequence[str], **about: Any) -> int:
-        """A call begins; the number that its return names."""
+        """Record the start of a call, and return the id to pass to ``returned``."""
         number = len(self.events)
         self.events.append(
             {
@@ -46,7 +48,7 @@ class Recorder:
         self.events.append({"at": self._clock(), "kind": "return", "id": number, "result": result, **about})
 
     def restored(self) -> None:
-        """All data is lost, and the group begins anew with a backup."""
+        """Record that the group was restored from a backup."""
         self.events.append({"at": self._clock(), "kind": "restored"})
 
     def look(self, process: str, token: int, held: bool, left: float) -> None:

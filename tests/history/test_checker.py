@@ -1,4 +1,4 @@
-"""The checker must first catch what is known to be bad, and let pass what is known to be good."""
+"""The history checker rejects histories that are known to be invalid, and accepts valid ones."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.history.recorder import Recorder
 
 pytestmark = pytest.mark.fast
 
-Story = Callable[["Teller"], None]
+Scenario = Callable[["HistoryBuilder"], None]
 
 
-class Teller(Recorder):
-    """Writes a history down by hand: every step takes a second."""
+class HistoryBuilder(Recorder):
+    """Builds a history by hand. Each event takes one second."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -51,7 +51,7 @@ class Teller(Recorder):
         self.returned(self.call("r", "read", ["job"]), "ok", slots=list(slots))
 
 
-def one_after_the_other(t: Teller) -> None:
+def one_after_the_other(t: HistoryBuilder) -> None:
     t.grant("a", 1)
     t.look("a", 1, True, 9.0)
     t.read([0, 1])
@@ -61,7 +61,7 @@ def one_after_the_other(t: Teller) -> None:
     t.read([0, 2])
 
 
-def lost_then_taken(t: Teller) -> None:
+def lost_then_taken(t: HistoryBuilder) -> None:
     t.grant("a", 1)
     t.look("a", 1, True, 2.0)
     waiting = t.asks("b")
@@ -69,7 +69,7 @@ def lost_then_taken(t: Teller) -> None:
     t.gets(waiting, 2)
 
 
-def two_slots(t: Teller) -> None:
+def two_slots(t: HistoryBuilder) -> None:
     t.grant("a", 1, 0, max_leaders=2)
     t.grant("b", 2, 1, max_leaders=2)
     t.look("a", 1, True, 9.0)
@@ -77,27 +77,27 @@ def two_slots(t: Teller) -> None:
     t.read([0, 1], [1, 2])
 
 
-def unknown_may_hold(t: Teller) -> None:
+def unknown_may_hold(t: HistoryBuilder) -> None:
     t.returned(t.asks("a"), "unknown")
     t.read([0, 7])
     t.returned(t.asks("b"), "no", grants=[])
     t.read()
 
 
-def refused_by_a_waiter(t: Teller) -> None:
+def refused_by_a_waiter(t: HistoryBuilder) -> None:
     waiting = t.asks("a")
     t.returned(t.asks("b"), "no", grants=[])
     t.gets(waiting, 1)
 
 
-def a_read_beside_a_release(t: Teller) -> None:
+def a_read_beside_a_release(t: HistoryBuilder) -> None:
     t.grant("a", 1)
     release = t.call("a", "release", ["job"], token=1)
     t.read()
     t.returned(release, "ok")
 
 
-def told_too_late_and_asked_again(t: Teller) -> None:
+def told_too_late_and_asked_again(t: HistoryBuilder) -> None:
     first = t.asks("a")
     t.read([0, 1])
     t.grant("b", 2)
@@ -105,14 +105,14 @@ def told_too_late_and_asked_again(t: Teller) -> None:
     t.gets(first, 3)
 
 
-def increments_one_by_one(t: Teller) -> None:
+def increments_one_by_one(t: HistoryBuilder) -> None:
     t.write("a", 1, 1)
     t.write("b", 2, 2)
     t.write("a", 1, 2, took=False)
     t.write("b", 2, 3)
 
 
-def too_late_and_refused(t: Teller) -> None:
+def too_late_and_refused(t: HistoryBuilder) -> None:
     t.grant("a", 1)
     waiting = t.asks("b")
     extension = t.call("a", "extend", ["job"], token=1)
@@ -122,49 +122,49 @@ def too_late_and_refused(t: Teller) -> None:
     t.release("a", 1, "no")
 
 
-GOOD: list[Story] = [
+GOOD: list[Scenario] = [
     too_late_and_refused,
     one_after_the_other, lost_then_taken, two_slots, unknown_may_hold, refused_by_a_waiter, a_read_beside_a_release,
     told_too_late_and_asked_again, increments_one_by_one,
 ]  # fmt: skip
 
 
-def two_at_once(t: Teller) -> None:
+def two_at_once(t: HistoryBuilder) -> None:
     t.grant("a", 1)
     t.grant("b", 2)
     t.look("a", 1, True, 5.0)
 
 
-def earlier_token_later(t: Teller) -> None:
+def earlier_token_later(t: HistoryBuilder) -> None:
     t.grant("a", 2)
     t.release("a", 2)
     t.grant("b", 1)
 
 
-def token_of_another_name_reused(t: Teller) -> None:
+def token_of_another_name_reused(t: HistoryBuilder) -> None:
     t.grant("a", 5, name="other")
     t.grant("b", 5)
 
 
-def released_after_its_successor(t: Teller) -> None:
+def released_after_its_successor(t: HistoryBuilder) -> None:
     t.grant("a", 1)
     t.grant("b", 2)
     t.release("a", 1)
 
 
-def extended_after_its_successor(t: Teller) -> None:
+def extended_after_its_successor(t: HistoryBuilder) -> None:
     t.grant("a", 1)
     t.grant("b", 2)
     t.extend("a", 1)
 
 
-def over_the_limit(t: Teller) -> None:
+def over_the_limit(t: HistoryBuilder) -> None:
     t.grant("a", 1, 0, max_leaders=1)
     t.grant("b", 2, 1, max_leaders=2)
     t.look("a", 1, True, 5.0)
 
 
-def three_where_one_asked_for_two(t: Teller) -> None:
+def three_where_one_asked_for_two(t: HistoryBuilder) -> None:
     t.grant("a", 1, 1, max_leaders=3)
     t.grant("b", 2, 2, max_leaders=3)
     t.grant("c", 3, 0, max_leaders=2)
@@ -172,36 +172,36 @@ def three_where_one_asked_for_two(t: Teller) -> None:
     t.look("b", 2, True, 5.0)
 
 
-def slot_beyond_the_limit(t: Teller) -> None:
+def slot_beyond_the_limit(t: HistoryBuilder) -> None:
     t.grant("a", 1, 1, max_leaders=1)
 
 
-def shortened(t: Teller) -> None:
+def shortened(t: HistoryBuilder) -> None:
     t.grant("a", 1)
     t.look("a", 1, True, 9.0)
     t.look("a", 1, True, 2.0)
 
 
-def lost_and_found(t: Teller) -> None:
+def held_after_loss(t: HistoryBuilder) -> None:
     t.grant("a", 1)
     t.look("a", 1, False, 0.0)
     t.look("a", 1, True, 1.0)
 
 
-def stale_read(t: Teller) -> None:
+def stale_read(t: HistoryBuilder) -> None:
     t.grant("a", 1)
     t.release("a", 1)
     t.read([0, 1])
 
 
-def read_of_the_one_before(t: Teller) -> None:
+def read_of_the_one_before(t: HistoryBuilder) -> None:
     t.grant("a", 1)
     waiting = t.asks("b")
     t.gets(waiting, 2)
     t.read([0, 1])
 
 
-def reads_that_go_back(t: Teller) -> None:
+def reads_that_go_back(t: HistoryBuilder) -> None:
     first, second = t.asks("a"), t.asks("b")
     t.read([0, 2])
     t.read([0, 1])
@@ -209,33 +209,33 @@ def reads_that_go_back(t: Teller) -> None:
     t.returned(second, "unknown")
 
 
-def blind_read(t: Teller) -> None:
+def read_misses_holder(t: HistoryBuilder) -> None:
     t.grant("a", 1)
     t.read()
     t.look("a", 1, True, 3.0)
 
 
-def read_of_nobody(t: Teller) -> None:
+def read_of_unknown_token(t: HistoryBuilder) -> None:
     t.read([0, 4])
 
 
-def refused_for_nothing(t: Teller) -> None:
+def refused_without_reason(t: HistoryBuilder) -> None:
     t.grant("a", 1)
     t.release("a", 1)
     t.returned(t.asks("b"), "no", grants=[])
 
 
-def granted_what_was_not_asked(t: Teller) -> None:
+def granted_what_was_not_asked(t: HistoryBuilder) -> None:
     t.returned(t.asks("a"), "ok", grants=[["other", 0, 1]])
 
 
-def overwritten_increment(t: Teller) -> None:
+def overwritten_increment(t: HistoryBuilder) -> None:
     t.write("a", 1, 1)
     t.write("b", 2, 2)
     t.write("a", 1, 2)
 
 
-BAD: dict[Story, str] = {
+BAD: dict[Scenario, str] = {
     two_at_once: "I8",
     earlier_token_later: "I2",
     token_of_another_name_reused: "I2",
@@ -245,41 +245,41 @@ BAD: dict[Story, str] = {
     three_where_one_asked_for_two: "I1",
     slot_beyond_the_limit: "I1",
     shortened: "I4",
-    lost_and_found: "held again",
+    held_after_loss: "held again",
     stale_read: "after its end",
     read_of_the_one_before: "token",
     reads_that_go_back: "before",
-    blind_read: "was there",
-    read_of_nobody: "before",
-    refused_for_nothing: "nobody held",
+    read_misses_holder: "was held from",
+    read_of_unknown_token: "before",
+    refused_without_reason: "no other client held",
     granted_what_was_not_asked: "asked for",
     overwritten_increment: "an increment is lost",
 }
 
 
-@pytest.mark.parametrize("story", GOOD, ids=lambda story: story.__name__)
-def test_what_is_right_passes(story: Story) -> None:
-    teller = Teller()
-    story(teller)
-    assert check(teller.events) == []
+@pytest.mark.parametrize("scenario", GOOD, ids=lambda scenario: scenario.__name__)
+def test_valid_history_passes(scenario: Scenario) -> None:
+    builder = HistoryBuilder()
+    scenario(builder)
+    assert check(builder.events) == []
 
 
-@pytest.mark.parametrize("story", BAD, ids=lambda story: story.__name__)
-def test_what_is_wrong_is_found(story: Story) -> None:
-    teller = Teller()
-    story(teller)
-    assert any(BAD[story] in objection for objection in check(teller.events))
+@pytest.mark.parametrize("scenario", BAD, ids=lambda scenario: scenario.__name__)
+def test_invalid_history_is_detected(scenario: Scenario) -> None:
+    builder = HistoryBuilder()
+    scenario(builder)
+    assert any(BAD[scenario] in violation for violation in check(builder.events))
 
 
-def test_a_history_is_the_same_after_a_file(tmp_path: Path) -> None:
-    teller = Teller()
-    two_at_once(teller)
-    recorder.save(teller.events, tmp_path / "history.jsonl")
-    assert recorder.load(tmp_path / "history.jsonl") == teller.events
+def test_history_survives_save_and_load(tmp_path: Path) -> None:
+    builder = HistoryBuilder()
+    two_at_once(builder)
+    recorder.save(builder.events, tmp_path / "history.jsonl")
+    assert recorder.load(tmp_path / "history.jsonl") == builder.events
 
 
-def test_what_is_no_history_is_refused() -> None:
-    teller = Teller()
-    teller.returned(7, "ok")
+def test_return_without_call_is_rejected() -> None:
+    builder = HistoryBuilder()
+    builder.returned(7, "ok")
     with pytest.raises(Malformed):
-        read_calls(teller.events)
+        read_calls(builder.events)

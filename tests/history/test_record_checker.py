@@ -1,4 +1,4 @@
-"""The checker of records must first catch what is known to be bad, and let pass what is known to be good."""
+"""The record checker rejects histories that are known to be invalid, and accepts valid ones."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tests.history.recorder import Recorder
 pytestmark = pytest.mark.fast
 
 
-class Teller(Recorder):
-    """Writes a history down by hand: every step takes a second."""
+class HistoryBuilder(Recorder):
+    """Builds a history by hand. Each event takes one second."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -36,10 +36,10 @@ class Teller(Recorder):
         self.returned(number, "ok", value=value, version=version, token=0)
 
 
-Story = Callable[[Teller], None]
+Scenario = Callable[[HistoryBuilder], None]
 
 
-def one_after_the_other(t: Teller) -> None:
+def one_after_the_other(t: HistoryBuilder) -> None:
     t.get("", 0)
     t.put("a", "a1", 3, expected=0)
     t.get("a1", 3)
@@ -47,7 +47,7 @@ def one_after_the_other(t: Teller) -> None:
     t.get("b1", 5)
 
 
-def unknown_and_seen_later(t: Teller) -> None:
+def unknown_and_seen_later(t: HistoryBuilder) -> None:
     t.put("a", "a1", 3)
     t.returned(t.puts("b", "b1"), "unknown")
     t.get("a1", 3)
@@ -55,7 +55,7 @@ def unknown_and_seen_later(t: Teller) -> None:
     t.get("b1", 4)
 
 
-def two_at_once(t: Teller) -> None:
+def two_at_once(t: HistoryBuilder) -> None:
     first, second = t.puts("a", "a1"), t.puts("b", "b1")
     reading = t.call("r", "get", ["key"])
     t.returned(first, "ok", version=7)
@@ -64,7 +64,7 @@ def two_at_once(t: Teller) -> None:
     t.get("a1", 7)
 
 
-def refused(t: Teller) -> None:
+def refused(t: HistoryBuilder) -> None:
     t.put("a", "a1", 3, token=2)
     t.returned(t.puts("b", "b1", token=1), "fenced")
     t.returned(t.puts("b", "b2", token=2, expected=9), "conflict")
@@ -72,96 +72,96 @@ def refused(t: Teller) -> None:
     t.get("c1", 9)
 
 
-GOOD: list[Story] = [one_after_the_other, unknown_and_seen_later, two_at_once, refused]
+GOOD: list[Scenario] = [one_after_the_other, unknown_and_seen_later, two_at_once, refused]
 
 
-def stale_read(t: Teller) -> None:
+def stale_read(t: HistoryBuilder) -> None:
     t.put("a", "a1", 3)
     t.put("b", "b1", 5)
     t.get("a1", 3)
 
 
-def reads_that_go_back(t: Teller) -> None:
+def reads_that_go_back(t: HistoryBuilder) -> None:
     t.put("a", "a1", 3)
     t.returned(t.puts("b", "b1"), "unknown")
     t.get("b1", 4)
     t.get("a1", 3)
 
 
-def nothing_after_a_write(t: Teller) -> None:
+def nothing_after_a_write(t: HistoryBuilder) -> None:
     t.put("a", "a1", 3)
     t.get("", 0)
 
 
-def read_from_nowhere(t: Teller) -> None:
+def read_of_unwritten_value(t: HistoryBuilder) -> None:
     t.put("a", "a1", 3)
     t.get("z9", 4)
 
 
-def read_from_the_future(t: Teller) -> None:
+def read_from_the_future(t: HistoryBuilder) -> None:
     t.get("a1", 3)
     t.put("a", "a1", 3)
 
 
-def applied_twice(t: Teller) -> None:
+def applied_twice(t: HistoryBuilder) -> None:
     t.put("a", "a1", 3)
     t.put("b", "b1", 4)
     t.get("a1", 5)
 
 
-def one_version_for_two(t: Teller) -> None:
+def one_version_for_two(t: HistoryBuilder) -> None:
     t.put("a", "a1", 3)
     t.put("b", "b1", 3)
 
 
-def below_what_was_answered(t: Teller) -> None:
+def below_what_was_answered(t: HistoryBuilder) -> None:
     t.put("a", "a1", 5)
     t.put("b", "b1", 4)
 
 
-def a_fenced_write_was_applied(t: Teller) -> None:
+def a_fenced_write_was_applied(t: HistoryBuilder) -> None:
     t.returned(t.puts("a", "a1", token=1), "fenced")
     t.get("a1", 3)
 
 
-def an_earlier_holder_wrote_later(t: Teller) -> None:
+def an_earlier_holder_wrote_later(t: HistoryBuilder) -> None:
     t.put("a", "a1", 3, token=2)
     t.put("b", "b1", 6, token=5)
     t.put("a", "a2", 7, token=2)
 
 
-def over_another_version(t: Teller) -> None:
+def over_another_version(t: HistoryBuilder) -> None:
     t.put("a", "a1", 3)
     first = t.puts("a", "a2")
     t.put("b", "b1", 5, expected=3)
     t.returned(first, "ok", version=4)
 
 
-BAD: dict[Story, str] = {
-    stale_read: "had been answered version 5",
-    reads_that_go_back: "had been answered version 4",
-    nothing_after_a_write: "had been answered version 3",
-    read_from_nowhere: "which nobody wrote",
+BAD: dict[Scenario, str] = {
+    stale_read: "had already received version 5",
+    reads_that_go_back: "had already received version 4",
+    nothing_after_a_write: "had already received version 3",
+    read_of_unwritten_value: "which was never written",
     read_from_the_future: "before it was written",
     applied_twice: "written twice",
-    one_version_for_two: "version 3 is that of",
-    below_what_was_answered: "had been answered version 5",
+    one_version_for_two: "version 3 belongs to both",
+    below_what_was_answered: "had already received version 5",
     a_fenced_write_was_applied: "whose write was refused",
-    an_earlier_holder_wrote_later: "after one of 5 (I10)",
+    an_earlier_holder_wrote_later: "after a write under token 5 (I10)",
     over_another_version: "over [4]",
 }
 
 
-@pytest.mark.parametrize("story", GOOD, ids=lambda story: story.__name__)
-def test_a_good_history_passes(story: Story) -> None:
-    teller = Teller()
-    story(teller)
-    assert check(teller.events) == []
+@pytest.mark.parametrize("scenario", GOOD, ids=lambda scenario: scenario.__name__)
+def test_a_good_history_passes(scenario: Scenario) -> None:
+    builder = HistoryBuilder()
+    scenario(builder)
+    assert check(builder.events) == []
 
 
-@pytest.mark.parametrize("story", BAD, ids=lambda story: story.__name__)
-def test_a_bad_history_is_caught(story: Story) -> None:
-    teller = Teller()
-    story(teller)
-    found = check(teller.events)
-    assert any(BAD[story] in text for text in found), found
+@pytest.mark.parametrize("scenario", BAD, ids=lambda scenario: scenario.__name__)
+def test_a_bad_history_is_caught(scenario: Scenario) -> None:
+    builder = HistoryBuilder()
+    scenario(builder)
+    found = check(builder.events)
+    assert any(BAD[scenario] in text for text in found), found

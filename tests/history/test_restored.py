@@ -1,4 +1,4 @@
-"""What a restore excuses in a history: records that go back, leases that nobody sees. And what not: two holders, tokens that fall."""
+"""After a restore, the checker tolerates lost record writes and invisible leases, but not decreasing tokens."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ pytestmark = pytest.mark.fast
 
 
 def history(token: int, *, restored: bool) -> list[dict[str, object]]:
-    """A record is written and then not there; a name is granted twice."""
+    """Return a history in which a written record disappears and a lease is granted a second time with ``token``."""
     now = iter(range(100))
     recorder = Recorder(lambda: float(next(now)))
     recorder.returned(recorder.call("a", "acquire", ["job"], max_leaders=1), "ok", grants=[["job", 0, 7]])
@@ -23,13 +23,13 @@ def history(token: int, *, restored: bool) -> list[dict[str, object]]:
     return recorder.events
 
 
-def test_records_may_lose_writes_by_a_restore_only() -> None:
+def test_only_a_restore_may_lose_record_writes() -> None:
     assert not check(history(9, restored=True))
-    assert any("record 'key'" in objection for objection in check(history(9, restored=False)))
+    assert any("record 'key'" in violation for violation in check(history(9, restored=False)))
 
 
 @pytest.mark.parametrize("restored", [True, False])
-def test_who_held_before_a_restore_may_believe_it_while_nobody_is_seen(restored: bool) -> None:
+def test_holder_may_be_invisible_after_a_restore(restored: bool) -> None:
     now = iter(range(100))
     recorder = Recorder(lambda: float(next(now)))
     recorder.returned(recorder.call("a", "acquire", ["job"], max_leaders=1), "ok", grants=[["job", 0, 7]])
@@ -42,12 +42,12 @@ def test_who_held_before_a_restore_may_believe_it_while_nobody_is_seen(restored:
 
 
 @pytest.mark.shows("I2")
-def test_tokens_may_not() -> None:
-    assert any("(I2)" in objection for objection in check(history(6, restored=True)))
+def test_tokens_must_increase_across_a_restore() -> None:
+    assert any("(I2)" in violation for violation in check(history(6, restored=True)))
 
 
 @pytest.mark.parametrize(("restored", "excused"), [("before the read", True), ("after it", False), ("never", False)])
-def test_a_read_may_miss_who_holds_from_before_a_restore_only(restored: str, excused: bool) -> None:
+def test_read_may_miss_a_holder_only_after_a_restore(restored: str, excused: bool) -> None:
     now = iter(range(100))
     recorder = Recorder(lambda: float(next(now)))
     recorder.returned(recorder.call("a", "acquire", ["job"], max_leaders=1), "ok", grants=[["job", 0, 7]])

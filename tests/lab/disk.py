@@ -1,10 +1,10 @@
-"""A disk that forgets what was not synced, fails when told to, and ends the node at any of its calls.
+"""A simulated disk that loses unsynced data, injects errors and can crash the node during any call.
 
-``SimDisk`` is the drive: it lives through many lives of a node. ``mount`` gives the ``ports.Disk`` of one life;
-``crash_process`` ends that life and keeps all that the kernel had; ``crash_power`` ends it and keeps what was synced,
-and of everything else any part: unsynced writes may be lost, kept or torn, sector by sector and in any order, and
-creations, renames and removals without a directory sync likewise. All of it is drawn from the generator that the disk
-is given, so that a seed says everything.
+``SimDisk`` is the drive, and it outlives restarts of the node. ``mount`` returns the ``ports.Disk`` for one process.
+``crash_process`` kills that process and keeps everything in the page cache. ``crash_power`` keeps what was synced and a
+random part of the rest: unsynced writes may be lost, kept or torn, sector by sector and in any order. The same goes for
+files that were created, renamed or removed without a directory sync. All choices come from the disk's random generator,
+so a seed reproduces them.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ T = TypeVar("T")
 
 
 class Crash(BaseException):
-    """The node ended inside this call. Not an Exception: no code may go on after it."""
+    """The node crashed during this call. This is a ``BaseException`` so that ``except Exception`` cannot catch it."""
 
 
 class _Inode:
-    """One file: what the kernel shows, what the drive has, and what lies between."""
+    """One file: its contents in the page cache, its contents on the drive, and the writes not yet synced."""
 
     def __init__(self) -> None:
         self.shown = bytearray()
@@ -67,7 +67,7 @@ def _resize(content: bytearray, size: int) -> None:
 
 @dataclass
 class _Rename:
-    """A change of the directory: ``old`` goes (if it is not empty), ``new`` names the file (if there is one)."""
+    """A directory change that removes the name ``old`` (unless empty) and links ``inode`` (if any) as ``new``."""
 
     old: str
     new: str
@@ -81,15 +81,15 @@ class _Rename:
 
 @dataclass
 class SimDisk:
-    """The drive of one data directory.
+    """The drive that holds one data directory.
 
     Attributes:
-        calls: how many disk calls there were, over all lives.
-        crash_at: the call (counting from 1) inside which the node ends; a write may then have been done in part.
-        faults: call -> the error that it raises. A failed sync loses what it should have kept, also for later syncs.
-        failing: kind of call (as in ``log``) -> the error that every such call raises.
-        capacity_bytes: when the files' sizes would exceed this, the call raises ENOSPC.
-        log: every call as ``"kind name"``.
+        calls: the number of disk calls so far, across all restarts.
+        crash_at: the number of the call (starting at 1) during which the node crashes. A write may be partly done.
+        faults: maps a call number to the error that it raises. A failed sync discards the unsynced data for good.
+        failing: maps a kind of call (as named in ``log``) to the error that every such call raises.
+        capacity_bytes: a call raises ENOSPC if it would make the total size of the files exceed this.
+        log: every call, as ``"kind name"``.
     """
 
     rng: random.Random = field(default_factory=lambda: random.Random(0))
@@ -102,27 +102,27 @@ class SimDisk:
     _names: dict[str, _Inode] = field(default_factory=dict)
     _kept_names: dict[str, _Inode] = field(default_factory=dict)
     _unsynced: list[_Rename] = field(default_factory=list)
-    _taken_for_synced: bool = False
-    _life: _Life | None = None
+    _sync_failed: bool = False
+    _life: _Mount | None = None
 
     def mount(self) -> Disk:
-        """Raises BlockingIOError while another life has it."""
+        """Lock the drive for one process. Raises BlockingIOError if another process has it mounted."""
         if self._life is not None:
             raise BlockingIOError(errno.EWOULDBLOCK, "locked")
-        self._life = _Life(self)
+        self._life = _Mount(self)
         return self._life
 
     def crash_process(self) -> None:
-        """The process dies; the machine goes on."""
+        """Kill the process. The machine keeps running, so the page cache survives."""
         if self._life is not None:
             self._life.over = True
             self._life = None
 
     def crash_power(self, rng: random.Random | None = None) -> None:
-        """The machine dies; what is left of unsynced things is drawn from ``rng``, or from the disk's own."""
+        """Cut the power. ``rng``, or else the disk's own generator, decides which unsynced changes survive."""
         self.rng = rng or self.rng
         self.crash_process()
-        for change in [] if self._taken_for_synced else self._some(self._unsynced):
+        for change in [] if self._sync_failed else self._some(self._unsynced):
             change.apply(self._kept_names)
         inodes = {id(inode): inode for inode in (*self._names.values(), *self._kept_names.values())}
         for inode in inodes.values():
@@ -131,20 +131,20 @@ class SimDisk:
             inode.shown[:] = inode.kept
         self._names = dict(self._kept_names)
         self._unsynced.clear()
-        self._taken_for_synced = False
+        self._sync_failed = False
 
     def write_back(self) -> None:
-        """The kernel has written everything to the drive by itself, as it does after a while, asked or not."""
+        """Write everything to the drive, as the kernel eventually does even without a sync."""
         for inode in self._names.values():
             inode.sync()
         self.sync_names()
 
     def files(self) -> dict[str, bytes]:
-        """What the kernel shows now."""
+        """Return the contents of all files as a process would read them now."""
         return {name: bytes(inode.shown) for name, inode in sorted(self._names.items())}
 
     def set_file(self, name: str, data: bytes | None) -> None:
-        """Replace, make or remove (None) a file behind everyone's back, durably."""
+        """Durably create or replace a file, or remove it if ``data`` is None, without counting a disk call."""
         self._names.pop(name, None)
         if data is not None:
             inode = self._names[name] = _Inode()
@@ -154,16 +154,16 @@ class SimDisk:
         self._unsynced.clear()
 
     def copy(self, rng: random.Random) -> SimDisk:
-        """The same files, settled, on another drive."""
+        """Return a new drive with the same files, fully synced."""
         other = SimDisk(rng)
         for name, data in self.files().items():
             other.set_file(name, data)
         return other
 
-    # What a power cut leaves.
+    # What survives a power cut.
 
     def _some(self, items: list[T]) -> list[T]:
-        """None, all, the first few, or any of them."""
+        """Randomly pick no items, all items, a prefix, or an arbitrary subset."""
         choice = self.rng.randrange(4)
         if choice == 0:
             return []
@@ -186,18 +186,18 @@ class SimDisk:
                 start = end
         kept = self._some(pieces)
         if kept and self.rng.random() < 0.5:
-            # A drive writes sectors whole, a kernel copies bytes: the last piece may end anywhere.
+            # The drive writes whole sectors but the kernel copies bytes, so the last piece may end anywhere.
             place, data = kept[-1]
             if data is not None:
                 kept[-1] = (place, data[: self.rng.randint(0, len(data))])
         return kept
 
-    # One call.
+    # Primitives for a single disk call.
 
-    def call(self, life: _Life, kind: str, name: str) -> bool:
-        """Count a call. True: the node ends inside it. Raises the fault that is planned for it, before anything is done."""
+    def call(self, life: _Mount, kind: str, name: str) -> bool:
+        """Record a call and return whether the node crashes during it. Raises any error planned for the call."""
         if life.over:
-            raise Crash(f"{kind} {name} in a life that is over")
+            raise Crash(f"{kind} {name} was called after the process crashed")
         self.calls += 1
         self.log.append(f"{kind} {name}")
         if (error := self.faults.get(self.calls) or self.failing.get(kind)) is not None:
@@ -227,31 +227,31 @@ class SimDisk:
         change = _Rename(old, new, inode)
         change.apply(self._names)
         self._unsynced.append(change)
-        self._taken_for_synced = False
+        self._sync_failed = False
 
     def sync_names(self) -> None:
-        if not self._taken_for_synced:
+        if not self._sync_failed:
             self._kept_names = dict(self._names)
             self._unsynced.clear()
 
     def names_not_synced(self) -> None:
-        """As with a file, what was not written now never will be; but a directory is written whole once it is changed again."""
-        self._taken_for_synced = True
+        """Record a failed directory sync. Later syncs skip the pending changes until the directory changes again."""
+        self._sync_failed = True
 
-    def unlock(self, life: _Life) -> None:
+    def unlock(self, life: _Mount) -> None:
         if self._life is life:
             self.crash_process()
 
 
-class _Life:
-    """See ``ports.Disk``: the drive as one life of a node sees it."""
+class _Mount:
+    """The ``ports.Disk`` that one process uses, from mounting the drive until it crashes."""
 
     def __init__(self, drive: SimDisk) -> None:
         self._drive = drive
         self.over = False
 
     def _call(self, kind: str, name: str) -> None:
-        """Calls that a crash finds either done or not done; it is drawn which."""
+        """Record a call that changes nothing, and crash if a crash is planned for it."""
         if self._drive.call(self, kind, name):
             self._drive.crash()
 
@@ -311,7 +311,7 @@ class _Life:
 class _SimFile:
     """See ``ports.File``."""
 
-    def __init__(self, drive: SimDisk, life: _Life, name: str, inode: _Inode) -> None:
+    def __init__(self, drive: SimDisk, life: _Mount, name: str, inode: _Inode) -> None:
         self._drive = drive
         self._life = life
         self._name = name
@@ -329,7 +329,7 @@ class _SimFile:
             ends = self._begin("pwrite")
             self._drive.reserve(self._inode, offset + len(data))
         except OSError:
-            # A write that fails may have written a part.
+            # A failed write may still have written part of the data.
             if self._open:
                 self._inode.write(data[: rng.randint(0, len(data) // 2)], offset)
             raise
@@ -364,7 +364,7 @@ class _SimFile:
         try:
             ends = self._begin("datasync")
         except OSError:
-            # The kernel marks the pages clean all the same: what was not written now never will be.
+            # Linux marks the pages clean even though the sync failed, so they will never be written.
             self._inode.unsynced.clear()
             raise
         if not ends or self._drive.rng.random() < 0.5:

@@ -1,4 +1,4 @@
-"""One simulated machine: its clock, timers, disk, and the Env that a node or client on it sees."""
+"""A simulated machine with a clock, timers and disks, and the ``Env`` that it offers to a node or client."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Timer:
 
 
 class Host:
-    """A machine. ``env()`` gives a fresh life to the process on it; ``crash`` ends it at once."""
+    """A machine that runs one process. ``env()`` returns the process's environment, and ``crash`` kills it."""
 
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop, network: Network, seed: int) -> None:
         self.name = name
@@ -57,26 +57,26 @@ class Host:
         self._awake = asyncio.Event()
         self._awake.set()
 
-    # Its clock.
+    # The clock.
 
     def clock(self) -> float:
         at, value = self._clock_base
         return value + (self.loop.time() - at) * self.rate
 
     def drift(self, rate: float) -> None:
-        """From now on its clock runs at ``rate`` seconds a second. It never jumps."""
+        """Make the clock advance by ``rate`` seconds per real second from now on, without a jump."""
         self._clock_base = (self.loop.time(), self.clock())
         self.rate = rate
 
     def jump(self, seconds: float) -> None:
-        """Its clock moves, and no timer does, as on a machine that slept."""
+        """Move the clock forward without moving any timers, as happens when a machine is suspended."""
         at, value = self._clock_base
         self._clock_base = (at, value + seconds)
 
-    # What runs on it.
+    # Running callbacks.
 
     def run(self, fn: Callable[..., Any], *args: Any) -> None:
-        """Run now, or when it is resumed. Nothing that belongs to an earlier life is run."""
+        """Call ``fn`` now, or when the host resumes if it is paused. A crash discards deferred calls."""
         self._run(self.life, fn, args)
 
     def soon(self, fn: Callable[..., Any], *args: Any) -> None:
@@ -92,7 +92,7 @@ class Host:
 
     @property
     def runs(self) -> bool:
-        """Whether what it had to do by now is done: it is not paused, and was not until this very moment."""
+        """Whether the host has run all callbacks due so far: it is not paused and did not resume just now."""
         return not self.paused and self.loop.time() > self._resumed_at
 
     def pause(self) -> None:
@@ -109,7 +109,7 @@ class Host:
             self.loop.call_soon(self._run, life, fn, args)
 
     def crash(self, *, power: bool = False) -> None:
-        """The process is gone; with ``power`` also what its disks had not synced."""
+        """Kill the process. With ``power``, the disks also lose unsynced data."""
         self.life += 1
         self.paused = False
         self._awake.set()
@@ -130,12 +130,12 @@ class Host:
         return env
 
     async def awake(self) -> None:
-        """For coroutines that belong to this host: go on only while it is not paused."""
+        """Wait until the host is not paused. Coroutines that run on this host call this to respect pauses."""
         await self._awake.wait()
 
 
 class SimEnv:
-    """See ``ports.Env``: one life of one host."""
+    """The ``ports.Env`` of one process on a host. It stops working when the process crashes."""
 
     def __init__(self, host: Host) -> None:
         self._host = host
@@ -198,7 +198,7 @@ class SimEnv:
     async def dial(self, address: Address, factory: Callable[[], asyncio.Protocol], timeout_s: float) -> Any:
         await self._host.awake()
         if self._life != self._host.life:
-            raise OSError("this life is over (simulated)")
+            raise OSError("the process has crashed (simulated)")
         return await self._host.network.dial(self._host, address, factory, timeout_s)
 
     def die(self) -> None:
@@ -219,7 +219,7 @@ class SimEnv:
         loop.call_at(at, self._disk_work)
 
     def _disk_work(self) -> None:
-        """It is time for one more job: the oldest, whatever a stall or the loop has made of the order of timers."""
+        """Run the oldest disk job. Jobs come from a queue because a stall can reorder their timers."""
 
         def go() -> None:
             if self._host.disk_stalled:
@@ -230,10 +230,10 @@ class SimEnv:
         self._host._run(self._life, go, ())
 
     def start_sync_thread(self) -> None:
-        """There is none."""
+        """Do nothing, because the simulation has no sync thread."""
 
     def on_work_thread(self, work: Callable[[], Any], done: Callable[[BaseException | None], None]) -> None:
-        """It takes a while, in which the node goes on; jobs keep their order."""
+        """Run ``work`` after a random delay, during which the node keeps running. Jobs run in order."""
         loop = self._host.loop
         at = max(self._work_free_at, loop.time()) + self._host.rng.expovariate(1 / WORK_DELAY_MEAN_S)
         self._work_free_at = at

@@ -1,9 +1,10 @@
-"""An asyncio loop in virtual time: it never waits, it jumps to the next timer.
+"""An asyncio event loop in virtual time, which jumps to the next timer instead of sleeping.
 
-Prior art: trio's autojump clock.
+The idea comes from trio's autojump clock.
 
-The base loop's own way (handles in a heap that compares them by Python code, a selector at each step) takes a good part of a simulated
-second; here are a queue, a heap of tuples, and handles with little in them. Timers of one moment fire in the order in which they were made.
+The base loop compares timer handles in Python and polls a selector at every step, which would dominate the run time of
+a simulation. This loop uses a queue, a heap of tuples and minimal handles instead. Timers with the same deadline fire
+in the order they were created.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ if TYPE_CHECKING:
     Ts = TypeVarTuple("Ts")
 
 STEPS_AT_ONCE_MAX = 1_000_000
-"""So many callbacks in one moment, and it will never pass."""
+"""More callbacks than this without the clock advancing are treated as an endless loop."""
 
 
 class _Handle:
-    """What ``call_soon`` and ``call_at`` return, as far as asyncio and the product use it."""
+    """The handle that ``call_soon`` and ``call_at`` return, with only the methods that asyncio and tenure use."""
 
     __slots__ = ("_args", "_callback", "_context", "_when")
 
@@ -50,10 +51,10 @@ class _Handle:
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
-    """``time()`` starts at 0 and moves only when there is nothing else to do, or when a test moves it.
+    """A loop whose clock starts at 0 and advances only when the loop is idle or a test moves it.
 
     Attributes:
-        numbers: they order the timers of one moment. A world may draw its own serial numbers here, too.
+        numbers: a counter that orders timers with the same deadline. A simulation may also use it for serial numbers.
     """
 
     def __init__(self) -> None:
@@ -101,11 +102,14 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return self.call_at(self._now + delay, callback, *args, context=context)
 
     def move_to(self, when: float) -> None:
-        """Set the time. No timer fires."""
+        """Set the clock without firing any timers."""
         self._now = when
 
     def fire_next(self, until: float) -> bool:
-        """For a test without tasks: fire one timer, and let its exception through. Returns False if none is due by ``until``."""
+        """Fire the next timer, or return False if none is due by ``until``.
+
+        This is for tests that use no tasks. An exception from the callback propagates to the caller.
+        """
         while self._later and self._later[0][0] <= until:
             when, _, handle = heappop(self._later)
             if handle._callback is not None:
@@ -115,17 +119,17 @@ class VirtualLoop(asyncio.BaseEventLoop):
         return False
 
     def pending(self, until: float = float("inf")) -> list[_Handle]:
-        """The timers that will fire by ``until``, in that order."""
+        """Return the timers that are due by ``until``, in firing order."""
         return [handle for when, _, handle in sorted(self._later) if when <= until and not handle.cancelled()]
 
     def _run_once(self) -> None:
-        """One step of ``run_forever``: what is due, once; if nothing is, time moves."""
+        """Run the callbacks that are due. If there are none, first advance the clock to the next timer."""
         soon, later = self._soon, self._later
         if not soon:
             while later and later[0][2]._callback is None:
                 heappop(later)
             if not later:
-                raise RuntimeError("the simulation is dead: nothing is scheduled any more")
+                raise RuntimeError("the simulation is deadlocked: no callbacks or timers are scheduled")
             if later[0][0] > self._now:
                 self._now = later[0][0]
                 self._at_once = 0
@@ -133,7 +137,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
             soon.append(heappop(later)[2])
         self._at_once += len(soon)
         if self._at_once > STEPS_AT_ONCE_MAX:
-            raise RuntimeError(f"the simulation turns in circles at {self._now:.4f} s, in {soon[0]._callback}")
+            raise RuntimeError(
+                f"the simulation is stuck in an endless loop at {self._now:.4f} s, in {soon[0]._callback}"
+            )
         for _ in range(len(soon)):
             handle = soon.popleft()
             callback = handle._callback
@@ -146,13 +152,13 @@ class VirtualLoop(asyncio.BaseEventLoop):
                     self.call_exception_handler({"message": f"Exception in callback {callback}", "exception": error})
 
     def _write_to_self(self) -> None:
-        """There is nobody to wake: it never sleeps."""
+        """Do nothing, because this loop never sleeps and so needs no wakeup."""
 
     def _process_events(self, event_list: list[Any]) -> None:
-        """There are no sockets."""
+        """Do nothing, because this loop has no sockets."""
 
     def __del__(self) -> None:
-        """It has no files, so a test need not close it."""
+        """Skip the unclosed-loop warning, because this loop holds no file descriptors."""
 
     def close(self) -> None:
         self._soon.clear()

@@ -1,7 +1,7 @@
-"""A network in virtual time: ordered bytes, delays, cuts, links that lose a direction.
+"""A simulated network in virtual time, with delays, resets and one-way or two-way partitions.
 
-Faults are of the kinds that TCP shows to a program: bytes that come late, a reset, a connection that goes silent. A cut
-link delivers nothing until healed or reset; it never loses bytes from the middle of a stream.
+It only injects faults that a program can observe over TCP: late data, a reset, or a connection that goes silent. A link
+that is cut delivers nothing until it is healed or reset, and never drops bytes from the middle of a stream.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ DELAY_MEAN_S = 0.0004
 
 
 class Pipe:
-    """One direction of a connection. Whatever becomes of the link, bytes leave it in the order in which they were sent."""
+    """One direction of a connection. Bytes always arrive in the order they were sent."""
 
     def __init__(self, network: Network, source: Host, target: Host) -> None:
         self.network = network
@@ -30,37 +30,37 @@ class Pipe:
         self.target = target
         self.receiver: End | None = None
         self.last_at = 0.0
-        self.under_way: collections.deque[bytes | None] = collections.deque()
+        self.in_flight: collections.deque[bytes | None] = collections.deque()
         self.overdue = 0
         self.dead = False
 
     def send(self, data: bytes | None) -> None:
-        """Bytes, or None for the end of the stream."""
+        """Send bytes, or the end of the stream if ``data`` is None."""
         if self.dead:
             return
         loop = self.network.loop
-        self.under_way.append(data)
+        self.in_flight.append(data)
         self.last_at = max(self.last_at, loop.time() + self.network.delay_s(self.source, self.target))
         loop.call_at(self.last_at, self._arrive)
 
     def _arrive(self) -> None:
-        """It is time for one more piece: the oldest, since the loop does not keep the order of equal timers."""
+        """Deliver the oldest chunk in flight, so that the order of timers cannot reorder the stream."""
         if self.dead or self.receiver is None:
             return
         if self.network.is_cut(self.source, self.target):
             self.overdue += 1
             return
-        self.target.run(self.receiver.arrived, self.under_way.popleft())
+        self.target.run(self.receiver.arrived, self.in_flight.popleft())
 
     def release(self) -> None:
-        """The link works again."""
+        """Deliver the chunks that were held back while the link was cut."""
         overdue, self.overdue = self.overdue, 0
         for _ in range(overdue):
             self.network.loop.call_soon(self._arrive)
 
 
 class End(asyncio.Transport):
-    """One end of a connection, as asyncio's transports look to a protocol."""
+    """The asyncio transport for one end of a connection."""
 
     def __init__(self, network: Network, out: Pipe, back: Pipe) -> None:
         super().__init__()
@@ -95,13 +95,13 @@ class End(asyncio.Transport):
             self._out.source.run(self._protocol.connection_lost, error)
 
     def reset(self) -> None:
-        """The connection breaks: what is under way is lost, both ends learn of it after a while."""
+        """Reset this end of the connection. Data in flight in both directions is lost."""
         self._out.dead = self._back.dead = True
         if not self._closed:
             self._closed = True
             self._out.source.run(self._protocol.connection_lost, ConnectionResetError("simulated reset"))
 
-    # asyncio.Transport, as far as the product uses it.
+    # The parts of asyncio.Transport that tenure uses.
 
     def write(self, data: Any) -> None:
         if not self._closed:
@@ -155,10 +155,10 @@ class Listening:
 
 
 class Network:
-    """All hosts' connections.
+    """The connections between all hosts.
 
     Attributes:
-        heard: when something of the one host was last read by the other.
+        heard: maps (source, target) to the last time that the target received data from the source.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, rng: random.Random) -> None:
@@ -178,7 +178,7 @@ class Network:
         return DELAY_MIN_S + self._rng.expovariate(1 / DELAY_MEAN_S) + extra * self._rng.random()
 
     def cut(self, source: str, target: str) -> None:
-        """Nothing arrives in this direction until it is joined again, as often as it was cut."""
+        """Block traffic in this direction. Cuts nest, so each one needs its own call to ``join``."""
         self._cuts[(source, target)] += 1
 
     def join(self, source: str, target: str) -> None:
@@ -189,7 +189,7 @@ class Network:
                     pipe.release()
 
     def slow(self, source: str, target: str, extra_s: float) -> None:
-        """Everything takes up to so much longer in this direction; 0: no longer."""
+        """Add a random delay of up to ``extra_s`` seconds in this direction. Pass 0 to remove it."""
         self._slow[(source, target)] = extra_s
 
     def heal(self) -> None:
@@ -202,7 +202,7 @@ class Network:
         return [end._out for pair in self._ends for end in pair]
 
     def reset(self, one: str, other: str) -> int:
-        """Break every connection between two hosts; how many there were."""
+        """Reset every connection between two hosts and return how many there were."""
         broken = 0
         for first, second in list(self._ends):
             if {first._out.source.name, first._out.target.name} == {one, other}:
@@ -213,14 +213,14 @@ class Network:
         return broken
 
     def lose(self, one: str, other: str) -> None:
-        """Every connection between two hosts breaks for the first one alone: what it sent is still under way, and arrives."""
+        """Break the connections between two hosts at ``one``'s end. Data that it already sent still arrives."""
         for first, second in list(self._ends):
             for end in (first, second):
                 if (end._out.source.name, end._out.target.name) == (one, other):
                     end._lose(ConnectionResetError("simulated loss"))
 
     def process_died(self, host: Host) -> None:
-        """Its connections end. What it had sent is still under way, and arrives."""
+        """Close the connections of a process that died. Data that it already sent still arrives."""
         for pair in [pair for pair in self._ends if host in (pair[0]._out.source, pair[0]._out.target)]:
             self._ends.remove(pair)
             for end in pair:
@@ -228,7 +228,7 @@ class Network:
                     end._lose(ConnectionResetError("simulated death"))
 
     def host_died(self, host: Host) -> None:
-        """The machine's kernel resets what the process had open."""
+        """Reset all connections of a crashed host, drop their data in flight, and remove its listeners."""
         for first, second in list(self._ends):
             if host in (first._out.source, first._out.target):
                 first._out.dead = second._out.dead = True

@@ -1,4 +1,4 @@
-"""A machine that a test runs by hand: it decides when a timer fires, and when the disk thread does its next job."""
+"""A machine that a test drives step by step, choosing when timers fire and when disk jobs run."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ class SteppedTimer:
 
 
 class SteppedEnv:
-    """See ``ports.Env``: one life of the machine. Its time stands still, unless a world overrides ``now``.
+    """The ``ports.Env`` of one process. Time does not advance unless a subclass overrides ``now``.
 
     Attributes:
-        over: this life has ended; nothing of it runs any more.
-        rate: how many seconds its clock counts in one.
+        over: whether the process has crashed, after which no more callbacks run.
+        rate: how many seconds the clock advances per real second.
     """
 
     def __init__(self, drive: SimDisk, rng: random.Random, numbers: Iterator[int] | None = None) -> None:
@@ -51,7 +51,7 @@ class SteppedEnv:
 
     @property
     def port(self) -> Env:
-        """Itself, as the port of which it has what a node without sockets uses."""
+        """This object, typed as ``Env``. It implements only what a node without sockets needs."""
         return cast(Env, self)
 
     def now(self) -> float:
@@ -83,7 +83,7 @@ class SteppedEnv:
         self.disk_jobs.append((work, done))
 
     def start_sync_thread(self) -> None:
-        """There is none."""
+        """Do nothing, because there is no sync thread."""
 
     def on_work_thread(self, work: Callable[[], Any], done: Callable[[BaseException | None], None]) -> None:
         self.on_disk_thread(work, done)
@@ -91,7 +91,7 @@ class SteppedEnv:
     # Called by the test.
 
     def work(self) -> None:
-        """Run one job of the disk thread; its ``done`` waits for the loop."""
+        """Run the next disk job and queue its ``done`` callback."""
         work, done = self.disk_jobs.popleft()
         error: BaseException | None = None
         try:
@@ -101,17 +101,17 @@ class SteppedEnv:
         self.call_soon(done, error)
 
     def turn(self) -> None:
-        """Run what waits for the loop now."""
+        """Run the callbacks that are queued now, but not those that they queue in turn."""
         for _ in range(len(self.soon)):
             self.soon.popleft().fire()
 
     def run_soon(self) -> None:
-        """Run what waits for the loop, and what comes of it."""
+        """Run queued callbacks until there are none left."""
         while self.soon and not self.over:
             self.soon.popleft().fire()
 
     def run(self) -> None:
-        """Do everything but fire timers, until nothing waits."""
+        """Run queued callbacks and disk jobs until there are none left. Timers do not fire."""
         while self.soon or self.disk_jobs:
             self.turn()
             if self.disk_jobs:

@@ -10,7 +10,7 @@ from tests.lab.network import Network
 
 
 class SimWorld:
-    """Everything in it is drawn from ``rng``, so equal seeds give equal worlds."""
+    """A simulated world. All randomness comes from ``rng``, so the same seed gives the same run."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
@@ -18,5 +18,5 @@ class SimWorld:
         self.network = Network(self.loop, random.Random(rng.random()))
 
     def host(self, name: str) -> Host:
-        """Another machine."""
+        """Create a machine in this world."""
         return Host(name, self.loop, self.network, self.rng.getrandbits(64))

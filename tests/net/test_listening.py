@@ -17,7 +17,7 @@ from tenure.cluster.platform.sockets import open_sockets
 from tenure.core.errors import UsageError
 from tenure.core.runtime.address import Address
 from tests.net.support import SECRET, Node, addresses, client, formed, run, until
-from tests.unprivileged import run_as_anybody
+from tests.unprivileged import run_unprivileged
 
 pytestmark = pytest.mark.fast
 
@@ -174,14 +174,14 @@ PRIVILEGED_PORT = """
 from tenure.cluster.platform.env import RealEnv
 from tenure.core.errors import UsageError
 from tests.net.support import Node, addresses, run
-from tests.unprivileged import become_anybody
+from tests.unprivileged import drop_privileges
 
 async def work(env: RealEnv) -> None:
     (name,) = addresses(1)
     node = Node(env, name)
     await node.net.start()
     await node.stop()
-    become_anybody()
+    drop_privileges()
     try:
         await Node(env, "127.0.0.1:1").net.start()
     except UsageError as error:
@@ -199,7 +199,7 @@ def ports_are_free_for_all() -> bool:
 @pytest.mark.slow
 @pytest.mark.skipif(ports_are_free_for_all(), reason="on this machine any user may have any port")
 def test_privileged_port_raises_usage_error() -> None:
-    said = run_as_anybody(PRIVILEGED_PORT)
+    said = run_unprivileged(PRIVILEGED_PORT)
     assert "127.0.0.1:1" in said
     assert "permission denied" in said
 

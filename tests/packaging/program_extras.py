@@ -1,4 +1,4 @@
-"""Uses one extra, in an environment that has no other. Its argument is the extra, or the URL of a store that does not answer."""
+"""Exercises one extra in an environment that has no others. The argument is the extra, or an unreachable store URL."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ def web() -> None:
         [sys.executable, "-m", "tenure", "web", "--insecure", "--listen", address], stdout=subprocess.DEVNULL
     ) as page:
         try:
-            eventually(answers, 30, "the page answers")
+            eventually(answers, 30, "the dashboard responds")
         finally:
             page.terminate()
 

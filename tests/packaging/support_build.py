@@ -24,7 +24,7 @@ class Built:
             return {name.partition("/")[2] for name in archive.getnames()}
 
     def metadata(self, file: str = "METADATA") -> str:
-        """A file of the wheel's ``.dist-info``."""
+        """Return the contents of a file in the wheel's ``.dist-info`` directory."""
         with zipfile.ZipFile(self.wheel) as archive:
             (name,) = [name for name in archive.namelist() if name.endswith(f".dist-info/{file}")]
             return archive.read(name).decode()
@@ -35,13 +35,13 @@ class Built:
 
 
 def build(directory: Path) -> Built:
-    """The sdist, and the wheel made from it: what is not in the sdist cannot be in the wheel."""
+    """Build the sdist, and then the wheel from the sdist, so that a file missing from the sdist is noticed."""
     result = subprocess.run(
         [sys.executable, "-m", "build", "--no-isolation", "--outdir", str(directory), str(ROOT)],
         capture_output=True,
         text=True,
         cwd=directory,
-        # Four times as fast. All other tests run the optimized modules.
+        # This compiles four times faster. All other tests use the optimized modules.
         env={**os.environ, "CFLAGS": "-O0"},
         check=False,
     )

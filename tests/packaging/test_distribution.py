@@ -1,4 +1,4 @@
-"""What is in the sdist and the wheel, and that the wheel works in a fresh environment, from another directory."""
+"""The contents of the sdist and the wheel, and that the wheel works in a fresh environment outside the checkout."""
 
 from __future__ import annotations
 
@@ -16,15 +16,16 @@ from tests.packaging.support_build import Built
 
 COMPILED = [path.stem for path in sorted((ROOT / "ext" / "cluster").glob("*.pyx"))]
 
-# Building compiles: give it time on a busy machine.
+# Building compiles the extensions, which is slow on a busy machine.
 pytestmark = pytest.mark.timeout(900)
 
 
 @pytest.fixture(scope="module")
 def python(built: Built, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A fresh virtual environment's interpreter, with nothing but the wheel and what it depends on.
+    """Return the interpreter of a fresh virtual environment that has only the wheel and its dependencies.
 
-    The dependencies come from this environment, so that the test needs no network: that the wheel names them is tested on its own.
+    The dependencies are linked from the current environment, so that no network is needed. A separate test checks that
+    the wheel declares them.
     """
     directory = tmp_path_factory.mktemp("venv")
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(directory)], check=True)
@@ -35,7 +36,7 @@ def python(built: Built, tmp_path_factory: pytest.TempPathFactory) -> Path:
         assert spec is not None
         assert spec.origin is not None
         (site / name).symlink_to(Path(spec.origin).parent)
-    # With the checkout on PYTHONPATH, pip would take tenure for installed already.
+    # Without --ignore-installed, pip would find the checkout on PYTHONPATH and skip the installation.
     install = ["install", "--quiet", "--ignore-installed", "--no-deps", "--no-index", str(built.wheel)]
     subprocess.run([sys.executable, "-m", "pip", "--python", str(python), *install], check=True)
     return python
@@ -48,7 +49,7 @@ def run(python: Path, *arguments: str, cwd: Path) -> subprocess.CompletedProcess
     )
 
 
-def test_the_wheel_holds_packages_stubs_markers_and_compiled_modules(built: Built) -> None:
+def test_wheel_contains_packages_stubs_and_compiled_modules(built: Built) -> None:
     names = built.wheel_names()
     assert {"tenure/cluster/py.typed", "tenure/py.typed", "tenure/cluster/__main__.py", "tenure/__main__.py"} <= names
     assert {"cluster.py", "pytest_tenure.py"} <= names
@@ -56,13 +57,13 @@ def test_the_wheel_holds_packages_stubs_markers_and_compiled_modules(built: Buil
     for module in COMPILED:
         assert f"tenure/cluster/{module}.pyi" in names
         assert f"tenure/cluster/{module}{sysconfig.get_config_var('EXT_SUFFIX')}" in names
-    # Every Python file of the checkout's packages is there: none was forgotten in a list.
+    # Check that no Python file of the checkout is missing from the wheel.
     for top, prefix in ((ROOT / "cluster", "tenure/cluster"), (ROOT / "src" / "tenure", "tenure")):
         for path in top.rglob("*.py"):
             assert f"{prefix}/{path.relative_to(top).as_posix()}" in names
 
 
-def test_the_wheel_holds_nothing_else(built: Built) -> None:
+def test_wheel_contains_nothing_else(built: Built) -> None:
     suffix = str(sysconfig.get_config_var("EXT_SUFFIX"))
     strays = {
         name
@@ -74,7 +75,7 @@ def test_the_wheel_holds_nothing_else(built: Built) -> None:
     assert not strays
 
 
-def test_the_sdist_holds_the_sources_and_nothing_generated(built: Built) -> None:
+def test_sdist_contains_sources_and_no_generated_files(built: Built) -> None:
     names = built.sdist_names()
     assert {f"ext/cluster/{module}.pyx" for module in COMPILED} <= names
     assert {
@@ -95,7 +96,7 @@ def test_the_sdist_holds_the_sources_and_nothing_generated(built: Built) -> None
     assert not {name for name in names if name.startswith(("build/", "dist/", ".tox/"))}
 
 
-def test_the_wheel_says_what_it_needs(built: Built) -> None:
+def test_wheel_declares_dependencies_and_entry_points(built: Built) -> None:
     metadata, scripts = built.metadata(), built.metadata("entry_points.txt")
     assert "Requires-Dist: pysyncobj==0.3.17" in metadata
     assert "Requires-Dist: msgpack" in metadata
@@ -107,7 +108,7 @@ def test_the_wheel_says_what_it_needs(built: Built) -> None:
 
 
 @pytest.mark.parametrize("arguments", [["-m", "cluster"], ["-m", "tenure"]])
-def test_the_installed_command_line_answers_from_anywhere(python: Path, arguments: list[str], tmp_path: Path) -> None:
+def test_installed_cli_runs_outside_the_checkout(python: Path, arguments: list[str], tmp_path: Path) -> None:
     result = run(python, *arguments, "--help", cwd=tmp_path)
     assert result.returncode == 0, result.stderr
     assert "lock" in result.stdout
@@ -142,7 +143,7 @@ def test_a_program_runs_on_the_installed_wheel(python: Path, tmp_path: Path) -> 
 
 
 @pytest.mark.shows("H2")
-def test_a_program_may_have_a_cluster_of_its_own(python: Path, tmp_path: Path) -> None:
+def test_program_may_have_its_own_cluster_module(python: Path, tmp_path: Path) -> None:
     (tmp_path / "cluster.py").write_text('NODES = "mine"\n')
     (tmp_path / "program.py").write_text("import cluster\n" + PROGRAM + "print(cluster.NODES)\n")
     result = run(python, "program.py", cwd=tmp_path)

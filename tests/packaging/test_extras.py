@@ -1,4 +1,4 @@
-"""The distribution installs and runs in an empty environment: with each extra alone, in its lowest and its highest versions.
+"""The distribution installs and runs with each extra alone, using both the lowest and the highest allowed versions.
 
 These tests download packages.
 """
@@ -34,7 +34,8 @@ STORES = {
 # The part of StoreContract that uses every call of a client library.
 EVERY_CALL = "another_client_reads or several_swaps or clear_empties or listener_is_woken"
 KUBECONFIG = """{"current-context": "c", "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
-"clusters": [{"name": "c", "cluster": {"server": "http://127.0.0.1:1"}}], "users": [{"name": "u", "user": {"token": "t"}}]}"""
+"clusters": [{"name": "c", "cluster": {"server": "http://127.0.0.1:1"}}],
+"users": [{"name": "u", "user": {"token": "t"}}]}"""
 
 
 def succeed(*command: object, cwd: Path, **variables: str) -> str:
@@ -47,7 +48,7 @@ def succeed(*command: object, cwd: Path, **variables: str) -> str:
 
 
 def install(directory: Path, *arguments: object) -> Path:
-    """Install into the directory's own environment, which is empty at first. Returns its Python."""
+    """Install packages into the virtual environment in ``directory``, creating it if needed. Return its Python."""
     pytest.importorskip("uv")
     uv, python = (sys.executable, "-m", "uv"), directory / "venv/bin/python"
     if not python.exists():
@@ -57,7 +58,7 @@ def install(directory: Path, *arguments: object) -> Path:
 
 
 def requirements(built: Built, extra: str) -> list[str]:
-    """Named one by one, because uv lowers only the versions of what it is given directly."""
+    """List the requirements of an extra, because uv only picks the lowest versions for direct requirements."""
     lines = [line.partition("; ") for line in re.findall(r"^Requires-Dist: (.+)$", built.metadata(), re.MULTILINE)]
     return [wanted for wanted, _, marker in lines if "extra ==" not in marker or f'extra == "{extra}"' in marker]
 
@@ -84,7 +85,7 @@ def test_extra_works_alone(extra: str, versions: str, built: Built, tmp_path: Pa
         == "works\n"
     )
     if extra in STORES and versions == "lowest-direct":
-        # This keeps the installed versions. The tests skip where their server is missing.
+        # This keeps the installed versions. The store tests are skipped if their server is not installed.
         stand_in = ["moto[dynamodb]", "flask", "flask-cors"] if extra == "dynamodb" else []
         install(tmp_path, "--group", f"{ROOT}/pyproject.toml:test", *stand_in)
         succeed(python, "-m", "pytest", "-q", f"tests/stores/test_{extra}.py", "-k", EVERY_CALL, cwd=ROOT)

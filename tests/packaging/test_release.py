@@ -33,7 +33,7 @@ def prepare(directory: Path, tag: str, heading: str) -> subprocess.CompletedProc
     return subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
 
 
-def test_release_gets_its_addresses(tmp_path: Path) -> None:
+def test_release_gets_absolute_urls(tmp_path: Path) -> None:
     assert prepare(tmp_path, f"v{VERSION}", "2027-01-04").returncode == 0
     assert f'\n[project.urls]\nSource = "{HOME}"\n' in (tmp_path / "pyproject.toml").read_text()
     readme = (tmp_path / "README.md").read_text()

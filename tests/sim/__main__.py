@@ -1,4 +1,4 @@
-"""``python -m tests.sim --seed N``: play seeds and say what happened."""
+"""Run the Raft simulation for one or more seeds and print a summary: ``python -m tests.sim --seed N``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contextlib import closing, suppress
 from math import inf
 from pathlib import Path
 
-from tests.sim.campaign import SEED_LIMIT_S, Campaign, conduct, outcomes
+from tests.sim.campaign import SEED_LIMIT_S, Campaign, outcomes, record_outcomes
 from tests.sim.work import WORKS
 
 WORKERS = 2
@@ -19,22 +19,23 @@ WORKERS = 2
 def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim", description=__doc__)
     parser.add_argument("--seed", type=int, default=0, help="the first seed")
-    parser.add_argument("--count", type=int, default=1, help="how many seeds from there on")
-    parser.add_argument("--hours", type=float, default=0.0, help="instead of --count: go on for so long")
+    parser.add_argument("--count", type=int, default=1, help="number of consecutive seeds to run")
+    parser.add_argument("--hours", type=float, default=0.0, help="run for this many hours instead of --count seeds")
     parser.add_argument(
-        "--workers", type=int, default=None, help=f"processes; 0: this one; with --hours {WORKERS}, else 0"
+        "--workers",
+        type=int,
+        default=None,
+        help=f"number of child processes, or 0 to run in this process (default: {WORKERS} with --hours, otherwise 0)",
     )
+    parser.add_argument("--results", type=Path, help="append outcomes to this file, and skip the seeds already in it")
+    parser.add_argument("--seconds", type=float, default=20.0, help="simulated seconds of faults per seed")
     parser.add_argument(
-        "--results", type=Path, help="outcomes are appended to this file, and seeds that are in it not played again"
+        "--limit", type=float, default=SEED_LIMIT_S, help="seconds after which a seed in a child process counts as hung"
     )
-    parser.add_argument("--seconds", type=float, default=20.0, help="simulated seconds with faults, for each seed")
+    parser.add_argument("--nodes", type=int, default=0, help="number of nodes (default: chosen by the seed)")
+    parser.add_argument("--work", choices=sorted(WORKS), default="all", help="the client workload")
     parser.add_argument(
-        "--limit", type=float, default=SEED_LIMIT_S, help="a seed that takes a process longer, in seconds, hangs"
-    )
-    parser.add_argument("--nodes", type=int, default=0, help="0: as the seed says")
-    parser.add_argument("--work", choices=sorted(WORKS), default="all", help="what the clients do")
-    parser.add_argument(
-        "--history", default="", metavar="FILE", help="where a failed seed's history goes; {seed} is its number"
+        "--history", default="", metavar="FILE", help="save the history of a failed seed here; may contain {seed}"
     )
     parser.add_argument("--log", action="store_true", help="show the nodes' and clients' logs")
     args = parser.parse_args(arguments)
@@ -45,9 +46,9 @@ def main(arguments: list[str] | None = None) -> int:
     each = {"seconds": args.seconds, "nodes": args.nodes, "history": args.history, "work": args.work}
     jobs = ({"seed": seed, **each} for seed in seeds)
     until = time.monotonic() + args.hours * 3600 if args.hours else inf
-    # Whoever interrupts it wants to know how far it came.
+    # Print the summary even after Ctrl-C.
     with closing(outcomes(jobs, workers, args.limit)) as found, suppress(KeyboardInterrupt):
-        conduct(campaign, found, args.seconds, args.nodes, args.work, until)
+        record_outcomes(campaign, found, args.seconds, args.nodes, args.work, until)
     if len(campaign.played) == 1:
         sys.stdout.write(f"log {campaign.fingerprint}\n")
     sys.stdout.write(campaign.summary())

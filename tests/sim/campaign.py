@@ -1,4 +1,4 @@
-"""Many seeds, on several cores, for hours: each seed's outcome is appended to a file, from which a later run goes on."""
+"""Run many seeds in parallel. Each outcome is appended to a file, so that an interrupted campaign can resume."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from tests.sim.run import run
 
 PROGRESS_S = 30.0
 SEED_LIMIT_S = 600.0
-"""A seed takes about a second; on a busy machine a few. Who needs longer than this hangs."""
+"""A seed normally takes a few seconds at most, so one that takes longer than this is considered hung."""
 
 
 @dataclass
 class Outcome:
-    """One seed: what it counted, or how it failed."""
+    """The result of one seed: its counters, or the reason it failed."""
 
     seed: int
     seconds: float = 0.0
@@ -38,7 +38,7 @@ class Outcome:
 
 
 def play(seed: int, seconds: float, nodes: int, history: str, work: str) -> Outcome:
-    """One seed; what went wrong is text."""
+    """Run one seed. If it fails, the traceback is returned in ``Outcome.failure``."""
     try:
         verdict = run(seed, seconds, nodes, history=Path(history.format(seed=seed)) if history else None, work=work)
     except Exception:
@@ -47,23 +47,23 @@ def play(seed: int, seconds: float, nodes: int, history: str, work: str) -> Outc
 
 
 def played(job: dict[str, Any]) -> dict[str, Any]:
-    """In a child: one seed."""
+    """Run one seed in a child process and return its outcome as a dict."""
     logging.disable(logging.CRITICAL)
     return vars(play(**job))
 
 
 def command(seed: int, seconds: float = 20.0, nodes: int = 0, work: str = "all") -> str:
-    """What plays this seed again."""
+    """Return the shell command that reproduces this seed."""
     return f"python -m tests.sim --seed {seed} --seconds {seconds:g} --nodes {nodes} --work {work} --log"
 
 
 class Campaign:
-    """What is known of all seeds so far.
+    """The accumulated results of all seeds run so far.
 
     Attributes:
-        played: every seed.
-        failed: those with a failure.
-        fingerprint: of the log of the last one.
+        played: the seeds that have been run.
+        failed: the seeds that failed.
+        fingerprint: a hash of the Raft log of the most recent seed.
     """
 
     def __init__(self, results: Path | None = None) -> None:
@@ -89,7 +89,7 @@ class Campaign:
             self.failed.append(outcome.seed)
 
     def add(self, outcome: Outcome) -> None:
-        """One more; it is in the file before this returns."""
+        """Record an outcome and append it to the results file."""
         outcome.commit = self._commit
         self._take(outcome)
         if self._results is not None:
@@ -97,7 +97,7 @@ class Campaign:
                 file.write(json.dumps(vars(outcome)) + "\n")
 
     def seeds(self, first: int, number: int | None) -> Iterator[int]:
-        """Those from ``first`` on that were not played yet; ``number`` None: without end."""
+        """Yield the seeds from ``first`` on that have not been run. If ``number`` is None, there is no end."""
         return (
             seed
             for seed in (count(first) if number is None else range(first, first + number))
@@ -105,10 +105,11 @@ class Campaign:
         )
 
     def progress(self, seeds: int, simulated: float, took_s: float) -> str:
-        """One line; of this run its seeds and speed, of the campaign the sums."""
+        """Return a progress line with the totals of the campaign and the speed of this invocation."""
         return (
-            f"{time.strftime('%H:%M:%S')} {len(self.played)} seeds, {self.simulated:.0f} simulated seconds, {len(self.failed)} failed; "
-            f"this run {seeds} seeds, {simulated / max(took_s, 1e-9):.1f} simulated seconds a second; "
+            f"{time.strftime('%H:%M:%S')} {len(self.played)} seeds, {self.simulated:.0f} simulated seconds, "
+            f"{len(self.failed)} failed; "
+            f"this run {seeds} seeds, {simulated / max(took_s, 1e-9):.1f} simulated seconds per second; "
             f"{len(not_covered(self.counts))} not covered\n"
         )
 
@@ -124,7 +125,7 @@ class Campaign:
 
 
 def _commit() -> str:
-    """The commit that is played, with a + if files were changed; empty: unknown."""
+    """Return the current commit, followed by + if files are modified, or an empty string if it is unknown."""
     asked = subprocess.run(
         ["git", "describe", "--always", "--dirty=+"], cwd=worker_pool.ROOT, capture_output=True, text=True, check=False
     )
@@ -134,7 +135,7 @@ def _commit() -> str:
 def outcomes(
     jobs: Iterator[dict[str, Any]], workers: int, limit_s: float, player: list[str] | None = None
 ) -> Generator[Outcome, None, None]:
-    """Play these, in this process or in others; a player that dies or hangs fails its seed."""
+    """Run the seeds and yield their outcomes. If a child process dies or hangs, its seed counts as failed."""
     if workers == 0:
         yield from (play(**job) for job in jobs)
         return
@@ -145,13 +146,15 @@ def outcomes(
     ) as all_done:
         for done in all_done:
             if done.trouble:
-                yield Outcome(done.job["seed"], failure=f"the process that played it: {done.trouble}\n")
+                yield Outcome(done.job["seed"], failure=f"the child process failed: {done.trouble}\n")
             else:
                 yield Outcome(**done.answer)
 
 
-def conduct(campaign: Campaign, found: Iterator[Outcome], seconds: float, nodes: int, work: str, until: float) -> None:
-    """Take in what is found, until there is no more or it is time to stop; tell of failures at once, and of progress."""
+def record_outcomes(
+    campaign: Campaign, found: Iterator[Outcome], seconds: float, nodes: int, work: str, until: float
+) -> None:
+    """Record outcomes until there are no more or ``until`` has passed, printing failures and progress."""
     began = told = time.monotonic()
     seeds, simulated = 0, 0.0
     for outcome in found:
@@ -159,7 +162,8 @@ def conduct(campaign: Campaign, found: Iterator[Outcome], seconds: float, nodes:
         seeds, simulated, now = seeds + 1, simulated + outcome.seconds, time.monotonic()
         if outcome.failure:
             sys.stdout.write(
-                f"seed {outcome.seed} FAILED; again: {command(outcome.seed, seconds, nodes, work)}\n{outcome.failure}"
+                f"seed {outcome.seed} FAILED; to reproduce: {command(outcome.seed, seconds, nodes, work)}\n"
+                f"{outcome.failure}"
             )
             sys.stdout.flush()
         if now - told >= PROGRESS_S:

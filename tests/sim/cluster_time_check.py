@@ -1,4 +1,4 @@
-"""Whether cluster time goes as fast as real time, and never faster."""
+"""Check that cluster time keeps up with real time and never runs faster."""
 
 from __future__ import annotations
 
@@ -7,14 +7,20 @@ from dataclasses import dataclass
 from tests.sim.violation import Violation
 
 DRIFT = 0.005
-"""No simulated clock is off by more."""
+"""The maximum relative error of a simulated clock's rate."""
 ROUNDING_MS = 2.0
 
 
 @dataclass(frozen=True)
 class Stamp:
-    """A batch as it was proposed: by whom, the cluster time that it carries, when by that host's clock, when in real time; and since when,
-    in real time, its proposer had known the last accepted batch that it knew."""
+    """The timing of a proposed batch.
+
+    Attributes:
+        time_ms: the cluster time in the batch.
+        clock_s: when the batch was proposed, by the proposer's clock.
+        real_s: when the batch was proposed, in real time.
+        known_s: when the proposer applied its most recent accepted batch, in real time.
+    """
 
     node: str
     epoch: int
@@ -25,10 +31,10 @@ class Stamp:
 
 
 class ClusterTimeCheck:
-    """Sees the stamps of accepted batches, in log order, and when each node came to know what was accepted.
+    """Checks the stamps of accepted batches, which it must receive in log order.
 
     Attributes:
-        last: the newest.
+        last: the stamp of the most recent accepted batch.
     """
 
     def __init__(self) -> None:
@@ -39,20 +45,22 @@ class ClusterTimeCheck:
         self._real_s = 0.0
 
     def reached(self, node: str, real_s: float) -> None:
-        """A node applied an accepted batch, or took a state from its disk or from another node: its clock may count from here, and from
-        nothing later."""
+        """Record that a node applied an accepted batch or loaded a snapshot.
+
+        If the node becomes the Raft leader, it must count cluster time from this moment at the latest.
+        """
         self._known_at[node] = real_s
 
     def known_at(self, node: str) -> float:
-        """When ``node`` reached what it has applied."""
+        """Return the real time at which ``node`` reached its current state."""
         return self._known_at[node]
 
     def accepted(self, index: int, stamp: Stamp) -> None:
-        """A batch of the current epoch was applied for the first time.
+        """Check a batch of the current epoch when it is first applied.
 
         Raises:
-            Violation: time ran faster than real time; or lost some within one epoch, in which nothing excuses it; or lost more between
-                two than the time until the new leader had come to know the last batch before its epoch.
+            Violation: cluster time ran faster than real time, fell behind within an epoch, or lost more in a failover
+                than the time it took the new Raft leader to apply the previous batch.
         """
         before, self.last = self.last, stamp
         if before is not None and before.epoch != stamp.epoch:
@@ -63,10 +71,10 @@ class ClusterTimeCheck:
         passed_ms, real_ms = stamp.time_ms - first.time_ms, (stamp.clock_s - first.clock_s) * 1000
         if passed_ms < real_ms - ROUNDING_MS:
             raise Violation(
-                f"index {index}: {passed_ms} ms of cluster time passed in epoch {stamp.epoch} while its leader's clock went "
-                f"{real_ms:.1f} ms: time stands still under load"
+                f"index {index}: {passed_ms} ms of cluster time passed in epoch {stamp.epoch} while its leader's "
+                f"clock advanced {real_ms:.1f} ms: time stands still under load"
             )
-        # How far cluster time lies behind real time may only grow, but for the drift of clocks.
+        # Apart from clock drift, the lag of cluster time behind real time must never shrink.
         slow_ms = stamp.real_s * 1000 - stamp.time_ms
         allowed_ms = self._slow_ms - DRIFT * (stamp.real_s - self._real_s) * 1000 - ROUNDING_MS
         if self._real_s and slow_ms < allowed_ms:
@@ -75,11 +83,15 @@ class ClusterTimeCheck:
         self._real_s = stamp.real_s
 
     def _across(self, index: int, before: Stamp, stamp: Stamp) -> None:
-        """The first batch of an epoch. Its leader counts from the moment at which it applied the batch before: epoch entries since then,
-        its own or others', are no bases. So elections in a row do not stretch leases."""
+        """Check the first batch of an epoch.
+
+        The new Raft leader must count from the moment it applied the previous batch. Epoch entries since then must not
+        reset that starting point, because otherwise repeated elections would prolong leases.
+        """
         passed_ms, known_ms = stamp.time_ms - before.time_ms, (stamp.real_s - stamp.known_s) * 1000
         if passed_ms < known_ms * (1 - DRIFT) - ROUNDING_MS:
             raise Violation(
-                f"index {index}: {passed_ms} ms of cluster time passed from epoch {before.epoch} to epoch {stamp.epoch}, and {stamp.node} "
-                f"had known for {known_ms:.1f} ms what came before: a failover takes time away"
+                f"index {index}: {passed_ms} ms of cluster time passed from epoch {before.epoch} to epoch "
+                f"{stamp.epoch}, but {stamp.node} applied the previous batch {known_ms:.1f} ms ago: "
+                "the failover lost cluster time"
             )

@@ -1,4 +1,4 @@
-"""Which faults came when something was at stake."""
+"""Track which faults were injected at a moment when they could have done harm."""
 
 from __future__ import annotations
 
@@ -12,17 +12,18 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 ON_NODES = (
-    "crash", "power cut", "pause", "isolate", "one way in", "one way out", "slow node", "disk stall", "disk full", "disk error", "wipe",
+    "crash", "power cut", "pause", "isolate", "one way in", "one way out", "slow node",
+    "disk stall", "disk full", "disk error", "wipe",
 )  # fmt: skip
-"""Each should have met a leader and a follower while somebody held a lease."""
+"""Each of these faults must hit both a Raft leader and a follower while a client holds a lease."""
 ELSEWHERE = (
-    "crash everywhere", "power cut everywhere", "pause worker", "cut worker", "reset", "lose", "slow link", "drift", "wall clock step",
-    "overload", "handover", "calm pause", "calm isolation", "ran ahead",
+    "crash everywhere", "power cut everywhere", "pause worker", "cut worker", "reset", "lose", "slow link",
+    "drift", "wall clock step", "overload", "handover", "calm pause", "calm isolation", "ran ahead",
 )  # fmt: skip
 
 
 def state_of(world: World, node: SimNode | None) -> str:
-    """What a fault meets: whom it hits, and what is going on."""
+    """Describe the role of the affected node and the state of the group when a fault is injected."""
     leader = world.leader()
     words = []
     if node is not None:
@@ -42,7 +43,7 @@ def state_of(world: World, node: SimNode | None) -> str:
 
 
 def not_covered(counts: Counter[str]) -> list[str]:
-    """What never came with a lease at stake."""
+    """Return the combinations of fault and state that the campaign has not yet exercised."""
     fired = {key.removeprefix("fault ") for key in counts if key.startswith("fault ")}
 
     def met(kind: str, *words: str) -> bool:
@@ -68,7 +69,7 @@ _COLUMNS = ("leader", "follower", "joining", "down", "election", "transfer", "he
 
 
 def table(counts: Counter[str]) -> str:
-    """Every kind of fault, how often it came, how often with which word of ``state_of``; then all else that was counted."""
+    """Format a table of how often each fault occurred in each state, followed by all other counters."""
     kinds: dict[str, Counter[str]] = {name: Counter() for name in _all_kinds()}
     for key, number in counts.items():
         if key.startswith("fault "):

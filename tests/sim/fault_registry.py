@@ -1,4 +1,4 @@
-"""All faults beyond the basic ones of ``faults``. A subject has a file of its own; its faults are added here."""
+"""The registry of all faults other than the basic ones in ``faults``. Add the faults of a new module here."""
 
 from __future__ import annotations
 

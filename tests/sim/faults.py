@@ -1,6 +1,6 @@
-"""What goes wrong, drawn from the seed.
+"""Random fault injection, driven by the seed.
 
-Faults with more than one step are in ``plots``.
+Faults with several steps are in ``scripted_faults`` and the ``faults_*`` modules.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ Kind = Callable[[], Awaitable[None]]
 
 
 class Faults:
-    """``tracks`` of faults side by side; within a track one after the other, each undone after a while."""
+    """Injects faults on several concurrent tracks. Each track injects one fault at a time and later undoes it."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -37,7 +37,7 @@ class Faults:
         self._calm.append(partial(scripted_faults.ran_ahead, world, self.count))
 
     async def run(self, until: float) -> None:
-        """First one in quiet, as only then it is known what must not come of it; then all sorts."""
+        """Inject one fault into a healthy group, where its effect can be checked exactly, and then random faults."""
         await self.rng.choice(self._calm)()
         await asyncio.gather(*[self._track(until) for _ in range(self.world.settings.tracks)])
 
@@ -62,7 +62,7 @@ class Faults:
         return self.rng.choice(self.world.nodes)
 
     async def _for(self, mean_s: float) -> None:
-        # Long ones are rare enough to be cut off: a run is only so long.
+        # Cap the duration, because a rare long fault would otherwise take up most of the run.
         await asyncio.sleep(min(self.rng.expovariate(1 / mean_s), 6.0))
 
     # Processes.
@@ -72,7 +72,7 @@ class Faults:
         power = self.rng.random() < 0.5
         self.count("power cut" if power else "crash", node)
         node.crash(power=power)
-        # Some come back before anybody has noticed.
+        # Sometimes restart the node before the others have noticed the crash.
         await self._for(self.rng.choice([0.02, 0.7]))
         await restarted(node)
 
@@ -86,7 +86,7 @@ class Faults:
             await restarted(node)
 
     async def wipe(self) -> None:
-        """Never more than a minority at once: all others must have their memory."""
+        """Erase a node's data, but only if all nodes are full members, so that a majority keeps its data."""
         node = self._victim()
         if not self.world.whole:
             return
@@ -122,7 +122,7 @@ class Faults:
 
     # The network.
 
-    def _everybody(self) -> list[str]:
+    def _host_names(self) -> list[str]:
         return [host.name for host in self.world.hosts()]
 
     async def _cut(self, pairs: Iterable[tuple[str, str]], mean_s: float) -> None:
@@ -136,7 +136,7 @@ class Faults:
     async def isolate(self) -> None:
         node = self._victim()
         self.count("isolate", node)
-        others = [other.name for other in self.world.nodes] if self.rng.random() < 0.5 else self._everybody()
+        others = [other.name for other in self.world.nodes] if self.rng.random() < 0.5 else self._host_names()
         await self._cut(
             [pair for other in others if other != node.name for pair in ((node.name, other), (other, node.name))], 1.2
         )
@@ -160,13 +160,13 @@ class Faults:
 
     async def break_connections(self) -> None:
         self.count("reset")
-        everybody = self._everybody()
+        everybody = self._host_names()
         for _ in range(self.rng.randint(1, 4)):
             self.world.network.reset(self.rng.choice(everybody), self.rng.choice(everybody))
 
     async def lose(self) -> None:
-        """One end sees its connection break; what it had sent arrives all the same, late."""
-        one, other = self.rng.sample(self._everybody(), 2)
+        """Break a connection at one end, while the data that this end already sent still arrives late."""
+        one, other = self.rng.sample(self._host_names(), 2)
         leader = self.world.leader()
         if leader is not None and self.rng.random() < 0.5:
             one, other = self.rng.choice(self.world.workers).name, leader.name
@@ -179,21 +179,21 @@ class Faults:
         await self._for(0.5)
 
     async def slow_link(self) -> None:
-        one, other = self.rng.sample(self._everybody(), 2)
+        one, other = self.rng.sample(self._host_names(), 2)
         self.count("slow link")
         self.world.network.slow(one, other, self.rng.choice([0.02, 0.1, 0.4]))
         await self._for(1.0)
         self.world.network.slow(one, other, 0.0)
 
     async def slow_node(self) -> None:
-        """All that a node sends takes longer; several entries are under way at once."""
+        """Delay everything that a node sends, so that several entries are in flight at the same time."""
         node = self._victim()
         self.count("slow node", node)
         extra_s = self.rng.choice([0.02, 0.1, 0.2])
-        for other in self._everybody():
+        for other in self._host_names():
             self.world.network.slow(node.name, other, extra_s)
         await self._for(1.5)
-        for other in self._everybody():
+        for other in self._host_names():
             self.world.network.slow(node.name, other, 0.0)
 
     # Clocks and disks.
@@ -232,7 +232,7 @@ class Faults:
         )
 
     async def _disk_refuses(self, node: SimNode, spoil: Callable[..., object]) -> None:
-        """The node stops by itself, and is started again until its disk works."""
+        """Make a node's disk fail for a while. The node stops itself and is restarted until the disk works again."""
         node.host.disk_faulty = True
         for disk in node.host.disks.values():
             spoil(disk)
@@ -240,13 +240,13 @@ class Faults:
         for disk in node.host.disks.values():
             disk.capacity_bytes = 1 << 62
             disk.failing.clear()
-        # It may have lost unsynced bytes to a failed sync without knowing where: as after a crash, only a new life reads them.
+        # A failed sync may have silently dropped data, and only a restart rereads the files from disk.
         node.crash()
         node.host.disk_faulty = False
         await restarted(node)
 
-    async def mend(self) -> None:
-        """Everything runs again."""
+    async def repair(self) -> None:
+        """Undo all faults and restart every node that is down."""
         self.world.network.heal()
         for host in self.world.hosts():
             if host.paused:

@@ -1,4 +1,4 @@
-"""Faults that meet a node just while it catches up: in the middle of a snapshot, or when it has no memory and is no member yet."""
+"""Faults that hit a node while it catches up, either during a snapshot transfer or while it rejoins without data."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.sim.scripted_faults import both_ways, cut_for, find_leader
 if TYPE_CHECKING:
     from tests.sim.world import World
 
-LOOK_S = 0.003
+POLL_S = 0.003
 SLOW_S = 0.03
 NEVER_COMPACTS_BYTES = 1 << 20
 
@@ -23,20 +23,20 @@ async def _until(world: World, true: Callable[[], bool], within_s: float) -> boo
     while not true():
         if world.loop.time() >= until:
             return False
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_S)
     return True
 
 
 def _receives(leader: SimNode, node: SimNode) -> bool:
-    """Whether a part of a snapshot has arrived there, and not yet all."""
+    """Return whether ``node`` has received part of a snapshot, but not all of it."""
     if not (leader.up and node.up and leader.raft.is_leader):
         return False
     under_way = any(peer.id.startswith(node.name + ":") and peer.transfer for peer in leader.raft._members.followers)
     return under_way and bool(node.raft._receiver._arrived)
 
 
-async def _something_happens(world: World, count: Count, leader: SimNode, node: SimNode) -> None:
-    """To the one or the other: it is gone, stands still, is cut off, or somebody else shall lead."""
+async def _interrupt(world: World, count: Count, leader: SimNode, node: SimNode) -> None:
+    """Crash, pause or isolate one of the two nodes, reset their connection, or transfer the leadership."""
     rng = world.rng
     victim = rng.choice([leader, node])
     what = rng.choice(["crash", "power cut", "pause", "isolate", "reset", "handover"])
@@ -62,7 +62,7 @@ async def _something_happens(world: World, count: Count, leader: SimNode, node: 
 
 
 async def broken_transfer(world: World, count: Count) -> None:
-    """A follower is away until the others' log begins later than its own ends; in the middle of the snapshot something happens."""
+    """Isolate a follower until it needs a snapshot, then inject a fault during the snapshot transfer."""
     leader = await find_leader(world, 1.0)
     others = [node for node in world.nodes if node is not leader and node.member]
     if leader is None or not others or world.settings.compact_bytes >= NEVER_COMPACTS_BYTES:
@@ -79,12 +79,12 @@ async def broken_transfer(world: World, count: Count) -> None:
         return
     world.network.slow(now.name, node.name, SLOW_S)
     if await _until(world, lambda: _receives(now, node), 1.5):
-        await _something_happens(world, count, now, node)
+        await _interrupt(world, count, now, node)
     world.network.slow(now.name, node.name, 0.0)
 
 
 async def broken_joining(world: World, count: Count) -> None:
-    """A node comes back without its data; before it is a member something happens."""
+    """Restart a node without its data, then inject a fault before it has become a member again."""
     leader = await find_leader(world, 1.0)
     if leader is None or not world.whole:
         return
@@ -96,7 +96,7 @@ async def broken_joining(world: World, count: Count) -> None:
     await restarted(node)
     await asyncio.sleep(world.rng.uniform(0.0, 0.08))
     if node.up and not node.member:
-        await _something_happens(world, count, leader, node)
+        await _interrupt(world, count, leader, node)
     world.network.slow(leader.name, node.name, 0.0)
 
 

@@ -1,4 +1,4 @@
-"""Membership changes as faults: a node is added, and another one, maybe the raft leader, is removed."""
+"""Membership changes as a fault: one node is added, and another, possibly the Raft leader, is removed."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 ASKED_S = 3.0
-LOOK_S = 0.02
+POLL_S = 0.02
 TRIES = 4
 SETTLED_S = 30.0
 REPLACED_MAX = 2
-"""So many nodes are replaced in one run: the clients know one of those that are left."""
+"""The most nodes to replace in one run, so that the clients still know the address of a remaining node."""
 
 
 class Change:
-    """One change that an operator wants, until it is done or given up."""
+    """A membership change requested by an operator."""
 
     def __init__(self, world: World, node: SimNode, *, add: bool) -> None:
         self.world = world
@@ -36,7 +36,7 @@ class Change:
         return f"{self.node.name}:7001"
 
     async def ask(self, tries: int) -> bool:
-        """Ask the raft leader, and the next one if it is not sure. Whether it is done."""
+        """Send the request to the current Raft leader up to ``tries`` times, and return whether it succeeded."""
         for _ in range(tries):
             leader = self.world.leader()
             if leader is None or leader.node is None:
@@ -48,7 +48,7 @@ class Change:
             self.hint = outcome.hint if outcome is not None else ""
             refused = outcome is not None and outcome.kind == "refused"
             if refused and leader.up and (self.address in leader.raft._members.names) == self.add:
-                # The first try was done, and so long ago that the log does not hold it any more: the list of members tells.
+                # An earlier attempt succeeded and was compacted out of the log, but the member list shows it.
                 return True
             await asyncio.sleep(0.1)
         return False
@@ -57,15 +57,15 @@ class Change:
         answers: list[ChangeOutcome] = []
         assert leader.node is not None
         leader.host.run(leader.node.raft.change_members, self.add, self.address, self.request, answers.append)
-        for _ in range(round(ASKED_S / LOOK_S)):
+        for _ in range(round(ASKED_S / POLL_S)):
             if answers or not leader.up:
                 break
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         return answers[0] if answers else None
 
 
 async def replace_member(world: World, count: Count) -> None:
-    """A new node is started and added; when it counts, one of the first ones is removed, and stops."""
+    """Start and add a new node. Once it is a member, remove one of the original nodes."""
     if world.changing or not world.whole or world.replaced >= REPLACED_MAX:
         return
     world.changing = True
@@ -99,25 +99,26 @@ def _gone(world: World, victim: SimNode) -> None:
 
 
 async def finish(world: World) -> None:
-    """All is well again: what was begun can be done, and who was removed has been told."""
+    """After the last fault, complete all pending changes and check that the removed nodes have stopped."""
     until = world.loop.time() + SETTLED_S
     for change in world.open_changes:
         while not await change.ask(1):
             if change.add and "empty data directory" in change.hint:
-                # Its addition came to nothing, and it cannot be told from one that was undone: the logs do not go back so far.
+                # The addition never took effect, but the compacted log cannot show that the node was not added and then
+                # removed. Do what the hint says.
                 world.counts["newcomer begun anew"] += 1
                 change.node.wipe()
                 await restarted(change.node)
             if world.loop.time() > until:
                 verb = "added" if change.add else "removed"
-                raise Violation(f"{change.node.name} is not {verb} {SETTLED_S:g} s after the last fault")
+                raise Violation(f"{change.node.name} was still not {verb} {SETTLED_S:g} s after the last fault")
         if not change.add:
             _gone(world, change.node)
     world.open_changes.clear()
     for victim in world.removed:
         while victim.up:
             if world.loop.time() > until:
-                raise Violation(f"{victim.name} was removed, and runs on {SETTLED_S:g} s after the last fault")
+                raise Violation(f"{victim.name} was removed but is still running {SETTLED_S:g} s after the last fault")
             await asyncio.sleep(0.1)
     world.changing = False
 

@@ -1,4 +1,4 @@
-"""The power of all nodes is gone at once, again and again, while clients work."""
+"""Repeated simultaneous power cuts on all nodes while clients are working."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from tests.sim.world import World
 
 
 class PowerCuts(Faults):
-    """In place of all other faults: what no disk had synced is gone on every node in the same moment.
+    """Injects only power cuts, in which every node loses its unsynced data at the same moment.
 
-    ``written_back``: but the kernels had written everything back by themselves up to a second before, as they do after a while.
+    With ``written_back``, each kernel flushes its page cache up to a second before the cut, as real kernels do
+    periodically.
     """
 
     def __init__(self, world: World, *, written_back: bool = False) -> None:
@@ -21,7 +22,7 @@ class PowerCuts(Faults):
 
     async def run(self, until: float) -> None:
         while self.world.loop.time() < until:
-            # Some come before the nodes have found a leader again, most while there are grants under way.
+            # Some cuts come before a new Raft leader is elected, but most come while grants are in flight.
             await asyncio.sleep(self.rng.uniform(0.0, 2.0))
             if self._written_back:
                 for node in self.world.nodes:

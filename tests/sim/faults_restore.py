@@ -1,4 +1,4 @@
-"""A fault: all nodes are gone, and a new group begins with a backup from before, while holders that it does not know still run."""
+"""A fault that restores all nodes from an old backup while holders unknown to that backup are still running."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 NEWCOMER_S = 7.0
-"""So long somebody who knows nothing of the old group asks the new one: longer than any lease of a worker."""
+"""How long a new client keeps sending requests to the restored group. This exceeds every worker's lease time."""
 
 
 async def restore(world: World, count: Count) -> None:
-    """Once in a run. A backup is made, the work goes on, all data is lost, and every node is given a directory made of the backup."""
+    """Take a backup, let the clients continue, then restore every node from that backup. Happens once per run."""
     if world.counts["restored"] or not _is_whole(world):
         return
     made = _backup(world.rng.choice(world.nodes))
@@ -42,13 +42,13 @@ async def restore(world: World, count: Count) -> None:
 
 
 def _is_whole(world: World) -> bool:
-    """An operator does this to machines that work, and when nobody changes the members."""
+    """Return whether an operator could restore now: all machines work and no membership change is pending."""
     sound = all(not node.host.disk_faulty for node in world.nodes)
     return world.whole and sound and not any(node.up for node in world.removed)
 
 
 def _backup(node: SimNode) -> Backup:
-    """What ``snapshot save`` gets of this node."""
+    """Return the backup that ``snapshot save`` would take from this node."""
     assert node.node is not None
     said, state = node.node.raft.status(), node.node.server.freeze()()[:]
     members = tuple(member["node_id"] for member in said["members"])
@@ -56,9 +56,9 @@ def _backup(node: SimNode) -> Backup:
 
 
 def _replace(world: World, backup: Backup) -> None:
-    """In one moment, so that no node of the old group is ever up beside one of the new."""
+    """Replace all nodes in one step, so that nodes of the old and the new group never run at the same time."""
     addresses = [str(node.config.listen) for node in world.nodes]
-    # The operator knows which lease times are in use, and sets the machines' clocks before anything else.
+    # Assume that the operator knows the longest lease time in use and has corrected the machines' clocks.
     beginning = new_group_state(backup, addresses, world.observer.table.longest_ms)
     newest = max(node.host.wall_offset_s for node in world.nodes)
     for node in world.nodes:
@@ -73,11 +73,11 @@ def _replace(world: World, backup: Backup) -> None:
 
 
 async def _newcomer(world: World) -> None:
-    """Workers that know the old group do not believe in the new one before their leases are over; a new process takes it as it is."""
+    """Send requests from a new client, because existing clients distrust the new group until their leases expire."""
     number = len(world.workers) + 1
     worker = Worker(world, world.host(f"w{number}"), [str(node.config.listen) for node in world.nodes])
     world.workers.append(worker)
-    world.observer.believers.append(worker)
+    world.observer.clients.append(worker)
     until = world.loop.time() + NEWCOMER_S
     while world.loop.time() < until:
         for name in NAMES:

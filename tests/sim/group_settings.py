@@ -1,4 +1,4 @@
-"""What kind of system a seed plays: how many nodes, how small the limits."""
+"""The group size and the internal limits that a seed runs with."""
 
 from __future__ import annotations
 
@@ -18,14 +18,18 @@ from tenure.cluster.storage import open_storage
 
 @dataclass(frozen=True)
 class GroupSettings:
-    """Attributes:
-    nodes: members of the raft group.
-    tracks: faults that may be under way at once.
-    compact_bytes, tail_bytes: when the log is compacted, and what is kept behind a snapshot.
-    piece_bytes: what one message carries of a snapshot.
-    segment_bytes: size of a journal segment.
-    batch_ops, queue_max: operations in one batch, and waiting for the next.
-    append_entries: entries in one message to a follower.
+    """The settings of one simulated Raft group.
+
+    Attributes:
+        nodes: the number of members.
+        tracks: how many faults may be active at the same time.
+        compact_bytes: the log size at which the log is compacted.
+        tail_bytes: how much of the log is kept after a compaction.
+        piece_bytes: the size of one snapshot chunk.
+        segment_bytes: the size of a journal segment.
+        batch_ops: the maximum number of operations in a batch.
+        queue_max: the maximum number of operations waiting for the next batch.
+        append_entries: the maximum number of entries in one message to a follower.
     """
 
     nodes: int = 3
@@ -40,7 +44,7 @@ class GroupSettings:
 
 
 def drawn_settings(rng: random.Random, nodes: int = 0) -> GroupSettings:
-    """Mostly small: three nodes or five, a log of a few entries."""
+    """Choose random settings. The limits are often tiny, so that even a short run reaches them."""
     compact = rng.choice([2_000, 6_000, 20_000, 64 << 20])
     return GroupSettings(
         nodes=nodes or rng.choice([3, 3, 3, 5]),
@@ -57,7 +61,7 @@ def drawn_settings(rng: random.Random, nodes: int = 0) -> GroupSettings:
 
 @contextmanager
 def applied_settings(settings: GroupSettings) -> Iterator[None]:
-    """Nodes that start meanwhile have these limits."""
+    """Apply these limits to all nodes that start inside this context."""
     config = partial(
         tenure.cluster.raft.RaftConfig, compact_bytes=settings.compact_bytes, tail_bytes=settings.tail_bytes
     )
@@ -69,6 +73,6 @@ def applied_settings(settings: GroupSettings) -> Iterator[None]:
         stack.enter_context(patch.object(leader, "APPEND_MAX_ENTRIES", settings.append_entries))
         stack.enter_context(patch.object(batcher, "BATCH_MAX_OPS", settings.batch_ops))
         stack.enter_context(patch.object(batcher, "REQUESTS_QUEUED_MAX", settings.queue_max))
-        # At each start the engine looks through all attributes for replicated methods. There are none, and here are many starts.
+        # On every start, pysyncobj scans all attributes for replicated methods. There are none, so skip the slow scan.
         stack.enter_context(patch("pysyncobj.syncobj.dir", lambda _: [], create=True))
         yield

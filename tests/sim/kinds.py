@@ -1,4 +1,4 @@
-"""What a kind of fault and a kind of work is, for the registries (``registry``, ``rounds``)."""
+"""The types of the entries in the fault registry (``fault_registry``) and the workload registry (``work``)."""
 
 from __future__ import annotations
 
@@ -11,16 +11,19 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 Count = Callable[..., None]
-"""``count(name, node=None)``: a fault of this name begins, at this node."""
+"""A function ``count(name, node=None)`` that records the start of a fault and the node that it hits."""
 
 
 @dataclass(frozen=True)
 class Fault:
-    """Attributes:
-    names: under which it is counted; each is to be covered.
-    weight: how often it is drawn, among the weights of all.
-    play: does it, undoes it, and returns; what the run's end needs (all nodes up, all links whole) stands then, or after ``Faults.mend``.
-    on_nodes: those of the names that should have met a leader and a follower, not just anybody.
+    """A kind of fault.
+
+    Attributes:
+        names: the names under which the fault is counted. A campaign must cover each of them.
+        weight: the relative probability of choosing this fault.
+        play: injects the fault and undoes it. All nodes and links must work again afterwards, or at the latest after
+            ``Faults.repair``.
+        on_nodes: the names that must be covered for both a Raft leader and a follower.
     """
 
     names: tuple[str, ...]
@@ -31,7 +34,7 @@ class Fault:
 
 @dataclass(frozen=True)
 class Work:
-    """One round of a client: ``share`` of all rounds. It may raise what the coordinator's verbs raise."""
+    """One kind of client activity, chosen with the relative probability ``share``. It may raise coordinator errors."""
 
     name: str
     share: float

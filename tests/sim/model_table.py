@@ -1,4 +1,4 @@
-"""The readable model of the table in the place of the compiled one, so that a rule of it can be broken in a running system."""
+"""Substitute the Python model for the compiled lease table, so that a mutant can break its rules in a running group."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from tests.table.model import Model
 
 
 class ModelTable(Model):
-    """``LeaseTable``, as far as the server and the observer use it."""
+    """The model, extended with the parts of ``LeaseTable`` that the server and the observer use."""
 
     def __init__(self, *, seed: int = 0) -> None:
-        # The compiled table's hashing has a seed; here there is nothing to hash.
+        # The seed is for the compiled table's hash function, which the model does not have.
         del seed
         super().__init__()
 
@@ -73,8 +73,8 @@ class ModelTable(Model):
     def rows(self, name: bytes, now_ms: int) -> list[tuple[Any, ...]]:
         return model_views.rows(self, name, now_ms)
 
-    def leaver(self, name: bytes, now_ms: int) -> tuple[Any, ...] | None:
-        return model_views.leaver(self, name, now_ms)
+    def first_to_end(self, name: bytes, now_ms: int) -> tuple[Any, ...] | None:
+        return model_views.first_to_end(self, name, now_ms)
 
     def chain_length(self, name: bytes) -> int:
         return model_views.chain_length(self, name)
@@ -89,17 +89,17 @@ class ModelTable(Model):
 
 
 def table_of(model: type[Model]) -> type[ModelTable]:
-    """A table that follows this model's rules."""
+    """Return a table class that follows this model's rules."""
     return ModelTable if model is Model else type(model.__name__, (model, ModelTable), {})
 
 
 def fresh_table() -> Any:
-    """An empty table of the kind that servers are given now."""
+    """Return an empty table of the class that servers currently use."""
     return vars(context)["LeaseTable"]()
 
 
 @contextmanager
 def in_place(model: type[Model]) -> Iterator[None]:
-    """Servers, and the observer, that are made meanwhile have a table that follows this model's rules."""
+    """Give the servers and the observer created inside this context a table that follows this model's rules."""
     with patch.object(context, "LeaseTable", table_of(model)):
         yield

@@ -1,4 +1,4 @@
-"""``python -m tests.sim.mutant_search [NAME …]``: which seed is the first to show each mutant."""
+"""Find the first seed that detects each mutant: ``python -m tests.sim.mutant_search [NAME …]``."""
 
 from __future__ import annotations
 
@@ -45,11 +45,11 @@ WORK_OF = {
 
 
 class BrokenMutant(AssertionError):
-    """A mutant showed something else than the rule that it breaks: it may merely have crashed."""
+    """A mutant caused a different error than expected, so it may simply have crashed."""
 
 
 def shown(name: str, seed: int) -> str | None:
-    """What this seed shows under this mutant: type and text of what is raised, in one line; None: nothing."""
+    """Run a seed with this mutant, and return the exception as one ``"Type: message"`` line, or None."""
     try:
         with ALL[name]():
             run(seed, work=WORK_OF.get(name, "all"))
@@ -59,35 +59,37 @@ def shown(name: str, seed: int) -> str | None:
 
 
 def is_expected(name: str, text: str) -> bool:
-    """Whether this is the sign by which the mutant is known; of one that the simulation is not known to show, any violation."""
+    """Return whether this is the error expected for the mutant. For an unlisted mutant, any violation counts."""
     return re.match(FOUND_AT[name][1] if name in FOUND_AT else "Violation: ", text) is not None
 
 
 def first_seed(name: str, seeds: int = SEEDS_MAX, first: int = 0) -> tuple[int, str] | None:
-    """The first seed that shows the mutant, and what it shows; None: none does.
+    """Return the first seed that detects the mutant and its error, or None if no seed does.
 
     Raises:
-        BrokenMutant: something else was shown.
+        BrokenMutant: a seed failed with an unexpected error.
     """
     for seed in range(first, first + seeds):
         text = shown(name, seed)
         if text is not None:
             if not is_expected(name, text):
                 raise BrokenMutant(
-                    f"{name!r} shows at seed {seed} what is not its sign in tests/sim/known_mutants.py: {text}"
+                    f"{name!r} fails at seed {seed} with an error not listed in tests/sim/known_mutants.py: {text}"
                 )
             return seed, text
     return None
 
 
 def work(job: dict[str, Any]) -> str | None:
-    """In a child: one seed under one mutant."""
+    """Run one seed with one mutant in a child process."""
     logging.disable(logging.CRITICAL)
     return shown(job["name"], job["seed"])
 
 
-def hunt(names: list[str], seeds: int, cores: int) -> Iterator[tuple[str, tuple[int, str] | None]]:
-    """Each mutant once: as soon as it is found, or at the end. All mutants get their first seeds before any gets more."""
+def search(names: list[str], seeds: int, cores: int) -> Iterator[tuple[str, tuple[int, str] | None]]:
+    """Yield each mutant when it is detected, and the undetected ones last. Each seed is tried on all
+    mutants in turn.
+    """
     left = dict.fromkeys(names)
     jobs = ({"name": name, "seed": seed} for seed in range(seeds) for name in names if name in left)
     pool = worker_pool.WorkerPool(worker_pool.command_of("tests.sim.mutant_search", "work"), cores, SEED_LIMIT_S)
@@ -107,14 +109,14 @@ def hunt(names: list[str], seeds: int, cores: int) -> Iterator[tuple[str, tuple[
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.mutant_search", description=__doc__)
     parser.add_argument(
-        "names", nargs="*", help="mutants; parts of their names are enough (default: all that the simulation can show)"
+        "names", nargs="*", help="mutant names or parts of them (default: all that the simulation can detect)"
     )
     parser.add_argument("--seeds", type=int, default=SEEDS_MAX)
     parser.add_argument("--cores", type=int, default=2)
     args = parser.parse_args()
     names = [name for name in ALL if any(part in name for part in args.names)] if args.names else list(FOUND_AT)
     wrong = 0
-    for name, found in hunt(names, args.seeds, args.cores):
+    for name, found in search(names, args.seeds, args.cores):
         good = found is not None and is_expected(name, found[1])
         wrong += not good
         what = "not found" if found is None else f"{'' if good else 'BROKEN, '}seed {found[0]}: {found[1][:220]}"

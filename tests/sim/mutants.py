@@ -1,6 +1,6 @@
-"""Rules of the design, each broken in the running code, to see whether the simulation would notice.
+"""Mutants that each break one design rule in the running code, to check that the simulation detects it.
 
-Mutants of the raft node are in ``mutants_raft``.
+The mutants of the Raft node are in ``mutants_raft``.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Mutant = Callable[[], AbstractContextManager[object]]
 
 
 def replaced(owner: Any, name: str, make: Callable[[Any], Any]) -> Mutant:
-    """``make`` gets what stands there, and gives what shall stand there instead."""
+    """Return a mutant that replaces the attribute ``name`` of ``owner`` with ``make(original)``."""
 
     @contextmanager
     def broken() -> Iterator[None]:
@@ -48,7 +48,7 @@ def replaced(owner: Any, name: str, make: Callable[[Any], Any]) -> Mutant:
 
 
 class BaseTakenEarly(ClusterClock):
-    """The base is what was applied when this node was elected, not what it had applied before its own epoch entry."""
+    """Bases cluster time on the state at the election, instead of the state just before the leader's epoch entry."""
 
     elected: tuple[int, float] | None = None
 
@@ -83,7 +83,7 @@ class BaseRenewed(ClusterClock):
 
 @contextmanager
 def epoch_entry_is_a_base() -> Iterator[None]:
-    """Every node takes the moment at which it applied an epoch entry, its own or another's, for that of the batch before it."""
+    """Make every node treat the moment it applied an epoch entry as the moment it applied the preceding batch."""
     apply, opened = Server.apply, Server._open
 
     def applying(self: Any, index: int, term: int, command: bytes) -> None:
@@ -106,28 +106,28 @@ def deadline_without_drift_and_margin() -> Iterator[None]:
         yield
 
 
-def _by_what_was_applied(stock: Any) -> Any:
-    """What is sealed is stamped as ever."""
+def _by_what_was_applied(original: Any) -> Any:
+    """Judge expiry by the time of the last applied batch. New batches still get the correct time."""
 
     def bind(self: Any, log: Any) -> None:
-        stock(self, log)
+        original(self, log)
         self.cluster_clock.stamp = lambda: self.table.time_ms
 
     return bind
 
 
-def _by_the_wall(stock: type[ClusterClock]) -> Callable[[Any], ClusterClock]:
-    return lambda clock: stock(clock.__self__.wall)
+def _by_the_wall(original: type[ClusterClock]) -> Callable[[Any], ClusterClock]:
+    return lambda clock: original(clock.__self__.wall)
 
 
-def _from_receipt(stock: Any) -> Any:
+def _from_receipt(original: Any) -> Any:
     def replied(self: Any, wire: Any, call: Any, answer: Any, base: float) -> None:
-        stock(self, wire, call, answer, self._env.clock())
+        original(self, wire, call, answer, self._env.clock())
 
     return replied
 
 
-def _from_last_frame(stock: Any) -> Any:
+def _from_last_frame(original: Any) -> Any:
     def heard(self: Any, heard: Any, rid: int, own: float) -> float:
         last: float = self._sent._times[-1]
         return max(own, last)
@@ -149,7 +149,7 @@ class NoEpochCheck(Model):
 
 
 class ExpiryBySweep(LiveUntilSwept):
-    """Only a tick sweeps, and what was not swept is live."""
+    """Removes expired leases only on a tick, and treats them as valid until then."""
 
     def answers(self, data: bytes) -> list[list[Any]]:
         self.ticks = [10] in self.readable(data, 1) if len(data) > HEADER.size else False
@@ -164,14 +164,14 @@ class ExpiryBySweep(LiveUntilSwept):
 
 
 class AnyToken(Model):
-    """Whoever names the lease may end or extend it."""
+    """Lets any client release or extend a lease, whatever token it presents."""
 
     def holder(self, acq_id: bytes, name: bytes, token: int) -> Lease | None:
         return next(iter(self.occupants(name)), None)
 
 
 class RetryWithoutRemaining(Model):
-    """Who asks again is told the whole lease time, not what is left of it."""
+    """Replies to a retried request with the full lease time instead of the remaining time."""
 
     def obtain(self, names: list[bytes], terms: Terms) -> list[Any]:
         answer = super().obtain(names, terms)
@@ -183,8 +183,8 @@ class RetryWithoutRemaining(Model):
         return answer
 
 
-class TokensFromTheLiving(Model):
-    """After a restart from a snapshot the next token is the one after the largest that is still there."""
+class TokensReusedAfterRestore(Model):
+    """After restoring a snapshot, continues from the largest token still in use instead of the largest ever issued."""
 
     def restore(self, data: bytes) -> None:
         super().restore(data)
@@ -193,13 +193,13 @@ class TokensFromTheLiving(Model):
 
 @contextmanager
 def late_batches() -> Iterator[None]:
-    """Whoever is elected proposes, after its epoch entry, once more what it had sealed last in an earlier reign. It breaks no rule."""
+    """Make a re-elected Raft leader propose its last batch again after its epoch entry. This breaks no rule."""
     seal, propose_epoch = Batcher._seal, Server._propose_epoch
 
     def sealing(self: Any) -> None:
         seal(self)
-        if self._flying is not None:
-            self.late = self._flying.batch
+        if self._in_flight is not None:
+            self.late = self._in_flight.batch
 
     def proposing(self: Any, term: int) -> None:
         propose_epoch(self, term)
@@ -213,7 +213,7 @@ def late_batches() -> Iterator[None]:
 
 @contextmanager
 def no_epoch_check() -> Iterator[None]:
-    """Alone it would not show, since a server that is told of the end of its reign seals nothing more."""
+    """Remove the epoch check and inject late batches, because a deposed server would otherwise never send any."""
     with in_place(NoEpochCheck), late_batches():
         yield
 
@@ -225,28 +225,28 @@ def _table(model: type[Model]) -> Mutant:
 # The server.
 
 
-def _any_epoch(stock: Any) -> Any:
+def _any_epoch(original: Any) -> Any:
     def answer(self: Any, session: Any, rid: int, epoch: int, operation: list[Any]) -> bytes | None:
-        result: bytes | None = stock(self, session, rid, self._context.batcher.queue.epoch or epoch, operation)
+        result: bytes | None = original(self, session, rid, self._context.batcher.queue.epoch or epoch, operation)
         return result
 
     return answer
 
 
-def _replaced_is_heard(stock: Any) -> Any:
+def _replaced_is_heard(original: Any) -> Any:
     def add(self: Any, connection: Any) -> None:
         self._by_client.pop(connection.hello.incarnation, None)
-        stock(self, connection)
+        original(self, connection)
 
     return add
 
 
-def _queue_outlives_reign(stock: Any) -> Any:
+def _queue_kept_after_stepdown(original: Any) -> Any:
     def close(self: Any, queued: bytes, flying: bytes) -> None:
         self.queue.epoch = 0
-        sealed, self._flying = self._flying, None
+        sealed, self._in_flight = self._in_flight, None
         if sealed is not None:
-            self._hand_out(sealed.refuse(flying))
+            self._dispatch_replies(sealed.refuse(flying))
 
     return close
 
@@ -266,7 +266,7 @@ def unsealed_is_kept() -> Iterator[None]:
         yield
 
 
-def _from_memory(stock: Any) -> Any:
+def _from_memory(original: Any) -> Any:
     def after_log(self: Any, number: int, rid: int, read: Callable[[], bytes | None]) -> None:
         said = read()
         if said is not None:
@@ -275,11 +275,11 @@ def _from_memory(stock: Any) -> Any:
     return after_log
 
 
-def _also_in_a_handover(stock: Any) -> Any:
+def _also_in_a_handover(original: Any) -> Any:
     def has_fresh_majority(self: Any) -> bool:
         trusted, self.trusted = self.trusted, True
         try:
-            fresh: bool = stock(self)
+            fresh: bool = original(self)
             return fresh
         finally:
             self.trusted = trusted
@@ -287,9 +287,9 @@ def _also_in_a_handover(stock: Any) -> Any:
     return has_fresh_majority
 
 
-def _before_its_epoch(stock: Any) -> Any:
+def _before_its_epoch(original: Any) -> Any:
     def propose_epoch(self: Any, term: int) -> None:
-        stock(self, term)
+        original(self, term)
         if self._opening == term and self.table.epoch:
             self._open(term)
             self._opening = term
@@ -305,7 +305,7 @@ def restore_without_the_wait() -> Iterator[None]:
 
 MUTANTS: dict[str, Mutant] = {
     "clock base taken early": base_taken_early,
-    "clock base renewed at every batch": replaced(context_module, "ClusterClock", lambda stock: BaseRenewed),
+    "clock base renewed at every batch": replaced(context_module, "ClusterClock", lambda original: BaseRenewed),
     "epoch entry taken for a base": epoch_entry_is_a_base,
     "wall-clock expiry": replaced(context_module, "ClusterClock", _by_the_wall),
     "deadline counted from the receipt": replaced(LeaderLink, "replied", _from_receipt),
@@ -317,14 +317,14 @@ MUTANTS: dict[str, Mutant] = {
     "expiry judged by the sweep": _table(ExpiryBySweep),
     "stale token accepted": _table(AnyToken),
     "retry answered without remaining": _table(RetryWithoutRemaining),
-    "tokens used again after a restart": _table(TokensFromTheLiving),
+    "tokens used again after a restart": _table(TokensReusedAfterRestore),
     "requests of another epoch accepted": replaced(RequestHandler, "_answer", _any_epoch),
     "replaced connection heard": replaced(ClientConnections, "add", _replaced_is_heard),
     "unsealed requests of a gone connection kept": unsealed_is_kept,
-    "queue kept after the reign": replaced(Batcher, "close", _queue_outlives_reign),
-    "waiter proposed unheard": replaced(WaitHandler, "alive", lambda stock: lambda self, waiter: True),
+    "queue kept after the reign": replaced(Batcher, "close", _queue_kept_after_stepdown),
+    "waiter proposed unheard": replaced(WaitHandler, "alive", lambda original: lambda self, waiter: True),
     "answers from memory without a fresh majority": replaced(
-        Replication, "has_fresh_majority", lambda stock: lambda self: self.leads
+        Replication, "has_fresh_majority", lambda original: lambda self: self.leads
     ),
     "answers from memory in a handover": replaced(Replication, "has_fresh_majority", _also_in_a_handover),
     "liveness judged by the last applied time": replaced(Server, "bind", _by_what_was_applied),

@@ -1,4 +1,4 @@
-"""Rules of candidates (F4, F5), each broken in the running code; see ``mutants``."""
+"""Mutants that break the rules for candidates (F4, F5). See ``mutants``."""
 
 from __future__ import annotations
 

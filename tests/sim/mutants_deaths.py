@@ -1,7 +1,4 @@
-"""The rule about dead processes, each part broken, in the model or in the running code; see ``mutants``.
-
-Knows: where each part stands. Must not know: how a mistake is found.
-"""
+"""Mutants that break the handling of dead processes, in the workload or in the server. See ``mutants``."""
 
 from __future__ import annotations
 
@@ -12,37 +9,37 @@ from tenure.cluster.server.connections import ClientConnections
 from tenure.cluster.server.handlers import EndedClientHandler
 from tests.sim import work_deaths
 from tests.sim.mutants import Mutant, replaced
-from tests.sim.work_deaths import Mortal
+from tests.sim.work_deaths import DoomedWorker
 
 
-def _at_once(stock: Any) -> Any:
-    """The search begins before the log has applied what the dead process had sent."""
+def _at_once(original: Any) -> Any:
+    """Look for a dead client's leases before its last requests have been applied."""
     return lambda self, client, rid, client_id: self._search(client.number, rid, client_id, b"", 0)
 
 
-def _still_served(stock: Any) -> Any:
-    """The connection stays, and what comes on it is served."""
+def _still_served(original: Any) -> Any:
+    """Keep a dead client's connection open and continue to serve its requests."""
 
     def drop(self: Any, client_id: bytes, reason: str = "") -> None:
         if reason:
-            stock(self, client_id, reason)
+            original(self, client_id, reason)
 
     return drop
 
 
-def _any_key(stock: Any) -> Any:
+def _any_key(original: Any) -> Any:
     return lambda self, boot_key: self._end_term(self._engine.term)
 
 
 MUTANTS: dict[str, Mutant] = {
     "closed connection taken for a death": replaced(
-        Mortal, "may_be_reported_at", lambda stock: lambda self: self.silent_at
+        DoomedWorker, "may_be_reported_at", lambda original: lambda self: self.silent_at
     ),
     "children of a dead process forgotten": replaced(
-        Mortal, "may_be_reported_at", lambda stock: lambda self: self.died_at
+        DoomedWorker, "may_be_reported_at", lambda original: lambda self: self.died_at
     ),
     "leases of the dead ended before their last requests": replaced(EndedClientHandler, "end", _at_once),
     "requests of the dead still served": replaced(ClientConnections, "drop_client", _still_served),
-    "living node reported as dead": replaced(work_deaths, "has_ended", lambda stock: lambda node, process: True),
+    "living node reported as dead": replaced(work_deaths, "has_ended", lambda original: lambda node, process: True),
     "any node's end taken for the leader's": replaced(Elections, "node_ended", _any_key),
 }

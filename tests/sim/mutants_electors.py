@@ -1,4 +1,4 @@
-"""Rules of electors, each broken in the running code; see ``mutants``."""
+"""Mutants that break the rules for electors. See ``mutants``."""
 
 from __future__ import annotations
 
@@ -9,30 +9,30 @@ from tenure.electors import cancellation as _cancellation
 from tests.sim.mutants import Mutant, replaced
 
 
-def _only_signalled(stock: Any) -> Any:
-    """The action is left to find out by itself."""
+def _only_signalled(original: Any) -> Any:
+    """Do not cancel the action when its lease is lost."""
 
-    async def attend(run: Any, lease: Any, task: Any, *, cancels: bool) -> None:
-        await stock(run, lease, task, cancels=False)
+    async def wait_for_work(run: Any, lease: Any, task: Any, *, cancels: bool) -> None:
+        await original(run, lease, task, cancels=False)
 
-    return attend
+    return wait_for_work
 
 
-def _not_waited_for(stock: Any) -> Any:
-    """Whoever is given up ends at once; what its action still does is nobody's affair."""
+def _not_waited_for(original: Any) -> Any:
+    """Return immediately when the call is cancelled, without waiting for the action to finish."""
 
-    async def attend(run: Any, lease: Any, task: Any, *, cancels: bool) -> None:
-        attending = asyncio.ensure_future(stock(run, lease, task, cancels=cancels))
+    async def wait_for_work(run: Any, lease: Any, task: Any, *, cancels: bool) -> None:
+        attending = asyncio.ensure_future(original(run, lease, task, cancels=cancels))
         try:
             await asyncio.shield(attending)
         except asyncio.CancelledError as error:
             run.gave_up(error)
             task.cancel()
 
-    return attend
+    return wait_for_work
 
 
 MUTANTS: dict[str, Mutant] = {
-    "action not cancelled when its lease is lost": replaced(_cancellation, "attend", _only_signalled),
-    "released before the action has ended": replaced(_cancellation, "attend", _not_waited_for),
+    "action not cancelled when its lease is lost": replaced(_cancellation, "wait_for_work", _only_signalled),
+    "released before the action has ended": replaced(_cancellation, "wait_for_work", _not_waited_for),
 }

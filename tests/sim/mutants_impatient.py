@@ -1,4 +1,4 @@
-"""What is left of an acquisition that nobody wants any more, broken in the running code; see ``mutants``."""
+"""A mutant that breaks the cleanup after a cancelled acquire request. See ``mutants``."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from tenure.cluster.client.acquire import AcquireRequest, Phase
 from tests.sim.mutants import Mutant, replaced
 
 
-def _forgotten(stock: Any) -> Any:
-    """Whoever gives up leaves what it may be granted to run out by itself."""
+def _forgotten(original: Any) -> Any:
+    """Do not notify the server of a cancelled request, so that a late grant is never released."""
 
     def abandon(attempt: AcquireRequest) -> None:
         attempt.phase = Phase.OVER

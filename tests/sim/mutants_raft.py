@@ -1,4 +1,4 @@
-"""Mistakes in the raft node and the storage: rules of the design that are broken, and hazards of pysyncobj that are let in."""
+"""Mutants of the Raft node and its storage, which break a design rule or disable a fix for a pysyncobj hazard."""
 
 from __future__ import annotations
 
@@ -23,35 +23,35 @@ from tests.sim.mutants import Mutant, replaced
 # Members and votes.
 
 
-def _yes(stock: Any) -> Any:
+def _yes(original: Any) -> Any:
     return lambda self, *args: True
 
 
 @contextmanager
 def wiped_votes() -> Iterator[None]:
-    with patch.object(Members, "may_vote", _yes(None)), patch.object(Members, "may_stand", _yes(None)):
+    with patch.object(Members, "may_vote", _yes(None)), patch.object(Members, "may_campaign", _yes(None)):
         yield
 
 
-def _still_the_same(stock: Any) -> Any:
+def _still_the_same(original: Any) -> Any:
     def connected(self: Any, peer: Any, hello: Any) -> None:
         peer.hello = hello if peer.hello is not None else None
-        stock(self, peer, hello)
+        original(self, peer, hello)
 
     return connected
 
 
 @contextmanager
 def earlier_ones_counted() -> Iterator[None]:
-    """Two rules stand against it: another incarnation has no acknowledgements, and none of an earlier connection counts."""
+    """Count the acknowledgements that a node sent before it was wiped, by disabling both checks that prevent it."""
     with replaced(RaftNode, "_connected", _still_the_same)(), without("asksanew").installed():
         yield
 
 
-def _forgets_its_start(stock: Any) -> Any:
+def _forgets_its_start(original: Any) -> Any:
     def start(self: Any) -> None:
-        stock(self)
-        self.heard_at = self._began_at = self._still_until = -inf
+        original(self)
+        self.heard_at = self._began_at = self._quiet_until = -inf
 
     return start
 
@@ -59,14 +59,14 @@ def _forgets_its_start(stock: Any) -> Any:
 # Disks.
 
 
-def _unsynced(stock: Any) -> Any:
+def _unsynced(original: Any) -> Any:
     def open_files(env: Any, disk: Any, directory: str, synced: bool, segment_bytes: int) -> Any:
-        return stock(env, disk, directory, False, segment_bytes)
+        return original(env, disk, directory, False, segment_bytes)
 
     return open_files
 
 
-def _answers_first(stock: Any) -> Any:
+def _answers_first(original: Any) -> Any:
     def acknowledge(self: Any, peer: Any, term: int, sent: float, index: int) -> None:
         self.answer(peer, sent, index, True)
         self._journal.sync(lambda: None)
@@ -74,7 +74,7 @@ def _answers_first(stock: Any) -> Any:
     return acknowledge
 
 
-def _counts_what_is_not_durable(stock: Any) -> Any:
+def _counts_what_is_not_durable(original: Any) -> Any:
     def commit(self: Any) -> None:
         if self._engine.role != LEADER or self._runtime.stopped:
             return
@@ -90,7 +90,7 @@ def _counts_what_is_not_durable(stock: Any) -> Any:
     return commit
 
 
-def _meta_unsynced(stock: Any) -> Any:
+def _meta_unsynced(original: Any) -> Any:
     def write(disk: Any, data: bytes) -> None:
         file = disk.open(meta.NEW, create=True)
         file.truncate(0)
@@ -104,17 +104,17 @@ def _meta_unsynced(stock: Any) -> Any:
 # Applying.
 
 
-def _twice(stock: Any) -> Any:
+def _twice(original: Any) -> Any:
     def hand_over(self: Any, index: int, term: int, command: bytes) -> None:
-        stock(self, index, term, command)
-        stock(self, index, term, command)
+        original(self, index, term, command)
+        original(self, index, term, command)
 
     return hand_over
 
 
-def _last_one_again(stock: Any) -> Any:
+def _last_one_again(original: Any) -> Any:
     def restore(runtime: Any) -> Any:
-        index, members = stock(runtime)
+        index, members = original(runtime)
         return index - 1, members
 
     return restore

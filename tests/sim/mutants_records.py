@@ -1,4 +1,4 @@
-"""Rules of records (I10, linearizable reads), each broken in the running code; see ``mutants``."""
+"""Mutants that break the rules for records (I10 and linearizable reads). See ``mutants``."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from tests.sim.mutants import Mutant, replaced
 from tests.table.mutants_records import NobodysWriteIsLetIn, RetryIsAppliedAgain, TokenUnchecked
 
 
-def _another_id(stock: Any) -> Any:
-    """Each frame of a write is a write of its own."""
+def _another_id(original: Any) -> Any:
+    """Give every retry of a write a new id, so that the server sees separate writes."""
 
     def operation(self: Any, now: float) -> Any:
-        code, _, *rest = stock(self, now)
+        code, _, *rest = original(self, now)
         return (code, self._dispatcher.new_id(), *rest)
 
     return operation
 
 
-def _at_once(stock: Any) -> Any:
-    """Whoever once was the raft leader answers from memory."""
+def _at_once(original: Any) -> Any:
+    """Serve record reads from memory without confirming that the node is still the Raft leader."""
     return lambda self, client, rid, key: self._record(client, key)
 
 
@@ -34,4 +34,4 @@ MUTANTS: dict[str, Mutant] = {
     "record read without a fresh majority": replaced(RecordHandler, "get", _at_once),
 }
 WORK_OF: dict[str, str] = dict.fromkeys(list(MUTANTS)[2:], "records")
-"""Which take runs whose clients do nothing else."""
+"""The mutants that are only detected by the ``records`` workload."""

@@ -1,4 +1,4 @@
-"""A node process on a simulated host, started and ended many times, and watched."""
+"""A node process on a simulated host, which can be crashed and restarted and which reports to the observer."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ HEARD_SLACK_S = 0.1
 
 
 class SimNode:
-    """Restarted by its supervisor when it stops by itself."""
+    """A simulated node. If it stops itself, it is restarted as a process supervisor would do."""
 
     def __init__(self, world: World, host: Host, config: NodeConfig) -> None:
         self.world = world
@@ -54,7 +54,7 @@ class SimNode:
         life = self.host.life
         node = await Node.start(self.host.env(), self.config, self._stopped_itself)
         if life != self.host.life:
-            # It died while it started.
+            # The host crashed while the node was starting.
             return
         self.node = node
         self.world.observer.has_state(self.name)
@@ -65,23 +65,23 @@ class SimNode:
         self.host.crash(power=power)
 
     def wipe(self) -> None:
-        """It comes back without its data."""
+        """Crash the node and erase its data."""
         self.crash()
         self.host.disks.clear()
 
     def _stopped_itself(self, why: str) -> None:
         self.fatal = why
         self.world.counts["stopped itself: " + why.partition(":")[0].partition("by index")[0][:40]] += 1
-        if self.leaving and "was removed from its raft group" in why:
+        if self.leaving and "was removed from its Raft group" in why:
             self.world.loop.call_soon(self.crash)
             return
-        # What stops a node in a sound system is its disk.
+        # A disk failure is the only other valid reason for a node to stop itself.
         if not self.host.disk_faulty:
             self.world.fail(Violation(f"{self.name} stopped itself: {why}"))
         self.world.loop.call_soon(self.crash)
         self.world.loop.call_later(RESTART_S, self.world.restart, self)
 
-    # Looking on.
+    # Hooks for the observer.
 
     def _watch(self, node: Node, life: int) -> None:
         server, raft, waiting = node.server, node.raft, node.server.waits
@@ -97,7 +97,7 @@ class SimNode:
             restore(state)
             self.world.observer.has_state(self.name)
             if (server.table.time_ms, server.table.epoch) < before:
-                self.world.fail(Violation(f"{self.name}: a snapshot moved it back from {before} (I3)"))
+                self.world.fail(Violation(f"{self.name}: a snapshot rolled its state back from {before} (I3)"))
 
         def role_changed(leading: bool, term: int, leader: str | None) -> None:
             if leading:
@@ -127,8 +127,11 @@ class SimNode:
             raise
 
     def _elected(self, term: int) -> None:
-        """Nobody of an earlier term may answer from memory any more. One of a later term may: this election was won too late, by a vote
-        that was long under way, and its winner commits nothing."""
+        """Check that no Raft leader of an earlier term can still answer from memory.
+
+        A leader of a later term may do so. In that case this election was won with a delayed vote, and its winner
+        cannot commit anything.
+        """
         self.world.observer.elected(self.name, term)
         for other in self.world.nodes:
             if other is self or other.node is None or other.raft.term > term:
@@ -137,16 +140,16 @@ class SimNode:
                 raise Violation(f"{self.name} leads in term {term} while {other.name} may still answer from memory")
 
     def _heard(self, operation: list[Any]) -> None:
-        """A waiter is proposed: its client must have been heard of late."""
+        """Check that the node has recently heard from the client of a waiter that it proposes."""
         client = operation[7].decode()
         heard_at = self.world.network.heard.get((client, self.name), 0.0)
         silent_s = self.world.loop.time() - heard_at
         if silent_s > WAITER_UNHEARD_S * 1.01 + HEARD_SLACK_S:
-            raise Violation(f"{self.name} proposes a waiter of {client}, which it has not heard for {silent_s:.2f} s")
+            raise Violation(f"{self.name} proposes a waiter of {client}, which has been silent for {silent_s:.2f} s")
 
 
 async def restarted(node: SimNode) -> None:
-    """Start it if it is down. A disk that refuses is tried again later."""
+    """Start the node if it is down. If its disk is failing, the node stays down until a later call."""
     if node.up:
         return
     try:

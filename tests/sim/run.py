@@ -1,4 +1,4 @@
-"""One seed, from start to verdict."""
+"""Run the simulation for one seed and check the result."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from tests.sim.world import World
 
 TASKS_PER_WORKER = 3
 WORK_ENDS_S = 60.0
-"""The longest wait, and a job that holds its lease for long."""
+"""Long enough for the longest wait plus the longest time that a client holds a lease."""
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """What one run showed. Equal seeds give equal verdicts."""
+    """The result of one run. The same seed always gives the same result."""
 
     seed: int
     seconds: float
@@ -42,11 +42,16 @@ def run(
     *,
     history: Path | None = None,
     durability: Durability = "fsync",
-    weather: Callable[[World], Faults] = Faults,
+    injector: Callable[[World], Faults] = Faults,
     work: str = "all",
 ) -> Verdict:
-    """Play one seed. ``nodes`` 0: as the seed says. ``history``: where to write down what clients saw, if the run fails. ``weather``: other
-    faults than those that are drawn from the seed. ``work``: what the clients do, one of ``rounds.WORKS``.
+    """Run the simulation for one seed.
+
+    Args:
+        nodes: the group size, or 0 to let the seed choose it.
+        history: where to save the clients' history if the run fails.
+        weather: creates the fault injector. The default injects random faults.
+        work: the client workload, a key of ``work.WORKS``.
 
     Raises:
         Violation: an invariant does not hold, or the system does not recover.
@@ -56,16 +61,16 @@ def run(
     with applied_settings(settings), _no_collection():
         world = World(rng, settings, workers, durability, work)
         try:
-            world.loop.run_until_complete(_play(world, weather(world), seconds))
+            world.loop.run_until_complete(_play(world, injector(world), seconds))
             world.raise_failure()
-            objections = check(world.history.events)
-            if objections:
-                raise Violation("the history is not one of a lease service: " + "; ".join(objections[:5]))
+            violations = check(world.history.events)
+            if violations:
+                raise Violation("the history is invalid: " + "; ".join(violations[:5]))
             return Verdict(seed, world.loop.time(), world.counts + world.observer.counts, world.observer.fingerprint())
         except Exception as failure:
             if history is not None:
                 recorder.save(world.history.events, history)
-            # What was seen first is the cause; a node that met it stopped, and all else followed.
+            # Report the first violation, because it stops a node and later errors are only consequences.
             if world.failure is not None and failure is not world.failure:
                 raise world.failure from failure
             raise
@@ -75,8 +80,11 @@ def run(
 
 @contextmanager
 def _no_collection() -> Iterator[None]:
-    """Collecting garbage takes a tenth of the time of a run, and one run leaves little: it is done afterwards, unless the process does
-    without it altogether. And when it comes is then the same in every run of a seed."""
+    """Defer garbage collection until the end of the run.
+
+    Collecting takes about a tenth of the run time, and one run creates little garbage. Deferring it also means that
+    finalizers run at the same point every time a seed is run.
+    """
     collects = gc.isenabled()
     gc.disable()
     try:
@@ -87,13 +95,13 @@ def _no_collection() -> Iterator[None]:
             gc.collect()
 
 
-async def _all_told(working: Sequence[asyncio.Future[None]]) -> None:
-    """Liveness: whoever still waits is served or told."""
+async def _wait_for_clients(working: Sequence[asyncio.Future[None]]) -> None:
+    """Check liveness: every pending call must return or raise."""
     done, late = await asyncio.wait(working, timeout=WORK_ENDS_S)
     for task in done:
         task.result()
     if late:
-        raise Violation(f"{len(late)} clients were neither served nor told {WORK_ENDS_S:g} s after the last fault")
+        raise Violation(f"{len(late)} clients are still waiting for a reply {WORK_ENDS_S:g} s after the last fault")
 
 
 async def _play(world: World, faults: Faults, seconds: float) -> None:
@@ -102,10 +110,10 @@ async def _play(world: World, faults: Faults, seconds: float) -> None:
     working = [asyncio.ensure_future(worker.work(until)) for worker in world.workers for _ in range(TASKS_PER_WORKER)]
     try:
         await faults.run(until)
-        await faults.mend()
-        await _all_told(working)
+        await faults.repair()
+        await _wait_for_clients(working)
         await world.settle()
-        await world.serve_everybody()
+        await world.check_liveness()
     finally:
         for task in working:
             task.cancel()

@@ -1,4 +1,4 @@
-"""Faults of several steps, each made to bring about one situation that chance brings too seldom."""
+"""Multi-step faults that each create a situation that random faults would rarely produce."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def find_leader(world: World, within_s: float) -> SimNode | None:
 
 
 async def _hand_to(world: World, target: SimNode) -> bool:
-    """Make it the raft leader, if it can be."""
+    """Try to make ``target`` the Raft leader, and return whether that worked."""
     for _ in range(5):
         leader = await find_leader(world, 1.0)
         if leader is target:
@@ -40,7 +40,7 @@ async def _hand_to(world: World, target: SimNode) -> bool:
 
 
 async def sleeping_requests(world: World, count: Count) -> None:
-    """What a client has sent sleeps before a node that loses leadership, gets it back, and only then reads it."""
+    """Hold back a client's requests until the node has lost the Raft leadership and regained it."""
     first = await find_leader(world, 1.0)
     if first is None:
         return
@@ -57,9 +57,9 @@ async def sleeping_requests(world: World, count: Count) -> None:
 
 
 async def deposed_leader(world: World, count: Count) -> None:
-    """A leader is cut off from its peers with all it has under way; another reigns, or two do; then it is back, and may lead again.
+    """Partition the Raft leader with messages in flight, let another node take over, then try to re-elect it.
 
-    Answers to it are held up meanwhile, and one of the others may be held up while the second one reigns.
+    Replies to the old leader are delayed meanwhile, and those of one node only arrive after the re-election.
     """
     first = await find_leader(world, 1.0)
     if first is None:
@@ -100,7 +100,7 @@ async def cut_for(world: World, pairs: list[tuple[str, str]], seconds: float) ->
 
 
 async def split_reign(world: World, count: Count) -> None:
-    """A leader is left with one client, which asks it all the time; the others go on with another leader."""
+    """Isolate the Raft leader with one client that keeps sending requests, while the others elect a new leader."""
     first = await find_leader(world, 1.0)
     if first is None:
         return
@@ -110,32 +110,32 @@ async def split_reign(world: World, count: Count) -> None:
     cutting = asyncio.ensure_future(cut_for(world, both_ways([first.name], away), 1.0))
     asking = []
     while not cutting.done():
-        asking += [asyncio.ensure_future(asker.look_around(name)) for name in NAMES]
+        asking += [asyncio.ensure_future(asker.probe(name)) for name in NAMES]
         await asyncio.sleep(0.03)
     await asyncio.gather(*asking)
 
 
-def _stands_in(node: SimNode) -> float:
-    """So many seconds until a node wants to be elected, by its own clock."""
+def _election_due_in(node: SimNode) -> float:
+    """Return the seconds until a node's election timeout expires, by its own clock."""
     return float(node.raft._engine.election_deadline - node.raft._runtime.clock())
 
 
 async def quick_restart(world: World, count: Count) -> None:
-    """A follower that has just answered its leader starts again at once, and hears only of somebody who wants to be elected."""
+    """Restart followers that have just acknowledged the Raft leader, so that they then hear only from a candidate."""
     first = await find_leader(world, 1.0)
     others = [node for node in world.nodes if node is not first and node.up]
     if first is None or len(others) < len(world.nodes) - 1:
         return
     count("quick restart", first)
     wants, *rest = world.rng.sample(others, len(others))
-    # Nothing is written meanwhile, or the one who wants to be elected would lack it.
+    # Block writes meanwhile, because the candidate's log would otherwise fall behind.
     workers = [worker.name for worker in world.workers]
     quiet = asyncio.ensure_future(cut_for(world, both_ways([node.name for node in world.nodes], workers), 1.6))
     await asyncio.sleep(0.1)
     apart = asyncio.ensure_future(cut_for(world, both_ways([first.name], [wants.name]), 1.5))
     await asyncio.sleep(world.rng.uniform(0.5, 0.9))
     for _ in range(100):
-        if not wants.up or _stands_in(wants) < world.rng.uniform(0.1, 0.3):
+        if not wants.up or _election_due_in(wants) < world.rng.uniform(0.1, 0.3):
             break
         await asyncio.sleep(0.005)
     for node in rest:
@@ -148,7 +148,7 @@ async def quick_restart(world: World, count: Count) -> None:
 
 
 async def power_under_stall(world: World, count: Count) -> None:
-    """The disks of some nodes stand still, and then the power of all is gone."""
+    """Stall the disks of some nodes, then cut the power to all nodes."""
     count("power cut under a stall", world.leader())
     slow = world.rng.sample(world.nodes, world.rng.randint(1, len(world.nodes)))
     for node in slow:
@@ -164,7 +164,10 @@ async def power_under_stall(world: World, count: Count) -> None:
 
 
 async def wiped_and_alone(world: World, count: Count) -> None:
-    """A minority misses what the others commit; of those one is wiped, and the rest are gone: whoever is left must not elect."""
+    """Leave only nodes that lack committed entries running, which must then not elect a leader.
+
+    A minority is partitioned while the others commit. Then one of the others is wiped and the rest are crashed.
+    """
     first = await find_leader(world, 1.0)
     if first is None or not world.whole:
         return
@@ -193,12 +196,15 @@ FAULTS: tuple[Fault, ...] = (
     Fault(("power cut under a stall",), 1, power_under_stall),
     Fault(("wiped and alone",), 1, wiped_and_alone),
 )
-"""Those that may come beside other faults."""
+"""The faults that may run concurrently with other faults."""
 
 
 async def calm(world: World, count: Count, *, pause: bool) -> None:
-    """All is well but one node, which is then back. A follower must not depose the leader by it; a leader that is cut off must notice."""
-    if not await _all_is_well(world):
+    """Pause or partition a single node of a healthy group.
+
+    A follower that comes back must not depose the Raft leader, and a Raft leader that is partitioned must step down.
+    """
+    if not await _is_stable(world):
         return
     leader = world.leader()
     assert leader is not None
@@ -210,14 +216,14 @@ async def calm(world: World, count: Count, *, pause: bool) -> None:
         node.host.pause()
         await asyncio.sleep(world.rng.uniform(0.3, 3.0))
         node.host.resume()
-        await _unmoved(world, leader, term, f"{node.name} was paused")
+        await _check_same_leader(world, leader, term, f"{node.name} was paused")
         return
     node = leader if world.rng.random() < 0.3 else world.rng.choice(followers)
     count("calm isolation", node)
     kind = world.rng.choice(["both", "in", "out", "from one"])
     others = [other.name for other in world.nodes if other is not node]
     if kind == "from one" and node is not leader:
-        # Of all that a follower could miss, only its leader: the others will be asked to elect.
+        # Cut only the link to the Raft leader, so that the follower's vote requests reach the other nodes.
         others = [leader.name]
     pairs = [(other, node.name) for other in others if kind != "out"] + [
         (node.name, other) for other in others if kind != "in"
@@ -234,12 +240,12 @@ async def calm(world: World, count: Count, *, pause: bool) -> None:
     for source, target in pairs:
         world.network.join(source, target)
     if node is not leader:
-        await _unmoved(world, leader, term, f"{node.name} was cut off ({kind})")
+        await _check_same_leader(world, leader, term, f"{node.name} was cut off ({kind})")
 
 
 async def ran_ahead(world: World, count: Count) -> None:
-    """A follower is asked to take over, and stands in the next term; nobody hears of it. The leader, in its own, must not lose it."""
-    if not await _all_is_well(world):
+    """Let a follower move to the next term unnoticed during a leadership transfer. The group must still converge."""
+    if not await _is_stable(world):
         return
     leader = world.leader()
     assert leader is not None
@@ -260,11 +266,13 @@ async def ran_ahead(world: World, count: Count) -> None:
     now = world.leader()
     if now is None or any(other.raft.term != now.raft.term for other in world.nodes):
         terms = {other.name: other.raft.term for other in world.nodes}
-        world.fail(Violation(f"{node.name} stood for election and nobody heard of it; 4 s later the terms are {terms}"))
+        world.fail(
+            Violation(f"{node.name} started an election that no other node noticed; 4 s later the terms are {terms}")
+        )
 
 
-async def _all_is_well(world: World) -> bool:
-    """Everybody follows one leader, and has done so for a while."""
+async def _is_stable(world: World) -> bool:
+    """Wait until all nodes have followed the same Raft leader for a second. Return False if they do not."""
     if world.changing:
         return False
     for _ in range(20):
@@ -280,9 +288,9 @@ async def _all_is_well(world: World) -> bool:
     return False
 
 
-async def _unmoved(world: World, leader: SimNode, term: int, what: str) -> None:
+async def _check_same_leader(world: World, leader: SimNode, term: int, what: str) -> None:
     await asyncio.sleep(1.0)
     if world.leader() is not leader or leader.raft.term != term:
         now = world.leader()
-        led = f"{leader.name} led in term {term}, now {now.name if now else 'nobody'} does"
-        world.fail(Violation(f"{what}, and is back: {led} (E3)"))
+        led = f"{leader.name} led in term {term}, now {now.name if now else 'no node'} does"
+        world.fail(Violation(f"{what} and caused an election when it came back: {led} (E3)"))

@@ -1,6 +1,6 @@
-"""A day of a quiet group whose nodes are often restarted: neither its logs, nor its disks, nor its memory grow (E9).
+"""The logs, disk usage and memory of a mostly idle group stay bounded over a day with frequent restarts (E9).
 
-No observer: it remembers every command, and this is about who remembers too much.
+These tests run without the observer, because it keeps every command and would distort the memory measurement.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ HOUR_S = 3600.0
 HOURS = 24
 SEGMENT_BYTES = 8 << 10
 COMPACT_BYTES = 20_000
-# Each node begins to compact at a limit of its own, up to one and a half times this; and the snapshot of a few leases is small.
+# Each node compacts at its own threshold, up to 1.5 times COMPACT_BYTES, and the snapshot of a few leases is small.
 LOG_MAX_BYTES = 2 * COMPACT_BYTES
 DISK_MAX_BYTES = LOG_MAX_BYTES + (3 + SEGMENTS_AHEAD) * SEGMENT_BYTES
 QUIET_S, RESTARTS = 60.0, 0.1
@@ -42,13 +42,13 @@ def _quiet() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
-class Blind:
-    """In place of the observer."""
+class NullObserver:
+    """A replacement for the observer that records nothing."""
 
     last_index = 0
 
     def __init__(self) -> None:
-        self.believers: list[Any] = []
+        self.clients: list[Any] = []
         self.closed: set[Any] = set()
 
     def __getattr__(self, name: str) -> Any:
@@ -65,7 +65,7 @@ def disk_bytes(node: SimNode) -> int:
 
 
 async def _hour(world: World, rng: random.Random) -> int:
-    """Somebody wants a name once a minute; every tenth minute a node loses its power. How often that was."""
+    """Acquire a lease about once a minute and cut a node's power about every ten. Return the number of cuts."""
     until, restarts = world.loop.time() + HOUR_S, 0
     while world.loop.time() < until:
         await asyncio.sleep(rng.expovariate(1 / QUIET_S))
@@ -82,7 +82,7 @@ async def _hour(world: World, rng: random.Random) -> int:
 
 
 def _forget(world: World) -> None:
-    """What the simulation itself remembers."""
+    """Clear the simulation's own records, so that they do not count as growth."""
     world.history.events.clear()
     for worker in world.workers:
         worker._granted_until.clear()
@@ -117,7 +117,7 @@ async def _hours(world: World, hours: int) -> None:
 
 
 def play(hours: int) -> None:
-    # Of events as many are kept as this allows, which is days of so quiet a group.
+    # Lower the event limit, because such an idle group would take days to reach the default.
     small = patch.object(events, "EVENTS_KEPT_MAX_BYTES", EVENTS_BYTES)
     with (
         small,
@@ -126,7 +126,7 @@ def play(hours: int) -> None:
         ),
     ):
         world = World(random.Random(1), GroupSettings(), 2)
-        world.observer = Blind()  # type: ignore[assignment]
+        world.observer = NullObserver()  # type: ignore[assignment]
         try:
             world.loop.run_until_complete(_hours(world, hours))
         finally:
@@ -135,12 +135,12 @@ def play(hours: int) -> None:
 
 @pytest.mark.timeout(300)
 @pytest.mark.shows("E9")
-def test_two_quiet_hours_leave_nothing_behind() -> None:
+def test_resources_stay_bounded_for_two_hours() -> None:
     play(2)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 @pytest.mark.shows("E9")
-def test_a_quiet_day_leaves_nothing_behind() -> None:
+def test_resources_stay_bounded_for_a_day() -> None:
     play(HOURS)

@@ -1,4 +1,4 @@
-"""Whether time that is lost or gained is seen: stamps as leaders would give them, one rule broken at a time (B4, I8)."""
+"""``ClusterTimeCheck`` detects cluster time that falls behind or runs ahead (B4, I8)."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from tests.sim.violation import Violation
 pytestmark = pytest.mark.fast
 
 
-class Story:
-    """Batches of leaders whose clocks are exact; times in seconds."""
+class Timeline:
+    """Feeds the check with batches from Raft leaders that have exact clocks. Times are in seconds."""
 
     def __init__(self) -> None:
         self.time_check = ClusterTimeCheck()
@@ -24,42 +24,43 @@ class Story:
 
 @pytest.mark.parametrize(("time_s", "good"), [(4.0, True), (3.984, True), (3.982, False), (2.0, False)])
 @pytest.mark.shows("B4")
-def test_a_new_leader_counts_from_the_batch_that_it_knew(time_s: float, good: bool) -> None:
-    """The last batch is stamped 1 s at 11 s, and applied by the next leader at 12 s; its first batch is sealed at 15 s."""
-    story = Story()
-    story.batch("n1", 1, 1.0, 11.0, 10.0)
+def test_new_leader_counts_from_last_applied_batch(time_s: float, good: bool) -> None:
+    """A batch with cluster time 1 s is proposed at 11 s. The next leader applies it at 12 s and proposes at 15 s."""
+    timeline = Timeline()
+    timeline.batch("n1", 1, 1.0, 11.0, 10.0)
     if good:
-        story.batch("n2", 4, time_s, 15.0, 12.0)
+        timeline.batch("n2", 4, time_s, 15.0, 12.0)
     else:
         with pytest.raises(
-            Violation, match=r"from epoch 1 to epoch 4, and n2 had known for 3000\.0 ms .* a failover takes time"
+            Violation,
+            match=r"from epoch 1 to epoch 4, but n2 applied .* 3000\.0 ms ago: the failover lost cluster time",
         ):
-            story.batch("n2", 4, time_s, 15.0, 12.0)
+            timeline.batch("n2", 4, time_s, 15.0, 12.0)
 
 
 @pytest.mark.shows("B4")
-def test_a_leader_that_came_to_know_it_late_may_lose_that_time() -> None:
-    story = Story()
-    story.batch("n1", 1, 1.0, 11.0)
-    story.batch("n2", 2, 1.01, 15.0, 14.99)
+def test_leader_that_applied_late_may_lose_time() -> None:
+    timeline = Timeline()
+    timeline.batch("n1", 1, 1.0, 11.0)
+    timeline.batch("n2", 2, 1.01, 15.0, 14.99)
 
 
-def test_time_that_stands_still_within_an_epoch_is_seen() -> None:
-    story = Story()
-    story.batch("n1", 1, 1.0, 11.0)
+def test_stalled_time_within_epoch_is_detected() -> None:
+    timeline = Timeline()
+    timeline.batch("n1", 1, 1.0, 11.0)
     with pytest.raises(Violation, match="time stands still under load"):
-        story.batch("n1", 1, 1.99, 12.0)
+        timeline.batch("n1", 1, 1.99, 12.0)
 
 
 @pytest.mark.shows("I8")
-def test_time_that_runs_ahead_is_seen() -> None:
-    story = Story()
-    story.batch("n1", 1, 1.0, 11.0)
+def test_time_running_ahead_is_detected() -> None:
+    timeline = Timeline()
+    timeline.batch("n1", 1, 1.0, 11.0)
     with pytest.raises(Violation, match="faster than real time"):
-        story.batch("n2", 2, 2.1, 12.0, 11.0)
+        timeline.batch("n2", 2, 2.1, 12.0, 11.0)
 
 
-def test_when_a_node_knew_is_when_it_last_applied_or_loaded() -> None:
+def test_known_at_returns_latest_time_per_node() -> None:
     time_check = ClusterTimeCheck()
     time_check.reached("n1", 1.0)
     time_check.reached("n2", 2.0)

@@ -1,4 +1,4 @@
-"""A campaign reports the faults that it has not really tried."""
+"""A campaign reports the faults that it never injected at a moment when they could do harm."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def test_fault_counts_only_if_it_could_do_harm() -> None:
     idle = Counter({"fault crash: leader": 5, "fault wall clock step: ": 5, "fault power cut: leader held": 1})
     missing = fault_coverage.not_covered(idle)
     assert set(everything) - set(missing) == {"power cut of a leader"}, (
-        "a fault of which nobody could be the victim does not count"
+        "a fault does not count if no client held a lease"
     )
     met = Counter(
         {"fault crash: leader held": 1, "fault wall clock step: held": 1, "fault pause: follower election": 1}

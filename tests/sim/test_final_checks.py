@@ -1,4 +1,4 @@
-"""What is asserted of every seed when its faults are over: each of it is seen to fail here."""
+"""Each of the checks that run at the end of a seed is able to fail."""
 
 from __future__ import annotations
 
@@ -28,29 +28,29 @@ def _quiet() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
-class Calm(Faults):
-    """No faults."""
+class NoFaults(Faults):
+    """Injects no faults."""
 
     async def run(self, until: float) -> None:
         await asyncio.sleep(until - self.world.loop.time())
 
 
-class OneStaysAway(Calm):
-    """A follower is never joined again."""
+class PartitionedFollower(NoFaults):
+    """Leaves one follower partitioned forever."""
 
-    async def mend(self) -> None:
-        await super().mend()
+    async def repair(self) -> None:
+        await super().repair()
         away = next(node for node in self.world.nodes if node is not self.world.leader())
         for host in self.world.hosts():
             self.world.network.cut(host.name, away.name)
             self.world.network.cut(away.name, host.name)
 
 
-class OneHasAnotherState(Calm):
-    """A follower's table is not what the log gives."""
+class DivergedFollower(NoFaults):
+    """Makes one follower's table diverge from the log."""
 
-    async def mend(self) -> None:
-        await super().mend()
+    async def repair(self) -> None:
+        await super().repair()
         node = next(node for node in self.world.nodes if node is not self.world.leader())
         assert node.node is not None
         table: Any = node.node.server.table
@@ -59,59 +59,59 @@ class OneHasAnotherState(Calm):
         node.node.server.apply = lambda index, term, command: None  # type: ignore[method-assign]
 
 
-def test_a_calm_run_is_clean() -> None:
-    assert run(1, 2.0, weather=Calm).counts["granted"] > 5
+def test_run_without_faults_passes() -> None:
+    assert run(1, 2.0, injector=NoFaults).counts["granted"] > 5
 
 
-def test_a_node_that_does_not_catch_up_is_found() -> None:
+def test_lagging_node_is_detected() -> None:
     with pytest.raises(Violation, match="the nodes do not agree 30 s after the last fault"):
-        run(1, 2.0, weather=OneStaysAway)
+        run(1, 2.0, injector=PartitionedFollower)
 
 
 @pytest.mark.shows("I6")
-def test_a_node_with_another_state_is_found() -> None:
-    with pytest.raises(Violation, match=r"has another state at index \d+ than the log gives \(I6\)"):
-        run(1, 2.0, weather=OneHasAnotherState)
+def test_diverged_node_is_detected() -> None:
+    with pytest.raises(Violation, match=r"diverges from the log at index \d+ \(I6\)"):
+        run(1, 2.0, injector=DivergedFollower)
 
 
-def test_a_caller_that_is_never_told_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_call_without_reply_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     async def never(self: Worker, names: list[str], arguments: dict[str, Any]) -> list[Any]:
         await asyncio.sleep(10_000)
         return []
 
     monkeypatch.setattr(Worker, "acquire", never)
-    with pytest.raises(Violation, match="neither served nor told"):
-        run(1, 2.0, weather=Calm)
+    with pytest.raises(Violation, match="still waiting for a reply"):
+        run(1, 2.0, injector=NoFaults)
 
 
-def test_a_caller_that_is_told_too_late_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_late_reply_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "TOLD_SLACK_S", -20.0)
-    with pytest.raises(Violation, match="bound to"):
-        run(1, 2.0, weather=Calm)
+    with pytest.raises(Violation, match="but the limit is"):
+        run(1, 2.0, injector=NoFaults)
 
 
-def test_the_history_of_a_failed_run_is_written_down_and_can_be_checked_again(
+def test_history_of_failed_run_is_saved_and_can_be_rechecked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def again(path: Path) -> int:
         monkeypatch.setattr(sys, "argv", ["python -m tests.history", str(path)])
         return history.main()
 
-    written, spoilt = tmp_path / "history-1.jsonl", tmp_path / "spoilt.jsonl"
-    with pytest.raises(Violation, match="has another state"):
-        run(1, 2.0, weather=OneHasAnotherState, history=written)
+    written, corrupted = tmp_path / "history-1.jsonl", tmp_path / "corrupted.jsonl"
+    with pytest.raises(Violation, match="diverges from the log"):
+        run(1, 2.0, injector=DivergedFollower, history=written)
     events = load(written)
     granted = [event for event in events if event["kind"] == "return" and event.get("grants")]
-    assert len(granted) > 5, "it is the history of this run"
-    # The clients have seen nothing of it.
+    assert len(granted) > 5, "the file must contain this run's history"
+    # The divergence was invisible to the clients, so their history is valid.
     assert again(written) == 0
-    assert capsys.readouterr().out == f"{written}: {len(events)} events, 0 objections\n"
+    assert capsys.readouterr().out == f"{written}: {len(events)} events, 0 violations\n"
     granted[1]["grants"][0][2] = granted[0]["grants"][0][2]
-    save(events, spoilt)
-    assert again(spoilt) == 1
-    assert "was told to two calls" in capsys.readouterr().out
+    save(events, corrupted)
+    assert again(corrupted) == 1
+    assert "was returned by two calls" in capsys.readouterr().out
 
 
-def test_a_clean_run_leaves_no_file(tmp_path: Path) -> None:
-    run(1, 1.0, weather=Calm, history=tmp_path / "history.jsonl")
+def test_passing_run_saves_no_history(tmp_path: Path) -> None:
+    run(1, 1.0, injector=NoFaults, history=tmp_path / "history.jsonl")
     assert not list(tmp_path.iterdir())

@@ -1,6 +1,6 @@
-"""The simulation is itself tested: with a rule of the design broken it must find a violation.
+"""Test the simulation itself: it must report a violation when a design rule is broken.
 
-All mutants: `python -m tests.sim.mutant_search`.
+To run all mutants, use `python -m tests.sim.mutant_search`.
 """
 
 from __future__ import annotations
@@ -34,25 +34,25 @@ def test_every_mutant_is_accounted_for() -> None:
 
 
 @pytest.mark.parametrize("name", sorted(ELSEWHERE))
-def test_what_is_shown_elsewhere_is_there(name: str) -> None:
+def test_referenced_test_exists(name: str) -> None:
     path, _, test = ELSEWHERE[name][1].partition("::")
     function, _, case = test.removesuffix("]").partition("[")
     shows = getattr(import_module(path.removesuffix(".py").replace("/", ".")), function)
     assert callable(shows)
     if case:
         assert case in [each for mark in shows.pytestmark for each in mark.kwargs.get("ids", ())]
-        assert case.startswith(name + "-"), "it lets in this hazard and no other"
+        assert case.startswith(name + "-"), "the test case must enable exactly this hazard"
 
 
-def test_a_mutant_that_merely_crashes_is_not_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    # It breaks no rule, but names what is not there.
-    crash = replaced(RaftLog, "_apply_command", lambda stock: lambda self, *args: self.no_longer_there(*args))
+def test_crashing_mutant_does_not_count_as_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    # This mutant breaks no rule. It only calls a method that does not exist.
+    crash = replaced(RaftLog, "_apply_command", lambda original: lambda self, *args: self.no_longer_there(*args))
     monkeypatch.setitem(ALL, "apply twice", crash)
-    with pytest.raises(BrokenMutant, match=r"'apply twice' shows at seed 0 what is not its sign .*no_longer_there"):
+    with pytest.raises(BrokenMutant, match=r"'apply twice' fails at seed 0 with an error not listed .*no_longer_there"):
         first_seed("apply twice", 3)
 
 
-def test_the_unbroken_model_runs_clean() -> None:
+def test_unmodified_model_passes() -> None:
     for seed in range(3):
         with in_place(Model):
             run(seed)

@@ -1,4 +1,4 @@
-"""Power cuts of all nodes at once, under load: what `durability` promises, and what it does not."""
+"""What each `durability` setting guarantees when all nodes lose power at the same time under load."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ def _quiet() -> Iterator[None]:
 
 
 def cuts(seed: int, durability: Durability) -> Verdict:
-    """In process mode with what the kernel gives anybody; with fsync without even that."""
-    weather = partial(PowerCuts, written_back=durability == "process")
-    return run(seed, SECONDS, durability=durability, weather=weather)
+    """Run a seed with power cuts. Only in process mode does the kernel flush its page cache by itself."""
+    injector = partial(PowerCuts, written_back=durability == "process")
+    return run(seed, SECONDS, durability=durability, injector=injector)
 
 
 def in_fsync_mode(seeds: range) -> tuple[int, int]:
-    """How often the power was cut, and how many grants clients were told of: none of them lost, no token given twice, or it raises."""
+    """Return the number of power cuts and of confirmed grants. Raises if a grant is lost or a token is reused."""
     cut = granted = 0
     for seed in seeds:
         counts = cuts(seed, "fsync").counts
@@ -51,14 +51,14 @@ def test_no_acknowledged_grant_is_lost_to_power_cuts_of_all_nodes() -> None:
 
 @pytest.mark.timeout(300)
 def test_in_process_mode_power_cuts_can_lose_what_was_acknowledged() -> None:
-    """The same runs: so the one above would have noticed."""
+    """The same seeds fail without fsync, which shows that the previous test can detect a loss."""
     lost = []
     for seed in range(SEEDS):
         try:
             cuts(seed, "process")
         except (Violation, StorageDamaged) as what:
             lost.append(str(what))
-    assert any("applies another command at index" in what or "which nobody had applied" in what for what in lost), lost
+    assert any("applies a different command at" in what or "which no node had applied" in what for what in lost), lost
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""Nodes and clients in virtual time, under faults that are drawn from a seed. `python -m tests.sim --seed N` plays one by hand."""
+"""Run nodes and clients in virtual time under random faults. To run a single seed: `python -m tests.sim --seed N`."""
 
 from __future__ import annotations
 
@@ -11,25 +11,25 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab.forms import in_python
+from tests.lab.python_only import in_python
 from tests.sim.campaign import SEED_LIMIT_S, command, outcomes
 from tests.sim.fault_coverage import not_covered
 from tests.sim.run import run
 
 DEFAULT_SEEDS = 28
-"""The default tier runs the first seeds in full, and the others for a few seconds, because seeds differ most at the start."""
+"""The default tier runs the first seeds in full and the others briefly, because seeds differ most at the start."""
 LONG_UNTIL = 13
 SHORT_S = 5.0
 LONG_SEEDS = 2_000
 COVERING_SEEDS = 500
-"""So many together meet every kind of fault in every role that matters. The first 86 did, when it was looked at."""
+"""Enough seeds to cover every fault in every relevant role. When last measured, the first 86 were sufficient."""
 ONE_KIND_SEEDS = 2
 ROOT = Path(__file__).parents[2]
 _FINGERPRINTS = "from tests.sim.run import run; print(*[run(seed, 6.0).fingerprint for seed in ({seeds})])"
 
 
 def play(first: int, count: int, history: Path, seconds: float = 20.0, work: str = "all") -> Counter[str]:
-    """On all cores. Returns what was counted in all of them."""
+    """Run the seeds on all cores and return the sum of their counters."""
     counts: Counter[str] = Counter()
     written = str(history / "history-{seed}.jsonl")
     jobs = (
@@ -40,7 +40,7 @@ def play(first: int, count: int, history: Path, seconds: float = 20.0, work: str
         for outcome in found:
             if outcome.failure:
                 again, path = command(outcome.seed, seconds, work=work), written.format(seed=outcome.seed)
-                pytest.fail(f"{outcome.failure}\nagain: {again}\nhistory: python -m tests.history {path}")
+                pytest.fail(f"{outcome.failure}\nto reproduce: {again}\nhistory: python -m tests.history {path}")
             counts += Counter(outcome.counts)
     return counts
 
@@ -56,31 +56,31 @@ def test_seeds(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_seeds_for_a_short_while(tmp_path: Path) -> None:
+def test_short_seeds(tmp_path: Path) -> None:
     play(LONG_UNTIL, DEFAULT_SEEDS - LONG_UNTIL, tmp_path, SHORT_S)
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.shows("I10")
-def test_seeds_whose_clients_work_on_records_only(tmp_path: Path) -> None:
+def test_records_workload(tmp_path: Path) -> None:
     play(0, ONE_KIND_SEEDS, tmp_path, work="records")
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.shows("I8")
-def test_seeds_whose_clients_run_electors_only(tmp_path: Path) -> None:
+def test_electors_workload(tmp_path: Path) -> None:
     play(0, 2 * ONE_KIND_SEEDS, tmp_path, SHORT_S, work="electors")
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.shows("C4", "C10")
-def test_seeds_whose_clients_give_up_most_of_what_they_ask_for(tmp_path: Path) -> None:
+def test_cancellation_workload(tmp_path: Path) -> None:
     play(0, 2 * ONE_KIND_SEEDS, tmp_path, SHORT_S, work="impatient")
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.shows("I8")
-def test_seeds_whose_clients_are_killed(tmp_path: Path) -> None:
+def test_killed_clients_workload(tmp_path: Path) -> None:
     play(0, 2 * ONE_KIND_SEEDS, tmp_path, SHORT_S, work="deaths")
 
 
@@ -88,7 +88,7 @@ def test_seeds_whose_clients_are_killed(tmp_path: Path) -> None:
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first", range(0, LONG_SEEDS // 4, 100))
 @pytest.mark.shows("I8")
-def test_many_seeds_whose_clients_are_killed(first: int, tmp_path: Path) -> None:
+def test_killed_clients_workload_many_seeds(first: int, tmp_path: Path) -> None:
     play(first, 100, tmp_path, work="deaths")
 
 
@@ -96,7 +96,7 @@ def test_many_seeds_whose_clients_are_killed(first: int, tmp_path: Path) -> None
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first", range(0, LONG_SEEDS // 4, 100))
 @pytest.mark.shows("C4", "C10")
-def test_many_seeds_whose_clients_give_up_most_of_what_they_ask_for(first: int, tmp_path: Path) -> None:
+def test_cancellation_workload_many_seeds(first: int, tmp_path: Path) -> None:
     play(first, 100, tmp_path, work="impatient")
 
 
@@ -104,14 +104,14 @@ def test_many_seeds_whose_clients_give_up_most_of_what_they_ask_for(first: int, 
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first", range(0, LONG_SEEDS // 4, 100))
 @pytest.mark.shows("I8")
-def test_many_seeds_whose_clients_run_electors_only(first: int, tmp_path: Path) -> None:
+def test_electors_workload_many_seeds(first: int, tmp_path: Path) -> None:
     play(first, 100, tmp_path, work="electors")
 
 
 @pytest.mark.long
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first", range(0, LONG_SEEDS, COVERING_SEEDS))
-def test_many_seeds_and_every_kind_of_fault_when_something_is_at_stake(first: int, tmp_path: Path) -> None:
+def test_many_seeds_cover_every_fault(first: int, tmp_path: Path) -> None:
     assert not_covered(play(first, COVERING_SEEDS, tmp_path)) == []
 
 
@@ -123,7 +123,7 @@ def _fingerprints(hash_seed: int, *seeds: int) -> list[str]:
 
 
 @pytest.mark.timeout(300)
-def test_a_seed_plays_the_same_in_every_process_and_after_others() -> None:
+def test_seed_is_deterministic_across_processes() -> None:
     one = _fingerprints(1, 5, 6)
     other = _fingerprints(2, 6, 5)
     assert len(set(one)) == 2
@@ -131,7 +131,7 @@ def test_a_seed_plays_the_same_in_every_process_and_after_others() -> None:
 
 
 @pytest.mark.timeout(300)
-def test_compiled_forms_do_the_same_as_the_functions_in_python() -> None:
+def test_compiled_code_matches_python_code() -> None:
     for seed in range(20, 24):
         compiled = run(seed, 6.0)
         with in_python():

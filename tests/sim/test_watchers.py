@@ -1,4 +1,4 @@
-"""Watching, in simulated weather: seeds with watchers. A run that fails is repeated by ``replay`` with its seed."""
+"""Run the simulation with clients that watch lease events. To reproduce a failure, call ``replay`` with its seed."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ def _quiet() -> Iterator[None]:
 
 def replay(seed: int) -> Counter[str]:
     try:
-        return run(seed, SECONDS, weather=Watched).counts
+        return run(seed, SECONDS, injector=Watched).counts
     except Violation as violation:
         raise AssertionError(
-            f"{violation}\nagain: python -c 'from tests.sim.test_watchers import *; replay({seed})'"
+            f"{violation}\nto reproduce: python -c 'from tests.sim.test_watchers import *; replay({seed})'"
         ) from violation
 
 
 def play(seeds: range, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
-    """Every other seed with nodes that keep little, so that watchers fall behind."""
+    """Run the seeds. For odd seeds the nodes keep few events, so that watchers fall behind."""
     counts: Counter[str] = Counter()
     for seed in seeds:
         with monkeypatch.context() as patched:
@@ -46,7 +46,7 @@ def play(seeds: range, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 
 @pytest.mark.timeout(300)
 @pytest.mark.shows("D9")
-def test_watchers_are_told_what_happened_and_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watchers_receive_all_events_or_a_gap(monkeypatch: pytest.MonkeyPatch) -> None:
     counts = play(range(900_000, 900_012), monkeypatch)
     assert counts["events told"] > 1_000
     assert counts["gaps told"] > 0
@@ -60,7 +60,7 @@ def test_many_watchers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_a_node_that_hides_a_gap_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hidden_gap_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     page = events.EventHistory.page
 
     def hiding(kept: events.EventHistory, after: int, prefix: bytes, *, extended: bool) -> events.Page:

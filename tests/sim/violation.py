@@ -1,7 +1,4 @@
-"""What a check raises.
-
-Knows, and must know, nothing else.
-"""
+"""The exception that the simulation's checks raise."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Clients that watch while everything goes wrong: what they are told is what happened, in order, and what is missing is said (D9).
+"""Clients that watch lease events during faults. They must receive every event in order, or a gap notice (D9).
 
-Not among the kinds of rounds that are drawn, so that seeds that showed something go on to show it.
+Watching is not one of the random workloads, because adding it would change the history of existing seeds.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ TOLD_WITHIN_S = 30.0
 
 
 class Watcher:
-    """One watch by one worker. ``gaps`` and ``told``: how many it was told."""
+    """A watch run by one worker. ``told`` and ``gaps`` count the events and the gap notices that it received."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
@@ -32,7 +32,7 @@ class Watcher:
     async def _watch(self) -> None:
         while True:
             try:
-                # Each of several watches goes on where the last one stopped, as another process would.
+                # Each new watch resumes where the previous one stopped, as a replacement process would.
                 after = None if self.seen < 0 else self.seen
                 async with await self._worker.coordinator.aio.watch(after=after, extended=True) as watch:
                     self.seen = watch.sequence
@@ -50,7 +50,7 @@ class Watcher:
             self.gaps += 1
             if told.after != self.seen:
                 raise Violation(
-                    f"{self._worker.name} had seen {self.seen}, and is told of a gap after {told.after} (D9)"
+                    f"{self._worker.name} had seen event {self.seen}, but received a gap after {told.after} (D9)"
                 )
         else:
             self.told += 1
@@ -59,19 +59,19 @@ class Watcher:
 
     def _check(self, told: LeaseEvent) -> None:
         if told.sequence != self.seen + 1:
-            raise Violation(f"{self._worker.name} had seen {self.seen}, and is told {told.sequence} without a gap (D9)")
+            raise Violation(f"{self._worker.name} received event {told.sequence} after {self.seen} without a gap (D9)")
         row: list[Any] | None = self._observer.event(told.sequence)
         expected = None if row is None else read_page([0, told.sequence, told.sequence, [row]], told.sequence - 1)[0][0]
         if told != expected:
-            raise Violation(f"{self._worker.name} is told {told}, and what happened is {expected} (D9)")
+            raise Violation(f"{self._worker.name} received {told}, expected {expected} (D9)")
 
     async def close(self, newest: int) -> None:
-        """After the last fault: what had happened by then must be told soon."""
+        """Wait until the watcher has received all events up to ``newest``, then stop it."""
         until = self._worker.world.loop.time() + TOLD_WITHIN_S
         while self.seen < newest and not self._task.done():
             if self._worker.world.loop.time() > until:
                 raise Violation(
-                    f"{self._worker.name} has seen {self.seen}, and {newest} is {TOLD_WITHIN_S:g} s ago (D9)"
+                    f"{self._worker.name} is still at event {self.seen} of {newest} after {TOLD_WITHIN_S:g} s (D9)"
                 )
             await asyncio.sleep(0.05)
         self._task.cancel()
@@ -79,7 +79,7 @@ class Watcher:
 
 
 class Watched(Faults):
-    """The faults of a seed, and two watchers while they last."""
+    """Injects the usual random faults while two watchers are running."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -89,8 +89,8 @@ class Watched(Faults):
         self.watchers = [Watcher(worker) for worker in self.world.workers[:2]]
         await super().run(until)
 
-    async def mend(self) -> None:
-        await super().mend()
+    async def repair(self) -> None:
+        await super().repair()
         newest = self.world.observer.table.next_event - 1
         for watcher in self.watchers:
             await watcher.close(newest)

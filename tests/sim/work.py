@@ -1,4 +1,4 @@
-"""What a client does in one round. A subject that has more work to offer has a file of its own; its kinds are added to ``WORK``."""
+"""The client workloads. Further workloads live in ``work_*`` modules and are registered in ``WORK`` or ``WORKS``."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def read(worker: Worker) -> None:
 
 
 async def contend(worker: Worker) -> None:
-    """Ask for a name, a slot, or two names at once; hold what is granted."""
+    """Try to acquire one lease, a slot in a leader group, or two leases together, and hold whatever is granted."""
     rng = worker.rng
     slots = rng.random() < 0.2
     lease_s = rng.choice([0.3, 0.8, 2.0])
@@ -54,7 +54,7 @@ async def hold(worker: Worker, lease: Any, arguments: dict[str, Any]) -> None:
         if rng.random() < 0.3:
             await worker.extend(lease, rng.choice([None, lease_s / 3 + 0.1, lease_s * 2]))
     if rng.random() < 0.2:
-        # A job that forgot about the time: the lease runs out, or is renewed until this process lets go.
+        # Simulate a job that overruns, so that the lease expires unless it is renewed automatically.
         await asyncio.sleep(lease_s)
         await worker.host.awake()
         worker.look(lease)
@@ -74,4 +74,4 @@ WORKS: dict[str, tuple[Work, ...]] = {
     "impatient": work_impatient.WORK,
     "deaths": work_deaths.WORK,
 }
-"""What the clients of a run do: all kinds of work, or one subject all the time, where chance brings too little of it."""
+"""The workloads by name. ``all`` is a mix, and the others each focus on a feature that the mix rarely exercises."""

@@ -1,4 +1,4 @@
-"""Clients that stand for a name and lead it when they are elected."""
+"""A workload in which clients register as candidates and hold the lease when they are elected."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ STRATEGIES: tuple[Strategy, ...] = (FifoStrategy(), RankedStrategy(), RandomStra
 
 
 async def elected(worker: Worker, arguments: dict[str, Any]) -> Any:
-    """The lease, or None: whoever is not elected was not refused because of a holder."""
+    """Return the lease, or None. Losing is recorded as a failure, because it does not imply that the lease is held."""
     history = worker.world.history
     about = {"max_leaders": 1, "wait": arguments["wait_time"], "lease": arguments["lease_time"]}
     number = history.call(worker.name, "acquire", [OFFICE], **about)
@@ -39,7 +39,7 @@ async def elected(worker: Worker, arguments: dict[str, Any]) -> Any:
 
 
 async def stand(worker: Worker) -> None:
-    """Register, for long or for a moment, and try to lead; say how it ended, also when it may be too late."""
+    """Register as a candidate and try to get elected. Then release with a random outcome, possibly after expiry."""
     rng = worker.rng
     info = CandidateInfo(worker.name, rank=rng.randrange(3))
     await worker.coordinator.aio.register_candidate(OFFICE, info, rng.choice([0.3, 2.0, 20.0]), timeout=TIMEOUT_S)

@@ -1,8 +1,4 @@
-"""Clients whose process is killed while it holds names or asks for them, and what another process of the same machine may say of that.
-
-Knows: when a process dies, and how long something runs that it had started. Must not know: faults, nodes, what
-the raft leader does about it.
-"""
+"""A workload in which clients are killed while they hold or request leases, and another process reports their exit."""
 
 from __future__ import annotations
 
@@ -26,16 +22,16 @@ if TYPE_CHECKING:
 NAMES = ("nightly", "report", "poll")
 LEASE_S = 5.0
 REPORT_S = 60.0
-LAST_WORDS_S = 0.0001
+LAST_REQUEST_S = 0.0001
 
 
-class Mortal(Worker):
+class DoomedWorker(Worker):
     """A client process that will be killed.
 
     Attributes:
-        silent_at: when its connections seem to break, or it dies.
+        silent_at: when its connections break, which is at the latest when it dies.
         died_at: when it is killed.
-        over_at: when the last of what it started has ended. What runs until then believes what the process believed.
+        over_at: when its last child process exits. Until then, the children still rely on its leases.
     """
 
     def __init__(self, world: World, number: int) -> None:
@@ -44,14 +40,14 @@ class Mortal(Worker):
         rng = self.rng
         self.silent_at = world.loop.time() + rng.expovariate(1 / rng.choice([0.005, 0.5]))
         self.died_at = self.silent_at + (rng.expovariate(1 / 0.3) if rng.random() < 0.3 else 0.0)
-        self.over_at = self.died_at + LAST_WORDS_S + (rng.expovariate(1 / 0.5) if rng.random() < 0.3 else 0.0)
+        self.over_at = self.died_at + LAST_REQUEST_S + (rng.expovariate(1 / 0.5) if rng.random() < 0.3 else 0.0)
 
     def may_be_reported_at(self) -> float:
-        """The rule: nothing runs any more that this process was or has started."""
+        """Return the earliest time to report the exit, which is when the process and all its children are gone."""
         return self.over_at
 
-    def believes(self, lease: bytes) -> list[tuple[int, int, float]]:
-        return super().believes(lease) if self.world.loop.time() < self.over_at else []
+    def trusted_leases(self, lease: bytes) -> list[tuple[int, int, float]]:
+        return super().trusted_leases(lease) if self.world.loop.time() < self.over_at else []
 
     async def live(self) -> None:
         loop, network, nodes = self.world.loop, self.world.network, self.world.nodes
@@ -62,11 +58,11 @@ class Mortal(Worker):
                 network.reset(self.name, node.name)
         await asyncio.sleep(self.died_at - loop.time())
         if self.rng.random() < 0.5:
-            # It asks once more, which arrives after its death.
+            # Send one last request, which arrives after the process has died.
             for node in nodes:
                 network.slow(self.name, node.name, 0.1)
             work.append(asyncio.ensure_future(self._hold()))
-            await asyncio.sleep(LAST_WORDS_S)
+            await asyncio.sleep(LAST_REQUEST_S)
         for task in work:
             task.cancel()
         network.process_died(self.host)
@@ -74,7 +70,7 @@ class Mortal(Worker):
         await asyncio.sleep(self.over_at - loop.time())
 
     async def _hold(self) -> None:
-        """Hold one name after the other, for much longer than this process will live."""
+        """Acquire the leases one by one, with a lease time much longer than this process will live."""
         arguments: dict[str, Any] = {
             "lease_time": LEASE_S,
             "wait_time": self.rng.choice([0.0, LEASE_S]),
@@ -99,39 +95,39 @@ class Report(ClientEndedRequest):
         return None
 
 
-async def outlive(worker: Worker) -> None:
-    """Start another process, which is killed after a while, and report its end."""
+async def kill_and_report(worker: Worker) -> None:
+    """Start a process that is killed after a while, and report its exit."""
     world, loop = worker.world, worker.world.loop
     world.counts["deaths"] += 1
-    mortal = Mortal(world, world.counts["deaths"])
-    world.observer.believers.append(mortal)
-    life = asyncio.ensure_future(mortal.live())
-    await asyncio.sleep(mortal.may_be_reported_at() - loop.time())
+    doomed = DoomedWorker(world, world.counts["deaths"])
+    world.observer.clients.append(doomed)
+    life = asyncio.ensure_future(doomed.live())
+    await asyncio.sleep(doomed.may_be_reported_at() - loop.time())
     await asyncio.sleep(worker.rng.choice([0.0, worker.rng.expovariate(1 / 0.1)]))
     await worker.host.awake()
-    await _report(worker, mortal)
+    await _report(worker, doomed)
     await life
-    world.observer.believers.remove(mortal)
+    world.observer.clients.remove(doomed)
 
 
-async def _report(worker: Worker, mortal: Mortal) -> None:
+async def _report(worker: Worker, doomed: DoomedWorker) -> None:
     observer, dispatcher = worker.world.observer, raft_of(worker.coordinator).dispatcher
     done = asyncio.get_running_loop().create_future()
-    dispatcher.submit_background(Report(mortal.client_id, done), dispatcher.clock() + REPORT_S)
+    dispatcher.submit_background(Report(doomed.client_id, done), dispatcher.clock() + REPORT_S)
     if await done:
         worker.world.counts["deaths reported"] += 1
-        left = observer.end_client(mortal.client_id)
+        left = observer.end_client(doomed.client_id)
         if left:
-            worker.world.fail(Violation(f"the end of {mortal.name} was recorded, and it still holds {left}"))
+            worker.world.fail(Violation(f"the exit of {doomed.name} was recorded, but it still holds {left}"))
 
 
 def has_ended(node: SimNode, process: Node) -> bool:
-    """The rule: a node's process is reported only when it has ended."""
+    """Return whether a node's process has exited, which is the only case in which it may be reported."""
     return node.node is not process
 
 
 async def watch_nodes(worker: Worker) -> None:
-    """Report the node processes that end within a while: at once, and again when others lead, or the same node does."""
+    """Report each node process that exits, immediately and again later when the Raft leader may have changed."""
     world, dispatcher = worker.world, raft_of(worker.coordinator).dispatcher
     watched = {node: node.node for node in world.nodes if node.node is not None}
 
@@ -149,4 +145,4 @@ async def watch_nodes(worker: Worker) -> None:
                     dispatcher.call_later(delay_s, report, process.net.boot_key)
 
 
-WORK: tuple[Work, ...] = (Work("outlive", 1.0, outlive), Work("watch nodes", 0.5, watch_nodes))
+WORK: tuple[Work, ...] = (Work("outlive", 1.0, kill_and_report), Work("watch nodes", 0.5, watch_nodes))

@@ -1,8 +1,13 @@
-"""Clients that run actions under an elector, sometimes given up by their caller.
+"""A workload in which clients run actions under an elector and sometimes cancel the call.
 
-Asked here of every run: the action runs once, if it is granted, and under the token that is told (rule 1); what it returns and raises
-reaches the caller (rule 3); it has ended when the call ends (rules 4, 5); it is cancelled because of a loss or by its caller, and else not.
-The observer asks at every grant whether it had been told (rule 7).
+Every run checks that:
+
+- the action runs once if the lease is granted, with the token that the result reports (rule 1);
+- its return value or exception reaches the caller (rule 3);
+- it has finished by the time the call returns (rules 4 and 5);
+- it is cancelled only if the lease is lost or the caller cancels.
+
+In addition, the observer checks at every grant that the previous holder's action has been notified (rule 7).
 """
 
 from __future__ import annotations
@@ -27,12 +32,12 @@ GROUP_SLOTS = 2
 
 
 class Failure(Exception):
-    """An action's own."""
+    """An exception raised by the action itself."""
 
 
 @dataclass
 class ElectorRun:
-    """One run of an elector, from its call to its end."""
+    """The state of one call to an elector."""
 
     worker: Worker
     name: str
@@ -48,11 +53,11 @@ class ElectorRun:
 
     @property
     def told(self) -> bool:
-        """Whether its action knows that it is over."""
+        """Whether the action has been notified that its lease is lost."""
         return self.heard if self.cancels else self.lease.lost.is_set()
 
     def wrong(self, what: str) -> None:
-        self.worker.world.fail(Violation(f"{self.worker.name}, an action for {self.name!r}: {what}"))
+        self.worker.world.fail(Violation(f"the action of {self.worker.name} for {self.name!r} {what}"))
 
     async def action(self) -> int:
         history, rng = self.worker.world.history, self.worker.rng
@@ -72,8 +77,8 @@ class ElectorRun:
         except asyncio.CancelledError:
             self.heard = True
             if not (lease.lost.is_set() and self.cancels) and not self.given_up:
-                self.wrong("it was cancelled, and nothing was wrong")
-            # It has something to clear away.
+                self.wrong("was cancelled for no reason")
+            # Simulate cleanup that takes some time.
             with suppress(asyncio.CancelledError):
                 await asyncio.sleep(rng.choice([0.0, 0.05, 0.5]))
             raise
@@ -82,23 +87,23 @@ class ElectorRun:
         return int(lease.token)
 
     def judge(self, result: Any) -> None:
-        """Of a call that returned."""
+        """Check the result of a call that returned normally."""
         history = self.worker.world.history
         self.worker.world.counts[type(result).__name__] += 1
         if self.runs:
-            self.wrong(f"it runs on, and its call ended with {result}")
+            self.wrong(f"is still running after the call returned {result}")
         if isinstance(result, Skipped):
             history.returned(self.number, "no" if result.reason == "held" else "fail", grants=[])
         if self.begun > 1 or (isinstance(result, Skipped) and self.begun):
-            self.wrong(f"it ran {self.begun} times, and its call ended with {result}")
+            self.wrong(f"ran {self.begun} times, but the call returned {result}")
         if isinstance(result, ActionFailed | Elected | LeaseLost) and self.begun and result.token != self.lease.token:
-            self.wrong(f"it ran under token {self.lease.token}, and its call ended with {result}")
+            self.wrong(f"ran under token {self.lease.token}, but the call returned {result}")
         if isinstance(result, ActionFailed) and not isinstance(result.cause, Failure):
-            self.wrong(f"what it raised is lost: {result}")
+            self.wrong(f"raised an exception that is missing from {result}")
         if isinstance(result, Elected) and result.value != result.token:
-            self.wrong(f"its value is lost: {result}")
+            self.wrong(f"returned a value that is missing from {result}")
         if not self.begun and not isinstance(result, Skipped):
-            # Granted too late to begin.
+            # The grant arrived too late for the action to start.
             history.returned(self.number, "unknown")
 
 
@@ -136,12 +141,12 @@ async def lead(worker: Worker) -> None:
             raise
         worker.world.counts["given up"] += 1
         if elector_run.runs:
-            elector_run.wrong("it runs on, and its caller was told that it is cancelled")
+            elector_run.wrong("is still running after the call was cancelled")
         if not elector_run.begun:
             worker.world.history.returned(elector_run.number, "unknown")
     except CoordinationError as error:
         if elector_run.begun:
-            elector_run.wrong(f"it ran, and its call ended with {error!r}")
+            elector_run.wrong(f"ran, but the call raised {error!r}")
         else:
             worker.world.history.returned(elector_run.number, "unknown" if isinstance(error, Indeterminate) else "fail")
         raise

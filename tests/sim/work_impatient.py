@@ -1,8 +1,7 @@
-"""Clients that give up what they have asked for, while something else keeps their session alive: what they are granted all the same is
-nobody's, and would be so for as long as the process lives.
+"""A workload in which clients cancel their acquire requests while another lease keeps their session alive.
 
-That all of it is given back is asked at the end of a run, when every name must be granted to who asks; the leases that keep the sessions
-alive are held until then.
+If a cancelled request is granted anyway and not released, the session renews that lease for as long as the process
+lives. The final check of a run detects this, because it acquires every name while the sessions are still alive.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ LEASE_TIMES_S = (0.3, 0.8, 2.0)
 
 
 async def give_up(worker: Worker) -> None:
-    """Ask for a name, or two, and lose patience; or hold it for a moment."""
+    """Request one or two leases and cancel after a short wait. If they are granted first, hold them briefly."""
     rng, counts = worker.rng, worker.world.counts
     lease_s = rng.choice(LEASE_TIMES_S)
     await _keep(worker, lease_s)
@@ -38,7 +37,7 @@ async def give_up(worker: Worker) -> None:
         counts["given up"] += 1
         asked.cancel()
         with suppress(asyncio.CancelledError):
-            # Granted in the very moment: it has a lease, and gives it back.
+            # If the grant won the race against the cancellation, release the lease.
             for lease in await asked:
                 await worker.release(lease, arguments)
         return
@@ -52,7 +51,7 @@ async def give_up(worker: Worker) -> None:
 
 
 async def _keep(worker: Worker, lease_s: float) -> None:
-    """A lease of this lease time that this client goes on holding."""
+    """Keep the session for this lease time alive by holding an automatically renewed lease in it."""
     lease = worker.kept.get(lease_s)
     if lease is None or lease.confidence == "lost":
         arguments = {"lease_time": lease_s, "wait_time": 0.0, "auto_extend": True, "timeout": 2.0}

@@ -1,4 +1,4 @@
-"""Clients that write records: under a lease and without one, in time and too late, expecting a version or not."""
+"""A workload that writes records with a valid lease, an expired lease or none, and with or without a version check."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ if TYPE_CHECKING:
     from tests.sim.worker import Worker
 
 LEDGER = "ledger"
-"""A name with one leader at a time, and the key that is bound to it."""
+"""The name of a single-holder lease, and the key of the record that is bound to it."""
 SHARED = "shared"
-"""A key that is bound to nothing."""
+"""The key of a record that is not bound to a lease."""
 SCRATCH = "scratch"
-"""A key that is deleted too, and so in no history."""
+"""The key of a record that is also deleted. It is left out of the history, because the checker has no deletes."""
 TIMEOUT_S = 2.0
 
 
@@ -29,7 +29,7 @@ def _result(error: CoordinationError) -> str:
 
 
 async def get(worker: Worker, key: str) -> int:
-    """Read, and write down what was seen. The version; 0: there is no record."""
+    """Read a record, add the read to the history, and return the version, or 0 if there is no record."""
     history = worker.world.history
     number = history.call(worker.name, "get", [key])
     try:
@@ -45,7 +45,7 @@ async def get(worker: Worker, key: str) -> int:
 
 
 async def put(worker: Worker, key: str, *, lease: Any = None, expected: int | None = None) -> None:
-    """Write a value that nobody else writes. Refusals are as good as any other answer."""
+    """Write a unique value and add the write to the history. A fenced or conflicting write is not an error."""
     history, counts = worker.world.history, worker.world.counts
     token = lease.token if lease is not None else 0
     value = f"{worker.name}/{len(history.events)}"
@@ -65,14 +65,14 @@ async def put(worker: Worker, key: str, *, lease: Any = None, expected: int | No
 
 
 async def share(worker: Worker) -> None:
-    """Without a lease: read, and write over what was read."""
+    """Read a record without a lease, overwrite it, and read it again."""
     seen = await get(worker, SHARED)
     await put(worker, SHARED, expected=worker.rng.choice([None, seen, seen]))
     await get(worker, SHARED)
 
 
 async def lead(worker: Worker) -> None:
-    """Under a lease: write now and then, also when the lease may be over, and once more after it was given back."""
+    """Write several times under a lease that may expire meanwhile, and once more after releasing it."""
     rng, lease_s = worker.rng, worker.rng.choice([0.3, 0.8, 2.0])
     arguments: dict[str, Any] = {"lease_time": lease_s, "wait_time": rng.choice([0.0, 1.0]), "timeout": TIMEOUT_S}
     for lease in await worker.acquire([LEDGER], arguments):
@@ -87,8 +87,8 @@ async def lead(worker: Worker) -> None:
         await put(worker, LEDGER, lease=lease)
 
 
-async def scribble(worker: Worker) -> None:
-    """Write and delete, under the same name or without one."""
+async def write_and_delete(worker: Worker) -> None:
+    """Write a record and delete it again."""
     records = worker.coordinator.aio.records
     try:
         await records.put(SCRATCH, b"x", timeout=TIMEOUT_S)
@@ -100,5 +100,5 @@ async def scribble(worker: Worker) -> None:
 WORK: tuple[Work, ...] = (
     Work("share a record", 0.02, share),
     Work("lead and write a record", 0.03, lead),
-    Work("write and delete a record", 0.01, scribble),
+    Work("write and delete a record", 0.01, write_and_delete),
 )

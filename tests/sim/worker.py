@@ -1,4 +1,4 @@
-"""Client processes of the simulation, whose calls and returns are written down; what they do is in ``rounds``."""
+"""A simulated client process that records its calls and their results. The workloads are in ``work``."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 TOLD_SLACK_S = 0.5 + CONFIRM_LEAST_S
-"""Within its wait, its timeout and this, a caller whose process runs is told something: a late grant may be asked about so long."""
+"""How long a call may exceed its wait time plus its timeout. This includes the time to confirm a late grant."""
 EXTENDED = {Extended: "ok", NotHeld: "no", Unknown: "unknown"}
 _ENDED = (Status.OK, Status.NOT_HELD)
 
@@ -50,15 +50,15 @@ class Worker:
         self.kept: dict[float, Any] = {}
         self._listen()
 
-    def believes(self, lease: bytes) -> list[tuple[int, int, float]]:
+    def trusted_leases(self, lease: bytes) -> list[tuple[int, int, float]]:
         now = self.host.clock()
         return [
             (core.token, core.slot, core.deadline() - now)
             for core in self._held.leases.values()
-            if core.name == lease and not core.reason and not core.given_back and core.deadline() > now
+            if core.name == lease and not core.reason and not core.released_by_holder and core.deadline() > now
         ]
 
-    def acts(self, lease: bytes) -> list[tuple[int, int]]:
+    def unnotified_actions(self, lease: bytes) -> list[tuple[int, int]]:
         if not self.host.runs:
             return []
         return [
@@ -72,7 +72,7 @@ class Worker:
         return any(not core.reason for core in self._held.leases.values())
 
     def _listen(self) -> None:
-        """Look on at what is sent and answered."""
+        """Install hooks that observe the client's requests and replies."""
         dispatcher: Any = raft_of(self.coordinator).dispatcher
         held: Any = self._held
         replied, send, add, lose = dispatcher.replied, dispatcher._send, held.add, held.lose
@@ -102,18 +102,18 @@ class Worker:
         dispatcher.replied, dispatcher._send, held.add, held.lose = answered, sending, tracking, losing
 
     def _count(self) -> None:
-        """After an answer: how long each lease is counted on."""
+        """After each reply, check how long the client relies on each of its leases."""
         now = self.host.clock()
         try:
             for core in list(self._held.leases.values()):
-                if not core.reason and not core.given_back and core.deadline() > now:
-                    self.world.observer.believed(self.name, core.token, core.deadline() - now)
+                if not core.reason and not core.released_by_holder and core.deadline() > now:
+                    self.world.observer.check_deadline(self.name, core.token, core.deadline() - now)
         except Violation as violation:
             self.world.fail(violation)
 
     def _refused(self, call: AcquireRequest, asked_at: float, answer: list[Any]) -> None:
-        """Unless it waits in line from now on, it is not asked again: no copy of it may be granted any more."""
-        if call._in_line or call._many or not call.spec.wait_ms:
+        """Check a refusal. Unless the request now joins the wait queue, no copy of it may be granted later."""
+        if call._queued or call._many or not call.spec.wait_ms:
             self.world.observer.closed.update((call._acq_id, name) for name in call.spec.names)
         try:
             self.world.observer.refused(asked_at, answer)
@@ -121,17 +121,20 @@ class Worker:
             self.world.fail(violation)
 
     def _taken(self, core: Any, reason: str) -> None:
-        """The cluster says that a lease is over: not before its holder could know it. With the session goes what was extended beyond it."""
+        """Check that the group did not end a lease before the holder's own deadline.
+
+        If the whole session ended, only the original deadline counts, because extensions end with the session.
+        """
         if reason not in ("not_held", "session_ended") or core.reason:
             return
         if core.token <= self.world.observer.floor:
-            return  # Of the group before a restore, which ends every lease; until its deadline nobody is granted anything.
+            return  # A restore ends all earlier leases, but the new group grants nothing until they would have expired.
         until = core.deadline() if reason == "not_held" else self._granted_until[core.token]
         if until > self.host.clock():
-            what = f"{self.name} was told {reason} of token {core.token}"
+            what = f"{self.name} received {reason} for token {core.token}"
             self.world.fail(Violation(f"{what}, {until - self.host.clock():.4f} s too early (I8)"))
 
-    # What it does.
+    # Workload.
 
     async def work(self, until: float) -> None:
         loop = self.world.loop
@@ -150,8 +153,8 @@ class Worker:
         kind = self.rng.choices(works, [work.share for work in works])[0]
         await kind.play(self)
 
-    async def look_around(self, name: str) -> None:
-        """Read, and try to get, without waiting; whatever comes of it is written down."""
+    async def probe(self, name: str) -> None:
+        """Read a lease's state and try to acquire it without waiting, adding the results to the history."""
         arguments: dict[str, Any] = {"lease_time": 0.3, "wait_time": 0.0, "timeout": 1.0}
         try:
             if self.world.works is work_records.WORK:
@@ -163,7 +166,7 @@ class Worker:
             self.world.counts[type(error).__name__] += 1
 
     async def burst(self, count: int) -> None:
-        """Overload: many at once, none of which waits."""
+        """Overload the group with ``count`` concurrent requests that do not wait."""
         arguments: dict[str, Any] = {"lease_time": 0.3, "wait_time": 0.0, "timeout": 1.0}
         tries = [self.acquire([f"burst-{number % 7}"], arguments) for number in range(count)]
         for found in await asyncio.gather(*tries, return_exceptions=True):
@@ -174,10 +177,10 @@ class Worker:
             elif not isinstance(found, CoordinationError):
                 raise found
 
-    # The verbs, written down.
+    # Coordinator operations that are recorded in the history.
 
     async def acquire(self, names: list[str], arguments: dict[str, Any]) -> list[Any]:
-        """The leases; none if it was refused."""
+        """Return the acquired leases, or an empty list if the request was refused."""
         history, counts = self.world.history, self.world.counts
         about = {
             "max_leaders": arguments.get("max_leaders", 1),
@@ -185,7 +188,8 @@ class Worker:
             "lease": arguments["lease_time"],
         }
         number = history.call(self.name, "acquire", names, **about)
-        # Told in time is asked of a process that runs all the while; a call can begin while it stands still, since its code here does not.
+        # The time limit only applies if the host is never paused during the call. A call can start on a paused host,
+        # because pausing does not stop this coroutine.
         began, pauses = self.host.clock(), -1 if self.host.paused else self.host.pauses
         try:
             if len(names) == 1:
@@ -201,7 +205,7 @@ class Worker:
             bound_s = arguments["wait_time"] + arguments["timeout"] + TOLD_SLACK_S
             if took_s > bound_s and pauses == self.host.pauses and sys.exc_info()[0] is not asyncio.CancelledError:
                 self.world.fail(
-                    Violation(f"{self.name} was told of {names} after {took_s:.2f} s, bound to {bound_s:.2f} s")
+                    Violation(f"{self.name} waited {took_s:.2f} s for {names}, but the limit is {bound_s:.2f} s")
                 )
         counts["granted" if leases else "refused"] += 1
         grants = [[lease.name, lease.slot, lease.token] for lease in leases]

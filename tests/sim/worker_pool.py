@@ -1,7 +1,7 @@
-"""Child processes that do jobs, and are not trusted: one may die or hang, and the others go on.
+"""A pool of child processes that keeps working when a child dies or hangs.
 
-``multiprocessing.Pool`` waits for ever for the answer of a worker that was killed. Here each answer has a time limit and each death is
-noticed; what the child was at is reported with the reason, and a new child takes its place.
+``multiprocessing.Pool`` waits forever for the result of a worker that was killed. This pool puts a time limit on each
+job and notices when a child dies. It then reports the job with the reason and starts a new child.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).parents[2]
-LAST_WORDS_BYTES = 2_000
-JOBS_IN_A_LIFE = 20
+STDERR_TAIL_BYTES = 2_000
+JOBS_PER_PROCESS = 20
 
 Job = dict[str, Any]
 
 
 @dataclass(frozen=True)
 class Done:
-    """``answer`` of the child to ``job``; or, if there is none, what became of the child."""
+    """A finished job, with either the child's ``answer`` or, in ``trouble``, the reason there is none."""
 
     job: Job
     answer: Any = None
@@ -38,7 +38,7 @@ class Done:
 
 
 class _Child:
-    """One process, started when there is something to do."""
+    """A child process that is started when it receives its first job."""
 
     def __init__(self, command: Sequence[str], limit_s: float) -> None:
         self._command = command
@@ -54,13 +54,13 @@ class _Child:
             process.stdin.write(json.dumps(job).encode() + b"\n")
             process.stdin.flush()
         except BrokenPipeError:
-            return Done(job, trouble=self._end("it was dead already"))
+            return Done(job, trouble=self._end("exited before it received the job"))
         line = self._line(process)
         if line is None:
-            return Done(job, trouble=self._end(f"no answer for {self._limit_s:g} s"))
+            return Done(job, trouble=self._end(f"no reply within {self._limit_s:g} s"))
         if not line:
             process.wait()
-            return Done(job, trouble=self._end("it died"))
+            return Done(job, trouble=self._end("exited during the job"))
         return Done(job, json.loads(line))
 
     def _start(self) -> subprocess.Popen[bytes]:
@@ -74,11 +74,11 @@ class _Child:
         return self._process
 
     def _line(self, process: subprocess.Popen[bytes]) -> bytes | None:
-        """One line; empty: the process is gone; None: it took too long."""
+        """Read one line. Return empty bytes if the process has exited, or None on a timeout."""
         assert process.stdout is not None
         descriptor = process.stdout.fileno()
         while b"\n" not in self._unread:
-            # Each piece starts the limit anew; an answer is written in one go.
+            # The timeout restarts with each chunk, which is fine because a reply is written all at once.
             if not select.select([descriptor], [], [], self._limit_s)[0]:
                 return None
             data = os.read(descriptor, 1 << 20)
@@ -89,12 +89,12 @@ class _Child:
         return line
 
     def _end(self, why: str) -> str:
-        """End it, and say what is known."""
+        """Kill the child and return ``why`` together with its exit status and the end of its stderr."""
         assert self._process is not None
         status = self._process.poll()
         self.kill()
         size = self._errors.seek(0, os.SEEK_END)
-        self._errors.seek(max(0, size - LAST_WORDS_BYTES))
+        self._errors.seek(max(0, size - STDERR_TAIL_BYTES))
         words = self._errors.read().decode(errors="replace").strip()
         return f"{why} (status {status}){': ' if words else ''}{words}"
 
@@ -105,7 +105,7 @@ class _Child:
             process.wait()
             for pipe in (process.stdin, process.stdout):
                 if pipe is not None:
-                    # What it had not read yet is wanted by nobody any more.
+                    # Closing flushes unsent input, which fails now that the child is dead.
                     with contextlib.suppress(BrokenPipeError):
                         pipe.close()
 
@@ -115,7 +115,7 @@ class _Child:
 
 
 class WorkerPool:
-    """``size`` children that run ``command``; each job's answer must come within ``limit_s``."""
+    """Runs jobs in ``size`` children started with ``command``. Each job must finish within ``limit_s`` seconds."""
 
     def __init__(self, command: Sequence[str], size: int, limit_s: float) -> None:
         self._children = [_Child(command, limit_s) for _ in range(size)]
@@ -123,7 +123,9 @@ class WorkerPool:
         self._over = False
 
     def run(self, jobs: Iterable[Job]) -> Generator[Done, None, None]:
-        """Each job once, in the order in which they are done. Jobs are taken when a child is free. When it is left, the children end."""
+        """Yield the results in order of completion. Jobs are consumed lazily. Closing the generator kills
+        the children.
+        """
         source = iter(jobs)
         results: queue.Queue[Done | BaseException | None] = queue.Queue()
         threads = [
@@ -144,7 +146,7 @@ class WorkerPool:
         finally:
             self._over = True
             for child, thread in zip(self._children, threads, strict=True):
-                # One that was about to start a child may still do so.
+                # Kill in a loop, because the thread may be just about to start a new child.
                 while thread.is_alive():
                     child.kill()
                     thread.join(0.1)
@@ -165,7 +167,7 @@ class WorkerPool:
 
 
 def command_of(module: str, function: str) -> list[str]:
-    """What runs a child that does this."""
+    """Return the command for a child that handles each job by calling ``function`` from ``module``."""
     return [
         sys.executable,
         "-c",
@@ -174,10 +176,11 @@ def command_of(module: str, function: str) -> list[str]:
 
 
 def serve(do: Callable[[Job], Any]) -> None:
-    """The child's side: answer jobs until there are no more.
+    """Handle jobs in a child process until the input ends.
 
-    Collecting what jobs leave would take a good part of the time of short ones: instead it is left, and after some jobs this process
-    becomes a new one, with the same pipes. Whoever sends jobs waits for each answer, so none is lost in between.
+    Garbage collection would take a large share of the time of short jobs, so it is disabled. Instead, the process
+    re-executes itself every few jobs and keeps its pipes. No job is lost, because the parent waits for each reply
+    before sending the next job.
     """
     gc.disable()
     answers = os.fdopen(os.dup(sys.stdout.fileno()), "w")
@@ -185,5 +188,5 @@ def serve(do: Callable[[Job], Any]) -> None:
     for number, line in enumerate(sys.stdin, 1):
         answers.write(json.dumps(do(json.loads(line))) + "\n")
         answers.flush()
-        if number == JOBS_IN_A_LIFE:
+        if number == JOBS_PER_PROCESS:
             os.execv(sys.executable, sys.orig_argv)

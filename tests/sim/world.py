@@ -1,4 +1,4 @@
-"""One simulated run: nodes, clients, what is written down, and what must hold at the end."""
+"""The state of one simulated run: its nodes, clients and history, and the checks at the end."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ CLOSE_S = 5.0
 
 
 class World(SimWorld):
-    """Everything of one seed."""
+    """All nodes, clients and recorded results of one seed."""
 
     def __init__(
         self,
@@ -61,11 +61,11 @@ class World(SimWorld):
 
     @property
     def whole(self) -> bool:
-        """All members have their memory, and no others are coming: one may lose it."""
+        """Whether a node can safely be wiped, because all nodes are full members and no change is pending."""
         return not self.changing and all(node.member for node in self.nodes)
 
     def newcomer(self) -> SimNode:
-        """Another node, not started, told of the members as they are."""
+        """Create a node that is configured with the current members, without starting it."""
         number = len(self.nodes) + len(self.removed) + 1
         return self._node(f"n{number}:{PORT}", tuple(f"{node.name}:{PORT}" for node in self.nodes), self._durability)
 
@@ -76,7 +76,7 @@ class World(SimWorld):
         return SimNode(self, self.host(address.partition(":")[0]), config)
 
     def fail(self, violation: Violation) -> None:
-        """An invariant does not hold. The first one counts."""
+        """Record a violation. Only the first one is kept."""
         self.failure = self.failure or violation
 
     def restart(self, node: SimNode) -> None:
@@ -87,18 +87,20 @@ class World(SimWorld):
             await node.start()
         for number in range(self._worker_count):
             self.workers.append(Worker(self, self.host(f"w{number + 1}"), self._addresses))
-        self.observer.believers.extend(self.workers)
+        self.observer.clients.extend(self.workers)
 
     def hosts(self) -> list[Host]:
         return [node.host for node in (*self.nodes, *self.removed)] + [worker.host for worker in self.workers]
 
     def leader(self) -> SimNode | None:
-        """Who serves; of two, one of whom does not know better yet, the one in the greater term."""
+        """Return the node that serves requests. If a deposed leader still does too, return the one with the higher
+        term.
+        """
         serving = [node for node in self.nodes if node.node is not None and node.node.server.batcher.serving]
         return max(serving, key=lambda node: node.raft.term, default=None)
 
     async def settle(self) -> None:
-        """After the faults: one leader, and all nodes at the same index with the same state, within a bound."""
+        """Check that the group elects a leader and all nodes reach the same state soon after the last fault."""
         until = self.loop.time() + SETTLE_S
         while not self._settled():
             self.raise_failure()
@@ -124,17 +126,17 @@ class World(SimWorld):
             for node in self.nodes
         }
 
-    async def serve_everybody(self) -> None:
-        """Liveness: whoever asks now and waits long enough is granted."""
+    async def check_liveness(self) -> None:
+        """Check liveness: a client that waits long enough must be able to acquire every lease."""
         for name in NAMES:
             try:
                 lease = await self.workers[0].coordinator.aio.acquire(
                     name, lease_time=1.0, wait_time=10.0, timeout=10.0
                 )
             except CoordinationError as error:
-                raise Violation(f"{name!r} is not granted to anybody when all work has ended: {error}") from error
+                raise Violation(f"{name!r} could not be acquired after all work ended: {error}") from error
             if lease is None:
-                raise Violation(f"{name!r} is not granted to anybody 10 s after all work ended")
+                raise Violation(f"{name!r} could not be acquired within 10 s after all work ended")
             await lease.release()
 
     def raise_failure(self) -> None:
@@ -148,6 +150,6 @@ class World(SimWorld):
         for task in pending:
             task.cancel()
         if pending:
-            # Who waits for an answer from a process that is gone, as for a release, waits for ever.
+            # Use a timeout, because a task that awaits a reply from a crashed process would never finish.
             self.loop.run_until_complete(asyncio.wait(pending, timeout=CLOSE_S))
         self.loop.close()

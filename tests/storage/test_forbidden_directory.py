@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unprivileged import run_as_anybody
+from tests.unprivileged import run_unprivileged
 
 pytestmark = pytest.mark.fast
 
@@ -17,7 +17,7 @@ import asyncio, os, sys
 from tenure.cluster.platform.env import RealEnv
 from tenure.core.errors import UsageError
 from tenure.cluster.storage import open_storage
-from tests.unprivileged import CANNOT, NOBODY, become_anybody
+from tests.unprivileged import CANNOT, NOBODY, drop_privileges
 
 path, mode = sys.argv[1], int(sys.argv[2])
 env = RealEnv(asyncio.new_event_loop())
@@ -25,7 +25,7 @@ open_storage(env, path, "fsync").close()
 if os.geteuid() == 0:
     for name in (path, *(os.path.join(path, each) for each in os.listdir(path))):
         os.chown(name, NOBODY, NOBODY)
-become_anybody()
+drop_privileges()
 if not os.access(path, os.W_OK):
     sys.exit(CANNOT)
 open_storage(env, path, "fsync").close()
@@ -53,7 +53,7 @@ def test_a_directory_that_is_closed_to_this_user_is_a_usage_error(mode: int) -> 
     with tempfile.TemporaryDirectory() as above:
         Path(above).chmod(0o755)
         path = f"{above}/n1"
-        said = run_as_anybody(CLOSED, path, str(mode))
+        said = run_unprivileged(CLOSED, path, str(mode))
         assert f"data directory '{path}/closed' cannot be used: Permission denied" in said
         assert f"data directory '{path}/closed' cannot be used: meta: Permission denied" in said, (
             "the directory itself is in order"

@@ -1,6 +1,7 @@
-"""A client for any release. It holds one lease for good, contends for another, counts in a fenced record, and runs a schedule.
+"""A client that runs on every release, for the upgrade tests.
 
-Each line of its output is a fact for the test. Any error ends it.
+It holds one lease permanently, competes for another, increments a fenced record and runs a schedule. It prints one line
+per event for the test to check, and exits on any error.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ def say(*words: object) -> None:
 
 
 def schedule(coordinator: tenure.Coordinator) -> AbstractContextManager[object]:
-    """The earliest commit stored its schedules in a format that no release reads, so it runs none."""
+    """Return a schedule, except on the earliest supported commit, whose schedule format no release can read."""
     if not hasattr(tenure, "scheduled"):
         return nullcontext()
     return tenure.scheduled(coordinator, "tick", every=0.5, catch_up="all")(lambda due: say("due", due.timestamp()))
@@ -31,7 +32,7 @@ def main(nodes: str, label: str) -> None:
         held = coordinator.acquire(f"held/{label}", lease_time=10, auto_extend=True)
         assert held is not None
         with schedule(coordinator):
-            # The test closes the standard input to end this.
+            # The test closes standard input to stop this loop.
             while not select.select([0], [], [], 0)[0]:
                 lease = coordinator.acquire("counter", lease_time=10, wait_time=60, auto_extend=True)
                 assert lease is not None

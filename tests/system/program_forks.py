@@ -1,6 +1,7 @@
-"""Everything is made at import, then the program forks. Each child tries for one name with every kind of elector.
+"""Creates every kind of elector at import time and then forks. Each child uses them all and competes for one lease.
 
-Usage: ``program_forks ENDPOINTS FORK OPENER STATE``, or as a WSGI application with these words in ``FORKS_ARGUMENTS``.
+Usage: ``program_forks ENDPOINTS FORK OPENER STATE``, or as a WSGI application with the arguments in
+``FORKS_ARGUMENTS``.
 """
 
 from __future__ import annotations

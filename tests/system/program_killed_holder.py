@@ -1,6 +1,6 @@
-"""Holds ``job`` for a minute, starts something, and waits to be killed: ``ENDPOINTS WHAT [renewed]``.
+"""Acquires ``job`` for a minute, starts a child and waits to be killed. Arguments: ``ENDPOINTS WHAT [renewed]``.
 
-Prints its own process id, and that of the process that it has started; 0: none.
+Prints its own process id and that of the child, or 0 if there is none.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def spawned() -> int:
 
 
 def daemon() -> int:
-    """Forked twice, in a session of its own."""
+    """Start a daemon with a double fork, in its own session."""
     read, write = os.pipe()
 
     def begin() -> None:
@@ -60,7 +60,7 @@ def daemon() -> int:
 
 
 def unmarked() -> int:
-    """A daemon that resets the limit with the mark."""
+    """Start a daemon that resets the resource limit by which the witness recognizes a holder's descendants."""
     read, write = os.pipe()
 
     def begin() -> None:
@@ -95,7 +95,7 @@ def cut() -> int:
             with socket.socket(fileno=os.dup(int(name))) as connection:
                 connection.shutdown(socket.SHUT_RDWR)
         except OSError:
-            continue  # It is no socket.
+            continue  # Not a socket.
     return 0
 
 
@@ -115,13 +115,14 @@ def hold(endpoints: str, start: str, renewed: bool = False) -> None:
     time.sleep(100.0)
 
 
-def hold_again_and_again(endpoints: str) -> None:
-    """For each line of the input, a new process that holds the name. Forks cost less than programs."""
-    # Import now what every child needs.
+def fork_holders(endpoints: str) -> None:
+    """Fork a new holder for each line of input, which is much faster than starting a new interpreter."""
+    # Trigger the lazy imports once, before forking.
     tenure.local().close()
     child = 0
     for line in sys.stdin:
-        # The last holder is reaped only now, because a busy witness can only accept the connection of a process that still exists.
+        # Reap the previous holder only now, because a busy witness can only accept a connection from a process that
+        # still exists.
         if child:
             os.waitpid(child, 0)
         if (child := os.fork()) == 0:
@@ -130,6 +131,6 @@ def hold_again_and_again(endpoints: str) -> None:
 
 if __name__ == "__main__":
     if sys.argv[2] == "again":
-        hold_again_and_again(sys.argv[1])
+        fork_holders(sys.argv[1])
     else:
         hold(sys.argv[1], sys.argv[2], len(sys.argv) > 3)

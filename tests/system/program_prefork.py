@@ -1,4 +1,4 @@
-"""A web application whose workers share one node and do one job in turns: what ``gunicorn`` runs in ``test_prefork.py``."""
+"""The gunicorn application for ``test_prefork.py``, whose workers share one node and take turns running a job."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ OPTIONS = tenure.ElectionOptions(wait_time=0, lease_time=1.0, min_lease_time=0.8
 
 
 def note(*words: object) -> None:
-    """One line of the diary, in one write: when, who, what."""
+    """Append the time, the process id and ``words`` to the event log in a single write."""
     line = " ".join(map(str, (f"{time.monotonic():.6f}", os.getpid(), *words)))
-    diary = os.open(os.environ["PREFORK_DIARY"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-    os.write(diary, f"{line}\n".encode())
-    os.close(diary)
+    event_log = os.open(os.environ["PREFORK_DIARY"], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+    os.write(event_log, f"{line}\n".encode())
+    os.close(event_log)
 
 
 def work() -> None:
@@ -31,7 +31,7 @@ def work() -> None:
     note("ends", token)
 
 
-def take_part(coordinator: tenure.Coordinator) -> None:
+def compete(coordinator: tenure.Coordinator) -> None:
     elector = tenure.LeaderElector(coordinator, OPTIONS)
     while True:
         try:
@@ -43,12 +43,12 @@ def take_part(coordinator: tenure.Coordinator) -> None:
 
 
 def start() -> None:
-    """In each worker, after the fork."""
+    """Join the shared node and start competing. This runs in each worker after the fork."""
     directory = os.environ["PREFORK_DIRECTORY"]
     coordinator = tenure.cluster.join_or_connect(
         f"{directory}/node.sock", os.environ["PREFORK_LISTEN"], single=True, data_dir=f"{directory}/data"
     )
-    threading.Thread(target=take_part, args=(coordinator,), daemon=True).start()
+    threading.Thread(target=compete, args=(coordinator,), daemon=True).start()
 
 
 def app(environ: dict[str, Any], start_response: Callable[..., object]) -> Iterable[bytes]:

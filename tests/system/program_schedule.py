@@ -1,6 +1,6 @@
-"""Runs a schedule beside other processes like it, and writes down each run.
+"""Runs a schedule together with other instances of this program, and records each run.
 
-Arguments: the nodes, a directory.
+Arguments: ENDPOINTS DIRECTORY.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ NODES, DIRECTORY = sys.argv[1:]
 
 
 def work(due: datetime) -> None:
-    """A file of each time: a second run for it would find the file there."""
+    """Create a file named after the scheduled time, so that a duplicate run finds that it already exists."""
     try:
         (Path(DIRECTORY) / due.isoformat()).touch(exist_ok=False)
     except FileExistsError:

@@ -1,4 +1,4 @@
-"""A process that takes a seat by ``join_or_connect`` and says so, until its input ends. With ``fork`` its child takes a seat too."""
+"""Calls ``join_or_connect``, reports that and waits for the end of its input. In mode ``fork``, it also forks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import tenure.cluster
 CHILD_LIVES_S = 60
 
 
-def take_seat(socket_path: str, listen: str, data_dir: str, peers: str = "") -> tenure.Coordinator:
+def join_shared(socket_path: str, listen: str, data_dir: str, peers: str = "") -> tenure.Coordinator:
     return tenure.cluster.join_or_connect(socket_path, listen, peers, single=not peers, data_dir=data_dir)
 
 
@@ -22,9 +22,9 @@ def say(*words: object) -> None:
 
 
 def main(socket_path: str, listen: str, data_dir: str, mode: str, peers: str = "") -> None:
-    coordinator = take_seat(socket_path, listen, data_dir, peers)
+    coordinator = join_shared(socket_path, listen, data_dir, peers)
     if mode == "fork":
-        # From 3.12 on Python warns of what this test is about.
+        # Python 3.12 and later warn about forking a process with threads, which is what this test does.
         warnings.simplefilter("ignore", DeprecationWarning)
         if os.fork() == 0:
             say("granted", coordinator.acquire("inherited") is not None)

@@ -1,6 +1,7 @@
-"""Serves tenants beside other processes like it. Each call locks the tenant's file: a second loop of one tenant would find it locked.
+"""Runs a ``Supervisor`` together with other instances of this program, and detects overlaps with file locks.
 
-Arguments: the nodes; a directory, whose file "wanted" names the tenants; "spread" to share them evenly.
+Arguments: ENDPOINTS DIRECTORY [spread]. The file "wanted" in the directory lists the tenants, and "spread" distributes
+them evenly.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ def serve(tenant: str) -> None:
             (Path(DIRECTORY) / "overlap").write_text(f"{tenant} {os.getpid()}")
         file.write(f"{os.getpid()}\n")
         file.flush()
-        # The work takes most of the time, or a second loop would seldom find the lock.
+        # Hold the lock most of the time, so that a second process serving this tenant is likely to be detected.
         threading.Event().wait(0.09)
 
 

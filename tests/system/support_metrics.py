@@ -1,4 +1,4 @@
-"""Raft groups whose nodes serve metrics, and scrapes of them as Prometheus makes them."""
+"""Raft groups whose nodes serve metrics, and helpers to scrape them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ Samples = dict[tuple[str, str], float]
 
 
 def fetch(url: str) -> str:
-    """The text of a page. An answer that refuses is closed before it is raised: left open, it would warn in a later test."""
+    """Return the body of a URL. An error response is closed first, to avoid a ResourceWarning in a later test."""
     try:
         with urllib.request.urlopen(url, timeout=20) as page:
             return str(page.read(), "utf-8")
@@ -24,7 +24,7 @@ def fetch(url: str) -> str:
 
 
 def scrape(address: str) -> Samples:
-    """By metric without its prefix, and the value of its label, or an empty text."""
+    """Return the samples, keyed by the metric name without its prefix and the concatenated label values."""
     families = list(text_string_to_metric_families(fetch(f"http://{address}/metrics")))
     assert all(family.documentation for family in families)
     return {
@@ -35,7 +35,7 @@ def scrape(address: str) -> Samples:
 
 
 class MeteredGroup(NodeGroup):
-    """``metrics``: the address of each node's metrics, by the node's address."""
+    """A group whose nodes serve metrics. ``metrics`` maps each node's address to its metrics address."""
 
     def __init__(self, directory: Path, size: int = 3, names: str = "") -> None:
         super().__init__(directory, size)
@@ -45,10 +45,10 @@ class MeteredGroup(NodeGroup):
             node.options = (*node.options, "--metrics", self.metrics[node.address], "--metrics-names", names)
 
     def scrape(self) -> dict[str, Samples]:
-        """By node, for all that run."""
+        """Scrape all running nodes and return their samples by node address."""
         return {node.address: scrape(self.metrics[node.address]) for node in self.nodes if node.alive}
 
     def leading(self, name: str) -> float | None:
-        """The sum over all nodes, as an alert asks for it; None: no node shows it."""
+        """Return ``tenure_leading`` for this name summed over all nodes, or None if no node exports it."""
         found = [samples["leading", name] for samples in self.scrape().values() if ("leading", name) in samples]
         return sum(found) if found else None

@@ -1,7 +1,7 @@
-"""Logs of workers' runs, and a check that no two runs overlapped.
+"""Logs of the workers' runs, and a check that no two runs overlapped.
 
-A run begins after the worker received the grant, and ends before it sends the release. So two overlapping runs prove that two held the name
-at the same time. All times are of the clock that the processes of this machine share.
+A run begins after the worker receives the grant and ends before it sends the release, so two overlapping runs prove
+that two workers held the lease at the same time. All times come from a clock that the processes on this machine share.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Pairs of runs that overlapped, and pairs of successive runs whose token did not rise."""
+    """The pairs of runs that overlapped, and the pairs of successive runs whose token did not increase."""
 
     overlaps: tuple[tuple[Run, Run], ...]
     falls: tuple[tuple[Run, Run], ...]
@@ -69,9 +69,10 @@ def read_runs(path: Path, worker: int) -> list[Run]:
 
 
 def judge(runs: Iterable[Run]) -> Verdict:
-    """Find runs that overlap, and tokens that did not rise.
+    """Find runs that overlap and tokens that did not increase.
 
-    A run without an end never ends here. For a killed worker, set the end to a time at which it was dead for certain.
+    A run without an end is treated as lasting forever. For a killed worker, set the end to a time at which it was
+    certainly dead.
     """
     overlaps = []
     falls = []

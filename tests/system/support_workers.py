@@ -1,4 +1,4 @@
-"""Starts and stops the worker processes of the system tests, and judges what they wrote down."""
+"""Start and stop the worker processes of the system tests, and check their run logs."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Worker:
             )
 
     def kill(self) -> float:
-        """SIGKILL; returns when it was sent. A run that this cut short counts as ended when the process was certainly dead."""
+        """Send SIGKILL and return when it was sent. An interrupted run counts as lasting until the process exited."""
         assert self.process is not None
         at = boot_clock()
         self.process.kill()
@@ -51,17 +51,17 @@ class Worker:
         return at
 
     def end(self) -> None:
-        """SIGTERM. Fails when the worker does not end in time, or did not end well: an error of an unknown class, a traceback."""
+        """Send SIGTERM, and fail unless the worker exits in time with status 0."""
         assert self.process is not None
         self.process.terminate()
         try:
             status = self.process.wait(ENDS_WITHIN_S)
         except subprocess.TimeoutExpired:
             raise AssertionError(f"worker {self.number} hangs\n{self.said()}") from None
-        assert status == 0, f"worker {self.number} ended with {status}\n{self.said()}"
+        assert status == 0, f"worker {self.number} exited with status {status}\n{self.said()}"
 
     def runs(self) -> list[Run]:
-        """Its runs so far. Of the runs that a kill cut short, only those before it are known to have ended then."""
+        """Return the worker's runs so far. The run that a kill interrupted ends at the time of the kill."""
         runs = read_runs(self.log, self.number)
         cut = [at for at, run in enumerate(runs) if run.end is None]
         if cut and self._dead_at is not None:
@@ -81,7 +81,7 @@ class Worker:
 
 @contextmanager
 def working(workers: Sequence[Worker]) -> Iterator[None]:
-    """Start the workers; none is left at the end, however the block is left."""
+    """Start the workers, and kill any that remain when the block exits."""
     try:
         for worker in workers:
             worker.start()
@@ -96,22 +96,24 @@ def all_runs(workers: Sequence[Worker]) -> list[Run]:
 
 
 def next_run_after(workers: Sequence[Worker], moment: float, within_s: float) -> Run:
-    """The first run that began after ``moment``, as soon as there is one."""
+    """Wait for the first run that begins after ``moment`` and return it."""
     found: list[Run] = []
 
     def look() -> bool:
         found[:] = [run for run in all_runs(workers) if run.start > moment]
         return bool(found)
 
-    eventually(look, within_s, "a run after the kill; workers said:\n" + "\n".join(worker.said() for worker in workers))
+    eventually(
+        look, within_s, "a run after the kill; worker output:\n" + "\n".join(worker.said() for worker in workers)
+    )
     return found[0]
 
 
 def assert_exclusive(workers: Sequence[Worker]) -> list[Run]:
-    """No two runs overlapped and tokens only rose (I1, I2). Returns the runs."""
+    """Check that no two runs overlapped and that tokens increased (I1, I2), and return the runs."""
     runs = all_runs(workers)
     verdict = judge(runs)
     assert runs
     assert not verdict.overlaps, f"two holders at the same time: {verdict.overlaps[:3]} of {len(verdict.overlaps)}"
-    assert not verdict.falls, f"tokens fell: {verdict.falls[:3]} of {len(verdict.falls)}"
+    assert not verdict.falls, f"tokens decreased: {verdict.falls[:3]} of {len(verdict.falls)}"
     return runs

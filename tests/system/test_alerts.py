@@ -1,6 +1,6 @@
-"""``monitoring/``: the rules by promtool, and rules and dashboard in a real Prometheus that scrapes real nodes.
+"""Test the files in ``monitoring/`` with promtool, and with a real Prometheus that scrapes real nodes.
 
-Needs the programs ``promtool`` and ``prometheus`` for that.
+These tests need the ``promtool`` and ``prometheus`` executables.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def needs(program: str, package: str = "prometheus") -> str:
     return found
 
 
-def test_every_alert_has_a_severity_and_a_page_that_says_what_to_do() -> None:
+def test_every_alert_has_a_severity_and_a_runbook() -> None:
     rules = re.findall(r"- alert: (\w+)\n(.*?)(?=\n\n|\Z)", f"{read(RULES)}\n{read(JOB_RULES)}", re.DOTALL)
     assert len(rules) == 24
     for name, rule in rules:
@@ -80,7 +80,7 @@ def test_rules_and_dashboard_use_metrics_that_exist() -> None:
         f"{name}_{part}" for name in HISTOGRAMS for part in ("count", "sum", "bucket")
     }
     pytest.importorskip("starlette")
-    from tenure.web.answers import gauges
+    from tenure.web.responses import gauges
 
     of_jobs = set(re.findall(r"# TYPE tenure_(\w+)", gauges([])))
     of_workers = {*(f"{name}_total" for name in COUNTERS), *HISTOGRAMS}
@@ -111,18 +111,18 @@ class Prometheus:
         self._address = address
 
     def ask(self, path: str, **query: str) -> Any:
-        """The data of an answer; None while it starts."""
+        """Return the data of an API response, or None while Prometheus is still starting."""
         try:
             return json.loads(fetch(f"http://{self._address}/api/v1/{path}?{urllib.parse.urlencode(query)}"))["data"]
         except OSError:
             return None
 
     def query(self, expression: str) -> Any:
-        """The series of an expression now; none while it starts."""
+        """Return the current series for an expression, or an empty list while Prometheus is still starting."""
         return (self.ask("query", query=expression) or {"result": []})["result"]
 
     def alerts(self) -> set[tuple[str, str]]:
-        """What is wrong now, whether or not it has lasted long enough to be reported: the alert, and its member or name."""
+        """Return all pending and firing alerts as (alert name, member or lease name)."""
         found = (self.ask("alerts") or {"alerts": []})["alerts"]
         return {
             (each["labels"]["alertname"], each["labels"].get("member") or each["labels"].get("name", ""))
@@ -155,7 +155,7 @@ def prometheus(
 
 
 @pytest.mark.long
-def test_alerts_notice_many_elections_and_leases_that_end_under_their_work(tmp_path: Path) -> None:
+def test_alerts_for_frequent_elections_and_lost_leases(tmp_path: Path) -> None:
     needs("prometheus")
     (port,) = free_ports(1)
     registry = prometheus_client.CollectorRegistry()
@@ -165,7 +165,7 @@ def test_alerts_notice_many_elections_and_leases_that_end_under_their_work(tmp_p
             MeteredGroup(tmp_path) as group,
             prometheus(tmp_path, [*group.metrics.values(), f"127.0.0.1:{port}"]) as server,
         ):
-            eventually(lambda: server.query("tenure_raft_term"), 60.0, "it scrapes")
+            eventually(lambda: server.query("tenure_raft_term"), 60.0, "Prometheus scrapes the nodes")
             with tenure.connect(group.endpoints, role="admin") as coordinator:
                 elector = tenure.LeaderElector(
                     coordinator,
@@ -185,7 +185,7 @@ def test_alerts_notice_many_elections_and_leases_that_end_under_their_work(tmp_p
                     coordinator.transfer_leadership()
                     # Prometheus counts changes between scrapes.
                     scraped = partial(server.query, f"min(tenure_raft_term) >= {term + more}")
-                    eventually(scraped, 30.0, "it has seen the new term")
+                    eventually(scraped, 30.0, "Prometheus has scraped the new term")
             expected = {("TenureLeaderChangesOften", ""), ("TenureRunNearsItsLease", ""), ("TenureLeasesLost", "")}
             eventually(lambda: expected <= server.alerts(), 30.0, "three alerts")
     finally:
@@ -195,7 +195,7 @@ def test_alerts_notice_many_elections_and_leases_that_end_under_their_work(tmp_p
 
 
 @pytest.mark.long
-def test_the_dashboard_has_data_and_alerts_notice_dead_nodes_and_free_names(tmp_path: Path) -> None:
+def test_dashboard_has_data_and_alerts_fire_for_dead_nodes_and_free_leases(tmp_path: Path) -> None:
     needs("prometheus")
     with (
         MeteredGroup(tmp_path, names="poll,nightly-report") as group,
@@ -204,10 +204,10 @@ def test_the_dashboard_has_data_and_alerts_notice_dead_nodes_and_free_names(tmp_
         with tenure.connect(group.endpoints) as coordinator:
             tenure.LeaderElector(coordinator).run_if_leader("nightly-report", int)
             assert coordinator.acquire("poll", lease_time=300) is not None
-        # Nothing was refused.
+        # No request was refused, so those queries have no data.
         queries = [query for query in QUERIES if "refused" not in query]
         eventually(lambda: all(map(server.query, queries)), 60.0, "data")
-        eventually(lambda: not server.alerts(), 30.0, "all is well")
+        eventually(lambda: not server.alerts(), 30.0, "no alerts")
         with tenure.connect(group.endpoints, role="admin") as operator:
             operator.revoke("poll", force=True)
         eventually(lambda: server.alerts() == {("TenureNobodyLeads", "poll")}, 30.0, "a free name")
@@ -219,12 +219,12 @@ def test_the_dashboard_has_data_and_alerts_notice_dead_nodes_and_free_names(tmp_
 
 
 @pytest.mark.long
-def test_alerts_notice_a_small_disk_a_slow_one_and_a_scheduled_run_that_hangs(tmp_path: Path) -> None:
+def test_alerts_for_full_disk_slow_disk_and_hung_run(tmp_path: Path) -> None:
     needs("prometheus")
     library = tmp_path / "slow_sync.so"
     compiler = [needs("cc", "gcc"), "-shared", "-fPIC", "-x", "c", "-", "-o", str(library)]
     subprocess.run(compiler, input=SLOW_SYNC, text=True, timeout=60, check=True)
-    # The six hours of a run without an end pass in two seconds.
+    # Alert on a hung run after two seconds instead of six hours.
     rules = read(RULES).replace("6 * 3600", "2")
     group = MeteredGroup(tmp_path, 1, "nightly-report")
     (node,) = group.nodes
@@ -251,7 +251,7 @@ def test_alerts_notice_a_small_disk_a_slow_one_and_a_scheduled_run_that_hangs(tm
 
 
 @pytest.mark.long
-def test_alerts_for_jobs_and_their_row_work_on_a_store(tmp_path: Path) -> None:
+def test_job_alerts_and_panels_work_on_a_store(tmp_path: Path) -> None:
     needs("prometheus")
     from tests.web.support import serving
     from tests.web.support_shop import shop
@@ -268,4 +268,4 @@ def test_alerts_for_jobs_and_their_row_work_on_a_store(tmp_path: Path) -> None:
             eventually(lambda: server.alerts() == expected, 60.0, "three alerts")
             assert all(map(server.query, JOB_QUERIES))
             page.close()
-            eventually(lambda: server.alerts() == {("TenureJobsUnknown", "")}, 60.0, "the page is gone")
+            eventually(lambda: server.alerts() == {("TenureJobsUnknown", "")}, 60.0, "the dashboard is down")

@@ -116,7 +116,7 @@ def test_restored_group_grants_nothing_until_old_leases_expire(tmp_path: Path) -
             assert fresh.token > lease.token
 
 
-def what_it_has(node: NodeProcess, cwd: Path) -> subprocess.CompletedProcess[str]:
+def save_local_backup(node: NodeProcess, cwd: Path) -> subprocess.CompletedProcess[str]:
     """Try to save a backup from the local state of a node that has just been started."""
     return command(["snapshot", "save", "last-resort", "--any-node", "--connect", node.address, "--timeout", "20"], cwd)
 
@@ -135,7 +135,7 @@ def test_recovered_survivor_continues_alone_and_rejects_old_members(tmp_path: Pa
             node.kill()
         survivor, lost, _ = group.nodes
         survivor.start()
-        refused = what_it_has(survivor, tmp_path)
+        refused = save_local_backup(survivor, tmp_path)
         assert refused.returncode == 69
         assert "recover" in refused.stderr, (
             "a restarted node knows of no committed entries, so its backup would be empty and grant leases immediately"

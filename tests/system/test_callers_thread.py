@@ -1,4 +1,4 @@
-"""Blocking calls whose own thread talks to the raft leader, against a real node: signals, silence, revocation."""
+"""Blocking calls that use the connection to a real node directly from the calling thread, without the I/O thread."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def coordinator(group: NodeGroup) -> Iterator[tenure.Coordinator]:
 
 @pytest.fixture
 def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[type, bool]]:
-    """The requests that callers' threads tried, and whether they went out there."""
+    """Records each request that a calling thread tried to send itself, and whether it did."""
     found: list[tuple[type, bool]] = []
     ask = Dispatcher.ask
 
@@ -60,7 +60,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[tuple[type, bool]]:
 
 @pytest.fixture
 def received(monkeypatch: pytest.MonkeyPatch) -> list[None]:
-    """One entry for each read of an I/O thread."""
+    """Records one entry for each socket read by an I/O thread."""
     reads: list[None] = []
     readable = SharedConnection._readable
 
@@ -106,14 +106,14 @@ def test_threads_share_the_connection(coordinator: tenure.Coordinator) -> None:
     assert len(done) == 500
 
 
-def test_a_release_that_nobody_waited_for_goes_before_the_next_acquisition(coordinator: tenure.Coordinator) -> None:
+def test_background_release_is_sent_before_the_next_acquire(coordinator: tenure.Coordinator) -> None:
     for _ in range(20):
         lease = coordinator.acquire("again")
-        assert lease is not None, "still held by this very process"
-        lease.release_soon()
+        assert lease is not None, "the lease is still held by this process"
+        lease._release_soon()
 
 
-def test_such_a_release_also_goes_first_while_the_io_thread_encodes_it(
+def test_background_release_stays_first_while_the_io_thread_encodes_it(
     coordinator: tenure.Coordinator, asked: list[tuple[type, bool]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lease = coordinator.acquire("overtaken")
@@ -127,13 +127,13 @@ def test_such_a_release_also_goes_first_while_the_io_thread_encodes_it(
 
     monkeypatch.setattr(ReleaseRequest, "operation", slowly)
     asked.clear()
-    lease.release_soon()
+    lease._release_soon()
     assert encodes.wait(5)
-    with coordinator.acquire("overtaken") or pytest.fail("still held by this very process"):
+    with coordinator.acquire("overtaken") or pytest.fail("the lease is still held by this process"):
         pass
 
 
-def test_a_client_that_is_closed_under_its_callers_leaves_no_name_taken(
+def test_close_during_concurrent_calls_leaves_no_lease_behind(
     group: NodeGroup, coordinator: tenure.Coordinator
 ) -> None:
     def work(closing: tenure.Coordinator, name: str) -> None:
@@ -149,7 +149,7 @@ def test_a_client_that_is_closed_under_its_callers_leaves_no_name_taken(
         ]
         for thread in threads:
             thread.start()
-        eventually(lambda: coordinator.lease_history(f"closing-{number}-0"), 5.0, "they work")  # noqa: B023
+        eventually(lambda: coordinator.lease_history(f"closing-{number}-0"), 5.0, "the threads are running")  # noqa: B023
         closing.close()
         for thread in threads:
             thread.join(10)
@@ -161,7 +161,7 @@ def test_a_client_that_is_closed_under_its_callers_leaves_no_name_taken(
 def test_close_waits_for_a_caller_that_has_just_read_its_grant(
     group: NodeGroup, coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    """The caller's thread is held up before ``step``, when the grant is known neither to the connection nor as a lease."""
+    """The calling thread is paused before ``step``, when neither the connection nor a lease tracks the grant."""
     original = getattr(AcquireRequest, step)
     has_grant, close_began = threading.Event(), threading.Event()
 
@@ -206,7 +206,7 @@ def test_error_of_a_signal_handler_is_not_mistaken_for_a_closed_loop(
         connection._stream._catch_up_soon()
 
 
-def test_ctrl_c_ends_the_wait_for_a_reply_at_once_and_the_run_never_begins(
+def test_ctrl_c_interrupts_the_wait_and_the_action_never_starts(
     group: NodeGroup, coordinator: tenure.Coordinator
 ) -> None:
     (node,) = group.nodes
@@ -229,7 +229,7 @@ def test_ctrl_c_ends_the_wait_for_a_reply_at_once_and_the_run_never_begins(
         pass
 
 
-def test_a_silent_node_costs_no_lease_and_no_call(group: NodeGroup, coordinator: tenure.Coordinator) -> None:
+def test_call_and_lease_survive_a_briefly_paused_node(group: NodeGroup, coordinator: tenure.Coordinator) -> None:
     (node,) = group.nodes
     with coordinator.acquire("warm") or pytest.fail("not granted"):
         node.pause()
@@ -243,7 +243,7 @@ def test_a_silent_node_costs_no_lease_and_no_call(group: NodeGroup, coordinator:
         assert lease.release()
 
 
-def test_the_caller_learns_of_a_revocation_and_of_the_end(coordinator: tenure.Coordinator) -> None:
+def test_holder_is_notified_of_revocation(coordinator: tenure.Coordinator) -> None:
     for _ in range(20):
         lease = coordinator.acquire("job")
         assert lease is not None
@@ -253,7 +253,7 @@ def test_the_caller_learns_of_a_revocation_and_of_the_end(coordinator: tenure.Co
         lease.release()
 
 
-def test_a_lease_that_is_kept_ends_on_time(coordinator: tenure.Coordinator) -> None:
+def test_unreleased_lease_is_reported_lost_at_its_deadline(coordinator: tenure.Coordinator) -> None:
     lease = coordinator.acquire("job", lease_time=2.0, wait_time=1)
     assert lease is not None
     heard: list[float] = []
@@ -265,7 +265,7 @@ def test_a_lease_that_is_kept_ends_on_time(coordinator: tenure.Coordinator) -> N
 
 
 @pytest.mark.parametrize("local", [False, True], ids=["connected", "local"])
-def test_an_extension_that_meets_the_close_of_its_client_has_an_outcome(
+def test_extend_racing_with_close_returns_not_held(
     group: NodeGroup, monkeypatch: pytest.MonkeyPatch, local: bool
 ) -> None:
     client = tenure.local() if local else tenure.connect(group.endpoints)

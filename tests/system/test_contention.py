@@ -1,4 +1,4 @@
-"""Workers contend through a real raft group, or as one, while its nodes are killed: exclusion, rising tokens, quick takeovers."""
+"""Mutual exclusion, increasing tokens and quick takeover while the nodes of a real Raft group are killed."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ TAKEOVER_S = 2.0
 
 
 def _wait_until(moment: float) -> None:
-    eventually(lambda: boot_clock() >= moment, moment - boot_clock() + 1.0, "the clock goes on")
+    eventually(lambda: boot_clock() >= moment, moment - boot_clock() + 1.0, "the clock advances")
 
 
 def _longest_pause(runs: list[Run], begin: float, end: float) -> float:
-    """The longest time in which no run began: a grant that was under way at the kill is no takeover yet."""
+    """Return the longest gap between run starts. The first run after a kill may stem from an earlier grant."""
     starts = [begin, *(run.start for run in runs if begin < run.start < end), end]
     return max(later - sooner for sooner, later in pairwise(starts))
 
@@ -50,14 +50,14 @@ def test_eight_workers_while_the_raft_leader_is_killed(tmp_path: Path, kill_time
             late = boot_clock() - 4.0
             for worker in workers:
                 assert worker.process is not None
-                assert worker.process.poll() is None, f"worker {worker.number} ended by itself\n{worker.said()}"
+                assert worker.process.poll() is None, f"worker {worker.number} exited unexpectedly\n{worker.said()}"
             for worker in workers:
                 worker.end()
         runs = assert_exclusive(workers)
         pauses = [_longest_pause(runs, kill, kill + 5.0) for kill in kills]
         assert max(pauses) < TAKEOVER_S, f"the longest time without a new run after each kill: {pauses}\n{group.logs()}"
         assert {run.worker for run in runs if run.start > late} == set(range(1, 9)), (
-            "every worker had its turn to the end"
+            "every worker must still get turns at the end"
         )
         assert len(runs) > 200
 
@@ -81,7 +81,7 @@ def test_embedded_workers_one_killed_and_restarted(tmp_path: Path) -> None:
         next_run_after(workers, 0.0, 30.0)
         eventually(lambda: {run.worker for run in all_runs(workers)} == {1, 2, 3}, 10.0, "each of the three led once")
         killed_at = workers[0].kill()
-        # It may have died as the holder: then its lease of 2 s has to run out first.
+        # If the worker died while holding the lease, its 2-second lease must expire first.
         next_run_after(workers, killed_at, 2.0 + 2 * TAKEOVER_S)
         _wait_until(boot_clock() + 2.0)
         back_at = boot_clock()

@@ -1,6 +1,4 @@
-"""One of three nodes finds its journal damaged: it says where and does not start; with an empty directory it comes back as a new node
-does.
-"""
+"""A node with a damaged journal reports the offset and refuses to start, but can rejoin with an empty directory."""
 
 from __future__ import annotations
 
@@ -17,7 +15,7 @@ from tests.support import eventually
 from tests.support_cluster import READY_WITHIN_S, NodeGroup, NodeProcess
 
 BEFORE = 60
-# Whatever one acquisition at a time writes is shorter than this.
+# An upper bound on the size of the journal record for a single acquire.
 RECORD_MAX_BYTES = 1_000
 
 
@@ -40,10 +38,10 @@ def _stop(node: NodeProcess) -> None:
 @pytest.mark.parametrize(
     ("leads", "end", "damage"),
     [(False, _kill, _flip), pytest.param(True, _stop, _cut, marks=pytest.mark.long)],
-    ids=["a follower's, a bit is wrong", "the leader's, cut short"],
+    ids=["follower with a flipped bit", "leader with a truncated file"],
 )
 @pytest.mark.shows("I2", "I9")
-def test_a_node_with_a_damaged_journal_is_replaced_by_itself(
+def test_node_with_damaged_journal_rejoins_with_an_empty_directory(
     tmp_path: Path, leads: bool, end: Callable[[NodeProcess], None], damage: Callable[[bytes, int], bytes]
 ) -> None:
     with (
@@ -56,13 +54,13 @@ def test_a_node_with_a_damaged_journal_is_replaced_by_itself(
             for number in range(len(granted), len(granted) + count):
                 lease = coordinator.acquire(f"held/{number}.", lease_time=3600.0)
                 assert lease is not None
-                assert lease.token > max(granted.values(), default=0), "tokens rise"
+                assert lease.token > max(granted.values(), default=0), "tokens must increase"
                 granted[lease.name] = lease.token
 
         grant(BEFORE)
         hurt = group.leader() if leads else group.followers()[0]
         others = [node for node in group.nodes if node is not hurt]
-        eventually(lambda: caught_up(group, hurt), READY_WITHIN_S, "it has what is going to be damaged")
+        eventually(lambda: caught_up(group, hurt), READY_WITHIN_S, "the node has caught up")
         end(hurt)
         file, at = _place_of(hurt.data_dir, f"held/{BEFORE // 2}.".encode())
         file.write_bytes(damage(file.read_bytes(), at))
@@ -76,22 +74,22 @@ def test_a_node_with_a_damaged_journal_is_replaced_by_itself(
         assert found is not None, refused.stderr
         assert Path(found[1]) == file
         assert at - RECORD_MAX_BYTES < int(found[2]) <= at
-        assert "give the node an empty one" in refused.stderr
-        assert _contents(hurt.data_dir) == before, "what is damaged is left for inspection"
+        assert "restart the node with an empty one" in refused.stderr
+        assert _contents(hurt.data_dir) == before, "the damaged files must be left for inspection"
 
         hurt.data_dir.rename(hurt.data_dir.with_suffix(".damaged"))
         hurt.start()
-        eventually(lambda: caught_up(group, hurt), READY_WITHIN_S, "it has copied everything")
+        eventually(lambda: caught_up(group, hurt), READY_WITHIN_S, "the node has caught up again")
         eventually(
             lambda: f"raft.joined node={hurt.address} " in hurt.log(), READY_WITHIN_S, "it joins as a new incarnation"
         )
         grant(10)
-        # Without one of those that were never hurt nothing is decided unless it counts again.
+        # With one of the other nodes down, a quorum requires the repaired node to be a voting member again.
         others[0].kill()
         group.wait_ready()
         grant(10)
         others[0].start()
-        eventually(lambda: caught_up(group, others[0]), READY_WITHIN_S, "that one is back")
+        eventually(lambda: caught_up(group, others[0]), READY_WITHIN_S, "the restarted node has caught up")
         others[1].kill()
         group.wait_ready()
         grant(10)
@@ -99,7 +97,7 @@ def test_a_node_with_a_damaged_journal_is_replaced_by_itself(
 
 
 def _place_of(directory: Path, name: bytes) -> tuple[Path, int]:
-    """The journal's file, and where in it a name stands that was granted."""
+    """Return the journal file and the offset at which this lease name is stored."""
     for file in sorted(directory.glob("journal-*")):
         at = file.read_bytes().find(name)
         if at >= 0:

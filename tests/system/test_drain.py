@@ -15,7 +15,7 @@ from tests.support_cluster import free_ports
 
 
 class Group:
-    """Three embedded nodes. By default a drain outlasts the test, so ``close`` returns only if the drain has a reason to end."""
+    """Three embedded nodes. The default drain timeout outlasts the test, so a drain must finish for another reason."""
 
     def __init__(self, directory: Path, caplog: pytest.LogCaptureFixture) -> None:
         self.addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
@@ -76,7 +76,7 @@ def hold(coordinator: tenure.Coordinator) -> tenure.Lease:
 
 def test_nodes_that_close_together_keep_the_quorum_until_the_last_one_closes(group: Group) -> None:
     first, second, busy = group.start()
-    # This lease is never released, like that of a crashed client. It must not delay the end.
+    # This lease is never released, like that of a crashed client. It must not delay the shutdown.
     hold(busy)
     closing = [group.close(first), group.close(second)]
     group.logged("node.draining", 0)

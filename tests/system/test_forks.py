@@ -1,4 +1,4 @@
-"""What a program makes at import works in its forked workers, with or without Python's at-fork hooks."""
+"""Objects created at import time work in forked workers, whether or not Python's at-fork hooks run."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def run(directory: Path, *arguments: str) -> str:
 @pytest.mark.shows("D2", "J1", "J2")
 @pytest.mark.parametrize("state", ["idle", "busy"])
 @pytest.mark.parametrize("fork", ["python", "c"])
-def test_each_child_is_a_client_of_its_own(fork: str, state: str, tmp_path: Path) -> None:
+def test_each_child_is_a_separate_client(fork: str, state: str, tmp_path: Path) -> None:
     with NodeGroup(tmp_path, size=1) as group:
         output = run(tmp_path, group.endpoints, fork, "connect", state)
     check(output, 2, state)
@@ -55,10 +55,13 @@ def test_child_of_an_embedded_node_is_its_client(opener: str, tmp_path: Path) ->
 
 @pytest.mark.shows("J1", "J2")
 @pytest.mark.parametrize("state", ["idle", "busy"])
-def test_one_worker_of_uwsgi_leads(state: str, tmp_path: Path) -> None:
+def test_only_one_uwsgi_worker_leads(state: str, tmp_path: Path) -> None:
     uwsgi = shutil.which("uwsgi", path=Path(sys.executable).parent) or pytest.skip("uWSGI is not installed")
     log = tmp_path / "log"
-    options = f"--master --enable-threads --processes 4 --die-on-term --socket {tmp_path}/socket --home {sys.prefix} --wsgi-file {PROGRAM}"
+    options = (
+        f"--master --enable-threads --processes 4 --die-on-term --socket {tmp_path}/socket --home {sys.prefix} "
+        f"--wsgi-file {PROGRAM}"
+    )
     with NodeGroup(tmp_path, size=1) as group, log.open("ab") as output:
         variables = environ({"FORKS_ARGUMENTS": f"{group.endpoints} uwsgi connect {state}"})
         with subprocess.Popen([uwsgi, *options.split()], env=variables, stdout=output, stderr=output) as server:

@@ -1,4 +1,4 @@
-"""A lease outlives the process that exported it, and ends soon after the death of the one that resumed it."""
+"""An exported lease outlives the process that exported it, but is freed when the process that resumed it dies."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ sys.stdin.read()
 
 
 @pytest.mark.shows("I1")
-def test_an_exported_lease_waits_for_its_successor_after_its_process_was_killed(tenure_group: NodeGroup) -> None:
+def test_exported_lease_survives_a_kill_of_the_exporter(tenure_group: NodeGroup) -> None:
     tenure_group.start()
 
     def start(program: str, *arguments: str) -> tuple[subprocess.Popen[str], list[str]]:

@@ -1,4 +1,4 @@
-"""An idle raft group costs next to nothing."""
+"""An idle Raft group uses almost no CPU."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def cpu_seconds(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
-@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads the process times of /proc")
+@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads CPU times from /proc")
 def test_an_idle_node_takes_less_than_one_percent_of_a_core(tmp_path: Path) -> None:
     with NodeGroup(tmp_path) as group, tenure.connect(group.endpoints) as coordinator:
         for number in range(LEASES):

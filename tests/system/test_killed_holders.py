@@ -1,7 +1,4 @@
-"""Holders that are killed with leases of a minute: their names are free at once, but not while anything runs that they had started.
-
-Knows: processes and the public interface. Must not know: the product's inside.
-"""
+"""The lease of a killed holder is freed without waiting for it to expire, but only after its children have exited."""
 
 from __future__ import annotations
 
@@ -24,7 +21,7 @@ from tests.stores.support_servers import Postgres, Redis
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems leave it to time")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems wait for the lease to expire")
 
 HOLDER = "tests.system.program_killed_holder"
 LEFT = {
@@ -45,7 +42,7 @@ os._exit(lease is None)
 
 
 class Backend(NamedTuple):
-    """``endpoints``: the addresses of a Raft group, or the URL of a store."""
+    """A backend under test. ``endpoints`` holds the addresses of a Raft group or the URL of a store."""
 
     endpoints: str
 
@@ -69,7 +66,7 @@ def coordinator(group: Backend) -> Iterator[tenure.Coordinator]:
 
 
 class Holder:
-    """A process that holds ``job``. ``left``: the id of the process that it has started; 0: none."""
+    """A process that holds ``job``. ``left`` is the process id of its child, or 0 if it has none."""
 
     def __init__(self, endpoints: str, starts: str = "nothing", *more: str) -> None:
         command = [sys.executable, "-m", HOLDER, endpoints, starts, *more]
@@ -82,7 +79,7 @@ class Holder:
         self.pid, self.left = map(int, self.process.stdout.readline().split())
 
     def next(self, starts: str) -> None:
-        """Let another process hold the name, and wait for it."""
+        """Fork the next holder and wait until it has acquired the lease."""
         assert self.process.stdin is not None
         self.process.stdin.write(f"{starts}\n")
         self.process.stdin.flush()
@@ -95,7 +92,7 @@ class Holder:
 
 def needs_root(program: str) -> None:
     if os.geteuid() != 0 or shutil.which(program) is None:
-        pytest.skip(f"this needs the superuser and {program}")
+        pytest.skip(f"requires root and {program}")
 
 
 def runs(process: int) -> bool:
@@ -106,20 +103,20 @@ def runs(process: int) -> bool:
 
 
 def next_grant(coordinator: tenure.Coordinator, holder: Holder) -> float:
-    """Kill the holder, and return the seconds until another gets its name. Nothing that it has started may run then."""
+    """Kill the holder and return the seconds until the lease is granted again. Its child must be gone by then."""
     killed_at = time.monotonic()
     os.kill(holder.pid, signal.SIGKILL)
     lease = coordinator.acquire("job", wait_time=30.0)
     took_s = time.monotonic() - killed_at
     assert lease is not None
-    assert not (holder.left and runs(holder.left)), "what the holder had started still runs"
+    assert not (holder.left and runs(holder.left)), "the holder's child is still running"
     lease.release()
     return took_s
 
 
 @pytest.mark.shows("I8")
 @pytest.mark.parametrize("renewed", [(), ("renewed",)], ids=["plain", "renewed"])
-def test_the_name_of_a_killed_process_is_free_at_once(
+def test_lease_of_a_killed_process_is_freed_immediately(
     group: Backend, coordinator: tenure.Coordinator, renewed: tuple[str, ...]
 ) -> None:
     holder = Holder(group.endpoints, "nothing", *renewed)
@@ -134,7 +131,7 @@ def test_the_name_of_a_killed_process_is_free_at_once(
 
 @pytest.mark.shows("I8")
 @pytest.mark.parametrize("left", LEFT)
-def test_it_is_not_free_while_something_runs_that_the_process_had_started(
+def test_lease_is_kept_while_a_child_of_the_holder_runs(
     group: Backend, coordinator: tenure.Coordinator, left: str
 ) -> None:
     holder = Holder(group.endpoints, LEFT[left])
@@ -149,7 +146,7 @@ def test_it_is_not_free_while_something_runs_that_the_process_had_started(
 @pytest.mark.shows("J4")
 @pytest.mark.parametrize("left", ["unmarked", "su", "runuser"])
 @pytest.mark.usefixtures("adopt_orphans")
-def test_child_that_lost_the_mark_keeps_the_name_taken(
+def test_child_without_the_marker_keeps_the_lease_held(
     group: Backend, coordinator: tenure.Coordinator, left: str
 ) -> None:
     if left != "unmarked":
@@ -166,7 +163,7 @@ def test_child_that_lost_the_mark_keeps_the_name_taken(
 @pytest.mark.shows("J4")
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["killed", "terminated"])
 @pytest.mark.usefixtures("adopt_orphans")
-def test_lock_keeps_its_name_while_the_child_of_su_runs(
+def test_lock_keeps_its_lease_while_the_child_of_su_runs(
     group: Backend, coordinator: tenure.Coordinator, tmp_path: Path, number: int
 ) -> None:
     needs_root("su")
@@ -184,12 +181,15 @@ def test_lock_keeps_its_name_while_the_child_of_su_runs(
 
 
 @pytest.mark.shows("J9")
-def test_node_in_a_container_and_client_on_the_host_do_not_meet(tmp_path: Path) -> None:
+def test_container_and_host_use_separate_witnesses(tmp_path: Path) -> None:
     needs_root("unshare")
     if subprocess.run([*CONTAINER, "true"], capture_output=True, check=False).returncode:
-        pytest.skip("this system allows no namespaces")
+        pytest.skip("this system does not allow namespaces")
     address = f"127.0.0.1:{free_ports(1)[0]}"
-    program = "import sys, tenure; coordinator = tenure.join(sys.argv[1], single=True, ephemeral=True); print(flush=True); input()"
+    program = (
+        "import sys, tenure; coordinator = tenure.join(sys.argv[1], single=True, ephemeral=True); "
+        "print(flush=True); input()"
+    )
     with subprocess.Popen(
         [*CONTAINER, sys.executable, "-c", program, address], env=environ(), stdin=-1, stdout=-1
     ) as node:
@@ -205,13 +205,11 @@ def test_node_in_a_container_and_client_on_the_host_do_not_meet(tmp_path: Path) 
         node.communicate(b"\n")
 
 
-def test_holder_in_a_container_keeps_its_name_until_the_lease_ends(
-    group: Backend, coordinator: tenure.Coordinator
-) -> None:
+def test_lease_of_a_holder_in_a_container_is_not_freed_early(group: Backend, coordinator: tenure.Coordinator) -> None:
     """A witness outside the container cannot see what the holder has left running inside."""
     needs_root("unshare")
     if subprocess.run([*CONTAINER, "true"], capture_output=True, check=False).returncode:
-        pytest.skip("this system allows no namespaces")
+        pytest.skip("this system does not allow namespaces")
     subprocess.run(
         [*CONTAINER, sys.executable, "-c", EXITS, group.endpoints, "contained", "True"], env=environ(), check=True
     )
@@ -223,7 +221,8 @@ def test_only_leases_with_free_early_are_released_and_min_lease_time_holds(
 ) -> None:
     program = EXITS.replace("os._exit", "c.acquire('early'); c.acquire('minimum', min_lease_time=30); os._exit")
     with subprocess.Popen([sys.executable, "-c", program, group.endpoints, "late", "False"], env=environ()) as holder:
-        # It is not reaped yet, because a busy witness can only accept the connection of a process that still exists.
+        # Do not reap the holder yet, because a busy witness can only accept a connection from a process that still
+        # exists.
         os.waitid(os.P_PID, holder.pid, os.WEXITED | os.WNOWAIT)
         eventually(
             lambda: (
@@ -240,12 +239,12 @@ def test_a_broken_connection_frees_nothing(group: Backend, coordinator: tenure.C
     try:
         holder.wait()
         assert coordinator.acquire("job", wait_time=2.0) is None
-        assert next_grant(coordinator, holder) < AT_ONCE_S, "it has met the others again"
+        assert next_grant(coordinator, holder) < AT_ONCE_S, "the holder must have reconnected to the witness"
     finally:
         holder.close()
 
 
-def test_who_does_not_take_part_keeps_its_names(
+def test_lease_is_not_freed_early_with_the_witness_disabled(
     group: Backend, coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TENURE_WITNESS", "0")
@@ -259,7 +258,7 @@ def test_who_does_not_take_part_keeps_its_names(
             admin.revoke("job", force=True)
 
 
-def test_a_killed_lock_frees_its_name_when_its_command_has_ended(
+def test_killed_lock_frees_its_lease_after_its_command_exits(
     group: Backend, coordinator: tenure.Coordinator, tmp_path: Path
 ) -> None:
     command = ["sh", "-c", "echo $$ > pid; trap '' TERM; while :; do sleep 0.05; done"]
@@ -290,14 +289,15 @@ sys.stdin.readline()
 """
 OPENED = {
     "one node for all": (
-        "tenure.cluster.join_or_connect(directory + '/socket', peers.split(',')[0], single=True, data_dir=directory + '/data')"
+        "tenure.cluster.join_or_connect("
+        "directory + '/socket', peers.split(',')[0], single=True, data_dir=directory + '/data')"
     ),
     "a node each": "tenure.join(own, peers)",
 }
 
 
 @pytest.mark.parametrize("opened", OPENED)
-def test_a_killed_worker_that_runs_a_node_is_missed_by_the_others(tmp_path: Path, opened: str) -> None:
+def test_lease_of_a_killed_worker_with_a_node_is_freed(tmp_path: Path, opened: str) -> None:
     addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
     workers = [
         subprocess.Popen(
@@ -318,7 +318,7 @@ def test_a_killed_worker_that_runs_a_node_is_missed_by_the_others(tmp_path: Path
 
     try:
         assert [told(worker) for worker in workers] == ["ready\n"] * 3
-        # Of workers that share a node, the one that runs it holds the name.
+        # If the workers share a node, make the one that runs the node the holder.
         node = int((tmp_path / "socket.lock").read_text()) if (tmp_path / "socket.lock").exists() else workers[0].pid
         holder = next(worker for worker in workers if worker.pid == node)
         other = next(worker for worker in workers if worker is not holder)
@@ -339,10 +339,10 @@ def test_a_killed_worker_that_runs_a_node_is_missed_by_the_others(tmp_path: Path
 @pytest.mark.timeout(3600)
 @pytest.mark.shows("I8")
 def test_two_hundred_kills(group: Backend, coordinator: tenure.Coordinator) -> None:
-    """Every tenth holder leaves a worker behind.
+    """Every tenth holder leaves a child process behind.
 
-    Do not start daemons on the machine during this test, because the witness waits for each unmarked one that is younger
-    than the holder.
+    Do not start daemons on the machine during this test, because the witness waits for every daemon without its marker
+    that started after the holder.
     """
     took_s = []
     holders = Holder(group.endpoints, "again")

@@ -1,4 +1,4 @@
-"""A killed raft leader is replaced long before the election timeout if another process of its machine sees its end."""
+"""A killed Raft leader is replaced well before the election timeout if a process on its machine sees it exit."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ import tenure
 from tests.cli.support_cli import environ
 from tests.support_cluster import free_ports
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems leave it to time")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems wait for the election timeout")
 
-# With election="region", nobody votes within a second of the leader's last message.
+# With election="region", nodes normally do not vote within a second of the leader's last message.
 SILENCE_S = 1.0
 PROGRAMS = {
     "node": "main(['node', '--listen', own, '--peers', peers, '--election-timeout', '1', '--durability', 'process'])",
@@ -35,7 +35,7 @@ sys.stdin.read()
 
 
 @pytest.mark.parametrize("kind", PROGRAMS)
-def test_the_others_vote_at_once(tmp_path: Path, kind: str) -> None:
+def test_election_starts_immediately_after_the_leader_is_killed(tmp_path: Path, kind: str) -> None:
     addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
     with ExitStack() as stack:
         nodes = {}
@@ -46,7 +46,7 @@ def test_the_others_vote_at_once(tmp_path: Path, kind: str) -> None:
             stack.callback(node.kill)
         assert all(node.stdout and node.stdout.readline() for node in nodes.values())
         coordinator = stack.enter_context(tenure.connect(addresses))
-        # Meanwhile all processes meet.
+        # Waiting for this short lease to expire gives the processes time to connect to the witness.
         assert coordinator.acquire("job", lease_time=0.5)
         first = coordinator.acquire("job", wait_time=10.0)
         assert first is not None

@@ -1,4 +1,4 @@
-"""Which events of a Raft group count as a possible loss of writes, and whose wall clock its clients follow."""
+"""Which events in a Raft group count as possible lost writes, and which wall clock its clients follow."""
 
 from __future__ import annotations
 
@@ -66,7 +66,9 @@ def test_each_recovery_is_a_loss_since_the_last_write_of_the_survivor(tmp_path: 
         for count in (1, 2):
             with tenure.connect(endpoints, timeout=PATIENCE_S) as coordinator:
                 version = coordinator.records.put("key", b"").version
-                eventually(lambda: getattr(survivor.status(), "cluster_id", ""), PATIENCE_S, "it knows its group")
+                eventually(
+                    lambda: getattr(survivor.status(), "cluster_id", ""), PATIENCE_S, "the node knows its group id"
+                )
             for node in group.nodes:
                 node.kill()
             killed = time.time()

@@ -1,4 +1,4 @@
-"""Thousands of auto-extended leases of one process: none is lost, and renewing all of them is one operation."""
+"""One process holds thousands of auto-extended leases, loses none, and renews them all with a single operation."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from tests.support_cluster import NodeGroup
 from tests.system.test_idle import cpu_seconds
 
 LEADER_CPU_MAX = 0.05
-# What is promised: from a third of the lease on, spread over a tenth of that, so that processes do not renew in step.
+# Renewal is due after a third of the lease time, with 10 % jitter so that processes do not renew in lockstep.
 RENEW_AT = 1 / 3
 RENEW_SPREAD = 0.1
 AT_ONCE = 500
 
 logger = logging.getLogger(__name__)
 
-pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads the process times of /proc")
+pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads CPU times from /proc")
 
 
 async def acquire_many(coordinator: tenure.Coordinator, count: int, lease_s: float) -> list[Any]:
@@ -70,11 +70,11 @@ def hold(directory: Path, monkeypatch: pytest.MonkeyPatch, count: int, lease_s: 
             "leader_cpu": round((cpu_seconds(leader.pid) - used) / lasted, 5),
             "client_cpu": round((time.process_time() - own) / lasted, 5),
         }
-        # None lost: in the holder's eyes, and the cluster's, under the same tokens.
+        # Both the holder and the group must still see every lease, with the same tokens.
         assert "lost" not in {lease.confidence for lease in leases}, figures
         held = {info.name: info.token for info in coordinator.leases("many/")}
         assert held == {lease.name: lease.token for lease in leases}
-        # One operation per third of a lease, for all of them, and nothing else in the log.
+        # There must be one renewal per third of the lease time for all leases together, and no other log entries.
         third_s = lease_s * RENEW_AT
         assert lasted / (third_s * (1 + RENEW_SPREAD)) - 2 <= sent <= lasted / third_s + 1, figures
         if coordinator.status().term == epoch:
@@ -85,7 +85,7 @@ def hold(directory: Path, monkeypatch: pytest.MonkeyPatch, count: int, lease_s: 
     logger.info("many_leases %s", figures)
 
 
-def test_two_thousand_leases_are_one_renewal_and_none_is_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_thousand_leases_share_one_renewal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hold(tmp_path, monkeypatch, 2_000, 6.0, 7.0)
 
 

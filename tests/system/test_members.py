@@ -1,4 +1,4 @@
-"""Nodes come and go under load, in real processes (E11): no quorum is lost, no lease, and tokens rise."""
+"""Adding and removing real nodes under load keeps the quorum, all leases and increasing tokens (E11)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OPTIONS = ("--durability", "process")
 
 
 class Load:
-    """One lease that is held all the time, and others that come and go."""
+    """Holds one lease throughout, and keeps acquiring and releasing another."""
 
     def __init__(self, endpoints: str) -> None:
         self.coordinator = tenure.connect(endpoints, timeout=READY_WITHIN_S)
@@ -37,7 +37,7 @@ class Load:
         while not self._stop.is_set():
             try:
                 lease = self.coordinator.acquire("job", lease_time=30.0)
-                assert lease is not None, "nobody else wants it"
+                assert lease is not None, "no other client competes for this lease"
                 self.tokens.append(lease.token)
                 assert lease.release()
             except Exception as error:
@@ -45,9 +45,9 @@ class Load:
             self._stop.wait(0.005)
 
     def check(self) -> None:
-        """The load went on, and nothing was lost."""
+        """Check that the load is still making progress, without errors or a lost lease."""
         before = len(self.tokens)
-        eventually(lambda: len(self.tokens) > before + 5 or self.errors, READY_WITHIN_S, "the load goes on")
+        eventually(lambda: len(self.tokens) > before + 5 or self.errors, READY_WITHIN_S, "the load continues")
         assert not self.errors
         assert self.tokens == sorted(set(self.tokens))
         assert self.lease is not None
@@ -86,14 +86,14 @@ def grow(group: NodeGroup, directory: Path) -> NodeProcess:
     return node
 
 
-def all_count(group: NodeGroup) -> None:
-    """The members are the group's nodes, and each counts: a raft leader that has just been elected learns it with their first answers."""
+def wait_for_voters(group: NodeGroup) -> None:
+    """Wait until exactly the group's nodes are voting members. A new Raft leader needs their replies to know that."""
     with operator(group) as coordinator:
 
         def counted() -> list[str]:
             return [member.node_id for member in coordinator.members.list() if member.voter]
 
-        eventually(lambda: counted() == addresses(group), READY_WITHIN_S, "every node counts, and no other")
+        eventually(lambda: counted() == addresses(group), READY_WITHIN_S, "exactly these nodes are voters")
 
 
 def addresses(group: NodeGroup) -> list[str]:
@@ -106,7 +106,7 @@ def test_grow_from_one_to_five_lose_one_and_remove_it(tmp_path: Path) -> None:
         with Load(group.endpoints) as load:
             for size in (2, 3, 4, 5):
                 grow(group, tmp_path)
-                all_count(group)
+                wait_for_voters(group)
                 assert len(group.nodes) == size
                 load.check()
             dead = group.leader()
@@ -115,19 +115,19 @@ def test_grow_from_one_to_five_lose_one_and_remove_it(tmp_path: Path) -> None:
             with operator(group) as coordinator:
                 coordinator.members.remove(dead.address)
             group.nodes.remove(dead)
-            all_count(group)
+            wait_for_voters(group)
             load.check()
-            # It comes back with its data, is told, and stops.
+            # When the removed node restarts with its data, it learns of its removal and stops.
             dead.start()
             eventually(lambda: not dead.alive, READY_WITHIN_S, "the removed node stops")
-            assert "was removed from its raft group" in dead.log()
+            assert "was removed from its Raft group" in dead.log()
             dead.kill()
             load.check()
-        # All at once, each with the list it was started with: the members are those of the log.
+        # Restart all nodes with their original --peers. The members in the log must take precedence.
         for node in group.nodes:
             node.kill()
         group.start()
-        all_count(group)
+        wait_for_voters(group)
 
 
 @pytest.mark.shows("E11")
@@ -139,11 +139,11 @@ def test_all_nodes_are_replaced_one_by_one(tmp_path: Path) -> None:
                 coordinator.members.remove(old.address)
             group.nodes.remove(old)
             eventually(lambda old=old: not old.alive, READY_WITHIN_S, "the removed node stops")  # type: ignore[misc]
-            assert f"node {old.address} was removed from its raft group" in old.log()
+            assert f"node {old.address} was removed from its Raft group" in old.log()
             old.kill()
-            all_count(group)
+            wait_for_voters(group)
             load.check()
-        # The load's client was told of none of these when it began.
+        # The client was configured with none of the current nodes' addresses.
         leader = group.leader()
         leader.kill()
         load.check()
@@ -179,7 +179,7 @@ def test_the_command_line_adds_removes_and_transfers(tmp_path: Path) -> None:
             eventually(lambda: not newcomer.alive, READY_WITHIN_S, "the removed node stops")
             done = run(group, "members", "remove", first)
             assert done.returncode == 2
-            assert f"members remove {first}: {first} is the last member. a raft group cannot be empty" in done.stderr
+            assert f"members remove {first}: {first} is the last member. a Raft group cannot be empty" in done.stderr
             assert run(group, "transfer").returncode == 2
             group.nodes[0].stop()
             offline = ["recover", "--listen", first, "--single", "--data-dir", str(group.nodes[0].data_dir), "--json"]
@@ -192,13 +192,13 @@ def test_the_command_line_adds_removes_and_transfers(tmp_path: Path) -> None:
                 check=False,
             )
             assert (done.returncode, done.stderr) == (0, ""), (
-                "entries that name the members are no commands of the table"
+                "membership entries must not be applied as lease table commands"
             )
         finally:
             newcomer.kill()
 
 
-def test_changes_need_the_admin_role_and_say_what_is_wrong(tmp_path: Path) -> None:
+def test_changes_require_the_admin_role_and_a_valid_address(tmp_path: Path) -> None:
     with NodeGroup(tmp_path, 1, OPTIONS) as group:
         with tenure.connect(group.endpoints, timeout=READY_WITHIN_S) as coordinator:
             for ask in (coordinator.members.add, coordinator.members.remove, coordinator.transfer_leadership):
@@ -211,23 +211,23 @@ def test_changes_need_the_admin_role_and_say_what_is_wrong(tmp_path: Path) -> No
 
 
 @pytest.mark.shows("I1")
-def test_the_first_of_a_grown_group_that_lost_its_disk_does_not_go_on_alone(tmp_path: Path) -> None:
-    """It is started as on its first day, with --single."""
+def test_wiped_founder_does_not_start_a_second_group(tmp_path: Path) -> None:
+    """The first node is restarted with its original --single option after losing its data."""
     with NodeGroup(tmp_path, 1, OPTIONS) as group:
         for _ in range(2):
             grow(group, tmp_path)
-        all_count(group)
+        wait_for_voters(group)
         first = group.nodes[0]
         first.kill()
         shutil.rmtree(first.data_dir)
         group.wait_ready()
-        for what in ("it is called by the others, and ends", "it does not start any more"):
-            before = first.log().count("is a member of another one that still runs")
+        for what in ("the node exits when the others contact it", "the node refuses to start again"):
+            before = first.log().count("its original group is still running")
             first.start()
             eventually(lambda: not first.alive, READY_WITHIN_S, what)
-            assert first.log().count("is a member of another one that still runs") > before
-        # With an empty directory, and told of the others, it is what it was.
+            assert first.log().count("its original group is still running") > before
+        # With an empty directory and the other nodes as its peers, it rejoins the group.
         shutil.rmtree(first.data_dir)
         first.peers = tuple(addresses(group))
         first.start()
-        all_count(group)
+        wait_for_voters(group)

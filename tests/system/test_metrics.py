@@ -51,7 +51,7 @@ def test_every_node_serves_its_metrics_and_one_leads(group: MeteredGroup) -> Non
     )
 
 
-def test_who_leads_since_when_who_before_and_why(group: MeteredGroup) -> None:
+def test_metrics_show_current_and_previous_holder(group: MeteredGroup) -> None:
     def holders() -> dict[str, float]:
         found = group.scrape().values()
         return {
@@ -72,7 +72,7 @@ def test_who_leads_since_when_who_before_and_why(group: MeteredGroup) -> None:
         coordinator.revoke("nightly-report")
         lease.release()
         assert holders() == holders() == {" web-2 revoked": now}
-        # Another end is hidden behind more events than a scrape reads. The one before must not be shown in its place.
+        # If the latest release is buried under more events than a scrape reads, an older one must not be shown.
         tenure.LeaderElector(coordinator).run_if_leader("nightly-report", lambda: None)
         for number in range(5):
             assert coordinator.acquire_all(
@@ -95,10 +95,10 @@ def test_leading_counts_the_holders_of_all_processes_and_notices_a_kill(group: M
         assert group.leading("poll") == 2
         workers[0].kill()
         eventually(lambda: group.leading("poll") == 1, 20.0, "the lease of the killed worker ends")
-        # And the next raft leader knows it, too.
+        # The next Raft leader must report the same.
         killed = group.leader()
         killed.kill()
-        eventually(lambda: group.leading("poll") == 1, 20.0, "the next raft leader shows it")
+        eventually(lambda: group.leading("poll") == 1, 20.0, "the next Raft leader reports the holder")
         killed.start()
     finally:
         for worker in workers:
@@ -121,7 +121,7 @@ def test_an_embedded_node_serves_its_metrics_until_it_is_closed(tmp_path: Path) 
         scrape(f"127.0.0.1:{metrics}")
 
 
-def test_other_requests_get_an_answer_and_harm_nothing(group: MeteredGroup) -> None:
+def test_invalid_http_requests_are_harmless(group: MeteredGroup) -> None:
     address = next(iter(group.metrics.values()))
     with pytest.raises(urllib.error.HTTPError, match="404"):
         fetch(f"http://{address}/")

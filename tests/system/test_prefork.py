@@ -1,4 +1,4 @@
-"""Four workers of gunicorn share one node by ``join_or_connect``; its process is killed once (issue: prefork servers)."""
+"""Four gunicorn workers share one node through ``join_or_connect``, and the worker that runs the node is killed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support_cluster import free_ports
 
 WORKERS = 4
 STARTED_WITHIN_S = 30.0
-# What is promised, and what is asked of a machine that is busy with other tests.
+# The documented takeover time, and a looser limit for a machine that is busy with other tests.
 BACK_WITHIN_S = 2.0
 BACK_WITHIN_BUSY_S = 6.0
 
@@ -41,10 +41,10 @@ class Line(NamedTuple):
 
 
 class Gunicorn:
-    """The server, its workers' diary, and who of them is the node."""
+    """A running gunicorn server, with access to its workers' event log."""
 
     def __init__(self, directory: Path, *, preload: bool) -> None:
-        self.diary = directory / "diary"
+        self.event_log = directory / "diary"
         self.lock = directory / "node.sock.lock"
         self.log = directory / "log"
         self.http = directory / "http.sock"
@@ -52,10 +52,10 @@ class Gunicorn:
         (port,) = free_ports(1)
         environ = {
             **os.environ,
-            # Of its own control socket.
+            # gunicorn puts its control socket in the home directory.
             "HOME": str(directory),
             "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "src")]),
-            "PREFORK_DIARY": str(self.diary),
+            "PREFORK_DIARY": str(self.event_log),
             "PREFORK_DIRECTORY": str(directory),
             "PREFORK_LISTEN": f"127.0.0.1:{port}",
         }
@@ -72,20 +72,20 @@ class Gunicorn:
             )
 
     def lines(self) -> list[Line]:
-        if not self.diary.exists():
+        if not self.event_log.exists():
             return []
-        split = [line.split(" ", 3) for line in self.diary.read_text().splitlines()]
+        split = [line.split(" ", 3) for line in self.event_log.read_text().splitlines()]
         return [Line(float(at), int(pid), word, "".join(rest)) for at, pid, word, *rest in split]
 
     def trying(self, since: float) -> set[int]:
-        """The workers that have ended an attempt since then."""
+        """Return the workers that have completed an election attempt since this time."""
         return {line.pid for line in self.lines() if line.word == "tried" and line.at >= since}
 
     def node(self) -> int:
         return int(self.lock.read_text())
 
     def ask(self) -> int:
-        """Which worker answers a request."""
+        """Send an HTTP request and return the process id of the worker that handled it."""
         connection = http.client.HTTPConnection("localhost", timeout=10)
         connection.sock = socket.socket(socket.AF_UNIX)
         connection.sock.settimeout(10)
@@ -109,14 +109,16 @@ class Gunicorn:
 
 @pytest.fixture(params=[False, True], ids=["", "preload"])
 def gunicorn(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gunicorn]:
-    # A short path: a Unix socket's has 107 bytes.
+    # Keep the path short, because the path of a Unix socket is limited to 107 bytes.
     server = Gunicorn(tmp_path_factory.mktemp("prefork"), preload=request.param)
     yield server
     server.close()
 
 
 def share_a_node(gunicorn: Gunicorn, run_s: float, back_within_s: float) -> None:
-    eventually(lambda: len(gunicorn.trying(0.0)) == WORKERS, STARTED_WITHIN_S, f"all try\n{gunicorn.shown()}")
+    eventually(
+        lambda: len(gunicorn.trying(0.0)) == WORKERS, STARTED_WITHIN_S, f"all workers compete\n{gunicorn.shown()}"
+    )
     until = time.monotonic() + run_s / 2
     eventually(lambda: time.monotonic() >= until, run_s)
     node = gunicorn.node()
@@ -125,15 +127,19 @@ def share_a_node(gunicorn: Gunicorn, run_s: float, back_within_s: float) -> None
     until = killed + run_s / 2
     eventually(lambda: time.monotonic() >= until, run_s)
 
-    # Every worker goes on, a new one in the place of the killed too, under another node.
+    # All workers continue, including the replacement for the killed one, and another worker now runs the node.
     since = time.monotonic()
-    eventually(lambda: len(gunicorn.trying(since)) == WORKERS, STARTED_WITHIN_S, f"all try again\n{gunicorn.shown()}")
+    eventually(
+        lambda: len(gunicorn.trying(since)) == WORKERS,
+        STARTED_WITHIN_S,
+        f"all workers compete again\n{gunicorn.shown()}",
+    )
     alive = gunicorn.trying(since)
     assert node not in alive
     assert gunicorn.node() in alive
     assert {gunicorn.ask() for _ in range(20)} <= alive
 
-    # Never two at a time, by the clock that all processes of a machine share; tokens rise.
+    # Runs must not overlap, and tokens must increase.
     lines = sorted(gunicorn.lines())
     begun = [line for line in lines if line.word == "begins"]
     ended = {line.rest: line.at for line in lines if line.word == "ends"}

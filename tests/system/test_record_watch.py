@@ -1,4 +1,4 @@
-"""A watch of records follows all changes while raft leaders are killed."""
+"""A record watch sees all changes while Raft leaders are killed."""
 
 from __future__ import annotations
 

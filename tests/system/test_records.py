@@ -1,4 +1,4 @@
-"""Records of real nodes that are killed: a counter that is written under a lease loses nothing that was answered. E1, E6, I9, I10."""
+"""A counter written under a lease loses no confirmed write when real nodes are killed (E1, E6, I9, I10)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ KEY = "counter"
 
 
 class Counter:
-    """Adds one to a record under a lease, again and again, each time only if nobody else wrote meanwhile."""
+    """Keeps incrementing a record under a lease, using compare-and-swap."""
 
     def __init__(self, coordinator: tenure.Coordinator, lease: tenure.Lease) -> None:
         self._records = coordinator.records
@@ -47,7 +47,7 @@ class Counter:
             except tenure.Unavailable:
                 continue
             except (tenure.Indeterminate, tenure.errors.VersionConflictError):
-                # One that was given up may have been applied, before the next read or after it.
+                # A write that timed out may still be applied, either before or after the next read.
                 self.unknown += 1
             except BaseException as error:
                 self.wrong.append(error)
@@ -80,7 +80,7 @@ def test_a_counter_loses_nothing_when_nodes_are_killed(tmp_path: Path) -> None:
         assert found is not None
         assert counter.answered <= int(found.value) <= counter.answered + counter.unknown
         assert found.token == lease.token
-        # Of every node the fence is the same: nobody without the lease writes it.
+        # Every node must reject a write without the lease.
         for endpoint in group.endpoints.split(","):
             with tenure.connect(endpoint) as one, pytest.raises(tenure.FencedError):
                 one.records.put(KEY, b"0")

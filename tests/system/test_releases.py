@@ -161,7 +161,7 @@ class Clients(ExitStack):
             line.split()[1:] for line in (self._directory / label).read_text().splitlines() if line.startswith(kind)
         ]
 
-    def go_on(self) -> None:
+    def wait_for_runs(self) -> None:
         """Wait until every client has completed another hundred runs."""
         goals = {label: len(self.said(label, "run")) + 100 for label in self.processes}
         eventually(
@@ -191,19 +191,19 @@ def test_group_of_the_earliest_commit_is_updated_under_load(tmp_path: Path) -> N
     ):
         for label, environ in (("old-1", old), ("old-2", old), ("new-1", {}), ("new-2", {})):
             clients.add(label, environ)
-        clients.go_on()
+        clients.wait_for_runs()
         # The dashboard revokes by token, which the old nodes do not support. They must reject it and revoke nothing.
         with pytest.raises(tenure.CoordinationError) as refusal:
             coordinator.revoke("held/old-1", token=1)
         assert refusal.value.applied == "no"
         for node, module in zip(group.nodes, modules, strict=True):
             node.stop()
-            clients.go_on()
+            clients.wait_for_runs()
             node.module = module
             Update(group, coordinator).restart(node, {})
             wait_until_it_votes(coordinator, node)
             coordinator.transfer_leadership(node.address)
-            clients.go_on()
+            clients.wait_for_runs()
         assert coordinator.status().format_level == FORMAT_LEVEL
         clients.end()
         written = {key: record.value.decode() for key, record in coordinator.records.list("written/")}

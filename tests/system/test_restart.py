@@ -1,4 +1,4 @@
-"""All nodes die at once under load: whatever was acknowledged is there afterwards, and tokens go on upwards."""
+"""When all nodes are killed at once under load, every confirmed grant survives and tokens keep increasing."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def test_all_nodes_killed_at_once_under_load(tmp_path: Path, durability: str) ->
         with tenure.connect(group.endpoints) as fresh:
             found = {lease.name: lease.token for lease in fresh.leases("load-")}
         missing = {name: token for name, token in acknowledged.items() if found.get(name) != token}
-        assert not missing, f"acknowledged and gone: {sorted(missing.items())[:5]} of {len(missing)}"
+        assert not missing, f"confirmed but lost: {sorted(missing.items())[:5]} of {len(missing)}"
         newer = [token for name, token in acknowledged.items() if name not in before]
-        assert min(newer) > max(before.values()), "tokens go on upwards"
+        assert min(newer) > max(before.values()), "tokens must keep increasing"
         assert len(set(found.values())) == len(found)

@@ -1,4 +1,4 @@
-"""The judge of the tests with workers finds overlaps, falling tokens and unfinished runs."""
+"""The run log checker detects overlapping runs, decreasing tokens and unfinished runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""A schedule in three real processes that are killed, while an operator pauses it and asks for runs: no run comes twice."""
+"""A schedule never runs twice for the same time while its processes are killed and an operator pauses and
+triggers it.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +19,7 @@ from tests.support_cluster import NodeGroup
 
 @pytest.mark.timeout(120)
 @pytest.mark.shows("E15")
-def test_no_run_comes_twice_when_processes_are_killed_between_pauses_and_requests(
-    tenure_group: NodeGroup, tmp_path: Path
-) -> None:
+def test_no_duplicate_run_with_kills_pauses_and_manual_runs(tenure_group: NodeGroup, tmp_path: Path) -> None:
     tenure_group.start()
     command = [sys.executable, "-m", "tests.system.program_schedule", tenure_group.endpoints, str(tmp_path)]
     running: list[subprocess.Popen[bytes]] = []
@@ -30,8 +30,8 @@ def test_no_run_comes_twice_when_processes_are_killed_between_pauses_and_request
     def count() -> int:
         return len(list(tmp_path.iterdir()))
 
-    def stands_still() -> bool:
-        """Whether the newest run is over, or its process is dead."""
+    def is_idle() -> bool:
+        """Return whether the newest run has finished or its process has died."""
         runs = schedules.state("job").runs
         return not runs or runs[0].outcome != "running"
 
@@ -42,17 +42,17 @@ def test_no_run_comes_twice_when_processes_are_killed_between_pauses_and_request
                 start()
             for turn in range(6):
                 before = count()
-                eventually(lambda at=before: count() > at + 1, 30, "it runs")  # type: ignore[misc]
+                eventually(lambda at=before: count() > at + 1, 30, "the schedule runs")  # type: ignore[misc]
                 schedules.pause("job")
-                eventually(stands_still, 20)
+                eventually(is_idle, 20)
                 paused = schedules.state("job").runs[0].token
                 schedules.run_now("job")
                 running[0].kill()
                 running.pop(0).communicate()
                 start()
-                # One of the others follows the request, unless the killed process had just begun with it.
-                eventually(lambda: not schedules.state("job").requested, 30, "the request is followed")
-                eventually(stands_still, 20)
+                # Another process handles the request, unless the killed one had just started it.
+                eventually(lambda: not schedules.state("job").requested, 30, "the requested run has started")
+                eventually(is_idle, 20)
                 runs = schedules.state("job").runs
                 assert len([run for run in runs if run.token > paused]) <= 2, f"turn {turn}: {runs}"
                 schedules.resume("job")

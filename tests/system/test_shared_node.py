@@ -29,7 +29,7 @@ from tenure.core.runtime.io_thread import IoThread
 from tests.house import ROOT
 from tests.support import eventually
 from tests.support_cluster import free_ports
-from tests.system.program_shared_node import take_seat
+from tests.system.program_shared_node import join_shared
 
 # The documented limit is two seconds, but the machine may be busy with other tests.
 BACK_WITHIN_S = 8.0
@@ -48,9 +48,9 @@ class Site:
         self.said: dict[str, str] = {}
 
     @contextlib.contextmanager
-    def seat(self) -> Iterator[tenure.Coordinator]:
+    def joined(self) -> Iterator[tenure.Coordinator]:
         """Call ``join_or_connect`` in the test process."""
-        coordinator = take_seat(str(self.socket), self.listen, str(self.directory / "data"), self.peers)
+        coordinator = join_shared(str(self.socket), self.listen, str(self.directory / "data"), self.peers)
         yield coordinator
         coordinator.close(limit=0)
 
@@ -60,7 +60,7 @@ class Site:
     def start(self, mode: str = "plain") -> subprocess.Popen[str]:
         """Start a process and wait until its ``join_or_connect`` call has returned."""
         process = self.begin(mode)
-        self.wait_seated(process, mode)
+        self.wait_joined(process, mode)
         return process
 
     def begin(self, mode: str = "plain") -> subprocess.Popen[str]:
@@ -75,7 +75,7 @@ class Site:
         self.processes.append(process)
         return process
 
-    def wait_seated(self, process: subprocess.Popen[str], mode: str = "plain") -> None:
+    def wait_joined(self, process: subprocess.Popen[str], mode: str = "plain") -> None:
         assert process.stdout is not None
         self.said = {}
         while not {"seated", *(["child"] if mode == "fork" else [])} <= set(self.said):
@@ -110,7 +110,7 @@ def site(sites: list[Site]) -> Site:
 
 def test_sibling_takes_over_and_keeps_its_leases(site: Site) -> None:
     first = site.start()
-    with site.seat() as coordinator:
+    with site.joined() as coordinator:
         assert site.node() == first.pid
         kept = coordinator.acquire("kept", lease_time=30, auto_extend=True)
         plain = coordinator.acquire("plain", lease_time=30)
@@ -135,8 +135,8 @@ def test_group_keeps_serving_during_a_takeover_on_one_machine(sites: list[Site])
         site.peers = ",".join(each.listen for each in sites)
     begun = [(site, site.begin()) for site in sites]
     for site, process in begun:
-        site.wait_seated(process)
-    with sites[0].seat() as coordinator:
+        site.wait_joined(process)
+    with sites[0].joined() as coordinator:
         held = coordinator.acquire("held", lease_time=60, auto_extend=True)
         assert held is not None
         begun[0][1].kill()
@@ -152,18 +152,18 @@ def _all_connected(coordinator: tenure.Coordinator) -> bool:
 
 
 def test_closed_node_hands_over_to_a_sibling(site: Site) -> None:
-    with site.seat():
+    with site.joined():
         assert site.node() == os.getpid()
         other = site.start()
     eventually(lambda: site.node() == other.pid, BACK_WITHIN_S)
-    with site.seat() as again:
+    with site.joined() as again:
         assert again.acquire("job", timeout=BACK_WITHIN_S) is not None
         assert site.node() == other.pid
 
 
 def test_lease_expires_normally_across_a_takeover(site: Site) -> None:
     other = site.start()
-    with site.seat() as coordinator:
+    with site.joined() as coordinator:
         held = coordinator.acquire("job", lease_time=2.0)
         other.kill()
         waited = coordinator.acquire("job", wait_time=20.0)
@@ -178,7 +178,7 @@ def test_forked_child_does_not_block_the_takeover(site: Site) -> None:
     parent = site.start("fork")
     assert site.node() == parent.pid
     assert site.said["granted"] == "True"
-    with site.seat() as coordinator:
+    with site.joined() as coordinator:
         # The child survives, and it inherited the lock, the sockets and the connection from this process.
         parent.kill()
         parent.wait()
@@ -190,14 +190,14 @@ def test_forked_child_does_not_block_the_takeover(site: Site) -> None:
 def test_deleted_socket_and_lock_file_are_recreated(site: Site) -> None:
     """tmpwatch or a deploy script may delete these files, which must not stop a new worker from starting."""
     first = site.start()
-    with site.seat() as sibling:
+    with site.joined() as sibling:
         lock = Path(f"{site.socket}.lock")
         for path in (site.socket, lock):
             path.unlink()
         newcomer = site.start()
         eventually(lambda: lock.exists() and site.node() == first.pid, 10, "the node's process has its lock file again")
         eventually(site.socket.exists, 10, "the socket is there again")
-        with site.seat() as later:
+        with site.joined() as later:
             lease = later.acquire("job", lease_time=30)
             assert lease is not None
             assert sibling.acquire("job") is None
@@ -225,13 +225,13 @@ def test_node_and_sibling_raise_unavailable_without_a_majority(site: Site) -> No
     (elsewhere,) = free_ports(1)
 
     async def main() -> list[Any]:
-        seats = [
+        joins = [
             tenure.aio.join_or_connect(
                 site.socket, site.listen, f"127.0.0.1:{elsewhere}", ephemeral=True, ready_timeout=1.5
             )
             for _ in range(2)
         ]
-        return list(await asyncio.gather(*seats, return_exceptions=True))
+        return list(await asyncio.gather(*joins, return_exceptions=True))
 
     assert [type(outcome) for outcome in asyncio.run(main())] == [tenure.Unavailable] * 2
     assert not site.socket.exists()
@@ -281,7 +281,7 @@ def test_takeover_is_retried_after_an_error(site: Site, trouble: Exception, monk
             raise trouble
         return LockedFile(path)
 
-    with site.seat() as node, site.seat() as other:
+    with site.joined() as node, site.joined() as other:
         monkeypatch.setattr(shared_node, "LockedFile", failing)
         eventually(lambda: failed, 5, "a failed attempt")
         node.close()
@@ -297,7 +297,7 @@ def test_backoff_grows_while_the_takeover_fails(site: Site, monkeypatch: pytest.
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(shared_node, "AFTER_FAILURE_S", 0.01)
-    with site.seat(), site.seat():
+    with site.joined(), site.joined():
         monkeypatch.setattr(shared_node, "LockedFile", failing)
         eventually(lambda: len(tried) >= 7, 10, "seven attempts")
     assert tried[6] - tried[0] > 0.6
@@ -313,7 +313,7 @@ def test_node_starts_if_its_pid_cannot_be_written(site: Site, monkeypatch: pytes
         return write(fd, data, offset)
 
     monkeypatch.setattr(os, "pwrite", full)
-    with site.seat() as node:
+    with site.joined() as node:
         assert node.acquire("job") is not None
 
 
@@ -322,7 +322,7 @@ def test_unexpected_error_is_raised_instead_of_hanging(site: Site, monkeypatch: 
         raise ZeroDivisionError
 
     monkeypatch.setattr(shared_node, "LockedFile", failing)
-    with pytest.raises(ZeroDivisionError), site.seat():
+    with pytest.raises(ZeroDivisionError), site.joined():
         pass
 
 

@@ -1,4 +1,6 @@
-"""A supervisor in three real processes that are killed: each tenant is served, and never by two."""
+"""With three real ``Supervisor`` processes being killed, each tenant is always served again and never by
+two at once.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ from tests.support_cluster import NodeGroup
 def test_each_tenant_is_served_again_after_a_kill(
     tenants: int, kills: int, pause_s: float, spread: list[str], tenure_group: NodeGroup, tmp_path: Path
 ) -> None:
-    """Meanwhile tenants come and go. The short run shares its machine with other tests, so it gets more time."""
+    """Tenants are also added and removed. The short variant gets more time, because it runs alongside other tests."""
     within_s = 2.0 if pause_s else 20.0
     took_s = []
     tenure_group.start()
@@ -37,7 +39,7 @@ def test_each_tenant_is_served_again_after_a_kill(
     names = [f"tenant-{number}" for number in range(tenants)]
 
     def want() -> None:
-        """In one step, since the processes read the file all the time."""
+        """Replace the list of tenants atomically, because the processes read it continuously."""
         (tmp_path / "next").write_text("\n".join(names))
         (tmp_path / "next").replace(tmp_path / "wanted")
 

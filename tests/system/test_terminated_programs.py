@@ -1,4 +1,4 @@
-"""TERM: a program behaves as it does without tenure, and ``serve`` gives it an orderly end."""
+"""tenure does not change how a program reacts to SIGTERM, except that ``serve`` shuts it down gracefully."""
 
 from __future__ import annotations
 
@@ -140,7 +140,7 @@ def test_worker_that_a_served_job_forks_ends_on_term(group: NodeGroup) -> None:
         assert process.poll() is None
 
 
-def test_serve_refuses_what_is_closed() -> None:
+def test_serve_rejects_closed_objects() -> None:
     with tenure.local() as coordinator:
         latch = tenure.LeaderLatch(coordinator)
         latch.start("a")
@@ -164,11 +164,11 @@ def test_serve_refuses_what_is_closed() -> None:
             tenure.serve(thing)
 
 
-def test_serve_refuses_what_it_cannot_run(tenure_local: tenure.Coordinator) -> None:
+def test_serve_rejects_unsupported_objects(tenure_local: tenure.Coordinator) -> None:
     latch = tenure.LeaderLatch(tenure_local)
     refused = {
         "cannot run function": lambda: 1,
-        "which name": latch,
+        "without a lease name": latch,
         "aio.serve": (tenure.aio.LeaderLatch(tenure_local), "job"),
     }
     for message, thing in refused.items():

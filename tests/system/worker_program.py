@@ -1,6 +1,6 @@
-"""A worker of the system tests, a process of its own: contends for one name and writes down each run.
+"""A worker process for the system tests, which competes for one lease and logs each run.
 
-Every error that is not of a known class ends it with a traceback and status 1, which its test refuses.
+An unexpected exception makes it exit with status 1, which fails the test.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""An application keeps the interpreter's lock for seconds, in a process that is the raft leader (D6)."""
+"""An application holds the GIL for several seconds in the process whose embedded node is the Raft leader (D6)."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from tests.support_cluster import NodeGroup
 HELD_S = 2.0
 
 
-def keep_the_interpreters_lock(seconds: float) -> None:
-    # Unlike CDLL, a PyDLL does not give up the lock around its calls.
+def hold_the_gil(seconds: float) -> None:
+    # Unlike CDLL, PyDLL does not release the GIL during calls.
     ctypes.PyDLL(None).usleep(ctypes.c_uint(round(seconds * 1e6)))
 
 
 @pytest.mark.shows("D6")
-def test_an_embedded_leader_whose_process_cannot_breathe(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_embedded_leader_is_replaced_while_the_gil_is_held(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     group = NodeGroup(tmp_path)
     here, *there = group.nodes
     try:
@@ -38,11 +38,11 @@ def test_an_embedded_leader_whose_process_cannot_breathe(tmp_path: Path, caplog:
             lease = client.acquire("job", lease_time=60)
             assert lease is not None
             with caplog.at_level(logging.WARNING):
-                keep_the_interpreters_lock(HELD_S)
-                # The others have elected one of them, and this node follows it.
-                eventually(lambda: embedded.status().term > term, 20, "the raft group went on without it")
+                hold_the_gil(HELD_S)
+                # The other nodes have elected a new leader, and this node follows it.
+                eventually(lambda: embedded.status().term > term, 20, "the group has elected another leader")
                 eventually(lambda: embedded.status().leader in [node.address for node in there], 20)
-            # What was granted before is held, by who held it, and by nobody else.
+            # The lease from before the stall still belongs to the same holder.
             lease.check()
             assert embedded.acquire("job") is None
             state = embedded.state("job", consistent=True)
@@ -53,5 +53,5 @@ def test_an_embedded_leader_whose_process_cannot_breathe(tmp_path: Path, caplog:
         for node in there:
             node.kill()
     said = [record.message for record in caplog.records if record.message.startswith("raft.stood_still")]
-    # Nodes of other tests may live in this process, and stand still with it.
+    # Nodes of other tests in this process may have logged the same stall.
     assert any(f"node={here.address}" in message for message in said), said

@@ -1,4 +1,4 @@
-"""Nodes without the compiled forms of functions that also exist in Python."""
+"""Run nodes on the Python implementations of functions that also have a compiled version."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ from tenure.cluster.platform.compiled import Reference
 
 
 def in_python() -> AbstractContextManager[object]:
-    """Nodes that start meanwhile use the functions in Python only."""
+    """Disable the compiled fast path for nodes that start inside this context."""
     return patch.object(Reference, "describes", return_value=False)

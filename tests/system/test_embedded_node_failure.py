@@ -1,4 +1,4 @@
-"""A node in this process has to stop by itself, while it begins or later: whoever called is told why, and at once."""
+"""When an embedded node stops itself, during startup or later, its program promptly gets an error with the reason."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tenure.core.runtime.env import boot_clock
 from tests.support import eventually
 from tests.support_cluster import free_ports
 
-# Far below the time that was given for a raft leader to be found.
+# Far below READY_S, so that the error cannot come from that timeout.
 AT_ONCE_S = 15.0
 READY_S = 60.0
 Begin = Callable[..., tenure.Coordinator]
@@ -29,15 +29,15 @@ def join(directory: Path, listen: str, **more: Any) -> tenure.Coordinator:
     return tenure.join(listen, data_dir=str(directory / listen), ready_timeout=READY_S, **more)
 
 
-def take_a_seat(directory: Path, listen: str, **more: Any) -> tenure.Coordinator:
+def join_shared(directory: Path, listen: str, **more: Any) -> tenure.Coordinator:
     data = str(directory / listen)
     return tenure.cluster.join_or_connect(
         directory / f"{listen}.sock", listen, data_dir=data, ready_timeout=READY_S, **more
     )
 
 
-def why_not(begin: Begin, directory: Path, listen: str, **more: Any) -> tenure.CoordinationError:
-    """What it is told whose node has to stop while it begins."""
+def startup_error(begin: Begin, directory: Path, listen: str, **more: Any) -> tenure.CoordinationError:
+    """Return the error that ``begin`` raises when its node stops during startup."""
     begun = boot_clock()
     with pytest.raises(tenure.CoordinationError) as caught:
         begin(directory, listen, **more).close(limit=0)
@@ -46,10 +46,8 @@ def why_not(begin: Begin, directory: Path, listen: str, **more: Any) -> tenure.C
     return caught.value
 
 
-@pytest.mark.parametrize("begin", [join, take_a_seat])
-def test_of_a_disk_that_is_full_whoever_begins_is_told(
-    begin: Begin, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("begin", [join, join_shared])
+def test_full_disk_is_reported_at_startup(begin: Begin, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     save = Meta.save
 
     def full(meta: Meta, **changed: Any) -> None:
@@ -60,14 +58,14 @@ def test_of_a_disk_that_is_full_whoever_begins_is_told(
     (port,) = free_ports(1)
     with monkeypatch.context() as patch:
         patch.setattr(Meta, "save", full)
-        assert "No space left on device" in why_not(begin, tmp_path, f"127.0.0.1:{port}", single=True).detail
+        assert "No space left on device" in startup_error(begin, tmp_path, f"127.0.0.1:{port}", single=True).detail
     with begin(tmp_path, f"127.0.0.1:{port}", single=True) as coordinator:
         assert coordinator.acquire("job") is not None, "there is space again, and nothing is locked"
         coordinator.close(limit=0)
 
 
-@pytest.mark.parametrize("begin", [join, take_a_seat])
-def test_a_member_that_was_removed_is_told_when_it_begins_again(begin: Begin, tmp_path: Path) -> None:
+@pytest.mark.parametrize("begin", [join, join_shared])
+def test_removed_member_is_reported_at_restart(begin: Begin, tmp_path: Path) -> None:
     first, second = (f"127.0.0.1:{port}" for port in free_ports(2))
     with (
         join(tmp_path, first, single=True),
@@ -79,11 +77,11 @@ def test_a_member_that_was_removed_is_told_when_it_begins_again(begin: Begin, tm
         with newcomer.result(READY_S) as member:
             operator.members.remove(second)
             member.close(limit=0)
-        assert "was removed from its raft group" in why_not(begin, tmp_path, second, peers=[first]).detail
+        assert "was removed from its Raft group" in startup_error(begin, tmp_path, second, peers=[first]).detail
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
-def test_a_node_that_stops_later_says_why_to_its_own_process(tmp_path: Path) -> None:
+def test_later_failure_is_reported_to_the_embedding_process(tmp_path: Path) -> None:
     (port,) = free_ports(1)
 
     with join(tmp_path, f"127.0.0.1:{port}", single=True) as coordinator, open("/dev/full", "wb") as full:

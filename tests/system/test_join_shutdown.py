@@ -1,4 +1,4 @@
-"""Programs that are nodes, and end."""
+"""Shutting down programs that have an embedded node."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support import eventually
 from tests.support_cluster import free_ports
 
 
-def test_only_the_program_that_takes_the_majority_with_it_warns(caplog: pytest.LogCaptureFixture) -> None:
+def test_only_the_node_that_breaks_the_quorum_warns(caplog: pytest.LogCaptureFixture) -> None:
     nodes = [f"127.0.0.1:{port}" for port in free_ports(3)]
     caplog.set_level("INFO", "tenure")
     with ExitStack() as stack:

@@ -1,0 +1,91 @@
+"""Samples of what tenure keeps in a store or in the application's database, with every field set.
+
+``python -m tests.formats.store_samples`` adds new samples to ``stores.json``. Stored samples are never removed.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+from tenure.core.backend import Loss
+from tenure.jobs.transactions import step_table
+from tenure.observe import history
+from tenure.stores.providers.postgresql import schema
+from tenure.stores.rules import bodies as b
+
+STORED = Path(__file__).with_name("stores.json")
+WRITE_ID = "0a1b"
+
+STAMP = b.Stamp("s1", 10.0, 110.5, 111.5)
+LOSS = Loss(1.5, 2.5, 3, copy=True)
+EVENT = b.StoredEvent(9, "granted", 100.5, 1, 7, "completed", "1.4 beta", "host é:1")
+HOLDER = b.StoredHolder(
+    "a1", 7, 1, "host:1", 2, 10.0, 100.5, STAMP, '{"a":1}', 3.25, "c1", STAMP, ("key",), True, True, True
+)
+BODIES: list[b.Body] = [
+    b.Body(100.5, 101.5, 2),
+    b.NameBody(
+        token=7,
+        epoch="e1",
+        holders=(HOLDER,),
+        unsettled=(b.Unsettled("key", 6),),
+        former=(b.FormerHolder(6, 0, 2, STAMP),),
+        waiters=(b.StoredWaiter("a2", "host:2", "c2"),),
+        turn=STAMP,
+        candidates=(b.Candidate("r1", "host:3", 90.5, STAMP, 2.0, 3, '{"a":1}', 91.5, 92.5, 4, 5),),
+        revision=3,
+        claimed=99.5,
+        elected=5,
+        revocations={"v1": [4]},
+        events=(EVENT.line(),),
+        newest_event=9,
+        dropped_event=8,
+    ),
+    b.RecordBody(value="dmFsdWU=", version=8, name="billing", token=7, recent={"w1": 8}, keep=True),
+    b.RootBody(
+        epoch="e1",
+        grace=8.0,
+        period=STAMP,
+        cause="failover",
+        began=2.5,
+        suspect_since=1.5,
+        database="d1",
+        timeline="2",
+        created=0.5,
+        durability="replicated",
+        incidents=(b.Incident("e1", "e0", LOSS, "unproven", "0/16"),),
+        losses=(LOSS,),
+    ),
+    b.PriorityBody(until=102.5, pause=0.25),
+]
+
+
+def tables(sql: str) -> dict[str, str]:
+    """Return the definition of each table in these statements, without comments."""
+    text = " ".join(re.sub(r"--.*", "", sql).split())
+    return {found[1]: found[0] for found in re.finditer(r"CREATE (?:\w+ )?TABLE (?:IF NOT EXISTS )?(\w+)[^;]*", text)}
+
+
+def samples() -> dict[str, str]:
+    return {
+        **{type(body).__name__: b.encode(body, WRITE_ID).decode() for body in BODIES},
+        **tables(schema.SETUP),
+        **tables(step_table.CREATE),
+        **tables(history._SCHEMA),
+    }
+
+
+def stored() -> dict[str, list[str]]:
+    """Return every stored sample by its kind, oldest first."""
+    found: dict[str, list[str]] = json.loads(STORED.read_text())
+    return found
+
+
+if __name__ == "__main__":
+    known = stored()
+    for kind, text in samples().items():
+        if text not in known.setdefault(kind, []):
+            known[kind].append(text)
+    STORED.write_text(json.dumps(known, indent=0) + "\n")
