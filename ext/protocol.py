@@ -1,4 +1,4 @@
-"""Writes the limits, codes and arguments of ``cluster/protocol`` as Cython source, which the compiled modules include."""
+"""Generates Cython source from the limits, codes and arguments in ``cluster/protocol``, for the compiled modules."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TYPES = {"uint": "uint64_t", "bytes": "Text", "name": "Text", "names": "NameList
 
 
 def constants() -> Iterator[str]:
-    """All codes, and the limits that occur in the sources. An enumerator of C holds an int, so larger limits become macros."""
+    """Generate all codes, and the limits that the sources mention. Limits too large for a C enum become macros."""
     words = {
         word
         for source in Path(__file__).parent.rglob("*.p?[xdi]")
@@ -47,7 +47,7 @@ def constants() -> Iterator[str]:
 
 
 def read(name: str) -> str:
-    """The expression that reads an argument; false if it is of another type."""
+    """Return the Cython expression that reads an argument, and is false if the argument has the wrong type."""
     field = FIELDS[name]
     if field.optional and field.kind == "uint":
         return f"read_optional(c, &o.has_{name}, &o.{name})"
@@ -56,7 +56,7 @@ def read(name: str) -> str:
 
 
 def fault(name: str, field: Field) -> str:
-    """The expression that is true if an argument is out of its range; empty if it cannot be."""
+    """Return the Cython expression that is true if an argument is out of range, or "" if all values are valid."""
     if field.kind == "name":
         return f"{f'o.{name}.size and ' if field.optional else ''}not is_name(&o.{name})"
     if field.kind == "names":
@@ -68,7 +68,7 @@ def fault(name: str, field: Field) -> str:
         return f"{value} != {field.low}"
     bounds = [f"{value} < {field.low}"] if field.low else []
     bounds += [f"{value} > o.{field.up_to}"] if field.up_to else []
-    # With a suffix: Cython takes a larger number for a Python object.
+    # Add the ULL suffix, because Cython would treat a large literal as a Python object.
     bounds += [f"{value} > {field.high}ULL"] if field.high < UINT_MAX else []
     return " or ".join(bounds)
 
@@ -89,7 +89,7 @@ def operations() -> Iterator[str]:
         yield f"        return {' and '.join([f'count == {len(arguments)}', *map(read, arguments)])}"
     yield "    return False"
     yield "cdef int bad_argument(const Operation *o) noexcept nogil:"
-    yield '    """The first argument that is out of its range, counted from 1; 0: none is."""'
+    yield '    """Return the 1-based position of the first out-of-range argument, or 0 if all are valid."""'
     for code, arguments in logged.items():
         yield f"    if o.code == {code.name}:"
         for place, name in enumerate(arguments, 1):
@@ -100,7 +100,7 @@ def operations() -> Iterator[str]:
 
 
 def sources() -> dict[str, str]:
-    """What is to be included, by file name. ``PROTOCOL`` tells tests whether the compiled modules are up to date."""
+    """Return the generated files by name. Tests use the ``PROTOCOL`` checksum to detect outdated compiled modules."""
     texts = {"constants.pxi": "\n".join(constants()), "operations.pxi": "\n".join(operations())}
     checksum = crc32("\n".join(texts.values()).encode())
     return {name: f"# Written by ext/protocol.py.\n{text}\n" for name, text in texts.items()} | {
@@ -109,7 +109,7 @@ def sources() -> dict[str, str]:
 
 
 def write(directory: Path) -> None:
-    """Write the sources where they differ from what is there: whatever includes one is compiled again."""
+    """Write only the files that changed, because rewriting one recompiles every module that includes it."""
     directory.mkdir(parents=True, exist_ok=True)
     for name, text in sources().items():
         file = directory / name

@@ -1,8 +1,7 @@
-"""The replicated log: Raft, with pysyncobj 0.3.17 for elections.
+"""The replicated log: an implementation of Raft that uses pysyncobj 0.3.17 for elections.
 
-Knows: entries, members, snapshots. Must not know: leases, clients.
-
-``RaftNode`` is loaded on first use, so pysyncobj is imported only in a process that starts a node.
+This package handles log entries, membership and snapshots. It treats commands as opaque bytes, so it does not depend on
+leases or clients. ``RaftNode`` is imported lazily, so that only processes that start a node load pysyncobj.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The settings of a raft node, and the limits of what it sends."""
+"""Settings of a Raft node, and size limits for the messages it sends."""
 
 from __future__ import annotations
 
@@ -9,22 +9,28 @@ from tenure.cluster.protocol.limits import ELECTION_TIMEOUT_MAX_S, ELECTION_TIME
 from tenure.core.errors import UsageError
 
 ENTRY_MAX_BYTES: Final = 4 << 20
-"""One command. A batch of the server is at most BATCH_MAX_BYTES and one operation."""
+"""Maximum size of one command. The server's largest batch is BATCH_MAX_BYTES plus one operation."""
 
 APPEND_MAX_BYTES: Final = 1 << 20
-"""An append is full when its commands reach this size. So it has at most this and one more command, which fits into
-PEER_FRAME_MAX_BYTES."""
+"""An append message is full once its commands reach this size.
+
+The last command may exceed the limit, and the message still fits in PEER_FRAME_MAX_BYTES.
+"""
 
 APPEND_MAX_ENTRIES: Final = 512
 APPENDS_IN_FLIGHT_MAX: Final = 16
-"""Unanswered appends per follower. With APPEND_MAX_BYTES this limits the memory that a slow follower costs."""
+"""Maximum unacknowledged appends per follower. With APPEND_MAX_BYTES, this bounds the memory used for a
+slow follower.
+"""
 
 PIECE_BYTES: Final = 256 << 10
+"""Size of the chunks in which a snapshot is sent to a follower."""
+
 PIECES_IN_FLIGHT_MAX: Final = 8
 SNAPSHOT_MAX_BYTES: Final = 4 << 30
 
 APPLY_SLICE_BYTES: Final = 1 << 20
-"""Commands that are applied before the event loop runs again. After a restart a whole log may become committed at once."""
+"""Yield to the event loop after applying this many bytes, because a restart can commit the whole log in one step."""
 
 COMPACT_BYTES: Final = 64 << 20
 TAIL_BYTES: Final = 16 << 20
@@ -32,17 +38,18 @@ TAIL_BYTES: Final = 16 << 20
 
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
-    """Settings of one raft node.
+    """Settings of one Raft node.
 
     Attributes:
         node_id: this node's advertised address.
-        peers: the other members' advertised addresses.
-        single: a raft group of one. Required if there are no peers.
-        election_min_s, election_max_s: a follower that hears no leader for a random time between the two stands for election.
-        heartbeat_s: a leader sends something to each follower at least this often.
-        compact_bytes: the log is compacted when it has grown by this much.
-        tail_bytes: this much of the log is kept before a snapshot, for followers that are slightly behind.
-        ephemeral: nothing is kept on disk; each start is a new incarnation.
+        peers: the advertised addresses of the other members.
+        single: whether this is a single-node Raft group. Must be set if there are no peers.
+        election_min_s, election_max_s: the range from which the random election timeout is drawn. A follower starts an
+            election if it receives nothing from the leader for that long.
+        heartbeat_s: the maximum interval between two messages from the leader to a follower.
+        compact_bytes: the log is compacted after it has grown by this many bytes.
+        tail_bytes: how much of the log to keep after compaction, for followers that are slightly behind.
+        ephemeral: keep nothing on disk, so that every start is a new incarnation.
     """
 
     node_id: str
@@ -58,25 +65,36 @@ class RaftConfig:
     def __post_init__(self) -> None:
         if not self.peers and not self.single:
             raise UsageError(
-                f"raft node {self.node_id} has no peers", "name the peers, or set single for a raft group of one"
+                f"Raft node {self.node_id} has no peers",
+                "list the other members as peers, or set single to run a single-node Raft group",
             )
         if self.peers and self.single:
-            raise UsageError(f"raft node {self.node_id} is single and has peers", "leave one of the two out")
+            raise UsageError(
+                f"Raft node {self.node_id} has both single and peers set",
+                "set single for a single-node Raft group, or peers for a larger one",
+            )
         if self.node_id in self.peers or len(set(self.peers)) != len(self.peers):
             raise UsageError(
-                f"raft node {self.node_id}: peers {list(self.peers)} repeat a member", "name every other member once"
+                f"the peers of Raft node {self.node_id} contain a duplicate or the node itself: {list(self.peers)}",
+                "list each of the other members exactly once",
             )
         if not 0 < self.heartbeat_s * 3 < self.election_min_s < self.election_max_s:
             raise UsageError(
-                f"election timeout {self.election_min_s:g} to {self.election_max_s:g} s does not fit a heartbeat of {self.heartbeat_s:g} s",
-                "the shortest must be more than three heartbeats and less than the longest",
+                f"invalid election timeout of {self.election_min_s:g} to {self.election_max_s:g} s "
+                f"for a heartbeat interval of {self.heartbeat_s:g} s",
+                "the minimum timeout must be longer than three heartbeat intervals and shorter than the maximum",
             )
         if not 0 <= self.tail_bytes < self.compact_bytes:
             raise UsageError(
-                f"a tail of {self.tail_bytes} bytes must be smaller than compact_bytes {self.compact_bytes}", ""
+                f"tail_bytes must be at least 0 and smaller than compact_bytes ({self.compact_bytes}), "
+                f"got {self.tail_bytes}",
+                "",
             )
 
     @property
     def members(self) -> tuple[str, ...]:
-        """The ids of all configured members, sorted. Nodes form a group only if these agree. Later the log says who the members are."""
+        """The sorted ids of all configured members.
+
+        Nodes only form a group if they all have the same list. After that, membership is defined by the log.
+        """
         return tuple(sorted((self.node_id, *self.peers)))

@@ -1,6 +1,6 @@
-"""When this node stands for election, and whom it votes for.
+"""Decides when this node starts an election and which candidates it votes for.
 
-pysyncobj raises the term, asks for votes and counts them. What is here decides whether it may.
+pysyncobj increments the term, requests votes and counts them, but only when this module allows it.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from tenure.cluster.raft.runtime import Runtime
 
 logger = logging.getLogger(__name__)
 
-QUICK_SPREAD: Final = 0.3
-"""Followers that lose their leader's connection stand one after the other, within this part of the timeouts' range."""
-FIRST_TURN: Final = 0.02
-"""The first waits for this part, since the others may have heard the leader a moment later."""
+CAMPAIGN_SPREAD: Final = 0.3
+"""Fraction of the election timeout range over which followers stagger their elections after the leader disconnects."""
+FIRST_CAMPAIGN_DELAY: Final = 0.02
+"""Fraction of that range that the first follower waits, because the others may have received a later heartbeat."""
 
 
 class Elections(ElectionsFields):
-    """This node's view of the raft leader, its own elections, and its votes.
+    """Tracks the current Raft leader, runs this node's elections and casts its votes.
 
     Attributes:
-        heard_at: when this node last heard the raft leader.
-        timeout_s: it stands for election when it has heard no leader for this long.
+        heard_at: when this node last received a message from the Raft leader.
+        timeout_s: the current election timeout.
     """
 
     def __init__(self, runtime: Runtime, engine: PysyncobjEngine, log: RaftLog, members: Members) -> None:
@@ -41,14 +41,15 @@ class Elections(ElectionsFields):
         self._members = members
         self._clock = runtime.clock
         now = runtime.clock()
-        self.heard_at = self._began_at = self._still_until = now
+        self.heard_at = self._began_at = self._quiet_until = now
         self.timeout_s = runtime.config.election_max_s
         self._voters: tuple[int, set[str]] = (0, set())
-        # Higher than in any earlier life of this node: answers to those count for nothing now.
+        # Start above every round used before a restart, so that responses to those pre-votes are ignored.
         self._round = int(now * 1000)
-        self._asked_round = -1
+        self._pre_vote_round = -1
         self._grants: set[str] = set()
-        # The term and the process of the leader that this node heard last, and the last term whose leader is known to be dead.
+        # The term and boot id of the last leader that this node followed, and the latest term whose leader is known to
+        # have exited.
         self._followed: tuple[int, object] = (-1, None)
         self._ended_term = -1
 
@@ -57,21 +58,21 @@ class Elections(ElectionsFields):
         if self._members.names == (self._runtime.node_id,):
             self._engine.election_deadline = self.heard_at
         else:
-            # Random already for the first leader: followers that wait equally long stand at the same moment and split the votes.
+            # Randomize the first timeout too, because followers with equal timeouts would split the vote.
             self.timeout_s = self._runtime.election_timeout()
             self._engine.election_deadline = self.heard_at + self.timeout_s
 
     def postpone(self) -> None:
-        """Wait for a new random time from now on."""
+        """Reset the election timer to a new random timeout."""
         self._engine.election_deadline = self._clock() + self._runtime.election_timeout()
 
-    def may_stand(self) -> bool:
-        return not self._log.installing and self._members.may_stand()
+    def may_campaign(self) -> bool:
+        return not self._log.installing and self._members.may_campaign()
 
-    # The leader, as this node knows it.
+    # Tracking the leader.
 
     def become_follower(self, term: int, why: str) -> None:
-        """Follow nobody yet in ``term``, which is the current one or a later one."""
+        """Become a follower with no known leader in ``term``, which must not be older than the current term."""
         engine = self._engine
         if term > engine.term:
             engine.save_term(term, None)
@@ -82,34 +83,39 @@ class Elections(ElectionsFields):
         self._runtime.update_role()
 
     def follow(self, leader: Peer, term: int) -> None:
-        """An append shows who leads in ``term``."""
+        """Record that ``leader`` is the leader of ``term``, after receiving an append or a snapshot chunk from it."""
         engine = self._engine
         if term > engine.term:
             engine.save_term(term, None)
         elif engine.role == LEADER:
-            self._runtime.stop(f"{leader.id} also leads in term {term}: one term has two leaders")
+            self._runtime.stop(f"two leaders were elected in term {term}: this node and {leader.id}")
             return
         logger.info("raft.follow node=%s leader=%s term=%d", self._runtime.node_id, leader.id, term)
         engine.role, engine.leader = FOLLOWER, leader.node
         self._followed = (term, leader.hello and leader.hello.boot)
-        # Answers to this node's own question are out of date.
+        # Ignore any responses to this node's pending pre-vote.
         self._round += 1
         self._runtime.update_role()
 
     # hazard: stickiness
     def _has_leader(self) -> bool:
-        """Nobody votes within the shortest election timeout of hearing a leader, and neither does a leader that a majority follows.
+        """Return whether this node must withhold its vote because the current leader may still be alive.
 
-        Otherwise a node that cannot hear the others could depose a healthy leader. ``Replication.has_fresh_majority`` relies on this too.
-        Only an election that the leader itself asked for is answered at any time.
+        A follower does not vote within the minimum election timeout of the leader's last message, and a leader does not
+        vote while a majority responds to it. Otherwise a node that receives no messages could depose a healthy leader.
+        ``Replication.has_fresh_majority`` also relies on this rule. Elections started by a leadership transfer are
+        exempt.
         """
         since = self._clock() - self._runtime.config.election_min_s
         if self._engine.role == LEADER:
             return self._members.majority_answered(since)
-        return (self.heard_at > since and not self._leader_ended()) or self._keeps_still()
+        return (self.heard_at > since and not self._leader_ended()) or self._in_quiet_period()
 
     def _leader_ended(self) -> bool:
-        """A process that has ended relies on no promise, and no other process can lead in its term."""
+        """Return whether the leader of the current term is known to have exited.
+
+        It is then safe to vote immediately, because no other process can be the leader of that term.
+        """
         return self._ended_term == self._engine.term
 
     def node_ended(self, boot_key: bytes) -> None:
@@ -126,86 +132,93 @@ class Elections(ElectionsFields):
             return
         self._ended_term = term
         logger.info("raft.leader_ended node=%s term=%d", self._runtime.node_id, term)
-        # Every node passes the news on, so that it arrives before this node's request for votes.
+        # Every node forwards the notification, so that its peers receive it before its vote request.
         for peer in self._members.voters:
             self._runtime.send(peer.id, m.encode(m.LEADER_ENDED, term))
         self.campaign()
 
     # hazard: stickiness
-    def _keeps_still(self) -> bool:
-        """After its start a node neither votes nor stands for the shortest election timeout, or for that of a peer if it is longer.
+    def _in_quiet_period(self) -> bool:
+        """Return whether this node started too recently to vote or to start an election.
 
-        Before it restarted it may have answered a leader that still counts on it, and its own timeout may have been longer then.
+        Before the restart, the node may have acknowledged a leader that still relies on it not to vote. The quiet
+        period lasts for the longest minimum election timeout among the node and its peers, because the node may have
+        been configured with a longer timeout before.
         """
-        return self._clock() < self._still_until
+        return self._clock() < self._quiet_until
 
     def connected(self, hello: Hello) -> None:
         silence_ms = hello.info.get("silence_ms")
         if isinstance(silence_ms, int):
-            self._still_until = max(self._still_until, self._began_at + silence_ms / 1000.0)
+            self._quiet_until = max(self._quiet_until, self._began_at + silence_ms / 1000.0)
 
     def disconnected(self, peer: Peer) -> None:
-        """A follower that loses its leader's connection stands as soon as others may vote. If only the connection is gone they refuse."""
+        """Schedule an early election if the connection to the leader was lost.
+
+        The election starts as soon as the other nodes are allowed to vote. If the leader is still alive, they reject
+        the pre-vote.
+        """
         if self._engine.leader is peer.node and not self._runtime.stopped:
             config = self._runtime.config
             voters = self._members.voters
-            # The greatest id goes first, as in ``_give_way``.
+            # The node with the highest id goes first, as in ``_abandon_pre_vote``.
             before = sum(other.connected and other.id > self._runtime.node_id for other in voters)
             spread = (config.election_max_s - config.election_min_s) * (
-                FIRST_TURN + QUICK_SPREAD * before / max(1, len(voters))
+                FIRST_CAMPAIGN_DELAY + CAMPAIGN_SPREAD * before / max(1, len(voters))
             )
             silence_s = 0.0 if self._leader_ended() else config.election_min_s
             soonest = max(self.heard_at + silence_s, self._clock()) + spread
             self._engine.election_deadline = min(self._engine.election_deadline, soonest)
             self._runtime.arm_timer()
 
-    # Standing for election.
+    # Starting an election.
 
     def campaign(self, forced: bool = False) -> None:
-        """Stand for election, after asking whether this node would win. ``forced``: the leader asked for it."""
-        if self._asks_first(forced):
-            self._ask()
+        """Start an election, normally with a pre-vote. ``forced`` means that the leader is transferring leadership."""
+        if self._needs_pre_vote(forced):
+            self._start_pre_vote()
         else:
-            self._stand(forced)
+            self._start_election(forced)
 
     # hazard: prevote
-    def _asks_first(self, forced: bool) -> bool:
-        """Before it raises its term, a node asks the others whether they would vote for it.
+    def _needs_pre_vote(self, forced: bool) -> bool:
+        """Return whether to check with a pre-vote that this node could win, before it increments its term.
 
-        Without this, a node that was paused or cannot hear comes back with a higher term and deposes a healthy leader (R5, s18).
+        Without a pre-vote, a node that was paused or partitioned returns with a higher term and deposes a healthy
+        leader (hazards R5 and s18 in docs/raft.md).
         """
-        return not forced and self._members.majority > 1 and self.may_stand()
+        return not forced and self._members.majority > 1 and self.may_campaign()
 
-    def _ask(self) -> None:
+    def _start_pre_vote(self) -> None:
         self._round += 1
-        self._asked_round = self._round
+        self._pre_vote_round = self._round
         self._grants = set()
         self.postpone()
         self._engine.leader = None
         for peer in self._members.voters:
             if peer.connected:
-                self._send_question(peer)
+                self._send_pre_vote(peer)
         self._runtime.update_role()
 
-    def _send_question(self, peer: Peer) -> None:
+    def _send_pre_vote(self, peer: Peer) -> None:
         last_term, last_index = self._log.last
         self._runtime.send(peer.id, m.encode(m.PRE_VOTE, self._engine.term, self._round, last_index, last_term))
 
-    def _stand(self, forced: bool = False) -> None:
-        if not forced and self._keeps_still():
+    def _start_election(self, forced: bool = False) -> None:
+        if not forced and self._in_quiet_period():
             self.postpone()
-            self._engine.election_deadline = max(self._still_until, self._engine.election_deadline)
+            self._engine.election_deadline = max(self._quiet_until, self._engine.election_deadline)
             return
-        if not self.may_stand():
+        if not self.may_campaign():
             self.postpone()
             return
         self._engine.voters = {peer.node for peer in self._members.voters}
-        if not self._engine.stand(forced):
+        if not self._engine.start_election(forced):
             self.postpone()
         self._runtime.update_role()
 
     def on_timeout_now(self, peer: Peer, message: list[Any]) -> None:
-        """The leader asks this node to take over."""
+        """Start an election immediately, because the leader is transferring leadership to this node."""
         if message[1] >= self._engine.term and self._engine.leader is peer.node:
             self.campaign(forced=True)
 
@@ -214,15 +227,15 @@ class Elections(ElectionsFields):
         if round_ != self._round or self._engine.role == LEADER or peer not in self._members.voters:
             return
         if term > self._engine.term:
-            # The election must be in a higher term than the voters'.
-            self.become_follower(term, "a voter is in a later term")
+            # Adopt the voter's term, because the election must use a term that is higher than every voter's.
+            self.become_follower(term, "a voter has a higher term")
         self._grants.add(peer.id)
         if len(self._grants) + 1 >= self._members.majority:
             self._round += 1
-            self._stand()
+            self._start_election()
 
     def on_vote(self, peer: Peer, message: list[Any]) -> None:
-        # It was a member when it was asked, and may not be one any more.
+        # The peer may have been removed from the group since its vote was requested.
         if self._is_first_vote(peer, message[1]) and peer in self._members.voters:
             self._engine.voters = {each.node for each in self._members.voters}
             self._engine.vote_received(peer.node, message[1])
@@ -230,9 +243,10 @@ class Elections(ElectionsFields):
 
     # hazard: voteid
     def _is_first_vote(self, peer: Peer, term: int) -> bool:
-        """One vote per voter and term.
+        """Record the vote, and return whether it is the peer's first vote in the current term.
 
-        pysyncobj counts answers, not voters: a vote that arrives twice can elect the leader of a minority (s15).
+        pysyncobj counts responses instead of voters, so a duplicated vote could elect a leader without a majority
+        (hazard s15).
         """
         if term != self._engine.term:
             return False
@@ -253,28 +267,29 @@ class Elections(ElectionsFields):
         if (last_term, last_index) >= self._needed_log(peer) and self._may_vote(max(term, own_term) + 1, False):
             self._runtime.send(peer.id, m.encode(m.PRE_GRANT, own_term, round_))
             if (last_term, last_index, peer.id) > (*self._log.last, self._runtime.node_id):
-                self._give_way()
+                self._abandon_pre_vote()
         elif (
-            self._asked_round == self._round
+            self._pre_vote_round == self._round
             and (last_term, last_index) < self._log.last
             and peer.id not in self._grants
         ):
-            # The peer cannot win. It may have ignored this node's question because it still had a leader, and now it has none.
-            self._send_question(peer)
+            # The peer cannot win, because its log is behind. It may have ignored this node's pre-vote while it still
+            # had a leader, so send the pre-vote again.
+            self._send_pre_vote(peer)
 
     def on_request_vote(self, peer: Peer, message: list[Any]) -> None:
         _, term, last_index, last_term, forced = message
         if self._may_vote(term, forced):
             self._vote(peer, term, last_index, last_term)
         if (self._runtime.meta.term, self._runtime.meta.voted_for) == (term, peer.id):
-            self._give_way()
+            self._abandon_pre_vote()
 
     def _vote(self, peer: Peer, term: int, last_index: int, last_term: int) -> None:
         engine = self._engine
         if term > engine.term and engine.role != FOLLOWER:
-            logger.info("raft.step_down node=%s term=%d why=%s asks for votes", self._runtime.node_id, term, peer.id)
+            logger.info("raft.step_down node=%s term=%d why=%s requested votes", self._runtime.node_id, term, peer.id)
         if (last_term, last_index) >= self._needed_log(peer):
-            # pysyncobj compares with the whole log.
+            # pysyncobj compares against this node's whole log, so pass it a position that it will accept.
             last_term, last_index = max((last_term, last_index), self._log.last)
         was_leader = engine.role == LEADER
         engine.vote_requested(peer.node, term, last_index, last_term)
@@ -282,27 +297,31 @@ class Elections(ElectionsFields):
             self.postpone()
         self._runtime.update_role()
 
-    def _give_way(self) -> None:
-        """Of several nodes that ask at the same time, one goes first: the one with the longer log, or else the greater id.
+    def _abandon_pre_vote(self) -> None:
+        """Abandon this node's pending pre-vote in favor of another candidate.
 
-        The others ignore the answers to their own question. If they stood as well, one after the other, on a slow network they would
-        depose each other term by term. Each gives way once and asks again when its time is over: the other may be unable to win.
+        When several nodes run a pre-vote concurrently, the one with the most up-to-date log goes first, and the highest
+        id breaks a tie. Otherwise, on a slow network, they would depose each other in successive terms. A node that
+        yields tries again after its next election timeout, because the other candidate may be unable to win.
         """
-        if self._asked_round == self._round:
+        if self._pre_vote_round == self._round:
             self._round += 1
             self.postpone()
 
     # hazard: unlisted
     def _needed_log(self, candidate: Peer) -> tuple[int, int]:
-        """Term and index of the last entry that a candidate must have: the last entry that may be committed because this node has it.
+        """Return the term and index of the last entry that a candidate must have to get this node's vote.
 
-        Usually that is the last entry of the log. For a node whose own removal is in its log, it is the last one before the removal:
-        whoever has the removal does not count this node, and whoever lacks it needs this node's vote. Otherwise a leader of two that
-        removes the other, and loses that entry with its power, is never elected again: the other has the longer log and does not stand.
+        This is normally the last entry in the log. If the log contains this node's own removal, it is the entry before
+        the removal, because a candidate that has the removal does not count this node's vote, while a candidate that
+        lacks it may need the vote. Without this exception, a two-node group could get stuck: the leader removes the
+        follower, loses that entry in a power failure, and is never elected again, because the follower has the longer
+        log but cannot be a candidate.
 
-        Why this is safe: a majority of the n - 1 new members and a majority of the n old ones share a node other than the removed one.
-        So if the removal was committed, nobody without it finds a majority of the old members. Of two members, nothing is committed
-        without both. Then the candidate may lack entries since their list began, but none from before.
+        The exception is safe because a majority of the n - 1 new members and a majority of the n old members have a
+        node in common other than the removed one. If the removal was committed, a candidate without it therefore cannot
+        win a majority of the old members. In a two-node group, nothing is committed without both nodes, so the
+        candidate may lack entries appended since the group has had these two members, but no earlier ones.
         """
         me, log, removal = self._runtime.node_id, self._log, 0
         for older, newer in itertools.pairwise(self._members.lists):

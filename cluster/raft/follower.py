@@ -1,4 +1,4 @@
-"""The follower's side of the log: compare, append, make durable, acknowledge."""
+"""Log replication on a follower: checks the leader's entries, appends them, syncs them and acknowledges them."""
 
 from __future__ import annotations
 
@@ -19,10 +19,12 @@ logger = logging.getLogger(__name__)
 
 
 class FollowerLog:
-    """Takes entries from the leader. What it acknowledges is durable, and the logs agree up to there.
+    """Appends the leader's entries to this node's log.
+
+    An index is only acknowledged once the log is durable and matches the leader's up to that index.
 
     Attributes:
-        on_progress: called when something was appended, committed or made durable.
+        on_progress: called after entries were appended, committed or made durable.
     """
 
     def __init__(
@@ -40,7 +42,7 @@ class FollowerLog:
 
     def on_append(self, peer: Peer, message: list[Any]) -> None:
         _, term, sent, prev, prev_term, commit, entries = message
-        if not self.hear_leader(peer, term, sent):
+        if not self.accept_leader(peer, term, sent):
             return
         if self._log.installing:
             self.answer(peer, sent, 0, True)
@@ -55,7 +57,7 @@ class FollowerLog:
                     self._members.appended(last, command)
             agreed: int | None = last
         else:
-            agreed = self._fit(prev, prev_term, entries)
+            agreed = self._merge_entries(prev, prev_term, entries)
         if agreed is None:
             self.answer(peer, sent, self._resume_after(term, prev), False)
             self.learn_commit(commit, self._log.commit_index)
@@ -63,17 +65,17 @@ class FollowerLog:
         if entries:
             self.acknowledge(peer, term, sent, agreed)
         else:
-            # A heartbeat is answered at once, whatever the disk does. It acknowledges what is durable.
+            # Respond to a heartbeat without waiting for the disk, and acknowledge only what is already durable.
             self.answer(peer, sent, min(agreed, self._log.durable_index), True)
         self.learn_commit(commit, agreed)
         self.on_progress()
 
-    def hear_leader(self, peer: Peer, term: int, sent: float) -> bool:
-        """Whether ``peer`` is the leader. Hearing it postpones the next election."""
+    def accept_leader(self, peer: Peer, term: int, sent: float) -> bool:
+        """Return whether ``peer`` is the current leader, and reset the election timer if it is."""
         engine, elections = self._engine, self._elections
         if term != engine.term or engine.leader is not peer.node:
             if term < engine.term:
-                self._answer_old_leader(peer, sent)
+                self._reject_stale_leader(peer, sent)
                 return False
             elections.follow(peer, term)
             if self._runtime.stopped:
@@ -84,24 +86,25 @@ class FollowerLog:
         return True
 
     # hazard: stepdown
-    def _answer_old_leader(self, peer: Peer, sent: float) -> None:
-        """Tell a leader of an earlier term about the current one. pysyncobj says nothing."""
+    def _reject_stale_leader(self, peer: Peer, sent: float) -> None:
+        """Send the current term to a stale leader, so that it steps down. pysyncobj would not respond."""
         self.answer(peer, sent, self._log.commit_index, False)
 
     # hazard: trim
-    def _fit(self, prev: int, prev_term: int, entries: Sequence[Any]) -> int | None:
-        """Take entries that do not simply follow the last one. Only entries that conflict are removed (Raft, section 5.3).
+    def _merge_entries(self, prev: int, prev_term: int, entries: Sequence[Any]) -> int | None:
+        """Merge entries that do not directly follow the end of the log, removing only those that conflict.
 
-        pysyncobj removes everything after ``prev``, also entries that agree and were acknowledged: a late append makes committed entries
-        vanish from the only follower that has them (s02, s10).
+        This follows section 5.3 of the Raft paper. pysyncobj instead removes everything after ``prev``, including
+        matching entries that were already acknowledged, so a delayed append can delete committed entries from the only
+        follower that has them (hazards s02 and s10).
 
         Returns:
-            The index up to which the logs agree now, ``prev + len(entries)``, or None if they do not agree at ``prev``.
+            The index up to which the logs now match, ``prev + len(entries)``, or None if they do not match at ``prev``.
         """
         journal, first = self._journal, self._log.first
         through = prev + len(entries)
         if prev < first:
-            # The first entry and everything before it are committed: they agree with every leader's.
+            # The first entry and everything before it are committed, so they match the log of any leader.
             if through <= first:
                 return through
             entries = entries[first - prev :]
@@ -115,7 +118,7 @@ class FollowerLog:
             if index <= last and journal[index - first][2] == term:
                 continue
             if index <= last:
-                self._cut(index)
+                self._truncate(index)
             for offset, (new_term, command) in enumerate(entries[at:]):
                 journal.add(command, index + offset, new_term)
                 if is_member_list(command):
@@ -123,54 +126,56 @@ class FollowerLog:
             break
         return through
 
-    def _cut(self, index: int) -> None:
-        """Remove the entry at ``index`` and everything after it: another leader's entry was chosen."""
+    def _truncate(self, index: int) -> None:
+        """Remove the entry at ``index`` and all later entries, because they conflict with the leader's log."""
         if index <= self._log.commit_index:
-            self._runtime.stop(f"the leader's log contradicts the committed entry at index {index}")
-            raise AssertionError(f"committed entry {index} contradicted")
+            self._runtime.stop(f"the Raft leader's log conflicts with the committed entry at index {index}")
+            raise AssertionError(f"conflict with committed entry {index}")
         logger.info("raft.cut node=%s from=%d last=%d", self._runtime.node_id, index, self._journal[-1][1])
         self._journal.deleteEntriesFrom(index - self._log.first)
         self._members.cut(index)
 
     # hazard: backtrack
     def _resume_after(self, term: int, prev: int) -> int:
-        """The logs do not agree at ``prev``: an index at which they certainly do, so that the leader of ``term`` resumes there at once.
+        """After a mismatch at ``prev``, return an index at which the logs are certain to match.
 
-        pysyncobj steps back one entry for a conflict and forward to its end for a gap. With two appends in flight this never ends (s11).
+        The leader of ``term`` resumes replication after that index. pysyncobj instead moves back one entry on a
+        conflict and forward to the end of the log on a gap, which loops forever when two appends are in flight (hazard
+        s11).
         """
         _, last, last_term = self._journal[-1]
-        # Everything that this leader wrote in this term agrees with its log, and so does everything committed.
+        # Entries from the leader's own term always match its log, and so do committed entries.
         if last < prev and last_term == term:
             return int(last)
         return self._log.commit_index
 
     def learn_commit(self, leader_commit: int, verified: int) -> None:
-        """``verified``: the message that says so has shown that the logs agree up to here."""
+        """Advance the commit index. ``verified`` is the index up to which the logs are known to match."""
         log = self._log
-        index = self._committed_here(leader_commit, verified)
-        # While a snapshot is installed more is committed than the journal holds.
-        if not log.abreast and index == leader_commit and log.first <= index <= self._journal[-1][1]:
-            log.abreast = index if log.term_at(index) == self._engine.term else 0
+        index = self._verified_commit_index(leader_commit, verified)
+        # While a snapshot is being installed, the commit index can be beyond the end of the journal.
+        if not log.caught_up_index and index == leader_commit and log.first <= index <= self._journal[-1][1]:
+            log.caught_up_index = index if log.term_at(index) == self._engine.term else 0
         if index > log.commit_index:
             log.commit_index = index
             log.apply()
 
     # hazard: snapcommit
-    def _committed_here(self, leader_commit: int, verified: int) -> int:
-        """Only entries that were compared with the leader's log count as committed.
+    def _verified_commit_index(self, leader_commit: int, verified: int) -> int:
+        """Limit the leader's commit index to the entries that are known to match the leader's log.
 
-        When a piece of a snapshot comes, pysyncobj takes its own last index, over entries that nobody else has. An old leader then
-        applies its own uncommitted commands and reports success (s01).
+        When pysyncobj receives a snapshot chunk, it uses its own last index instead, which may cover entries that no
+        other node has. A former leader then applies its uncommitted commands and reports success (hazard s01).
         """
         return leader_commit if leader_commit < verified else verified
 
     def acknowledge(self, peer: Peer, term: int, sent: float, index: int) -> None:
-        """Answer when everything up to ``index`` is durable."""
+        """Send an acknowledgment once all entries up to ``index`` are durable."""
         journal = self._journal
         try:
             journal.flush()
         except OSError as error:
-            self._runtime.stop(f"the journal of this node cannot be written: {error}")
+            self._runtime.stop(f"cannot write this node's journal: {error}")
             return
         if journal.durable_index >= index:
             self.answer(peer, sent, index, True)
@@ -178,7 +183,7 @@ class FollowerLog:
         connected_at = peer.connected_at
 
         def synced() -> None:
-            # In one term the leader's log only grows, so the entries still agree if leader and term are the same.
+            # A leader only appends to its log, so the entries still match if the leader and term are unchanged.
             if (
                 term == self._engine.term
                 and self._engine.leader is peer.node

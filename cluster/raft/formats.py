@@ -1,9 +1,11 @@
-"""What the raft log says about its members, and a snapshot, as bytes. Both are the same on disk and between nodes.
+"""Binary formats of membership entries and snapshots, used both on disk and on the wire.
 
-An entry that lists the members is the byte 255, with which no command begins, and msgpack ``[1, [member, …], request id]``.
+A membership entry is the byte 255, which never starts a command, followed by the msgpack array ``[1, [member, …],
+request id]``.
 
-A snapshot is ``TNRSNAP1``, a little-endian u32 length, msgpack of that length ``[index, term, [member, …]]``, and the state of the state
-machine. Equal logs give equal bytes, so one leader can finish a transfer that another began.
+A snapshot is ``TNRSNAP1``, a little-endian u32 header length, the msgpack header ``[index, term, [member, …]]``, and
+the serialized state machine. Identical logs produce identical snapshots, so a new leader can resume a transfer that its
+predecessor started.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from tenure.cluster.platform.ports import Content
 from tenure.cluster.protocol.codec import pack, unpack
 
 RESERVED: Final = 0xFF
-"""First byte of entries that the raft group writes about itself."""
+"""First byte of the entries that are internal to Raft and never reach the state machine."""
 
 MEMBERS_PREFIX: Final = bytes((RESERVED,))
 _KIND: Final = 1
@@ -30,7 +32,7 @@ _START: Final = len(MAGIC) + _LENGTH.size
 
 @dataclass(frozen=True, slots=True)
 class MemberList:
-    """The members, sorted; the index of the entry that lists them; the id of the request that changed them, or empty."""
+    """A sorted list of members, the index of its log entry, and the id of the request that caused it, if any."""
 
     index: int
     names: tuple[str, ...]
@@ -46,19 +48,19 @@ def is_member_list(command: bytes) -> bool:
 
 
 def decode_member_list(index: int, command: bytes) -> MemberList:
-    """Raises ValueError for anything that ``encode_member_list`` does not return."""
+    """Decode a membership entry. Raises ValueError if it is not in the format of ``encode_member_list``."""
     fields = unpack(command[1:])
     if type(fields) is not list or len(fields) != 3 or fields[0] != _KIND or type(fields[2]) is not bytes:
-        raise ValueError(f"entry {index} lists the members in the format of another release")
+        raise ValueError(f"membership entry {index} has an unknown format; it may be from another version of tenure")
     names = fields[1]
     if type(names) is not list or not names or any(type(name) is not str for name in names):
-        raise ValueError(f"entry {index} lists no members")
+        raise ValueError(f"membership entry {index} has an empty or invalid list of members")
     return MemberList(index, tuple(names), fields[2])
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotContent:
-    """The ``state`` after the entry ``index`` of ``term``, and the members at that index."""
+    """A decoded snapshot: the state and the members after applying the entry at ``index`` and ``term``."""
 
     index: int
     term: int
@@ -86,11 +88,11 @@ def encode_snapshot(index: int, term: int, members: Sequence[str], state: Conten
 
 
 def decode_snapshot(data: bytes) -> SnapshotContent:
-    """Raises ValueError for anything that ``encode_snapshot`` does not return."""
+    """Decode a snapshot. Raises ValueError if it is not in the format of ``encode_snapshot``."""
     if data[: len(MAGIC)] != MAGIC or len(data) < _START:
-        raise ValueError("not a snapshot of this release")
+        raise ValueError("the data is not a snapshot in a format that this version of tenure can read")
     (length,) = _LENGTH.unpack_from(data, len(MAGIC))
     head = unpack(data[_START : _START + length])
     if type(head) is not list or tuple(map(type, head)) != (int, int, list):
-        raise ValueError("the snapshot's head is invalid")
+        raise ValueError("the snapshot header is invalid")
     return SnapshotContent(head[0], head[1], [str(member) for member in head[2]], data[_START + length :])

@@ -1,4 +1,4 @@
-"""The leader's side of the log: propose, send, count acknowledgements, commit."""
+"""Log replication on the leader: proposes entries, sends them, counts acknowledgments and commits."""
 
 from __future__ import annotations
 
@@ -27,21 +27,23 @@ logger = logging.getLogger(__name__)
 COMMAND_MIN_BYTES = 2
 
 FIRST_ENTRY = b"\x01"
-"""A new leader's first entry. Committing it commits everything before it."""
+"""The no-op entry that a new leader appends. Committing it also commits all entries from earlier terms."""
 
 
 class Replication(ReplicationFields):
-    """Sends each entry when it is proposed, in one encoding, to every follower that has all entries before it.
+    """Replicates the leader's log to its followers.
 
-    ``Peer.next`` is optimistic: what was sent counts as received until a refusal or a new connection shows otherwise.
+    A proposed entry is encoded once and sent immediately to every follower that is up to date. Replication is
+    pipelined: ``Peer.next`` assumes that every append arrives, until a rejection or a reconnect shows otherwise.
 
     Attributes:
-        leading_since: when this node began to lead. It is later than everything that it had sent before.
-        next_beat: when the next heartbeat is due.
-        paused: nothing may be proposed, because leadership is being transferred.
-        trusted: whether ``has_fresh_majority`` may be true. It ends when this leader asks another node to stand.
-        silence_s: the shortest election timeout of any member: for this long each of them refuses its vote after hearing a leader.
-        on_answer: called with a follower that has answered an append.
+        leading_since: when this node became the leader. Later than the timestamp of any message it sent before.
+        next_heartbeat: when the next heartbeat is due.
+        paused: whether proposals are rejected because a leadership transfer is in progress.
+        trusted: whether ``has_fresh_majority`` can be true. Cleared when this leader sends TIMEOUT_NOW.
+        silence_s: the lowest minimum election timeout of any member. No member votes for this long after a message from
+            the leader.
+        on_answer: called with each follower that responds to an append.
     """
 
     def __init__(
@@ -64,7 +66,7 @@ class Replication(ReplicationFields):
         self._send = runtime.net.send_encoded
         self._syncing = False
         self.leading_since = 0.0
-        self.next_beat = inf
+        self.next_heartbeat = inf
         self.paused = False
         self.trusted = True
         self.silence_s = runtime.config.election_min_s
@@ -77,11 +79,17 @@ class Replication(ReplicationFields):
     # Proposing.
 
     def propose(self, command: bytes) -> int | None:
-        """See ``ports.ReplicatedLog``. Raises ValueError for a command that is too short, too long or begins with the reserved byte."""
+        """See ``ports.ReplicatedLog``.
+
+        Raises ValueError if the command is too short, is too long or starts with the reserved byte.
+        """
         if self._engine.role != LEADER or self._runtime.stopped or self.paused:
             return None
         if not COMMAND_MIN_BYTES <= len(command) <= ENTRY_MAX_BYTES or command[0] == RESERVED:
-            raise ValueError(f"the log takes no command of {len(command)} bytes that begins with {command[:1]!r}")
+            raise ValueError(
+                f"a command must be {COMMAND_MIN_BYTES} to {ENTRY_MAX_BYTES} bytes long and must not start with 0xff, "
+                f"got {len(command)} bytes starting with {command[:1]!r}"
+            )
         return self.append(command)
 
     def append(self, command: bytes) -> int:
@@ -99,37 +107,37 @@ class Replication(ReplicationFields):
                 peer.in_flight.append(index)
                 peer.sent_at = now
                 send(peer.id, frame)
-        # It counts here only when it is durable here, so it can travel first.
-        self._keep(command, index, term)
+        # Sending before writing is safe, because the leader only counts its own copy once that is durable.
+        self._write_to_journal(command, index, term)
         return index
 
-    def _keep(self, command: bytes, index: int, term: int) -> None:
-        """Write an entry that was sent to the journal."""
+    def _write_to_journal(self, command: bytes, index: int, term: int) -> None:
+        """Write an entry to the journal after it has been sent to the followers."""
         try:
             self._journal.add(command, index, term)
         except ValueError as error:
-            self._runtime.stop(f"the journal of this node refuses entry {index}: {error}")
+            self._runtime.stop(f"cannot append entry {index} to this node's journal: {error}")
             return
         if is_member_list(command):
             self._members.appended(index, command)
         self._sync(index)
 
     def _sync(self, index: int) -> None:
-        """Make this node's log durable while the entry travels, then count it."""
+        """Sync the leader's log while the entry is being replicated, then try to commit the entry."""
         journal = self._journal
         try:
             journal.flush()
         except OSError as error:
-            # The entry was sent: whether it will be committed is unknown, and this node will not learn it.
-            self._runtime.stop(f"the journal of this node cannot be written: {error}")
+            # The entry was already sent, so the other nodes may still commit it after this node has stopped.
+            self._runtime.stop(f"cannot write this node's journal: {error}")
             return
         if journal.durable_index < index:
-            # One call at a time waits, so that they do not pile up when the disk hangs.
+            # Keep at most one sync pending, so that callbacks do not pile up if the disk stalls.
             if not self._syncing:
                 self._syncing = True
                 journal.sync(self._synced)
         elif self._members.majority == 1:
-            # Not during the proposal: the caller does not know its index yet.
+            # Commit after propose() has returned, because the caller needs the entry's index first.
             self._runtime.env.call_soon(self._synced)
 
     def _synced(self) -> None:
@@ -140,7 +148,7 @@ class Replication(ReplicationFields):
             self._sync(last)
 
     def _commit(self) -> None:
-        """An entry of this term that a majority holds durably is committed, and everything before it."""
+        """Commit up to the latest entry that is durable on a majority, if that entry is from the current term."""
         engine, log = self._engine, self._log
         if engine.role != LEADER or self._runtime.stopped:
             return
@@ -154,14 +162,14 @@ class Replication(ReplicationFields):
         index = held[majority - 1]
         if index > log.commit_index and journal[index - log.first][2] == engine.term:
             log.commit_index = index
-            log.abreast = log.abreast or index
+            log.caught_up_index = log.caught_up_index or index
             log.apply()
 
-    # Leading.
+    # Leadership and heartbeats.
 
     def begin(self) -> None:
-        """This node was elected."""
-        # Answers to earlier messages are recognised by this time.
+        """Start acting as the leader after winning an election."""
+        # This timestamp is used to detect responses to messages from an earlier term.
         self.leading_since = self._stamps.after(self._stamps.last)
         self.paused, self.trusted = False, True
         engine, last = self._engine, self._journal[-1][1]
@@ -172,34 +180,36 @@ class Replication(ReplicationFields):
         self._journal.add(FIRST_ENTRY, last + 1, engine.term)
         for peer in self._members.followers:
             self.replicate(peer)
-        self.next_beat = self._clock() + self._runtime.config.heartbeat_s
+        self.next_heartbeat = self._clock() + self._runtime.config.heartbeat_s
         self._sync(last + 1)
 
-    def beat(self, now: float) -> None:
-        """Send something to each follower that was sent nothing for one heartbeat, the commit index included.
+    def send_heartbeats(self, now: float) -> None:
+        """Send heartbeats, which carry the commit index, if any follower has had no message for one interval.
 
-        The others get a heartbeat too, unless they receive a snapshot. So if this node dies, all followers may vote at the same moment.
+        The heartbeat also goes to the other followers, except those receiving a snapshot. This keeps their timers
+        aligned, so that they can all vote at the same time if the leader dies.
         """
         heartbeat_s = self._runtime.config.heartbeat_s
         connected = [peer for peer in self._members.followers if peer.connected]
         overdue = [peer for peer in connected if now - peer.sent_at >= heartbeat_s * 0.9]
         for peer in connected:
             if peer in overdue or (overdue and peer.transfer is None):
-                self._remind(peer)
-        # Later than now, also when nothing could be sent to someone.
+                self._send_heartbeat(peer)
+        # Keep the next heartbeat in the future, even if nothing could be sent to some follower.
         due = min([now, *(peer.sent_at for peer in connected)]) + heartbeat_s
-        self.next_beat = due if due > now else now + heartbeat_s
+        self.next_heartbeat = due if due > now else now + heartbeat_s
 
-    def _remind(self, peer: Peer) -> None:
-        """Send a heartbeat that also finds out what was lost."""
+    def _send_heartbeat(self, peer: Peer) -> None:
+        """Send a heartbeat. The follower's response also reveals whether earlier messages were lost."""
         if peer.transfer is not None:
-            self._snapshots.ask(peer)
+            self._snapshots.query_progress(peer)
         elif peer.next > self._log.first:
             self.send_append(peer, ())
         else:
             self._snapshots.begin(peer)
             if peer.transfer is None:
-                # The snapshot is still being read. The follower will find that the logs do not agree, and that there is a leader.
+                # The snapshot is still being read from disk. The follower will reject this append, but it resets the
+                # follower's election timer.
                 last_term, last = self._log.last
                 peer.sent_at = self._stamps.now()
                 self._send(
@@ -209,28 +219,29 @@ class Replication(ReplicationFields):
 
     # hazard: checkquorum
     def lost_majority(self, now: float) -> bool:
-        """A leader steps down when no majority has answered for one election timeout.
+        """Return whether the leader must step down because no majority responded for an election timeout.
 
-        pysyncobj's isolated leader takes half a minute (R6).
+        This is etcd's CheckQuorum. In pysyncobj, an isolated leader only steps down after 30 seconds (hazard R6).
         """
         since = now - self._runtime.config.election_max_s
         return self.leading_since < since and not self._members.majority_answered(since)
 
     def has_fresh_majority(self) -> bool:
-        """Whether a majority answered something sent within the last (shortest election timeout, less drift).
+        """Return whether a majority confirmed this leader so recently that no other leader can exist.
 
-        Then no other node can lead: each of that majority refuses its vote for the shortest election timeout after hearing this leader,
-        and for as long after its own start. Asking a node to stand ends this for the rest of the term: votes of such an election are
-        given at any time, and may come late.
+        A majority must have responded to a message sent within the minimum election timeout, reduced by the allowed
+        clock drift. Each of those nodes withholds its vote for that timeout after a message from the leader, and also
+        after a restart. Once this leader has sent TIMEOUT_NOW, the result is False for the rest of the term, because
+        nodes vote in such an election at any time, and the votes may be delayed.
         """
         if not self.leads or not self.trusted:
             return False
         return self._members.majority_answered(self._clock() - self.silence_s * (1.0 - CLOCK_DRIFT))
 
-    # One follower.
+    # Replicating to one follower.
 
     def connected(self, peer: Peer, hello: Hello) -> None:
-        """Send what the peer lacks. What it acknowledged over an earlier connection does not count any more."""
+        """Resume replication to a peer that has connected, and discard what it acknowledged before."""
         silence_ms = hello.info.get("silence_ms")
         if isinstance(silence_ms, int) and silence_ms / 1000.0 < self.silence_s:
             logger.warning(
@@ -245,14 +256,16 @@ class Replication(ReplicationFields):
 
     # hazard: asksanew
     def _forget_match(self, peer: Peer) -> None:
-        """The same member may return without the end of its log: after a power cut with ``durability="process"``, or because the last
-        entries on its disk were damaged. A leader that still counts on them commits entries that are not there, and never sends them
-        again (R15).
+        """Reset the match index, because a member can reconnect without the last entries it acknowledged.
+
+        This happens after a power failure with ``durability="process"``, or if the end of its journal was damaged. A
+        leader that kept the old match index would commit entries that the follower does not have, and would never send
+        them again (hazard R15).
         """
         peer.match = 0
 
     def replicate(self, peer: Peer) -> None:
-        """Send what this follower lacks, up to the limit in flight."""
+        """Send the entries that this follower is missing, up to APPENDS_IN_FLIGHT_MAX appends."""
         last = self._journal[-1][1]
         while peer.open and peer.next <= last and len(peer.in_flight) < APPENDS_IN_FLIGHT_MAX:
             if peer.next <= self._log.first:
@@ -264,7 +277,7 @@ class Replication(ReplicationFields):
             self.send_append(peer, self._batch(peer.next))
 
     def _load(self, peer: Peer) -> None:
-        """The follower needs entries that are only on disk. Read those of one append."""
+        """Read one append's worth of entries from disk, for a follower that needs entries no longer in memory."""
         if not peer.loading:
             peer.loading = True
             self._journal.load(
@@ -274,9 +287,9 @@ class Replication(ReplicationFields):
     def _loaded(self, peer: Peer, entries: list[Entry], error: BaseException | None) -> None:
         peer.loading = False
         if error is not None:
-            self._runtime.stop(f"the journal of this node cannot be read: {error}")
+            self._runtime.stop(f"cannot read this node's journal: {error}")
         elif self.leads and peer in self._members.followers:
-            # They are committed, so they are right in any term. But the follower may need others by now.
+            # The entries are committed, so they are valid in any term, but the follower may need different ones by now.
             if (
                 peer.open
                 and peer.next == entries[0][1] > self._log.first
@@ -286,7 +299,7 @@ class Replication(ReplicationFields):
             self.replicate(peer)
 
     def _batch(self, index: int) -> list[tuple[int, bytes]]:
-        """The entries from ``index`` on that fit into one append."""
+        """Return as many entries, starting at ``index``, as fit in one append."""
         start = index - self._log.first
         entries: list[tuple[int, bytes]] = []
         size = 0
@@ -308,7 +321,7 @@ class Replication(ReplicationFields):
             peer.in_flight.append(peer.next - 1)
         peer.sent_at = now
         if not self._send(peer.id, frame):
-            # The connection is closing. The next one resumes from what is known to have arrived.
+            # The connection is closing. After a reconnect, replication resumes from the last acknowledged entry.
             peer.open = False
 
     def on_ack(self, peer: Peer, message: list[Any]) -> None:
@@ -322,8 +335,8 @@ class Replication(ReplicationFields):
             logger.info("raft.voter node=%s peer=%s match=%d", self._runtime.node_id, peer.id, peer.match)
         peer.voter = voter
         if not agreed:
-            if index + 1 < peer.next and not self._is_old_refusal(peer, sent):
-                self._go_back(peer, index)
+            if index + 1 < peer.next and not self._is_stale_rejection(peer, sent):
+                self._rewind(peer, index)
         elif peer.match < index < peer.next:
             self._acknowledged(peer, index)
             recount = True
@@ -335,20 +348,23 @@ class Replication(ReplicationFields):
 
     # hazard: forward
     def _acknowledged(self, peer: Peer, index: int) -> None:
-        """``next`` never goes back because of an acknowledgement.
+        """Advance the follower's match index without changing its next index.
 
-        pysyncobj sets it to the entry after the acknowledged one, although later ones are in flight. They are sent again, and the
-        follower cuts its log to write them (s02).
+        pysyncobj resets the next index to the entry after the acknowledged one, even if later entries are in flight.
+        Those entries are then sent twice, and the follower truncates its log to write them again (hazard s02).
         """
         peer.matches(index)
 
     # hazard: backtrack
-    def _is_old_refusal(self, peer: Peer, sent: float) -> bool:
-        """Several appends were in flight when the first was refused. The others are refused as well, and need no new restart."""
+    def _is_stale_rejection(self, peer: Peer, sent: float) -> bool:
+        """Return whether the rejected append was sent before the last rewind.
+
+        When a follower rejects one append, it also rejects the others in flight, and those rejections can be ignored.
+        """
         return sent < peer.restarted
 
-    def _go_back(self, peer: Peer, index: int) -> None:
-        """The follower refused an append: resume after ``index``."""
+    def _rewind(self, peer: Peer, index: int) -> None:
+        """Resume replication after ``index``, because the follower rejected an append."""
         peer.next = max(index, peer.match) + 1
         peer.in_flight.clear()
         peer.restarted = self._clock()

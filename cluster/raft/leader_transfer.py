@@ -1,4 +1,4 @@
-"""Giving leadership to another member: on request, or because this node's disk hangs."""
+"""Transfers leadership to another member, either on request or because the leader's disk has stalled."""
 
 from __future__ import annotations
 
@@ -22,12 +22,14 @@ Settled = Callable[[ChangeOutcome], None]
 DONE: Final = ChangeOutcome("done")
 UNSURE: Final = ChangeOutcome("unsure")
 
-PATIENCE_ROUNDS: Final = 20
-"""A leader whose disk hangs steps down only after this many of the longest election timeouts: 12 s by default. Its successor must have
-been connected for as long."""
+DISK_STALL_TIMEOUTS: Final = 20
+"""Number of maximum election timeouts (12 s by default) before a leader with a stalled disk may transfer leadership.
+
+The leader must have been in office, and its successor connected, for at least this long.
+"""
 
 SUCCESSOR_LAG_MAX: Final = 64
-"""Entries. Nothing is proposed during a transfer, so the new leader must catch up quickly."""
+"""Maximum number of entries by which a successor may lag. Proposals are paused until it catches up."""
 
 DOUBLINGS_MAX: Final = 8
 
@@ -37,7 +39,10 @@ def refused(text: str, hint: str, *, again: bool = False) -> ChangeOutcome:
 
 
 class LeaderTransfer(LeaderTransferFields):
-    """Proposals wait, the new leader catches up, then it is asked to stand for election. All this takes one election timeout at most."""
+    """Pauses proposals, waits for the target to catch up, and then tells it to start an election.
+
+    The transfer is aborted if it takes longer than the maximum election timeout.
+    """
 
     def __init__(self, runtime: Runtime, engine: PysyncobjEngine, members: Members, leader: Replication) -> None:
         self._runtime = runtime
@@ -57,31 +62,33 @@ class LeaderTransfer(LeaderTransferFields):
         elif to is not None and to not in self._members.names:
             settled(refused(f"{to} is not a member", f"the members are {', '.join(self._members.names)}"))
         elif self._members.majority == 1 and leads:
-            settled(refused("there is no other member to take over", "add one first"))
+            settled(refused("there is no other member to transfer leadership to", "add a member first"))
         elif not leads:
             settled(UNSURE)
         elif not self.start(to, settled):
+            text = f"{to} cannot take over now" if to else "no other member can take over now"
             hint = (
-                "the new leader must be connected and up to date, and no other transfer may be running; try again soon"
+                "the new leader must be connected and up to date, and no other transfer may be in progress; "
+                "try again shortly"
             )
-            settled(
-                refused(f"{to} cannot take over now" if to else "no other member can take over now", hint, again=True)
-            )
+            settled(refused(text, hint, again=True))
 
     def start(self, to: str | None, settled: Settled | None = None) -> bool:
-        """Transfer leadership to ``to``, or to the member that is furthest if None. ``settled`` is called when it has ended.
+        """Start transferring leadership to ``to``, or to the most up-to-date member if ``to`` is None.
 
-        Nothing is proposed for at most the longest election timeout. If the transfer fails this node goes on leading. But once the other
-        member was asked, ``has_fresh_majority`` is false for the rest of the term.
+        ``settled`` is called with the outcome. Proposals are paused for at most the maximum election timeout. If the
+        transfer fails, this node remains the leader, but once it has sent TIMEOUT_NOW, ``has_fresh_majority`` is false
+        for the rest of the term.
 
-        Returns False, changing nothing, if this node does not lead, a transfer is under way, or the target is not a connected member.
+        Returns False and does nothing if this node is not the leader, another transfer is in progress, or the target is
+        not a connected member.
         """
         if not self._leader.leads or self._target is not None:
             return False
-        able = [peer for peer in self._members.voters if peer.connected and peer.voter and to in (None, peer.id)]
-        if not able:
+        eligible = [peer for peer in self._members.voters if peer.connected and peer.voter and to in (None, peer.id)]
+        if not eligible:
             return False
-        target = max(able, key=lambda peer: peer.match)
+        target = max(eligible, key=lambda peer: peer.match)
         self._target, self._asked, self._settled = target, False, settled
         self._leader.paused = True
         logger.info("raft.handover node=%s to=%s term=%d", self._runtime.node_id, target.id, self._engine.term)
@@ -90,10 +97,10 @@ class LeaderTransfer(LeaderTransferFields):
         return True
 
     def answered(self, peer: Peer) -> None:
-        """Ask the new leader to stand for election once it has the whole log."""
+        """Send TIMEOUT_NOW to the target of the transfer once it has the whole log."""
         if peer is self._target and not self._asked and peer.match == self._runtime.journal[-1][1]:
             self._asked = True
-            # From here on the others vote for it at any time, although they hear this leader.
+            # From now on, the other nodes may vote for the target even while they receive this leader's heartbeats.
             self._leader.trusted = False
             self._runtime.send(peer.id, m.encode(m.TIMEOUT_NOW, self._engine.term))
 
@@ -104,7 +111,7 @@ class LeaderTransfer(LeaderTransferFields):
                 logger.warning("raft.handover_failed node=%s to=%s", self._runtime.node_id, self._target.id)
             self._target, self._leader.paused = None, False
         if leads and self._target is None:
-            self._end(refused("the other member did not take over in time", "try again soon", again=True))
+            self._end(refused("the other member did not take over in time", "try again shortly", again=True))
 
     def _end(self, outcome: ChangeOutcome) -> None:
         settled, self._settled = self._settled, None
@@ -117,30 +124,34 @@ class LeaderTransfer(LeaderTransferFields):
     def leadership_ended(self) -> None:
         self._end(DONE)
 
-    def leave_if_disk_hangs(self, now: float) -> None:
-        """Transfer leadership to another member if this node's disk hangs.
+    def transfer_if_disk_stalled(self, now: float) -> None:
+        """Transfer leadership to another member if this node's disk has stalled.
 
-        A failed attempt costs the rest of the term its reads from memory, so each attempt comes after twice the time of the one before.
+        Attempts back off exponentially, because after a failed transfer all reads must go through the log for the rest
+        of the term.
         """
         config, journal = self._runtime.config, self._runtime.journal
-        patience_s = PATIENCE_ROUNDS * config.election_max_s
-        if now - self._leader.leading_since < patience_s * 2 ** min(self._attempts, DOUBLINGS_MAX):
+        min_wait_s = DISK_STALL_TIMEOUTS * config.election_max_s
+        if now - self._leader.leading_since < min_wait_s * 2 ** min(self._attempts, DOUBLINGS_MAX):
             return
         last, behind = journal[-1][1], journal.unsettled_bytes
-        # The others go on without this node's disk. What it does not take stays in memory, and no snapshot can shorten the log.
+        # The followers can commit without the leader's disk. Unwritten entries then accumulate in the leader's memory,
+        # and its log cannot be compacted.
         if behind <= config.compact_bytes:
             return
-        able = [
+        eligible = [
             peer
             for peer in self._members.voters
             if peer.voter
             and peer.connected
-            and now - peer.connected_at >= patience_s
+            and now - peer.connected_at >= min_wait_s
             and last - peer.match <= SUCCESSOR_LAG_MAX
         ]
-        if able:
+        if eligible:
             logger.error(
-                "raft.disk_behind node=%s bytes=%d hint=its disk hangs or is too slow", self._runtime.node_id, behind
+                "raft.disk_behind node=%s bytes=%d hint=this node's disk has stalled or is too slow",
+                self._runtime.node_id,
+                behind,
             )
             self._attempts += 1
-            self.start(max(able, key=lambda peer: (peer.match, peer.id)).id)
+            self.start(max(eligible, key=lambda peer: (peer.match, peer.id)).id)

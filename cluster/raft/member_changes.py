@@ -1,7 +1,9 @@
-"""Adding and removing members: one at a time, by the raft leader, through the log.
+"""Adds and removes members. The Raft leader makes one change at a time, through the log.
 
-A node that is added is first *joining*: it is sent the log, does not count, and must reach the same entry as a node that lost its data
-(``membership``). Only then the list with it is appended. A node that was removed is *leaving*: it is sent the log until it has heard of it.
+A new node starts out as *joining*, like a learner in etcd: it receives the log but does not count toward a majority. It
+must reach an admission entry, just like a member that lost its data (see ``membership``), before the leader appends the
+member list that includes it. A removed node is *leaving*: it keeps receiving the log until it has learned of its
+removal.
 """
 
 from __future__ import annotations
@@ -27,21 +29,21 @@ from tenure.cluster.raft.runtime import Runtime
 logger = logging.getLogger(__name__)
 
 CONNECT_S: Final = 10.0
-"""A node that is added must be connected within this time, also after it lost its connection."""
+"""Time allowed for a node that is being added to connect, or to reconnect after losing its connection."""
 CATCH_UP_S: Final = 600.0
 CAUGHT_UP_ENTRIES: Final = 64
 LEAVING_S: Final = 10.0
-"""The leader goes on sending its log to a removed node for this long, so that the node learns of its removal."""
+"""How long the leader keeps replicating to a removed node, so that the node learns of its removal."""
 
 
 @dataclass(slots=True)
 class Change:
-    """A change under way.
+    """A membership change in progress.
 
     Attributes:
-        index: its entry, or 0 until it is appended.
-        hello: the newcomer's handshake that was last compared with the log.
-        noted_at, noted_end: where the log ended at that time, which is at most one election timeout ago.
+        index: the index of its log entry, or 0 until the entry is appended.
+        hello: the last handshake of the new node that was checked against the log.
+        noted_at, noted_end: a time within the last election timeout, and the leader's last index at that time.
     """
 
     add: bool
@@ -55,10 +57,12 @@ class Change:
 
 
 class MemberChanges(MemberChangesFields):
-    """The caller is answered once: done, refused, or unsure when this node stopped leading.
+    """Processes requests to add or remove a member.
+
+    Each request gets exactly one outcome: done, refused, or unsure if this node lost leadership.
 
     Attributes:
-        current: the change under way.
+        current: the change in progress, if any.
     """
 
     def __init__(
@@ -90,13 +94,13 @@ class MemberChanges(MemberChangesFields):
             return
         current = self.current
         if current is not None and current.request == request:
-            # A retry: the first caller's connection is gone.
+            # The client is retrying the same request, so its earlier connection must be gone.
             current.settled(UNSURE)
             current.settled = settled
             return
         if current is not None:
             text = f"another change is in progress: {current.node_id} is being {'added' if current.add else 'removed'}"
-            settled(refused(text, "members change one at a time: try again when it is done", again=True))
+            settled(refused(text, "members change one at a time, so try again when that change is done", again=True))
             return
         again = next((each for each in self._members.lists if each.change == request), None)
         if again is not None and again.index <= self._log.commit_index:
@@ -118,17 +122,18 @@ class MemberChanges(MemberChangesFields):
             known = members.peers.get(change.node_id)
             members.set_other(change.node_id, JOINING)
             if known is not None and known.connected:
-                # It leaves, or is a guest. Its handshake may be from before it was a member: have it connect again.
+                # The node is already connected as a leaving node or a guest. Force a reconnect, because its handshake
+                # may predate its earlier membership.
                 members.unlink(known)
             self._runtime.later(CATCH_UP_S, self._overdue, change, False)
         elif change.node_id == self._me and not self._transfer.start(None, self._not_transferred):
-            text = f"{change.node_id} is the raft leader, and no other member can take over now"
+            text = f"{change.node_id} is the Raft leader, and no other member can take over now"
             self._end(refused(text, "try again when another member is up to date", again=True))
             return
-        self.go_on()
+        self.advance()
 
     def _not_transferred(self, outcome: ChangeOutcome) -> None:
-        """This leader is to be removed, and must hand leadership over first. If it did, the next leader removes it."""
+        """Fail the leader's own removal if it could not transfer leadership. Otherwise its successor removes it."""
         if outcome is not DONE:
             self._end(outcome)
 
@@ -139,22 +144,25 @@ class MemberChanges(MemberChangesFields):
                 return refused(f"{name} is already a member", f"the members are {', '.join(names)}")
             if self._members.others.get(name) == LEAVING:
                 hint = "start it with an empty data directory, and try again"
-                return refused(f"{name} was removed a moment ago and may not know it yet", hint, again=True)
+                return refused(f"{name} was only just removed and may not have stopped yet", hint, again=True)
             if len(names) >= MEMBERS_MAX:
                 return refused(
-                    f"there are already {len(names)} members, the most that a raft group can have", "remove one first"
+                    f"the Raft group already has the maximum of {len(names)} members", "remove a member first"
                 )
             return None
         if name not in names:
             return refused(f"{name} is not a member", f"the members are {', '.join(names)}")
         if len(names) == 1:
-            return refused(f"{name} is the last member", "a raft group cannot be empty: stop the node instead")
+            return refused(f"{name} is the last member", "a Raft group cannot be empty; stop the node instead")
         if name != self._me:
             return self._lacks_majority([each for each in names if each != name])
         return None
 
     def _lacks_majority(self, names: list[str]) -> ChangeOutcome | None:
-        """A majority of the new members must answer now. Otherwise the change would be the last entry that is ever committed."""
+        """Return a refusal unless a majority of the new member list is responding.
+
+        Without such a majority, the group could not commit anything after the change.
+        """
         since = self._runtime.clock() - self._runtime.config.election_max_s
         peers = self._members.peers
         silent = [
@@ -163,14 +171,14 @@ class MemberChanges(MemberChangesFields):
         if len(names) - len(silent) > len(names) // 2:
             return None
         return refused(
-            f"too few of the new members ({', '.join(names)}) answer: {', '.join(silent)} do not",
-            "start them, or remove the dead ones first", again=True,
+            f"no majority of the new members ({', '.join(names)}) is available: no response from {', '.join(silent)}",
+            "start those nodes, or first remove the ones that are permanently down", again=True,
         )  # fmt: skip
 
     # Progress.
 
-    def go_on(self) -> None:
-        """Append the change if it is time."""
+    def advance(self) -> None:
+        """Append the entry for the current change, if all its preconditions are met."""
         change, members = self.current, self._members
         if change is None or change.index or not self._leader.leads or self._must_wait():
             return
@@ -198,46 +206,50 @@ class MemberChanges(MemberChangesFields):
 
     # hazard: oneatatime
     def _is_uncommitted(self) -> bool:
-        """No change while the one before it is not committed.
+        """Return whether the previous change is still uncommitted, in which case the next one must wait.
 
-        Two changes at once differ by two members: a majority of the newest list and one of the oldest need not meet. pysyncobj means to
-        prevent this, but never sets the variable (s08).
+        With two concurrent changes, the oldest and newest lists differ by two members, so their majorities may not
+        overlap. pysyncobj has a check for this, but never sets the variable that it tests (hazard s08).
         """
         return self._members.lists[-1].index > self._log.commit_index
 
     # hazard: owntermfirst
     def _is_new_leader(self) -> bool:
-        """No change before an entry of the leader's own term is committed.
+        """Return whether this leader has yet to commit an entry from its own term, in which case changes must wait.
 
-        Otherwise two leaders could each begin a change from the same list, one of them uncommitted on a minority. Their lists differ by two
-        members, so their majorities need not meet. (Found after Raft's single-server changes were published; the remedy is its author's.)
+        Otherwise two leaders could each start a change from the same list, with one change left uncommitted on a
+        minority. Their lists would differ by two members, so their majorities might not overlap. This bug in
+        single-server membership changes was found after their publication, and the fix is from Raft's author.
         """
         return self._log.term_at(self._log.commit_index) != self._engine.term
 
     def _has_caught_up(self, change: Change, newcomer: Peer) -> bool:
-        """Whether it is behind by a few entries, or by less than one election timeout: to a distant node, many are always in flight."""
+        """Return whether the new node lags by only a few entries, or by less than one election timeout.
+
+        The second condition is for high-latency nodes, which always have many entries in flight.
+        """
         now, last = self._runtime.clock(), self._log.journal[-1][1]
         if now - change.noted_at > self._runtime.config.election_max_s:
             change.noted_at, change.noted_end = now, last
         return newcomer.match >= min(change.noted_end, last - CAUGHT_UP_ENTRIES)
 
     def _has_old_data(self, change: Change, newcomer: Peer) -> bool:
-        """Whether the newcomer's handshake shows the data of another member, or of one that was removed. If so the change has ended.
+        """Refuse the change and return True if the new node has the data of a current or removed member.
 
-        This may read the whole log, so it runs once for each connection and once before the newcomer counts, not for every answer.
+        This may scan the whole log, so it only runs once per connection and once more before the node is added.
         """
         hello = change.hello = newcomer.hello
         if hello is None:
             return False
-        twins = [
+        duplicates = [
             each.id
             for each in self._members.voters
             if each.connected and each.hello and each.hello.incarnation == hello.incarnation
         ]
-        if twins:
-            text = f"{newcomer.id} has a copy of the data directory of {twins[0]}"
-        elif self._membership.was_removed(hello, doubted=True):
-            text = f"{newcomer.id} still has the data of the member that was removed"
+        if duplicates:
+            text = f"{newcomer.id} has a copy of the data directory of {duplicates[0]}"
+        elif self._membership.was_removed(hello, if_unknown=True):
+            text = f"{newcomer.id} was removed from the group earlier and still has its old data"
         else:
             return False
         self._end(refused(text, "start it with an empty data directory"))
@@ -251,17 +263,20 @@ class MemberChanges(MemberChangesFields):
         if not change.add or peer is None:
             if name != self._me:
                 text = f"{name} could not be removed within {CONNECT_S:g} s"
-                self._end(refused(text, "too few of the other members answer", again=True))
+                self._end(refused(text, "check that the other members are running and reachable", again=True))
             return
         if connecting and peer.connected:
             return
         if refusal := self._runtime.net.refusals().get(name):
             text, hint = f"{name} was not added: {refusal.detail}", refusal.hint
         elif not peer.connected:
-            text = f"{name} was not reached within {CONNECT_S:g} s"
+            text = f"{name} could not be reached within {CONNECT_S:g} s"
             hint = f"start it with an empty data directory and --peers {','.join(self._members.names)}, then try again"
         else:
-            text, hint = f"{name} has not caught up within {CATCH_UP_S:g} s", "see the logs of both nodes"
+            text, hint = (
+                f"{name} has not caught up within {CATCH_UP_S:g} s",
+                "check the logs of that node and the Raft leader",
+            )
         self._end(refused(text, hint, again=True))
 
     def _end(self, outcome: ChangeOutcome) -> None:
@@ -279,17 +294,17 @@ class MemberChanges(MemberChangesFields):
             self._members.set_other(change.node_id, None)
         change.settled(outcome)
 
-    # What happens meanwhile.
+    # Events that affect a change in progress.
 
     def applied(self, index: int) -> None:
-        """An entry that lists the members was committed."""
+        """Handle the commit of the membership entry at ``index``."""
         change = self.current
         if change is not None and 0 < change.index <= index:
             if not change.add:
                 self._runtime.later(LEAVING_S, self._drop_leaving, change.node_id, True)
                 self._drop_leaving(change.node_id, False)
             self._end(DONE)
-        self.go_on()
+        self.advance()
 
     def _drop_leaving(self, name: str, in_any_case: bool) -> None:
         peer = self._members.peers.get(name)
@@ -301,7 +316,7 @@ class MemberChanges(MemberChangesFields):
         if members.others.get(peer.id) == LEAVING and members.lists[0] is members.lists[-1]:
             self._runtime.soon(self._drop_leaving, peer.id, False)
         if change is not None and change.node_id == peer.id and members.others.get(peer.id) == JOINING:
-            # It must return as soon as it had to come: no other change can begin while this one waits.
+            # Give the node a deadline to reconnect, because this change blocks all others while it waits.
             self._runtime.later(CONNECT_S, self._overdue, change, True)
 
     def leadership_ended(self) -> None:

@@ -1,8 +1,8 @@
-"""The members according to the log, and the peers that follow from them.
+"""The group's members according to the log, and the set of peers that this node connects to.
 
-Each change is an entry with the whole list of members, one member more or fewer than before. The list counts on a node as soon as the entry
-is in its log, committed or not, and no longer when the entry is cut off. Two neighbouring lists may be in use at once: any majority of the
-one has a node in common with any majority of the other.
+Each membership entry holds the complete list, and adds or removes at most one member. A list takes effect on a node as
+soon as its entry is appended, even before it is committed, and is reverted if the entry is truncated. Two consecutive
+lists can safely be in use at the same time, because their majorities always overlap.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ GUEST: Final = "guest"
 
 
 class Members(MembersFields):
-    """Who counts, and which peers there are.
+    """Tracks the voting members and this node's peers.
 
     Attributes:
-        joined: whether this node has formed the group or caught up with it. Until then it neither votes nor counts: it may have lost
-            its data, and with it promises that it made.
-        lists: the list that was applied last, then those that are in the log and not applied yet. The last one counts.
-        names: the members of that last list.
-        others: peers that are no members, and why they are connected: joining, leaving, or guests. A guest says that it is a
-            member, and this node's log does not list it yet.
-        peers: every node that this one connects with.
+        joined: whether this node has formed the group or caught up with it. Until then it does not vote or count toward
+            a majority, because it may have lost votes and acknowledged entries along with its data.
+        lists: the last applied member list, followed by the unapplied lists in the log. The last one is in effect.
+        names: the members in the list that is in effect.
+        others: the peers that are not members, each with its status: joining, leaving or guest. A guest is a node that
+            claims to be a member but is not in this node's log yet.
+        peers: all nodes that this node connects to.
         voters: the other members.
-        followers: the voters, and who joins or leaves: the leader sends its log to all of them.
-        from_snapshot: the list in the snapshot that the log follows.
-        disconnect: called for a peer that is dropped while it is connected.
+        followers: the voters plus the joining and leaving nodes. The leader replicates to all of them.
+        from_snapshot: the member list in the latest snapshot.
+        disconnect: called when a connected peer is dropped.
     """
 
     def __init__(self, runtime: Runtime, from_snapshot: MemberList | None) -> None:
@@ -57,24 +57,25 @@ class Members(MembersFields):
         self.disconnect: Callable[[Peer], None]
         self._on_change: Callable[[Sequence[str]], None] = lambda names: None
         self.lists = self._lists_at_start()
-        self._refuse_another_name()
+        self._check_directory_owner()
         self._warn_of_differences()
         self.update()
 
-    # At the start.
+    # Startup.
 
     # hazard: keepsmembers
     def _lists_at_start(self) -> list[MemberList]:
-        """After a restart the newest list in the log counts, committed or not. What the node was configured with does not.
+        """Load the member lists from the log. The newest list takes effect even if it is uncommitted.
 
-        pysyncobj starts with the configured list and changes it only as entries are committed again. After a restart it could take a
-        majority of the old members for one, while the new members have theirs: two leaders commit different entries (s19).
+        pysyncobj starts with the configured list and only updates it as entries are committed again. After a restart, a
+        majority of the old members and a majority of the new members could then each elect a leader and commit
+        different entries (hazard s19).
         """
         base = self._base()
         return [base, *self.lists_in_log(base.index)]
 
     def _base(self) -> MemberList:
-        """What counts before the first entry of the log: the snapshot's list, or those who formed the group, or the configured members."""
+        """Return the list that precedes the log: the snapshot's, the founding members, or the configured members."""
         if self.from_snapshot is not None:
             return self.from_snapshot
         known = tuple(sorted(self._meta.formed)) if self._meta.joined else ()
@@ -91,22 +92,25 @@ class Members(MembersFields):
         listed = self.lists[-1].names
         if self.joined and listed != self._configured:
             logger.warning(
-                "raft.members_kept node=%s kept=%s told=%s use 'members add' and 'members remove' to change the members",
+                "raft.members_kept node=%s kept=%s told=%s the configured members differ from those in the log and "
+                "are ignored; use 'members add' and 'members remove' to change the members",
                 self._me, ",".join(listed), ",".join(self._configured),
             )  # fmt: skip
         known = {name for names in (self._meta.formed, *(each.names for each in self.lists)) for name in names}
         if self.joined and self._me not in known:
             logger.warning(
-                "raft.not_listed node=%s members=%s this address is not a member, so this node neither votes nor leads: "
-                "add it with 'members add', or, if a majority has moved, start a new group under the new addresses with 'recover'",
+                "raft.not_listed node=%s members=%s this node's address is not in the member list, so it cannot take "
+                "part in elections; add it with 'members add', or, if a majority of the nodes changed address, use "
+                "'recover' to start a new group with the new addresses",
                 self._me, ",".join(listed),
             )  # fmt: skip
 
-    def _refuse_another_name(self) -> None:
-        """Raise UsageError if the data directory belongs to another member, or to a group of one under another address.
+    def _check_directory_owner(self) -> None:
+        """Raise UsageError if the data directory belongs to a node with a different address.
 
-        A member with another's data would count, and has forgotten its own promises. Nobody could add the new address to a group of one.
-        A member that has moved and was added under its new address is all right: its log says so.
+        There are two such cases. A member that runs with another member's data would count toward a majority without
+        its own votes and entries. A single-node group that changed its address has no leader that could add the new
+        address. A member that moved and was then added under its new address is accepted, because its log records that.
         """
         me, mine, listed, formed = self._me, self._meta.incarnation, self.lists[-1].names, self._meta.formed
         was = next((name for name, incarnation in sorted(formed.items()) if incarnation == mine), me)
@@ -114,46 +118,47 @@ class Members(MembersFields):
             return
         if listed == (was,):
             raise UsageError(
-                f"the data directory belongs to node {was}, but this node is {me}: its raft group does not know that address",
-                f"start it as {was} (--advertise), or start a new group from its data with 'recover'",
+                f"the data directory belongs to node {was}, but this node is {me}, "
+                "which is not a member of its Raft group",
+                f"start the node as {was} (--advertise), or use 'recover' to start a new group from its data",
             )
         if me in formed and me in listed and not self._meta.member_since:
             raise UsageError(
-                f"the data directory belongs to node {was}, but this node is {me}: both are members, and each needs its own data",
-                f"start {me} with its own directory, or with an empty one if that is lost; "
-                "if nodes have exchanged their addresses, exchange them, or the directories, back, and start none with an empty one",
+                f"the data directory belongs to node {was}, but this node is {me}; each member needs its own data",
+                f"start {me} with its own directory, or with an empty one if that was lost; if nodes have swapped "
+                "addresses, swap the addresses or the directories back, and do not start any of them with an empty one",
             )
 
-    # What this node may do.
+    # What this node is allowed to do.
 
     @property
     def listed(self) -> bool:
-        """Whether this node is among the members that count."""
+        """Whether this node is in the current member list."""
         return self._me in self.names
 
-    def may_stand(self) -> bool:
+    def may_campaign(self) -> bool:
         return self.joined and self.listed
 
     def may_vote(self, term: int) -> bool:
-        # Not for members only: its own list may be out of date.
+        # Do not require this node to be listed, because its member list may be out of date.
         return self.joined and term > self._meta.no_vote_through
 
     def acknowledges(self) -> bool:
-        """Whether this node's acknowledgements count towards a majority."""
+        """Return whether this node's acknowledgments count toward a majority."""
         return self.joined
 
     def majority_answered(self, since: float) -> bool:
-        """Whether a majority, this node included, answered something that was sent at ``since`` or later."""
+        """Return whether a majority, including this node, responded to a message sent at or after ``since``."""
         count = 1
         for peer in self.voters:
             if peer.voter and peer.answered >= since:
                 count += 1
         return count >= self.majority
 
-    # What happens to the log.
+    # Log events.
 
     def appended(self, index: int, command: bytes) -> None:
-        """An entry with a list of members is in the log."""
+        """Put a member list into effect after its entry was appended to the log."""
         new = decode_member_list(index, command)
         old, self.lists = self.lists[-1], [*self.lists, new]
         if new.names != old.names:
@@ -167,26 +172,26 @@ class Members(MembersFields):
             self.update()
 
     def cut(self, index: int) -> None:
-        """The entry at ``index`` and everything after it were removed from the log."""
+        """Revert the member lists that were removed by truncating the log at ``index``."""
         if self.lists[-1].index >= index:
             self.lists = [self.lists[0], *(each for each in self.lists[1:] if each.index < index)]
             logger.info("raft.members_undone node=%s members=%s", self._me, ",".join(self.lists[-1].names))
             self.update()
 
     def applied(self, index: int) -> None:
-        """The entry with a list of members at ``index`` is committed, and its turn to be applied has come."""
+        """Apply the committed membership entry at ``index``."""
         before = self.lists[0]
         while len(self.lists) > 1 and self.lists[1].index <= index:
             del self.lists[0]
         now = self.lists[0]
         if self._me in now.names and self._me not in before.names and now.index > self._meta.member_since:
-            # After a restart the node would not know that this was committed until a leader says so.
+            # Persist this, because after a restart the node only learns the commit index from a leader.
             self._meta.save(member_since=now.index)
         self.update()
         self._stop_if_removed(before)
 
     def replaced(self) -> None:
-        """A snapshot has replaced the applied part of the log."""
+        """Reload the member lists after a snapshot was installed."""
         before, base = self.lists[0], self._base()
         self.lists = [base, *self.lists_in_log(base.index)]
         self.update()
@@ -194,19 +199,21 @@ class Members(MembersFields):
 
     def _stop_if_removed(self, before: MemberList) -> None:
         if self.lists[0].index <= self._meta.member_since:
-            return  # After a restart the log is applied from its start: this is how an earlier incarnation left.
+            # The log is being replayed after a restart, and this entry removed an earlier incarnation of the node.
+            return
         if self.joined and self._me in before.names and not any(self._me in each.names for each in self.lists):
-            self.removed(f"its members are {', '.join(self.names)}")
+            self.removed(f"the members are now {', '.join(self.names)}")
 
     def removed(self, more: str) -> None:
         self._runtime.stop(
-            f"node {self._me} was removed from its raft group ({more}); to add it again, start it with an empty data directory"
+            f"node {self._me} was removed from its Raft group ({more}); "
+            "to add it again, start it with an empty data directory"
         )
 
-    # The peers.
+    # Peers.
 
     def on_change(self, call: Callable[[Sequence[str]], None]) -> None:
-        """Have ``call`` called with the members, now and whenever they change, once the log says who they are."""
+        """Register a callback that receives the members now and after each change, once they are known from the log."""
         self._on_change = call
         self.report()
 
@@ -215,14 +222,14 @@ class Members(MembersFields):
             self._on_change(self.names)
 
     def update(self) -> None:
-        """Work out who counts, who is sent the log, and whom the network connects with."""
+        """Recompute the voters, the followers and the set of peers to connect to."""
         me, before, newest = self._me, self.names, self.lists[-1].names
         for name in newest:
             self.others.pop(name, None)
         wanted = dict.fromkeys(name for each in self.lists for name in each.names)
         wanted.update(dict.fromkeys(self.others))
         if me not in newest or not self.joined:
-            # A newcomer knows only the nodes that it was configured with.
+            # A node that is not a member yet can only find the group through its configured peers.
             wanted.update(dict.fromkeys(self._runtime.config.peers))
         wanted.pop(me, None)
         for name in [name for name in self.peers if name not in wanted]:
@@ -235,7 +242,7 @@ class Members(MembersFields):
         self.followers = self.voters + tuple(self.peers[name] for name, why in self.others.items() if why != GUEST)
         if newest != before:
             self.report()
-        # A node that may stand only now has no timer for it.
+        # If this node has just become eligible for election, it has no election timer yet.
         self._runtime.arm_timer()
 
     def _new_peer(self, name: str) -> Peer:
@@ -246,10 +253,10 @@ class Members(MembersFields):
         return peer
 
     def unlink(self, peer: Peer) -> None:
-        """Close the connection. A peer that is still wanted connects again."""
+        """Close the connection to a peer. It is reopened if the node is still in ``peers``."""
         if peer.connected:
             self.disconnect(peer)
-        # Not at once: this may be a call from the network.
+        # Defer this, because the caller may be a network callback.
         self._runtime.soon(self._drop_connection, peer.id)
 
     def _drop_connection(self, name: str) -> None:
@@ -258,7 +265,7 @@ class Members(MembersFields):
             self._runtime.net.add_peer(name)
 
     def set_other(self, name: str, why: str | None) -> None:
-        """Connect with a node that is no member, or with ``None`` no longer."""
+        """Set the status of a peer that is not a member, or drop the peer if ``why`` is None."""
         if why is None:
             self.others.pop(name, None)
         elif name not in self.names:

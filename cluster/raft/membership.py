@@ -1,11 +1,12 @@
-"""Forming a raft group, joining it, returning without one's data, and which nodes may connect as peers.
+"""Forming a Raft group, joining one, rejoining after data loss, and deciding which nodes may connect as peers.
 
-A node has *joined* once it has formed a group with all other nodes, or caught up with one. Until then it neither votes nor stands, and its
-acknowledgements do not count: it may have lost its data, and with it promises that it made. ``members`` says whether a node that has joined
-is a member.
+A node has *joined* once it has formed a group with all other nodes or caught up with an existing group. Until then it
+does not vote or start elections, and its acknowledgments do not count, because it may have lost earlier votes and
+entries along with its data. The ``members`` module tracks whether a joined node is currently a member.
 
-A data directory that was restored from a backup names the members of the new group although no group has formed yet. Its log is the one
-entry that stands for the restored state. A directory that was given up has a cluster id that no group has.
+Two kinds of data directory are special. One that was restored from a backup lists the members of the new group before
+that group has formed, and its log has a single entry that represents the restored state. One that was abandoned has an
+all-zero cluster id, which no group uses.
 """
 
 from __future__ import annotations
@@ -33,22 +34,27 @@ from tenure.core.errors import UsageError
 logger = logging.getLogger(__name__)
 
 GUEST_S: Final = 5.0
-"""A node that says that it is a member, and that this log does not list yet, stays a peer for this long without a connection."""
+"""How long a guest remains a peer without connecting. A guest claims to be a member but is not in this log yet."""
 
-GIVEN_UP: Final = bytes(16)
-_BEGAN_ANEW: Final = "node {} formed a raft group without its data, but it is a member of another one that still runs"
-_BEGIN_EMPTY: Final = "start it with an empty data directory, without --single, and with --peers that have their data"
+ABANDONED_CLUSTER_ID: Final = bytes(16)
+_SECOND_GROUP_ERROR: Final = (
+    "node {} lost its data and formed a new Raft group, but its original group is still running"
+)
+_SECOND_GROUP_HINT: Final = (
+    "start it with an empty data directory, without --single, and with --peers that have their data"
+)
 
 
-def refuse_directory(meta: Meta, config: RaftConfig) -> None:
-    """Raise UsageError if this directory was given up, or restored for a group of other members. Nothing is changed."""
-    if meta.cluster_id == GIVEN_UP:
-        raise UsageError(_BEGAN_ANEW.format(config.node_id), _BEGIN_EMPTY)
+def check_directory(meta: Meta, config: RaftConfig) -> None:
+    """Raise UsageError if the data directory was abandoned, or was restored for a different set of members."""
+    if meta.cluster_id == ABANDONED_CLUSTER_ID:
+        raise UsageError(_SECOND_GROUP_ERROR.format(config.node_id), _SECOND_GROUP_HINT)
     if _is_restored(meta) and sorted(meta.formed) != list(config.members):
         raise UsageError(
-            f"the data directory of node {config.node_id} was restored for a raft group of {', '.join(sorted(meta.formed))}, "
-            f"but this node is configured with {', '.join(config.members)}",
-            "configure it with the members that it was restored for, or restore the backup into another directory for these",
+            f"the data directory of node {config.node_id} was restored for a Raft group of "
+            f"{', '.join(sorted(meta.formed))}, but this node is configured with {', '.join(config.members)}",
+            "configure the members that the directory was restored for, "
+            "or restore the backup into a new directory for the configured members",
         )
 
 
@@ -57,7 +63,7 @@ def _is_restored(meta: Meta) -> bool:
 
 
 class Membership:
-    """See the module's docstring."""
+    """Forms or joins a Raft group, and decides which peers may connect."""
 
     def __init__(
         self,
@@ -80,17 +86,17 @@ class Membership:
         self._mismatched: set[str] = set()
         self._expected = False
 
-    # What this node says about itself.
+    # Handshake data and diagnostics.
 
     def hello_info(self) -> dict[str, Any]:
-        """What this node tells its peers when it connects: see ``ports.Hello.info``.
+        """Return the data that this node sends to a peer in the handshake. See ``ports.Hello.info``.
 
-        - ``blank``: it knows no term and no entry, so it has made no promise. A node that has formed a group says so until its first
-          election.
-        - ``peers``: the members as it knows them, or the configured ones until it has joined.
-        - ``member_since``: index and term of the entry that made it a member the last time, according to its log. ``[-1, 0]``: none.
-          Term 0: it has applied that entry, so it was certainly a member then. Term -1: it joined at that index, and its log has no such
-          entry since.
+        - ``blank``: the node has no term and no entries, so it has never voted or acknowledged anything. A node that
+          has formed a group stays blank until its first election.
+        - ``peers``: the members according to its log, or the configured members if it has not joined yet.
+        - ``member_since``: the index and term of the entry that most recently made it a member, or ``[-1, 0]`` if there
+          is none. A term of 0 means that it has applied the entry, so it was definitely a member. A term of -1 means
+          that it joined at that index, and that its log has no later entry that adds it.
         """
         config, members = self._runtime.config, self._members
         return {
@@ -105,7 +111,7 @@ class Membership:
         }
 
     def _is_blank(self) -> bool:
-        """Whether this node has made no promise: no vote, no term, no entry but a restored state."""
+        """Return whether this node has no vote, term or log entry, other than a state restored from a backup."""
         meta, log = self._meta, self._log.journal
         if meta.term == 0 and log[-1][2] == 0:
             return True
@@ -117,16 +123,17 @@ class Membership:
             if me in each.names and (at == 0 or me not in lists[at - 1].names):
                 begin = at
         if begin < 0 or lists[begin].index < since:
-            # No list in this log names this incarnation: the log may lack one from after it joined.
+            # No member list in the log includes this incarnation. The log may be missing a list that was appended after
+            # it joined.
             return (since, -1) if since else (-1, 0)
         index = lists[begin].index
         applied = not begin or index <= since
         return index, 0 if applied else self._log.term_at(index)
 
     def _lists_since_joined(self) -> list[MemberList]:
-        """The lists from the entry on with which this incarnation joined, if it was a member by then; otherwise all.
+        """Return the member lists from this incarnation's admission entry on, or all lists if that entry omits it.
 
-        What happened to an earlier incarnation says nothing about this one.
+        This excludes additions and removals that applied to an earlier incarnation of the node.
         """
         lists = self._members.lists
         for at, each in enumerate(lists):
@@ -135,43 +142,45 @@ class Membership:
         return lists
 
     def peers_wall_ms(self) -> int:
-        """The latest wall clock among this node and its connected peers: what they said when they connected, plus the time since.
+        """Return the latest wall-clock time among this node and its connected peers, in milliseconds.
 
-        Impossible times of peers are ignored. This node's own is not: see ``wall_clock.objection``.
+        A peer's time is the one from its handshake plus the time elapsed since. Implausible times from peers are
+        ignored. This node's own time is always included, and is checked by ``wall_clock.objection``.
         """
         walls = [int(self._runtime.env.wall() * 1000)]
         for peer in self._members.followers:
-            said = peer.hello.info.get("wall_ms") if peer.connected and peer.hello is not None else None
-            if isinstance(said, int):
-                now = said + int((self._runtime.clock() - peer.connected_at) * 1000)
+            reported = peer.hello.info.get("wall_ms") if peer.connected and peer.hello is not None else None
+            if isinstance(reported, int):
+                now = reported + int((self._runtime.clock() - peer.connected_at) * 1000)
                 if wall_clock.can_be(now):
                     walls.append(now)
                 else:
                     logger.warning(
-                        "raft.wall_clock node=%s peer=%s wall_ms=%d is ignored because it is impossible",
+                        "raft.wall_clock node=%s peer=%s wall_ms=%d ignoring the peer's implausible wall clock",
                         self._me,
                         peer.id,
                         now,
                     )
         return max(walls)
 
-    def what_is_missing(self) -> str:
-        """For people, while there is no leader: who does not answer, who has lost its data, and what to do."""
+    def explain_missing_leader(self) -> str:
+        """Return log fields that explain why there is no leader: unreachable members, lost data, and a hint."""
         members = self._members
         unreached = [peer.id for peer in members.voters if not peer.connected]
         blank = [peer.id for peer in members.voters if peer.connected and self._has_lost_its_data(peer.hello)]
         if len(members.names) - len(blank) >= members.majority:
             hint = (
-                "a majority of the members must run and reach each other; if it is lost for good, see 'recover --help'"
+                "a majority of the members must be running and able to reach each other; "
+                "if they are permanently lost, see 'recover --help'"
             )
         elif self._runtime.config.ephemeral:
-            hint = "a majority has restarted and kept nothing: stop all nodes, then start them"
+            hint = "a majority of the ephemeral nodes restarted and lost their state; stop all nodes, then start them"
         else:
-            hint = "a majority has lost its data and cannot elect a leader: restore it, or see 'recover --help'"
+            hint = "a majority lost its data and cannot elect a leader; restore the data, or see 'recover --help'"
         return f"unreached={','.join(unreached) or '-'} without_data={','.join(blank) or '-'} hint={hint}"
 
     def _has_lost_its_data(self, other: Hello | None) -> bool:
-        """According to its handshake. It cannot have caught up since, because there is no leader."""
+        """Return whether a peer's handshake shows data loss. Without a leader, it cannot have caught up since."""
         return (
             other is not None
             and other.info.get("joined") is not True
@@ -181,12 +190,12 @@ class Membership:
     # Forming a group.
 
     def try_to_form(self) -> None:
-        """Form the group if every configured node is there and none can remember a promise to, or of, an earlier incarnation."""
+        """Form the group if all configured nodes are connected and none has state from an earlier incarnation."""
         config, members = self._runtime.config, self._members
         if members.joined or self._expected:
             return
         if not config.peers and not self._is_blank():
-            # It had other peers before, and has a part of another group's log.
+            # This node used to have peers, and holds part of another group's log.
             return
         configured = [members.peers[name] for name in config.peers if name in members.peers]
         if len(configured) < len(config.peers) or not all(self._agrees_to_form(peer) for peer in configured):
@@ -214,19 +223,21 @@ class Membership:
         if theirs != list(self._runtime.config.members):
             self._warn_once(
                 peer.id,
-                "raft.members_differ node=%s peer=%s mine=%s theirs=%s a group forms when all nodes have the same members",
+                "raft.members_differ node=%s peer=%s mine=%s theirs=%s "
+                "the group cannot form until all nodes are configured with the same members",
                 ",".join(self._runtime.config.members),
                 ",".join(theirs),
             )
             return False
-        if self._has_formed_with_this(hello):
+        if self._formed_with_this_node(hello):
             return True
-        # Blank nodes have nothing in common, or the restored state that the cluster id is derived from.
+        # Blank nodes have the same cluster id if they are all empty, or were all restored from the same backup.
         same = hello.cluster_id == self._meta.cluster_id
         if hello.info.get("blank") and not same:
             self._warn_once(
                 peer.id,
-                "raft.beginnings_differ node=%s peer=%s only one was restored from a backup, so they form no group",
+                "raft.beginnings_differ node=%s peer=%s "
+                "the group cannot form because these nodes were not restored from the same backup",
             )
         return bool(hello.info.get("blank")) and same and self._is_blank()
 
@@ -235,33 +246,34 @@ class Membership:
             self._mismatched.add(peer)
             logger.warning(text, self._me, peer, *more)
 
-    def _has_formed_with_this(self, other: Hello) -> bool:
-        """Whether that node has formed the group with this very incarnation."""
+    def _formed_with_this_node(self, other: Hello) -> bool:
+        """Return whether the other node formed the group with this node's current incarnation."""
         formed = other.info.get("formed")
         return isinstance(formed, dict) and formed.get(self._me) == self._meta.incarnation
 
     def _avoid_second_group(self, other: Hello) -> None:
-        """Take part in no second group while there is one that has this node among its members.
+        """Keep this node out of a second group while an existing group still lists it as a member.
 
-        This node has lost its data. It was configured with no other nodes, or with others that lost theirs, for example because the group
-        has grown since its first day. Together they would form another group, or have done so already. Both groups would grant leases, or
-        this node would count in the old one at once, with its promises forgotten.
+        This can happen when a node has lost its data and is configured either with no peers or only with peers that
+        also lost theirs, for example because the group has grown since the configuration was written. Such nodes would
+        form a new group, or may already have. Either both groups would then grant leases, or this node would
+        immediately count toward the old group's majority without its earlier votes and entries.
         """
         me, meta, theirs = self._me, self._meta, _names(other.info.get("peers"))
-        if other.info.get("joined") is not True or me not in theirs or self._has_formed_with_this(other):
+        if other.info.get("joined") is not True or me not in theirs or self._formed_with_this_node(other):
             return
         joined = self._members.joined
         if not joined and other.node_id not in self._runtime.config.peers and not self._expected:
             self._expected = True
             logger.warning(
-                "raft.expected node=%s by=%s this node has no data and is a member of that node's group, so it forms no other: "
-                "to end that group, stop all its nodes, then restart this one",
+                "raft.expected node=%s by=%s this node has no data but is a member of the other node's group, so it "
+                "will not form a new one; to discard that group, stop all of its nodes and then restart this node",
                 me, other.node_id,
             )  # fmt: skip
-        # A restored group begins with a later entry: its operator decides which of the two is over.
+        # The log of a restored group starts after index 1. In that case the operator decides which group to keep.
         begun = joined and self._log.first == 1 and meta.formed.get(me) == meta.incarnation
-        # The other group has a leader without the members of this one, which are fewer than half of its own.
-        goes_on = (
+        # The other group has a leader, and is more than twice as large as this one.
+        other_is_active = (
             other.info.get("led") is True
             and len(self._members.names) * 2 < len(theirs)
             and other.cluster_id != meta.cluster_id
@@ -269,18 +281,18 @@ class Membership:
         if (
             begun
             and other.cluster_id
-            and (goes_on or not meta.cluster_id)
+            and (other_is_active or not meta.cluster_id)
             and meta.formed.get(other.node_id) != other.incarnation
         ):
-            meta.save(cluster_id=GIVEN_UP, joined=False, formed={})
-            self._runtime.stop(f"{_BEGAN_ANEW.format(me)}: {other.node_id} belongs to that one; {_BEGIN_EMPTY}")
+            meta.save(cluster_id=ABANDONED_CLUSTER_ID, joined=False, formed={})
+            self._runtime.stop(f"{_SECOND_GROUP_ERROR.format(me)} (reported by {other.node_id}); {_SECOND_GROUP_HINT}")
 
     # Joining a group.
 
     def admit(self, newcomer: Peer) -> None:
-        """As leader: set the newcomer the entry that it must reach, as soon as it takes entries.
+        """On the leader, append the admission entry that a new node must reach, once the node accepts entries.
 
-        That entry lists the members: the newcomer cannot know them otherwise.
+        The entry holds the member list, because the new node has no other way to learn it.
         """
         if not newcomer.admission and newcomer.match and newcomer in self._members.followers:
             newcomer.admission = self._leader.append(encode_member_list(self._members.names))
@@ -294,11 +306,12 @@ class Membership:
             self.join_if_admitted()
 
     def join_if_admitted(self) -> None:
-        """Become a member if everything up to the admission's entry is here, committed and durable.
+        """Join the group once the log is committed and durable up to the admission entry.
 
-        That entry was appended after this incarnation had connected, and a majority without it committed it. So everything that an earlier
-        incarnation helped to commit is in the log up to there. And a candidate that got its vote in a later term cannot win any more: every
-        majority without this node includes one that has the entry, and that one votes only for candidates that have it too.
+        That entry was appended after this incarnation connected, and was committed by a majority that excludes it. The
+        log up to that entry therefore contains everything that an earlier incarnation helped to commit. A candidate
+        that an earlier incarnation voted for in a later term can no longer win, because every majority without this
+        node includes a node that has the entry and only votes for candidates that have it too.
         """
         members = self._members
         if members.joined or self._admission is None:
@@ -307,10 +320,10 @@ class Membership:
         if term != self._engine.term:
             self._admission = None
         elif self._log.commit_index >= index and self._log.durable_index >= index:
-            # The entry lists the members, so the configured ones are out of date.
+            # Drop the configured member list (index 0), which the admission entry supersedes.
             lists = [each for each in members.lists if each.index]
-            # An earlier incarnation may have voted in this very term. The members are saved without incarnations: those say who formed
-            # the group together, and this node was not among them.
+            # Do not vote in this term, because an earlier incarnation may already have. The members are saved without
+            # incarnations, because those identify the founding nodes and this node is not one of them.
             formed = dict.fromkeys(lists[0].names, b"")
             self._meta.save(joined=True, no_vote_through=term, formed=formed, member_since=index)
             members.joined, self._admission, members.lists = True, None, lists
@@ -335,7 +348,10 @@ class Membership:
             self._members.set_other(name, None)
 
     def objection(self, other: Hello) -> tuple[str, str] | None:
-        """Why an authenticated peer is refused: code and text. None: it may connect, and may become a guest by this call."""
+        """Return an error code and a message if an authenticated peer must be rejected, or None if it may connect.
+
+        As a side effect, the peer may be registered as a guest.
+        """
         me, meta, members, config = self._me, self._meta, self._members, self._runtime.config
         if other.cluster_id and meta.cluster_id and other.cluster_id != meta.cluster_id:
             if members.joined:
@@ -347,42 +363,51 @@ class Membership:
             if theirs == list(config.members):
                 return None
             mine = ", ".join(config.members)
-            return "member", f"node {other.node_id} has the members {', '.join(theirs):.300}, and {me} has {mine:.300}"
-        # Copies of a directory from before there was a group may have formed it together, one of them before the other.
+            text = f"node {other.node_id} is configured with the members {', '.join(theirs):.300}"
+            return "member", f"{text}, but {me} is configured with {mine:.300}"
+        # Copies of a directory that was never part of a group may have formed one together, and one of the two nodes
+        # may have completed that before the other.
         together = (
-            meta.formed.get(other.node_id) == other.incarnation if members.joined else self._has_formed_with_this(other)
+            meta.formed.get(other.node_id) == other.incarnation
+            if members.joined
+            else self._formed_with_this_node(other)
         )
         if other.incarnation == meta.incarnation and other.node_id != me and not together:
-            # Its own promises are forgotten.
-            text = f"nodes {other.node_id} and {me} have copies of one data directory: start whichever got the copy with an empty one"
+            # The node that runs with the copy has lost its own votes and entries.
+            text = (
+                f"nodes {other.node_id} and {me} have copies of the same data directory; "
+                "restart the node that received the copy with an empty directory"
+            )
             return "duplicate", text
         if other.node_id in members.peers:
             return None
         if me in theirs and self.was_removed(other):
-            text = f"node {other.node_id} was removed from its raft group, whose members are {', '.join(members.names):.500}"
+            names = ", ".join(members.names)
+            text = f"node {other.node_id} was removed from its Raft group, whose members are {names:.500}"
             return "removed", text
         acquainted = joined and other.node_id in theirs and bool({me, *config.peers} & set(theirs))
         same = other.cluster_id == meta.cluster_id or not meta.cluster_id
         if acquainted and same and (me in theirs or not members.joined):
-            # Probably a member that this log does not list yet because it is behind. It may be the new leader.
+            # The peer is probably a member that is missing because this node's log is behind. It may even be the new
+            # leader.
             members.set_other(other.node_id, GUEST)
             self._runtime.later(GUEST_S, self._drop_guest, other.node_id)
             return None
         how = f"add it with 'members add {other.node_id}'"
-        return "member", f"node {other.node_id} is not a member of the raft group of {me}; {how}"
+        return "member", f"node {other.node_id} is not a member of the Raft group of {me}; {how}"
 
-    # Removals that a node has not heard of.
+    # Nodes that missed their own removal.
 
-    def was_removed(self, other: Hello, doubted: bool = False) -> bool:
-        """Whether that node was a member, is none any more according to what is applied here, and does not know it.
+    def was_removed(self, other: Hello, if_unknown: bool = False) -> bool:
+        """Return whether the other node still considers itself a member although its removal was applied here.
 
-        ``doubted``: the answer if this log does not go back to the entry that made it a member.
+        ``if_unknown`` is the value to return if this log no longer reaches back to the entry that added the node.
         """
         log, since = self._log, other.info.get("member_since")
         if not self._members.joined or other.info.get("joined") is not True or not _is_pair(since):
             return False
         if log.installing:
-            # The state is the snapshot's, and its members do not count yet.
+            # The snapshot's state is already loaded, but its member list is not in effect yet.
             return False
         index, term = since
         if not 0 <= index <= log.applied_index or other.node_id in self._members.lists[0].names:
@@ -393,22 +418,23 @@ class Membership:
         if any(other.node_id in each.names for each in later):
             return True
         if index >= log.first:
-            # Its entry may never have been committed, and its log may lack one that was.
+            # The entry that added the node may never have been committed, so check that this log has the same one.
             return log.term_at(index) == term
         if term < 0:
-            # If an entry ever listed it, its log lacks that entry. If its removal is not after the first entry of this log, it is sent a
-            # snapshot from after it and never meets it. If a change comes first after that, nothing tells whether it was the removal.
-            return doubted and bool(later) and later[0].index > log.first and later[0].change != b""
-        return doubted
+            # The node's own log has no entry that adds it. If it was removed at or before the first entry of this log,
+            # it will receive a later snapshot and never apply the removal. If the first later list is a membership
+            # change, that change may have been its removal.
+            return if_unknown and bool(later) and later[0].index > log.first and later[0].change != b""
+        return if_unknown
 
     def removal_reported(self, by: str, text: str) -> None:
-        """A peer that this node called says that this node is no longer a member."""
-        # The removal may be in this log, with nobody left who would say that it is committed. But if an addition follows it, the peer may
-        # speak of the past.
+        """Handle a peer's report that this node is no longer a member."""
+        # The removal may be in this log, with no leader left to confirm that it is committed. If the log adds this node
+        # again afterward, the report may be out of date and is ignored.
         names = [self._me in each.names for each in self._lists_since_joined()]
         once = sum(now and not before for before, now in itertools.pairwise([False, *names])) == 1
         if self._members.joined and once and any(by in each.names for each in self._members.lists):
-            self._members.removed(f"{by} says: {text}")
+            self._members.removed(f"reported by {by}: {text}")
 
 
 def _is_pair(value: object) -> TypeGuard[Sequence[int]]:

@@ -1,4 +1,4 @@
-"""Which messages are too old to count."""
+"""Detects stale Raft messages."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tenure.cluster.raft.pysyncobj_engine import PysyncobjEngine
 
 
 class MessageFilter(MessageFilterFields):
-    """Each method looks at one message and its sender."""
+    """Checks each incoming message against the current connection and term."""
 
     def __init__(self, engine: PysyncobjEngine, leader: Replication) -> None:
         self._engine = engine
@@ -21,17 +21,18 @@ class MessageFilter(MessageFilterFields):
         self._newest: tuple[int, float] = (0, -inf)
 
     # hazard: oneconn
-    def is_of_this_connection(self, peer: Peer, message: list[Any]) -> bool:
-        """A peer is heard over one connection, in order. The network keeps one per peer, and this drops what it may still let through.
+    def is_from_current_connection(self, peer: Peer, message: list[Any]) -> bool:
+        """Return whether a message belongs to the peer's current connection and arrived in order.
 
-        pysyncobj reads a peer's replaced connection beside the new one (s10). An answer to something that was sent before this connection
-        began is out of date. So is an append that was sent before the leader's last one.
+        The network layer keeps one connection per peer, and this check drops any stale message that still gets through:
+        a response to a message sent before the connection was opened, or an append that is older than the leader's
+        latest one. pysyncobj keeps reading a replaced connection alongside the new one (hazard s10).
         """
         if not peer.connected:
             return False
         kind = message[0]
         if kind in m.FROM_LEADER:
-            # One term has one leader, and its clock only goes up.
+            # A term has only one leader, and that leader's timestamps never decrease.
             stamp = (message[1], message[m.SENT])
             if stamp < self._newest and message[1] == self._newest[0]:
                 return False
@@ -43,15 +44,16 @@ class MessageFilter(MessageFilterFields):
 
     # hazard: stepdown
     def shows_later_term(self, message: list[Any]) -> bool:
-        """A node that meets a later term follows it, also a leader that finds it in an answer. pysyncobj's leader ignores it there."""
+        """Return whether a response has a higher term, which makes this node step down. pysyncobj ignores this case."""
         return message[0] in m.ANSWERS and message[1] > self._engine.term
 
     # hazard: ackterm
-    def is_of_this_term(self, message: list[Any]) -> bool:
-        """An answer counts in the term in which it was given, and for the leadership that it answers.
+    def is_from_current_term(self, message: list[Any]) -> bool:
+        """Return False for a response from another term, or to a message sent before this node became the leader.
 
-        pysyncobj's answers carry no term. One that this leader was waiting for in an earlier term raises what a follower is believed to
-        have (s03). A refusal may even be of this term, from a follower that reached it first.
+        pysyncobj's responses carry no term, so a delayed response from an earlier term can wrongly advance a follower's
+        match index (hazard s03). The timestamp is checked as well, because a follower that has already reached the new
+        term rejects an old append with that new term.
         """
         return message[0] not in m.ANSWERS or (
             message[1] == self._engine.term and message[m.SENT] >= self._leader.leading_since

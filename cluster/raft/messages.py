@@ -1,9 +1,10 @@
-"""The messages between raft nodes: msgpack arrays, one per frame. The first element is the kind.
+"""Messages between Raft nodes. Each frame holds one msgpack array, whose first element is the message type.
 
-``ext/cluster/_peer.pyx`` checks the types of the fields when it reads a message.
+``ext/cluster/_peer.pyx`` validates the field types when it decodes a message.
 
-Every message carries its sender's term. ``sent`` is the leader's clock when it sent an append or a piece, and the answer repeats it. So a
-leader knows how old an answer is, and whether it belongs to this connection.
+Every message carries the sender's term. ``sent`` is the time on the leader's clock when it sent an append or a snapshot
+chunk. The response echoes that value, so the leader can tell how old the response is and whether it belongs to the
+current connection.
 """
 
 from __future__ import annotations
@@ -16,33 +17,41 @@ from tenure.cluster.protocol.codec import pack
 __all__ = ["ack_frame", "append_frame", "decode", "encode"]
 
 APPEND: Final = 1
-"""``[1, term, sent, prev_index, prev_term, commit, [[term, command], …]]``: the leader's entries after ``prev_index``."""
+"""AppendEntries request: ``[1, term, sent, prev_index, prev_term, commit, [[term, command], …]]``."""
 ACK: Final = 2
-"""``[2, term, sent, index, agreed, voter]``. Agreed: the logs agree up to ``index``, durably. Else: resume after ``index``."""
+"""AppendEntries response: ``[2, term, sent, index, agreed, voter]``.
+
+If ``agreed`` is true, the follower's log is durable and matches up to ``index``. Otherwise the leader must resume after
+``index``.
+"""
 PIECE: Final = 3
-"""``[3, term, sent, commit, index, index_term, size, crc, offset, data]``: a part of the snapshot that the four numbers identify.
-Without data it asks how much has arrived."""
+"""A snapshot chunk (InstallSnapshot): ``[3, term, sent, commit, index, index_term, size, crc, offset, data]``.
+
+``index``, ``index_term``, ``size`` and ``crc`` identify the snapshot. Empty ``data`` queries the follower's progress.
+"""
 PIECE_ACK: Final = 4
-"""``[4, term, sent, index, crc, have, voter]``: ``have`` bytes of that snapshot have arrived."""
+"""InstallSnapshot response: ``[4, term, sent, index, crc, have, voter]``. ``have`` is the number of bytes received."""
 REQUEST_VOTE: Final = 5
-"""``[5, term, last_index, last_term, forced]``. Forced: the leader asked this node to stand for election."""
+"""RequestVote request: ``[5, term, last_index, last_term, forced]``. ``forced`` marks a leadership transfer."""
 VOTE: Final = 6
-"""``[6, term]``"""
+"""A granted vote: ``[6, term]``."""
 TIMEOUT_NOW: Final = 7
-"""``[7, term]``: the leader asks this node to stand for election at once."""
+"""Tells the target of a leadership transfer to start an election immediately: ``[7, term]``."""
 PRE_VOTE: Final = 8
-"""``[8, term, round, last_index, last_term]``: would you vote for me in a later term?"""
+"""Checks whether the receiver would vote for the sender in a later term: ``[8, term, round, last_index,
+last_term]``.
+"""
 PRE_GRANT: Final = 9
-"""``[9, term, round]``: yes."""
+"""A granted pre-vote: ``[9, term, round]``."""
 ADMIT: Final = 10
-"""``[10, term, index]``: you are a member when you have everything up to ``index``, committed."""
+"""Tells a new node that it has joined once its log is committed up to ``index``: ``[10, term, index]``."""
 LEADER_ENDED: Final = 11
-"""``[11, term]``: the process that led in this term has ended."""
+"""Reports that the leader of this term has exited: ``[11, term]``."""
 
 FROM_LEADER: Final = frozenset({APPEND, PIECE})
 ANSWERS: Final = frozenset({ACK, PIECE_ACK})
 SENT: Final = 2
-"""The position of ``sent`` in all of these."""
+"""The position of ``sent`` in appends, snapshot chunks and their responses."""
 
 
 def encode(*message: Any) -> bytes:

@@ -1,4 +1,4 @@
-"""One raft node: its parts put together, its timer, and what the server and the network call."""
+"""The Raft node: connects the components, runs the timer, and provides the interface for the server and network."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tenure.cluster.raft.leader import Replication
 from tenure.cluster.raft.leader_transfer import LeaderTransfer
 from tenure.cluster.raft.member_changes import MemberChanges
 from tenure.cluster.raft.members import Members
-from tenure.cluster.raft.membership import Membership, refuse_directory
+from tenure.cluster.raft.membership import Membership, check_directory
 from tenure.cluster.raft.message_filter import MessageFilter
 from tenure.cluster.raft.progress import Peer, SendingClock
 from tenure.cluster.raft.pysyncobj_engine import CANDIDATE, LEADER, PysyncobjEngine
@@ -37,13 +37,13 @@ logger = logging.getLogger(__name__)
 LATE_S: Final = 0.02
 LATE_ROUNDS_MAX: Final = 4
 SEAL_S: Final = 1.0
-"""How often, at most, the journal may write down that what it holds is durable."""
+"""Minimum interval between the journal's writes of a seal record, which marks the preceding entries as durable."""
 LEADERLESS_ROUNDS: Final = 20
-"""After this many of the longest election timeouts without a leader, the node logs what may be missing: 12 s by default."""
+"""After this many maximum election timeouts without a leader (12 s by default), the node logs the likely cause."""
 
 
 class RaftNode:
-    """See ``ports.ReplicatedLog``. Everything happens on the env's loop."""
+    """Implements ``ports.ReplicatedLog``. All methods run on the event loop of ``env``."""
 
     def __init__(
         self,
@@ -54,10 +54,12 @@ class RaftNode:
         net: PeerNetwork,
         fatal: Callable[[str], None],
     ) -> None:
-        """Load what is on disk. Nothing is sent before ``start``. ``fatal`` is called once, with the reason, if the node must stop.
+        """Load the node's state from storage. No messages are sent until ``start`` is called.
+
+        ``fatal`` is called once, with the reason, if the node has to stop.
 
         Raises:
-            StorageDamaged: log and snapshot do not fit together, or the state machine refuses the snapshot.
+            StorageDamaged: the log and the snapshot are inconsistent, or the state machine cannot load the snapshot.
         """
         self._fatal = fatal
         self._announced: tuple[bool, int, str | None] = (False, 0, None)
@@ -67,7 +69,7 @@ class RaftNode:
         self._late_rounds = self._pauses = 0
         self._pause_s = 0.0
         self._sealed_at = self._led_at = self._reported_since = -inf
-        refuse_directory(storage.meta, config)
+        check_directory(storage.meta, config)
         runtime = self._runtime = Runtime(env, config, storage, machine, net)
         runtime.on_stop, runtime.update_role, runtime.arm_timer = self._stopped, self._update_role, self._arm_timer
         applied, listed = snapshots.restore(runtime)
@@ -103,7 +105,7 @@ class RaftNode:
         self.peers_wall_ms = self._membership.peers_wall_ms
         self.on_members = members.on_change
         net.on_connected, net.on_disconnected = self._on_connected, self._on_disconnected
-        self.propose, net.on_frame = self._entrances()
+        self.propose, net.on_frame = self._entry_points()
 
     def _handlers_by_kind(self) -> dict[int, Callable[[Peer, list[Any]], None]]:
         return {
@@ -120,15 +122,15 @@ class RaftNode:
             m.LEADER_ENDED: self._elections.on_leader_ended,
         }
 
-    def _entrances(self) -> tuple[Callable[[bytes], int | None], Callable[[str, bytes], None]]:
-        """What takes commands and messages: the compiled form if there is one of just these functions."""
+    def _entry_points(self) -> tuple[Callable[[bytes], int | None], Callable[[str, bytes], None]]:
+        """Return the handlers for proposals and frames: the compiled fast path, unless its Python code was patched."""
         if not COMPILED.describes(self):
             return self._leader.propose, self._on_frame
         fast = FastPath(vars(self), self._on_frame, ENTRY_MAX_BYTES, APPENDS_IN_FLIGHT_MAX)
         return fast.propose, fast.on_frame
 
     def start(self) -> None:
-        """Take part. A group of one forms, and leads at once."""
+        """Start participating in the group. A single-node group forms and elects itself immediately."""
         self._runtime.guard(self._start)
 
     def _start(self) -> None:
@@ -140,7 +142,7 @@ class RaftNode:
         self._arm_timer()
 
     def close(self) -> None:
-        """Take no part any more. The state machine is not notified."""
+        """Stop participating in the group, without notifying the state machine."""
         self._runtime.stopped = True
         if self._timer is not None:
             self._timer.cancel()
@@ -152,7 +154,7 @@ class RaftNode:
             self._runtime.machine.role_changed(False, self.term, None)
         self._fatal(why)
 
-    # The role.
+    # Role changes.
 
     @property
     def node_id(self) -> str:
@@ -200,11 +202,11 @@ class RaftNode:
 
     def _receive(self, peer: Peer, message: list[Any]) -> None:
         filter_ = self._filter
-        if not filter_.is_of_this_connection(peer, message):
+        if not filter_.is_from_current_connection(peer, message):
             return
         if filter_.shows_later_term(message):
-            self._elections.become_follower(message[1], f"{peer.id} is in a later term")
-        elif filter_.is_of_this_term(message):
+            self._elections.become_follower(message[1], f"{peer.id} has a higher term")
+        elif filter_.is_from_current_term(message):
             self._handlers[message[0]](peer, message)
 
     def _on_connected(self, peer_id: str, hello: Hello) -> None:
@@ -223,7 +225,7 @@ class RaftNode:
             peer.begin(self._log.journal[-1][1])
         self._engine.connected(peer.node)
         if not self._members.joined:
-            # Until there is a group nobody misses its leader, however long the others take to come.
+            # Do not warn about a missing leader while the group is still waiting for its nodes to start.
             self._led_at = now
         self._membership.connected(peer, hello)
         self._leader.connected(peer, hello)
@@ -244,7 +246,7 @@ class RaftNode:
     def node_ended(self, boot_key: bytes) -> None:
         self._runtime.guard(self._elections.node_ended, boot_key)
 
-    # What one part's progress means for the others.
+    # Callbacks that pass events between the components.
 
     def _members_applied(self, index: int) -> None:
         self._members.applied(index)
@@ -252,22 +254,23 @@ class RaftNode:
 
     def _entries_applied(self) -> None:
         self._compaction.compact_if_due()
-        self._receiver.drop_superfluous()
+        self._receiver.drop_obsolete()
 
     def _follower_answered(self, peer: Peer) -> None:
         if not peer.voter:
             self._membership.admit(peer)
         self._transfer.answered(peer)
         if self._changes.current is not None:
-            self._changes.go_on()
+            self._changes.advance()
 
-    # The timer. It is set for the next deadline. Deadlines move away with each message, and the timer looks again when it fires: so
-    # hearing the leader costs one assignment, and an idle node wakes up a few times a second.
+    # The node has a single timer, set for the next deadline. Messages move the deadline without resetting the timer,
+    # which rechecks the deadline when it fires. A message from the leader therefore costs only one assignment, and an
+    # idle node wakes up a few times per second.
 
     def _due(self) -> float:
         if self._engine.role == LEADER:
-            return self._leader.next_beat
-        return self._engine.election_deadline if self._elections.may_stand() else inf
+            return self._leader.next_heartbeat
+        return self._engine.election_deadline if self._elections.may_campaign() else inf
 
     def _arm_timer(self) -> None:
         if self._runtime.stopped or not self._started:
@@ -277,7 +280,7 @@ class RaftNode:
             return
         if self._timer is not None:
             self._timer.cancel()
-        # It can be late for nothing that was due before it was set.
+        # Clamp a past deadline to the current time, so that the timer is not mistaken for a late one.
         now = self._runtime.clock()
         self._timer_at = max(due, now)
         self._timer = self._runtime.later(self._timer_at - now, self._on_timer)
@@ -292,10 +295,10 @@ class RaftNode:
         if self.leader is not None:
             self._led_at = now
         if now < due:
-            # The leader was heard: wait for another random time from its next message on.
+            # A message from the leader moved the deadline. Draw a new random timeout to use from its next message on.
             self._elections.timeout_s = self._runtime.election_timeout()
         elif self._engine.role == LEADER:
-            self._lead_on(now, late)
+            self._leader_tick(now, late)
         elif late:
             self._engine.election_deadline = now + self._runtime.config.heartbeat_s
         else:
@@ -303,22 +306,23 @@ class RaftNode:
             self._elections.campaign()
         self._arm_timer()
 
-    def _lead_on(self, now: float, late: bool) -> None:
-        # After a pause of this process the answers may be in the sockets: they are read before anything is concluded.
+    def _leader_tick(self, now: float, late: bool) -> None:
+        # If this process was paused, responses may be waiting in the sockets, so do not step down yet.
         if not late and self._leader.lost_majority(now):
-            self._elections.become_follower(self.term, "no majority has answered within the election timeout")
+            self._elections.become_follower(self.term, "no majority responded within the election timeout")
             return
-        self._leader.beat(now)
+        self._leader.send_heartbeats(now)
         self._sender.release_unused()
         if not late and self._changes.current is None:
-            self._transfer.leave_if_disk_hangs(now)
+            self._transfer.transfer_if_disk_stalled(now)
 
     # hazard: latetimers
     def _is_late(self, lateness_s: float) -> bool:
-        """A timer that fires late concludes nothing yet: the leader's messages may be in the sockets, which are read first.
+        """Return whether the timer fired so late that the sockets must be read before acting on a timeout.
 
-        After a pause, pysyncobj's timers run before its sockets are read. A follower that was stopped for half a second deposed a healthy
-        leader in 20 of 20 tries (R5). On a machine that is always late, the node still stands for election after a few rounds.
+        After a process pause, pysyncobj runs its timers before it reads its sockets, so a follower that was stopped for
+        half a second deposed a healthy leader in 20 out of 20 trials (hazard R5). The timeout is deferred at most
+        LATE_ROUNDS_MAX times in a row, so that a permanently overloaded node can still start an election.
         """
         if lateness_s < LATE_S or self._late_rounds >= LATE_ROUNDS_MAX:
             self._late_rounds = 0
@@ -327,9 +331,9 @@ class RaftNode:
         self._pauses += 1
         self._pause_s += lateness_s
         if lateness_s >= self._runtime.config.election_min_s and self._late_rounds == 1:
-            # Long enough for the others to elect another leader. This line explains it.
+            # The pause was long enough for the other nodes to elect a new leader, so log it as a possible cause.
             logger.warning(
-                "raft.stood_still node=%s for_ms=%d hint=this process was suspended, or a call in it held the interpreter lock",
+                "raft.stood_still node=%s for_ms=%d hint=this process was suspended, or a long call held the GIL",
                 self.node_id,
                 lateness_s * 1000,
             )
@@ -338,31 +342,33 @@ class RaftNode:
         return True
 
     def _report_missing_leader(self, now: float) -> None:
-        """Log what keeps the members from electing a leader, once in each time without one."""
+        """Log why no leader can be elected, once per leaderless period."""
         if (
             now - self._led_at > LEADERLESS_ROUNDS * self._runtime.config.election_max_s
             and self._reported_since != self._led_at
         ):
             self._reported_since = self._led_at
-            missing = self._membership.what_is_missing()
+            missing = self._membership.explain_missing_leader()
             logger.warning("raft.no_leader node=%s for_s=%d %s", self.node_id, now - self._led_at, missing)
 
-    # For people.
+    # Status reporting.
 
     def status(self) -> dict[str, Any]:
-        """Term, role, leader, members, indexes, quorum. Only the leader knows the members' match index, lag and ``voter``: else None.
+        """Return this node's term, role, leader, members, log indexes and quorum state.
 
-        - A member's ``voter``: whether it counts. The leader also shows nodes that join or leave, with that word as their role.
-        - A member's ``level``: the highest format level that it reads. None while it is not connected.
-        - ``abreast``: whether this node's state has had, since it started, everything that a leader knew to be committed. Without a
-          majority it also needs everything in its log: the leader may have answered for the end of it, and failed before it said so here.
+        - A member's ``match_index``, ``lag`` and ``voter`` (whether it counts toward a majority) are None for peers
+          unless this node is the leader. The leader also lists nodes with the role "joining" or "leaving".
+        - A member's ``level`` is the highest format level that it can read, or None while it is disconnected.
+        - "abreast" is true if, since it started, this node has applied everything that some leader knew to be
+          committed. Without a quorum it must also have applied its whole log, because the leader may have confirmed the
+          last entries to clients and then failed before sending the new commit index.
         """
         config, members, leading = self._runtime.config, self._members, self.is_leader
         _, last = self._log.last
         applied = self._log.applied_index
         syncs, sync_s = self._log.journal.syncs
         role = {LEADER: "leader", CANDIDATE: "candidate"}.get(self._engine.role, "follower")
-        counts = members.may_stand()
+        counts = members.may_campaign()
         listed: list[dict[str, Any]] = [
             {
                 "node_id": self.node_id,
@@ -403,7 +409,7 @@ class RaftNode:
             "members": sorted(listed, key=lambda member: str(member["node_id"])),
             "commit_index": self._log.commit_index,
             "applied_index": applied,
-            "abreast": 0 < self._log.abreast <= applied and (has_quorum or applied >= last),
+            "abreast": 0 < self._log.caught_up_index <= applied and (has_quorum or applied >= last),
             "first_index": self._log.first,
             "last_index": last,
             "snapshot_index": self._runtime.storage.snapshots.index,
@@ -423,10 +429,19 @@ COMPILED: Final = Reference(
     {
         RaftNode: ("_on_frame", "_receive", "_follower_answered", "_entries_applied"),
         Runtime: ("guard",),
-        MessageFilter: ("is_of_this_connection", "shows_later_term", "is_of_this_term"),
+        MessageFilter: ("is_from_current_connection", "shows_later_term", "is_from_current_term"),
         Members: ("acknowledges",),
-        Replication: ("propose", "append", "_keep", "_sync", "_synced", "on_ack", "_acknowledged", "_commit"),
-        FollowerLog: ("on_append", "hear_leader", "acknowledge", "answer", "learn_commit", "_committed_here"),
+        Replication: (
+            "propose",
+            "append",
+            "_write_to_journal",
+            "_sync",
+            "_synced",
+            "on_ack",
+            "_acknowledged",
+            "_commit",
+        ),
+        FollowerLog: ("on_append", "accept_leader", "acknowledge", "answer", "learn_commit", "_verified_commit_index"),
         RaftLog: ("apply", "_apply_command"),
         Peer: ("matches",),
         SendingClock: ("now",),
@@ -434,9 +449,9 @@ COMPILED: Final = Reference(
         SegmentLog: ("append", "flush", "sync", "_start_group", "_group_done", "_drop"),
         Membership: ("join_if_admitted",),
         LeaderTransfer: ("answered",),
-        MemberChanges: ("go_on",),
+        MemberChanges: ("advance",),
         Compaction: ("compact_if_due",),
-        SnapshotReceiver: ("drop_superfluous",),
+        SnapshotReceiver: ("drop_obsolete",),
     }
 )
-"""Functions that ``FastPath`` also contains, for the usual entry."""
+"""The Python methods that ``FastPath`` reimplements for the common case."""

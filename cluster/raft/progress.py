@@ -1,4 +1,4 @@
-"""What a node knows of each other member: its connection and, at the raft leader, how far its log agrees."""
+"""Per-peer state: the connection and, on the Raft leader, the replication progress."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ class Outgoing:
 
 @dataclass(slots=True)
 class Transfer:
-    """One follower's progress through a snapshot.
+    """Progress of a snapshot transfer to one follower.
 
     Attributes:
-        sent: bytes given to the connection.
-        had: bytes that the follower has confirmed. Nothing is sent before it was asked.
+        sent: the number of bytes written to the connection.
+        had: the number of bytes that the follower has confirmed. No data is sent until it has reported this.
     """
 
     snapshot: Outgoing
@@ -37,25 +37,25 @@ class Transfer:
 
 
 class Peer(PeerFields):
-    """Another member, or a node that joins or leaves.
+    """Another member of the group, or a node that is joining or leaving.
+
+    The attributes from ``next`` on are only used while this node is the leader.
 
     Attributes:
-        hello: its last handshake; None if it never connected.
-        connected_at: when the current connection began, on this node's clock.
-
-        While this node leads:
-        next: index of the first entry that was not sent.
-        match: its log is known to agree, durably, up to this index.
-        had: the same over an earlier connection. Sending resumes there.
-        voter: whether its acknowledgements count. Those of a node that still catches up do not.
-        open: it takes appends: it is connected and needs no snapshot.
-        in_flight: last indexes of the appends with entries that it has not answered.
-        loading: entries are being read from disk for it.
-        sent_at: when the last append or piece was sent.
-        answered: when the latest message that it has answered was sent.
-        restarted: when sending last restarted after a refusal. Refusals of earlier appends are out of date.
-        transfer: the snapshot that it is being sent.
-        admission: the index that it must reach to become a member; 0 if none was set on this connection in this term.
+        hello: the peer's last handshake, or None if it has never connected.
+        connected_at: when the current connection was opened, on this node's clock.
+        next: the index of the next entry to send (nextIndex in the Raft paper).
+        match: the index up to which the peer's log is known to match and be durable (matchIndex).
+        had: the match index on an earlier connection. Replication resumes from there.
+        voter: whether the peer's acknowledgments count. False while it is still catching up.
+        open: whether the peer can receive appends, meaning that it is connected and needs no snapshot.
+        in_flight: the last index of each unacknowledged append, excluding heartbeats.
+        loading: whether entries are being read from disk for this peer.
+        sent_at: when the last append or snapshot chunk was sent.
+        answered: the send time of the latest message that the peer responded to.
+        restarted: when replication was last rewound after a rejection. Rejections of older appends are ignored.
+        transfer: the snapshot transfer in progress, if any.
+        admission: the index that the peer must reach to join, or 0 if none was set for this connection and term.
     """
 
     __slots__ = ("admission", "had", "hello", "loading", "restarted")
@@ -72,7 +72,7 @@ class Peer(PeerFields):
         self.begin(1)
 
     def begin(self, last_index: int) -> None:
-        """Forget all progress: this node begins to lead, or the peer is another incarnation."""
+        """Reset all progress, because this node became the leader or the peer is a new incarnation."""
         self.match = self.had = 0
         self.voter = False
         self.answered = -inf
@@ -80,7 +80,7 @@ class Peer(PeerFields):
         self.reconnect()
 
     def reconnect(self) -> None:
-        """The connection began or ended: what was in flight is lost or will not be answered."""
+        """Discard the in-flight state after the connection was opened or closed."""
         self.had = self.match or self.had
         if self.had:
             self.next = self.had + 1
@@ -91,7 +91,7 @@ class Peer(PeerFields):
         self.admission = 0
 
     def matches(self, index: int) -> None:
-        """The follower's log is known to agree up to ``index``."""
+        """Record that the follower's log matches up to ``index``."""
         self.match = index
         in_flight = self.in_flight
         while in_flight and in_flight[0] <= index:
@@ -102,7 +102,7 @@ class Peer(PeerFields):
 
 
 class SendingClock(SendingClockFields):
-    """Timestamps of the leader's messages. They never go back: receivers drop what was sent earlier than the last message."""
+    """Timestamps for the leader's messages. They never decrease, because followers drop out-of-order messages."""
 
     __slots__ = ("_clock", "last")
 
@@ -118,6 +118,6 @@ class SendingClock(SendingClockFields):
         return now
 
     def after(self, at: float) -> float:
-        """Now, and later than ``at``, even on a clock that stands still."""
+        """Return the current time, adjusted to be strictly later than ``at`` even if the clock has not advanced."""
         self.last = max(self.now(), at + 1e-6)
         return self.last

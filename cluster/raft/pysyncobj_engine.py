@@ -1,12 +1,13 @@
-"""pysyncobj's elections behind plain names. No other file imports pysyncobj or knows its private names.
+"""Adapter for pysyncobj's election code. No other module imports pysyncobj or uses its private names.
 
-Importing this module changes the process in these ways, and in no other:
+Importing this module has the following process-wide side effects, and no others:
 
-- pysyncobj changes two entries of the dispatch table of ``pickle._Unpickler``, the unpickler written in Python. tenure unpickles nothing.
-- ``createJournal`` and ``monotonicTime`` of the module ``pysyncobj.syncobj`` are replaced. Inside a call of one of our engines
-  (``run_inside``) they return that engine's journal and clock. Everywhere else they do what they did before. So two nodes in one
-  process share neither, and an application can use pysyncobj itself.
-- pysyncobj keeps the timeouts of its name resolver in one object per process, and each ``SyncObj`` sets them. tenure does not use it.
+- pysyncobj changes two entries in the dispatch table of ``pickle._Unpickler``, the pure-Python unpickler. tenure itself
+  never unpickles anything.
+- ``createJournal`` and ``monotonicTime`` in ``pysyncobj.syncobj`` are replaced. During a call into one of tenure's
+  engines (``run_inside``), they return that engine's journal and clock. At all other times they behave as before, so
+  nodes in the same process stay independent and the application can still use pysyncobj.
+- Each ``SyncObj`` sets the timeouts of pysyncobj's process-wide DNS resolver, which tenure does not use.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ STATE: Final = {
     "election_deadline": "_SyncObj__raftElectionDeadline",
     "voters": "_SyncObj__otherNodes",
 }
-"""Attributes of ``PysyncobjEngine``, and what pysyncobj calls them."""
+"""Maps attributes of ``PysyncobjEngine`` to their private names in pysyncobj."""
 
 CALLED: Final = {
     "save_term": "_SyncObj__setCurrentTerm",
@@ -48,7 +49,7 @@ CALLED: Final = {
     "_receive": "_SyncObj__onMessageReceived",
     "_tick": "doTick",
 }
-"""Methods of ``PysyncobjEngine`` that are pysyncobj's own."""
+"""Methods of ``PysyncobjEngine`` that are aliases of pysyncobj's methods."""
 
 REPLACED: Final = {
     "_election_timeout": "_SyncObj__generateRaftTimeout",
@@ -58,20 +59,20 @@ REPLACED: Final = {
     "_load_nothing": "_SyncObj__loadDumpFile",
     "_refuse_command": "_applyCommand",
 }
-"""Methods of ``PysyncobjEngine`` that pysyncobj calls instead of its own."""
+"""Methods of ``PysyncobjEngine`` that override pysyncobj's methods."""
 
 _R = TypeVar("_R")
 
 
 def check(version: str, syncobj: Any) -> None:
-    """Raise ImportError unless this is the release that this module was written for, down to each private name."""
+    """Raise ImportError unless pysyncobj has the expected version and all the private names used here."""
     if version != VERSION:
-        raise ImportError(f"tenure needs pysyncobj {VERSION}, and this is {version}")
+        raise ImportError(f"tenure requires pysyncobj {VERSION}, but {version} is installed")
     missing = set(STATE.values()) - set(syncobj.__init__.__code__.co_names)
     missing |= {name for name in (*CALLED.values(), *REPLACED.values()) if not callable(getattr(syncobj, name, None))}
     if missing:
         raise ImportError(
-            f"pysyncobj {version} lacks {sorted(missing)}: this is not the release from the package index"
+            f"the installed pysyncobj {version} has been modified and lacks {sorted(missing)}; reinstall it from PyPI"
         )
 
 
@@ -79,10 +80,10 @@ check(_installed, _module.SyncObj)
 
 
 class Member(_module.Node):  # type: ignore[misc]
-    """A member of the raft group. Each member has one object, so identity is equality.
+    """A member of the Raft group. There is one object per member, so objects are compared by identity.
 
-    pysyncobj keeps members in sets and asks for votes in their order. The hash must be the same in every process: otherwise a simulated
-    run could not be repeated.
+    pysyncobj keeps members in sets and requests votes in iteration order. The hash must therefore be the same in every
+    process, or simulation runs would not be reproducible.
     """
 
     id: str
@@ -94,7 +95,7 @@ class Member(_module.Node):  # type: ignore[misc]
 
 
 class _Inside(threading.local):
-    """The engine that this thread is running."""
+    """The journal and clock of the engine that the current thread is running."""
 
     journal: Any = None
     clock: Callable[[], float] | None = None
@@ -119,7 +120,7 @@ _module.monotonicTime = _clock_of_engine
 
 
 def run_inside(journal: Any, clock: Callable[[], float], call: Callable[..., _R], *args: Any) -> _R:
-    """Run one call of pysyncobj's code with this journal and this clock."""
+    """Call into pysyncobj with the given journal and clock in effect."""
     before = _inside.journal, _inside.clock
     _inside.journal, _inside.clock = journal, clock
     try:
@@ -129,16 +130,16 @@ def run_inside(journal: Any, clock: Callable[[], float], call: Callable[..., _R]
 
 
 class EngineEvents(Protocol):
-    """What the engine needs from the node."""
+    """The callbacks that the engine needs from the node."""
 
     def election_timeout(self) -> float:
-        """Seconds without a leader after which this node stands for election: a new random number at each call."""
+        """Return a new random election timeout, in seconds."""
 
     def send(self, peer: str, payload: bytes) -> bool: ...
 
 
 class _Transport:
-    """Encodes what pysyncobj sends during an election. Incoming messages do not pass here: the node hands pysyncobj only its own."""
+    """Encodes and sends pysyncobj's election messages. The node passes incoming messages to the engine directly."""
 
     ready = True
 
@@ -153,7 +154,7 @@ class _Transport:
             return self._events.send(node.id, m.encode(m.REQUEST_VOTE, term, *last, self.forced))
         if kind == "response_vote":
             return self._events.send(node.id, m.encode(m.VOTE, term))
-        # Commands and entries must not leave this way, and nothing here makes pysyncobj send them.
+        # pysyncobj should never send commands or entries, because tenure replicates them itself.
         logger.error("raft.not_sent type=%s to=%s", kind, node.id)
         return False
 
@@ -164,21 +165,21 @@ class _Transport:
 
 
 class _NoPoller:
-    """Replaces pysyncobj's poller: the node's event loop reads the sockets."""
+    """Replaces pysyncobj's poller, because the node's event loop reads the sockets."""
 
     def poll(self, timeout: float) -> None:
-        """Return at once."""
+        """Do nothing."""
 
 
 class PysyncobjEngine(EngineFields, _module.SyncObj):  # type: ignore[misc]
-    """Terms, votes and the count of votes.
+    """Uses pysyncobj to track the term, cast votes and count votes.
 
     Attributes:
         role: FOLLOWER, CANDIDATE or LEADER.
-        leader: the raft leader as far as this node knows.
-        election_deadline: when this node stands for election unless it hears a leader.
+        leader: the current Raft leader, if known.
+        election_deadline: when this node starts an election, unless a message from the leader arrives first.
         voters: the other members, whose votes count.
-        won: the last election was won, and this node does not lead yet.
+        won: whether this node has won an election but has not assumed the leader role yet.
     """
 
     role: int
@@ -201,7 +202,7 @@ class PysyncobjEngine(EngineFields, _module.SyncObj):  # type: ignore[misc]
         self._transport = _Transport(events)
         self.won = False
         shortest, longest = election_s
-        # Only elections are pysyncobj's, so most of its settings have no effect.
+        # Most of these settings have no effect, because pysyncobj is only used for elections.
         config = SyncObjConf(
             autoTick=False,
             raftMinTimeout=shortest,
@@ -220,10 +221,10 @@ class PysyncobjEngine(EngineFields, _module.SyncObj):  # type: ignore[misc]
     def _run(self, call: Callable[..., Any], *args: Any) -> None:
         run_inside(self._journal, self._clock, call, *args)
 
-    def stand(self, forced: bool) -> bool:
-        """Raise the term and ask for votes. ``forced``: the raft leader asked for this election.
+    def start_election(self, forced: bool) -> bool:
+        """Increment the term and request votes. ``forced`` marks an election for a leadership transfer.
 
-        Returns False if nobody is connected: then nothing has happened.
+        Returns False and does nothing if no peer is connected.
         """
         self._transport.forced = forced
         self.election_deadline = float("-inf")
@@ -231,7 +232,7 @@ class PysyncobjEngine(EngineFields, _module.SyncObj):  # type: ignore[misc]
         return self.election_deadline != float("-inf")
 
     def vote_requested(self, candidate: Member, term: int, last_index: int, last_term: int) -> None:
-        """Vote for this candidate unless its log is behind or this node has voted in this term."""
+        """Vote for the candidate, unless its log is behind or this node has already voted in this term."""
         request = {"type": "request_vote", "term": term, "last_log_index": last_index, "last_log_term": last_term}
         self._run(self._receive, candidate, request)
 
@@ -239,7 +240,7 @@ class PysyncobjEngine(EngineFields, _module.SyncObj):  # type: ignore[misc]
         self._run(self._receive, voter, {"type": "response_vote", "term": term})
 
     def lead(self) -> None:
-        """Take the role that was won."""
+        """Assume the leader role after winning an election."""
         self.won = False
         self.role, self.leader = LEADER, self.selfNode
 
@@ -249,22 +250,22 @@ class PysyncobjEngine(EngineFields, _module.SyncObj):  # type: ignore[misc]
         return self._events.election_timeout()
 
     def _elected(self) -> None:
-        """Only take note: pysyncobj's tick would go on as leader and count the leader's log as durable."""
+        """Only record the win. If the role changed here, pysyncobj's tick would treat the leader's log as durable."""
         self.won = True
 
     def _apply_nothing(self) -> bool:
-        """``RaftLog`` applies entries. Returns whether there is something to send."""
+        """Leave applying entries to ``RaftLog``. Returning False tells pysyncobj that there is nothing to send."""
         return False
 
     def _compact_nothing(self) -> None:
-        """``Compaction`` does this."""
+        """Leave log compaction to ``Compaction``."""
 
     def _load_nothing(self, clear_journal: bool) -> None:
-        """``snapshots`` does this."""
+        """Leave loading snapshots to the ``snapshots`` module."""
 
     def _refuse_command(self, command: bytes, callback: Any, command_type: int | None = None) -> None:
-        """Nothing is forwarded, so no request id can be mistaken for another."""
-        raise RuntimeError("pysyncobj takes no commands here: use propose")
+        """Reject commands. Disabling pysyncobj's command forwarding avoids its reuse of request ids."""
+        raise RuntimeError("commands cannot be submitted through pysyncobj; use RaftNode.propose()")
 
 
 for _ours, _theirs in (*STATE.items(), *REPLACED.items()):

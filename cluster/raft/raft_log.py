@@ -1,4 +1,4 @@
-"""The log of one node: which entries it has, how far they are committed, and how far the state machine has applied them."""
+"""A node's Raft log, with its commit index and applied index."""
 
 from __future__ import annotations
 
@@ -15,13 +15,17 @@ logger = logging.getLogger(__name__)
 
 
 class RaftLog(RaftLogFields):
-    """``commit_index`` and ``applied_index`` only grow. Entries are applied once, in order, and only when they are committed.
+    """Applies committed entries to the state machine, in order and exactly once.
+
+    ``commit_index`` and ``applied_index`` never decrease.
 
     Attributes:
-        first: index of the journal's first entry. It stands for everything before it.
-        installing: index of the leader's snapshot that is being written to disk, or 0. Until then the journal does not fit the state.
-        abreast: up to this index the node has had, since it started, everything that a leader knew to be committed; 0: not yet.
-        on_members: called with the index of each committed entry that lists the members.
+        first: the index of the journal's first entry, which also represents all compacted entries before it.
+        installing: the index of the leader's snapshot while it is being written to disk, otherwise 0. During that time
+            the journal is inconsistent with the state machine.
+        caught_up_index: the commit index at which this node first caught up with a leader after starting, or 0 if it
+            has not yet.
+        on_members: called with the index of each committed membership entry.
         on_applied: called after entries were applied.
     """
 
@@ -29,10 +33,10 @@ class RaftLog(RaftLogFields):
         self._runtime = runtime
         self.journal = runtime.journal
         self.first: int = self.journal[0][1]
-        # The disk does not say what is committed beyond the snapshot.
+        # The commit index is not persisted, so only the snapshot is known to be committed at startup.
         self.commit_index = self.applied_index = max(applied_index, self.first)
         self.installing = 0
-        self.abreast = 0
+        self.caught_up_index = 0
         self._applying = False
         self._apply_later = False
         self.on_members: Callable[[int], None]
@@ -40,7 +44,7 @@ class RaftLog(RaftLogFields):
 
     @property
     def last(self) -> tuple[int, int]:
-        """Term and index of the last entry: of two logs, the greater one is more up to date."""
+        """The term and index of the last entry. The log with the greater tuple is more up to date."""
         _, index, term = self.journal[-1]
         return term, index
 
@@ -50,18 +54,18 @@ class RaftLog(RaftLogFields):
 
     @property
     def durable_index(self) -> int:
-        """Up to here the log is on disk, as entries or in a snapshot."""
+        """The index up to which the log is on disk, either in the journal or in a snapshot."""
         durable: int = self.journal.durable_index
         return max(durable, self._runtime.storage.snapshots.index)
 
     def replays(self, index: int) -> bool:
         """See ``ports.ReplicatedLog``."""
-        return not 0 < self.abreast < index
+        return not 0 < self.caught_up_index < index
 
     def apply(self) -> None:
-        """Apply what is committed, in slices, so that a leader with a long log still sends its heartbeats.
+        """Apply committed entries, in slices so that a leader with a long backlog can still send heartbeats.
 
-        The state machine may propose meanwhile. What that commits is applied by the call that is running.
+        The state machine may propose entries during this call. If they are committed, the outer call applies them.
         """
         if self._applying:
             return
@@ -76,7 +80,7 @@ class RaftLog(RaftLogFields):
                     break
                 index = self.applied_index + 1
                 command, _, term = self.journal[index - self.first]
-                # A leader's first entry has one byte, and one that a snapshot replaced has none. The state machine gets neither.
+                # Skip a leader's no-op entry (one byte) and the empty placeholder for a snapshot.
                 if len(command) > 1:
                     if command[0] != RESERVED:
                         self._apply_command(index, term, command)
@@ -94,9 +98,9 @@ class RaftLog(RaftLogFields):
 
     # hazard: poison
     def _apply_command(self, index: int, term: int, command: bytes) -> None:
-        """A command that fails, or that the state machine does not know, stops the node before anything else is applied.
+        """Apply one command, and stop the node if the command fails or the state machine does not recognize it.
 
-        pysyncobj applies it again at every tick, on every node, for ever, or skips it (s16, s17).
+        pysyncobj would either skip the command or retry it forever on every node (hazards s16 and s17).
         """
         try:
             self._runtime.machine.apply(index, term, command)
@@ -109,4 +113,4 @@ class RaftLog(RaftLogFields):
             runtime.stop(str(error))
         else:
             logger.error("raft.apply_failed node=%s index=%d term=%d", runtime.node_id, index, term, exc_info=error)
-            runtime.stop(f"the command at index {index} cannot be applied: {type(error).__name__}: {error}")
+            runtime.stop(f"cannot apply the command at index {index}: {type(error).__name__}: {error}")

@@ -1,4 +1,4 @@
-"""What the parts of one raft node share: its surroundings, and the one way to stop."""
+"""The dependencies shared by the components of a Raft node, and the mechanism for stopping the node."""
 
 from __future__ import annotations
 
@@ -14,11 +14,14 @@ from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)
 
-DISK_FAILED: Final = "the disk of this node failed: {}"
+DISK_FAILED: Final = "disk I/O failed on this node: {}"
 
 
 class Runtime(RuntimeFields):
-    """``stopped`` ends all activity. The node sets the three callbacks; the parts call them."""
+    """Shared context of a node's components.
+
+    All activity ends once ``stopped`` is set. ``RaftNode`` assigns the three callbacks, and the components call them.
+    """
 
     def __init__(self, env: Env, config: RaftConfig, storage: Storage, machine: StateMachine, net: PeerNetwork) -> None:
         self.env = env
@@ -33,9 +36,9 @@ class Runtime(RuntimeFields):
         self.stopped = False
         self.on_stop: Callable[[str], None]
         self.update_role: Callable[[], None]
-        """To be called after anything that may have changed this node's role or whether it may stand for election."""
+        """Must be called after anything that may change this node's role or its eligibility for election."""
         self.arm_timer: Callable[[], None]
-        """To be called when a deadline may have moved closer."""
+        """Must be called when a deadline may have moved earlier."""
 
     def election_timeout(self) -> float:
         """See ``EngineEvents``."""
@@ -53,20 +56,20 @@ class Runtime(RuntimeFields):
         return self.env.call_later(delay_s, self.guard, call, *args)
 
     def guard(self, call: Callable[..., None], *args: Any) -> None:
-        """Run a call from outside, unless the node has stopped. An error stops the node and goes no further."""
+        """Run a callback unless the node has stopped. An exception stops the node and is not propagated."""
         if self.stopped:
             return
         try:
             call(*args)
         except OSError as error:
-            # Term, vote and members are written in the middle of a call, and nothing else in here does I/O.
+            # The only synchronous I/O in these callbacks is saving the term, the vote and the membership.
             self.stop(DISK_FAILED.format(error))
         except Exception as error:
             logger.exception("raft.failed node=%s", self.node_id)
-            self.stop(f"an unexpected error: {type(error).__name__}: {error}")
+            self.stop(f"unexpected error: {type(error).__name__}: {error}")
 
     def stop(self, why: str) -> None:
-        """Take no further part: send nothing, promise nothing. The process is expected to end."""
+        """Stop sending messages, voting and acknowledging entries. The process is expected to exit afterward."""
         if not self.stopped:
             self.stopped = True
             self.on_stop(why)

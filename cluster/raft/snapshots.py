@@ -1,4 +1,4 @@
-"""Snapshots: read at the start, taken to keep the log short, sent to followers that are too far behind, and installed there."""
+"""Loads snapshots at startup, creates them to compact the log, and transfers them to lagging followers."""
 
 from __future__ import annotations
 
@@ -27,53 +27,56 @@ from tenure.cluster.storage import Journal, StorageDamaged
 logger = logging.getLogger(__name__)
 
 STAGGER: Final = 0.5
-SNAPSHOTS_OF_LOG: Final = 2
-"""The log grows by at least this many times the last snapshot before the next one is taken: snapshots stay a small part of the work."""
+LOG_TO_SNAPSHOT_RATIO: Final = 2
+"""The log must grow by this multiple of the snapshot size between snapshots, which limits their share of the work."""
 
 LOADED_SHARE: Final = 1 / 16
-"""This share of ``compact_bytes`` stays in memory. Older entries are read from disk if a follower needs them."""
+"""The fraction of ``compact_bytes`` kept in memory. Older entries are read from disk if a follower needs them."""
 
 DROP_SLICE_ENTRIES: Final = 1 << 14
-"""The log is shortened by at most this many entries at a time. Half a million at once take longer than a heartbeat."""
+"""Maximum entries deleted in one step of compaction. Deleting half a million would take longer than a heartbeat."""
 
 HOLD_FACTOR: Final = 4
-"""The log is kept for followers that receive a snapshot until it has this many times its usual size."""
+"""Entries needed by followers that are receiving a snapshot are kept until the log is this multiple of its
+usual size.
+"""
 
 
 # hazard: startup
 def restore(runtime: Runtime) -> tuple[int, MemberList | None]:
-    """Load the newest snapshot, and keep the log as far as it continues from there.
+    """Load the newest snapshot, and keep the log entries that follow it.
 
-    pysyncobj clears the whole log when the snapshot is newer than the log's first entry. If the process died between writing the one and
-    shortening the other, acknowledged entries are gone (s06). It also ignores a snapshot that it cannot read (s12).
+    pysyncobj clears the whole log if the snapshot is newer than the log's first entry, so a crash between writing the
+    snapshot and compacting the log loses acknowledged entries (hazard s06). It also ignores an unreadable snapshot
+    (hazard s12).
 
     Returns:
-        The index up to which the state is applied, and the members at that index if there was a snapshot.
+        The applied index, and the members at that index if there was a snapshot.
 
     Raises:
-        StorageDamaged: the node must not start.
+        StorageDamaged: the snapshot cannot be loaded, or there is a gap between the snapshot and the log.
     """
     journal, newest = runtime.journal, runtime.storage.snapshots.latest()
     if newest is None:
         if len(journal) and journal[0][1] != 1:
             raise StorageDamaged(
-                "journal", 0, f"it begins at index {journal[0][1]}, and there is no snapshot of the entries before"
+                "journal", 0, f"the log begins at index {journal[0][1]}, but there is no snapshot of earlier entries"
             )
         return 1, None
     index, term, data = newest
     try:
         content = decode_snapshot(data)
         if (content.index, content.term) != (index, term):
-            raise ValueError(f"it names the index {content.index}")
+            raise ValueError(f"the snapshot header has index {content.index} and term {content.term}")
         runtime.machine.restore(content.state)
     except ValueError as error:
         raise StorageDamaged(f"snapshot of index {index}", 0, str(error)) from None
-    _join(journal, index, term)
+    _align_log(journal, index, term)
     return index, MemberList(index, tuple(content.members))
 
 
-def _join(journal: Journal, index: int, term: int) -> None:
-    """Have the log begin with the snapshot's entry, or before it."""
+def _align_log(journal: Journal, index: int, term: int) -> None:
+    """Make the log consistent with the snapshot, so that it contains the snapshot's last entry."""
     first, last = (journal[0][1], journal[-1][1]) if len(journal) else (0, 0)
     if first <= index <= last and journal[index - first][2] == term:
         return
@@ -81,17 +84,21 @@ def _join(journal: Journal, index: int, term: int) -> None:
         journal.reset([(b"", index, term), *journal[:]])
         return
     if first > index:
-        raise StorageDamaged("journal", 0, f"it begins at index {first}, and the snapshot ends at {index}")
+        raise StorageDamaged("journal", 0, f"the log begins at index {first}, but the snapshot ends at {index}")
     logger.warning(
-        "raft.log_replaced first=%d last=%d snapshot=%d the log ends before the snapshot", first, last, index
+        "raft.log_replaced first=%d last=%d snapshot=%d discarding the log because the snapshot supersedes it",
+        first,
+        last,
+        index,
     )
     journal.reset([(b"", index, term)])
 
 
 class SnapshotSender:
-    """Asks a follower how much of the snapshot it has, then sends the rest, a few pieces ahead of its answers.
+    """Sends snapshots to followers in pipelined chunks, starting from the offset that each follower reports.
 
-    Index, term, size and checksum identify a snapshot, so a transfer continues after a lost connection, also under another leader.
+    A snapshot is identified by its index, term, size and checksum, so a transfer can resume after a reconnect, even
+    with a different leader.
     """
 
     def __init__(
@@ -106,12 +113,12 @@ class SnapshotSender:
         self._loading = False
 
     def begin(self, peer: Peer) -> None:
-        """Offer the newest snapshot. While it is read, nothing is sent to this follower; the next heartbeat tries again."""
+        """Start sending the newest snapshot. If it has to be read from disk first, the transfer starts afterward."""
         peer.open = False
         peer.in_flight.clear()
         outgoing = self._outgoing
         if outgoing is None or outgoing.index < self._runtime.storage.snapshots.index:
-            # An older transfer ends here: ``next`` went back before it, so its end would not be believed.
+            # Cancel any older transfer. ``next`` has been rewound, so its final acknowledgment would be ignored.
             peer.transfer = None
             self._load_newest()
             return
@@ -124,10 +131,10 @@ class SnapshotSender:
             outgoing.index,
             len(outgoing.data),
         )
-        self.ask(peer)
+        self.query_progress(peer)
 
     def _load_newest(self) -> None:
-        """Read and check the newest snapshot on a worker thread: it may be large."""
+        """Read and verify the newest snapshot in a worker thread, because it may be large."""
         if self._loading:
             return
         self._loading = True
@@ -144,11 +151,11 @@ class SnapshotSender:
         if isinstance(error, StorageDamaged):
             self._runtime.stop(str(error))
         elif error is not None:
-            # Most likely a newer one replaced it meanwhile.
+            # Most likely, a newer snapshot replaced the file while it was being read.
             logger.warning("raft.snapshot_unread node=%s error=%s", self._runtime.node_id, error)
         elif read[0] is None:
             self._runtime.stop(
-                f"the log begins at index {self._log.first}, and there is no snapshot of the entries before"
+                f"the log begins at index {self._log.first}, but there is no snapshot of earlier entries"
             )
         elif self._engine.role == LEADER:
             self._outgoing = read[0]
@@ -156,15 +163,15 @@ class SnapshotSender:
                 if peer.connected and not peer.open and peer.transfer is None and peer.next <= self._log.first:
                     self.begin(peer)
 
-    def ask(self, peer: Peer) -> None:
-        """Ask how much has arrived."""
+    def query_progress(self, peer: Peer) -> None:
+        """Query how many bytes of the snapshot the follower has received."""
         self._send_piece(peer, b"")
 
     def _send_piece(self, peer: Peer, data: bytes) -> None:
         transfer = peer.transfer
         assert transfer is not None
         snapshot = transfer.snapshot
-        # Each message to a follower has a time of its own, so the answer to the last one can be recognised.
+        # Give each message a unique timestamp, so that the response to the latest one can be identified.
         peer.sent_at = self._stamps.after(peer.sent_at)
         message = m.encode(
             m.PIECE,
@@ -194,13 +201,17 @@ class SnapshotSender:
         size = len(transfer.snapshot.data)
         transfer.had = min(max(have, 0), size)
         if sent >= peer.sent_at or transfer.sent < transfer.had:
-            # The follower has seen everything that was sent: what it lacks was not taken. Or it had more from an earlier connection.
+            # Continue from the follower's offset. Either it has processed all chunks and dropped some, or it already
+            # received more over an earlier connection.
             transfer.sent = transfer.had
         while transfer.sent < size and transfer.sent - transfer.had < PIECES_IN_FLIGHT_MAX * PIECE_BYTES:
             self._send_piece(peer, transfer.snapshot.data[transfer.sent : transfer.sent + PIECE_BYTES])
 
     def needed_after(self) -> int:
-        """Followers still need the entries after this index. Without them, the receiver of a snapshot would need the next one as well."""
+        """Return the index after which entries must be kept for followers that are receiving a snapshot.
+
+        Without those entries, such a follower would immediately need another snapshot.
+        """
         needed = self._log.applied_index
         if self._runtime.journal.size_bytes < HOLD_FACTOR * self._runtime.config.compact_bytes:
             for peer in self._members.followers:
@@ -218,18 +229,19 @@ class SnapshotSender:
             self._outgoing = None
 
     def stop(self) -> None:
-        """This node does not lead: the next leader sends its own snapshot. This one would take memory and hold the log back."""
+        """Cancel all transfers after losing leadership, because they use memory and block log compaction."""
         self._outgoing = None
         for peer in self._members.peers.values():
             peer.transfer = None
 
 
 class Compaction(CompactionFields):
-    """Saves a snapshot when the log has grown enough, then deletes what it covers, except for a tail.
+    """Saves a snapshot when the log has grown enough, then deletes the entries that the snapshot covers.
 
-    The tail spares followers that are slightly behind a whole snapshot.
+    The most recent entries (the tail) are kept, so that slightly lagging followers do not need a full snapshot.
 
-    ``snapshot_s``: how long the last snapshot took; 0 before the first.
+    Attributes:
+        snapshot_s: how many seconds the last snapshot took, or 0 if there has been none.
     """
 
     def __init__(self, runtime: Runtime, log: RaftLog, members: Members, sender: SnapshotSender) -> None:
@@ -242,7 +254,8 @@ class Compaction(CompactionFields):
         self._started = 0.0
         self.snapshot_s = 0.0
         config = runtime.config
-        # All logs grow alike, and a snapshot delays a node. A majority must not be delayed at the same moment.
+        # Stagger the threshold per node. All logs grow at the same rate and a snapshot slows a node down, so a majority
+        # would otherwise be slow at the same time.
         rank = config.members.index(config.node_id) / len(config.members)
         self._stagger = 1.0 + rank * STAGGER
         self._compact_at = int(config.compact_bytes * self._stagger)
@@ -251,14 +264,14 @@ class Compaction(CompactionFields):
 
     def compact_if_due(self) -> None:
         if self._journal.loaded_bytes > self._loaded_max and not self._log.installing:
-            # A little more than necessary, so that this is rare.
+            # Unload slightly more than necessary, so that this does not run after every entry.
             self._journal.unload(self._log.applied_index, int(self._loaded_max * 0.9), MEMBERS_PREFIX)
         if self._journal.size_bytes < self._compact_at or self._saving or self._log.installing or self._runtime.stopped:
             return
-        # A snapshot of a state that has grown as fast as the log would save nothing.
-        worthwhile = SNAPSHOTS_OF_LOG * self._runtime.machine.estimated_bytes()
+        # A snapshot saves no space if the state has grown as fast as the log.
+        worthwhile = LOG_TO_SNAPSHOT_RATIO * self._runtime.machine.estimated_bytes()
         self._compact_at = max(self._compact_at, int(worthwhile * self._stagger))
-        # A node that has not joined does not know the members that a snapshot must name.
+        # A snapshot must include the member list, which a node only knows after it has joined.
         if self._journal.size_bytes >= self._compact_at and self._members.joined:
             self.compact()
 
@@ -274,7 +287,7 @@ class Compaction(CompactionFields):
 
         def encode() -> None:
             data = encode_snapshot(index, term, names, frozen())
-            # A file takes it block by block, so it is never in memory twice.
+            # On disk, the snapshot is written block by block, which avoids a second copy in memory.
             made.append(data if self._journal.on_disk else data[:])
 
         self._runtime.env.on_work_thread(encode, partial(self._runtime.guard, self._encoded, index, term, made))
@@ -288,7 +301,7 @@ class Compaction(CompactionFields):
 
     def _saved(self, index: int, error: BaseException | None) -> None:
         if error is not None:
-            # The log stays whole. The next attempt is made when it has grown by as much again.
+            # Keep the whole log, and retry after it has grown by another compaction interval.
             logger.error("raft.snapshot.failed node=%s index=%d error=%s", self._runtime.node_id, index, error)
             self._compacted()
             return
@@ -301,14 +314,15 @@ class Compaction(CompactionFields):
     def _compacted(self) -> None:
         self._saving = False
         config = self._runtime.config
-        growth = max(config.compact_bytes - config.tail_bytes, SNAPSHOTS_OF_LOG * self._snapshot_bytes)
+        growth = max(config.compact_bytes - config.tail_bytes, LOG_TO_SNAPSHOT_RATIO * self._snapshot_bytes)
         self._compact_at = self._journal.size_bytes + growth
 
     def _drop_head(self, index: int, through: int) -> None:
-        """Delete what the snapshot at ``index`` covers, except for the tail and for what follows ``through``.
+        """Delete the entries covered by the snapshot at ``index``, except for the tail and those after ``through``.
 
-        The entry before what is kept stays, for comparisons. Entries are deleted in slices, so that a leader with a long log still sends
-        its heartbeats. After each slice the log continues from the snapshot.
+        The entry just before the retained ones also stays, for the consistency check of appends. Deletion happens in
+        slices, so that a leader with a long log can still send heartbeats. The log is consistent with the snapshot
+        after each slice.
         """
         if not self._log.installing:
             journal, log = self._journal, self._log
@@ -327,7 +341,7 @@ class Compaction(CompactionFields):
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """The snapshot that a piece belongs to."""
+    """Identifies the snapshot that a chunk belongs to."""
 
     index: int
     term: int
@@ -336,10 +350,11 @@ class Identity:
 
 
 class SnapshotReceiver(SnapshotReceiverFields):
-    """Installs the leader's snapshot: it becomes the state, then durable, then the log is fitted to it, and only then it is acknowledged.
+    """Receives and installs the leader's snapshot.
 
-    After a crash before it is durable, the old snapshot and the old log still fit together. While it is written, no entries are taken,
-    and heartbeats are answered.
+    The snapshot is loaded into the state machine and written to disk. Only then is the log trimmed and the snapshot
+    acknowledged, so a crash before that leaves the old snapshot and the old log intact. During the write, the follower
+    responds to heartbeats but accepts no entries.
     """
 
     def __init__(
@@ -357,11 +372,11 @@ class SnapshotReceiver(SnapshotReceiverFields):
     def on_piece(self, peer: Peer, message: list[Any]) -> None:
         _, term, sent, commit, index, index_term, size, crc, offset, data = message
         follower, log = self._follower, self._log
-        if not follower.hear_leader(peer, term, sent):
+        if not follower.accept_leader(peer, term, sent):
             return
-        # A piece shows nothing about this log.
+        # A chunk does not prove that any more of this log matches the leader's.
         follower.learn_commit(commit, log.commit_index)
-        if self._is_superfluous(index):
+        if self._is_obsolete(index):
             follower.answer(peer, sent, min(index, log.durable_index), True)
             return
         if log.installing or size > SNAPSHOT_MAX_BYTES:
@@ -374,7 +389,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
             self._runtime.send(peer.id, answer)
             return
         if not self._has_space(identity):
-            # The leader keeps asking, and each message tries again.
+            # The leader keeps querying the progress, and each query checks the free space again.
             follower.answer(peer, sent, 0, True)
             return
         arrived, self._arrived, self._incoming = bytes(self._arrived), bytearray(), None
@@ -382,9 +397,9 @@ class SnapshotReceiver(SnapshotReceiverFields):
 
     # hazard: snapseq
     def _collect(self, identity: Identity, offset: int, data: bytes) -> None:
-        """Take a piece only where it belongs: the same snapshot, the next offset.
+        """Accept a chunk only if it has the next expected offset. A chunk of another snapshot restarts the transfer.
 
-        pysyncobj's pieces have no offset, and after a quick reconnect a transfer continues in the middle (s05).
+        pysyncobj's chunks have no offset, so after a quick reconnect it can assemble a corrupt snapshot (hazard s05).
         """
         if self._incoming != identity:
             self._incoming, self._arrived = identity, bytearray()
@@ -392,13 +407,13 @@ class SnapshotReceiver(SnapshotReceiverFields):
             self._arrived += data
 
     # hazard: snapkeep
-    def _is_superfluous(self, index: int) -> bool:
-        """A snapshot never moves this node back."""
+    def _is_obsolete(self, index: int) -> bool:
+        """Return whether a snapshot at ``index`` is already covered by committed entries and must not be installed."""
         return index <= self._log.commit_index
 
-    def drop_superfluous(self) -> None:
-        """Another leader still had the entries: the rest of the snapshot will not come, or not be taken."""
-        if self._incoming is not None and self._is_superfluous(self._incoming.index):
+    def drop_obsolete(self) -> None:
+        """Discard a partly received snapshot if this node has caught up from another leader's log instead."""
+        if self._incoming is not None and self._is_obsolete(self._incoming.index):
             self._arrived, self._incoming = bytearray(), None
 
     def _has_space(self, identity: Identity) -> bool:
@@ -407,7 +422,8 @@ class SnapshotReceiver(SnapshotReceiverFields):
         if self._waits_for_space != identity:
             self._waits_for_space = identity
             logger.error(
-                "raft.snapshot_waits node=%s index=%d bytes=%d hint=the disk needs space for it and for a segment of the journal",
+                "raft.snapshot_waits node=%s index=%d bytes=%d "
+                "hint=free enough disk space for the snapshot and one journal segment",
                 self._runtime.node_id,
                 identity.index,
                 identity.size,
@@ -431,23 +447,23 @@ class SnapshotReceiver(SnapshotReceiverFields):
 
     # hazard: failstop
     def _load(self, identity: Identity, data: bytes) -> bool:
-        """A snapshot that cannot be loaded stops the node. It is never acknowledged.
+        """Load a received snapshot into the state machine, and return whether that succeeded.
 
-        pysyncobj logs the error and acknowledges its own last index (s05).
-
-        Returns:
-            Whether the snapshot is now the state.
+        After a checksum mismatch the leader sends the snapshot again. Any other failure stops the node. pysyncobj would
+        log the error and acknowledge its own last index (hazard s05).
         """
         if zlib.crc32(data) != identity.crc:
             logger.error(
-                "raft.snapshot_damaged node=%s index=%d it will be sent again", self._runtime.node_id, identity.index
+                "raft.snapshot_damaged node=%s index=%d checksum mismatch; the leader will send the snapshot again",
+                self._runtime.node_id,
+                identity.index,
             )
             return False
         try:
             content = decode_snapshot(data)
             self._runtime.machine.restore(content.state)
         except ValueError as error:
-            self._runtime.stop(f"the leader's snapshot of index {identity.index} cannot be loaded: {error}")
+            self._runtime.stop(f"cannot load the Raft leader's snapshot at index {identity.index}: {error}")
             return False
         self._members.from_snapshot = MemberList(content.index, tuple(content.members))
         return True
@@ -455,13 +471,13 @@ class SnapshotReceiver(SnapshotReceiverFields):
     def _saved(
         self, identity: Identity, peer: Peer, connected_at: float, term: int, sent: float, error: BaseException | None
     ) -> None:
-        """The snapshot is durable: fit the log, make that durable, acknowledge."""
+        """Once the snapshot is durable, trim the log, sync it and acknowledge the snapshot."""
         log = self._log
         log.installing = 0
         if error is not None:
-            self._runtime.stop(f"the snapshot of index {identity.index} cannot be written: {error}")
+            self._runtime.stop(f"cannot write the snapshot at index {identity.index}: {error}")
             return
-        self._fit_log(identity.index, identity.term)
+        self._trim_log(identity.index, identity.term)
         log.first = self._runtime.journal[0][1]
         self._members.replaced()
         if connected_at == peer.connected_at and term == self._engine.term and self._engine.leader is peer.node:
@@ -470,10 +486,10 @@ class SnapshotReceiver(SnapshotReceiverFields):
         self._runtime.update_role()
 
     # hazard: snapkeep
-    def _fit_log(self, index: int, term: int) -> None:
-        """Keep the entries after the snapshot that agree with it.
+    def _trim_log(self, index: int, term: int) -> None:
+        """Trim the log up to the snapshot, and keep the later entries if they are consistent with it.
 
-        pysyncobj clears the whole log for every snapshot, acknowledged entries included (s04).
+        pysyncobj clears the whole log for every snapshot, including acknowledged entries (hazard s04).
         """
         journal, first = self._runtime.journal, self._log.first
         if first <= index <= journal[-1][1] and journal[index - first][2] == term:

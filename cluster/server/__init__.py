@@ -1,4 +1,4 @@
-"""The raft leader's service: what time it is, what is proposed, who waits, who asks.
+"""The server side of a node: handles client requests, batches them into log entries and keeps cluster time.
 
-Knows: clients, batches, the lease table, cluster time. Must not know: how the log is replicated or stored.
+It uses the log only through ``ports.ReplicatedLog``, so it does not depend on how the log is replicated or stored.
 """

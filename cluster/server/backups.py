@@ -1,4 +1,4 @@
-"""A backup of this node's state, made for an operator and sent in pieces."""
+"""Creates a backup of this node's state at an operator's request, and serves it in chunks."""
 
 from __future__ import annotations
 
@@ -16,21 +16,20 @@ from tenure.core.runtime.env import Timer
 logger = logging.getLogger(__name__)
 
 KEPT_S: Final = 10.0
-"""A backup is dropped if nobody has fetched a piece for this long."""
+"""A backup is discarded if no chunk has been fetched for this long."""
 
 IDLE_S: Final = 1.0
-"""After this long another backup may replace it."""
+"""A new backup may replace the current one if no chunk has been fetched for this long."""
 
 Reply = Callable[[bytes], None]
 
 
 class Backups:
-    """At most one at a time, since a backup takes as much memory as the state.
+    """Serves one backup at a time, because a backup needs as much memory as the state itself.
 
     Args:
-        freeze: copies the state. The copy gives its bytes when it is called, on any thread.
-        describe: the log's status: node id, applied index, term, members, ``has_quorum``, and whether the state is
-            ``abreast`` of the log. It also has ``last_write_ms``, as ``restores.last_write_ms`` estimates it.
+        freeze: copies the state and returns a function that serializes the copy. That function can run in any thread.
+        describe: returns ``RaftNode.status()`` plus ``last_write_ms``, as estimated by ``restores.last_write_ms``.
     """
 
     def __init__(
@@ -46,7 +45,7 @@ class Backups:
         self._waiting: Reply | None = None
 
     def get(self, backup_id: bytes, offset: int, reply: Reply) -> None:
-        """Send a piece of the backup with this id. If there is none, make a new one and send its first piece."""
+        """Send a chunk of the backup with this id. If it does not exist, create one and send its first chunk."""
         if backup_id and backup_id == self._id and self._data is not None:
             reply(self._piece(offset))
         elif self._waiting is not None or (self._id and self._env.clock() - self._fetched_at < IDLE_S):
@@ -57,17 +56,23 @@ class Backups:
     def _make(self, reply: Reply) -> None:
         status = self._describe()
         if not status["abreast"]:
-            # Some leases, and the longest lease time, may be in its log only.
-            text = f"node {status['node_id']} does not know yet which entries of its log are committed, so its state may be old"
-            hint = "name another node; if none gives a backup, stop this one and use 'recover' on its data directory"
+            # The state may be missing leases, and the longest lease time, that are so far only in the log.
+            text = (
+                f"node {status['node_id']} does not know yet which of its log entries are committed, "
+                "so its state may be out of date"
+            )
+            hint = (
+                "try another node; if no node can provide a backup, "
+                "stop this one and run 'recover' on its data directory"
+            )
             reply(replies.refused(text, hint, again=True))
             return
-        # Also stops the timer that would drop the new backup.
+        # This also cancels the old backup's timer, which would otherwise discard the new one.
         self._forget()
         frozen = self._freeze()
         self._id = backup_id = self._env.entropy(ID_BYTES)
         self._data, self._waiting = None, reply
-        # The status also lists nodes that are joining or leaving.
+        # Exclude nodes that are joining or leaving.
         members = tuple(
             sorted(
                 str(member["node_id"])
@@ -94,7 +99,7 @@ class Backups:
 
         made_ms = int(self._env.wall() * 1000)
         if not status["has_quorum"]:
-            # The others may have continued without this node.
+            # The other nodes may have accepted newer writes, so date the backup by this node's last write.
             made_ms = min(made_ms, status["last_write_ms"])
         self._env.on_work_thread(work, lambda error: self._made(made, error))
 
@@ -129,7 +134,7 @@ class Backups:
         self._timer = None
 
     def close(self) -> None:
-        """Refuse whoever still waits for a backup."""
+        """Discard the backup, and send CLOSING to a client that is still waiting for it."""
         reply, self._waiting = self._waiting, None
         self._forget()
         if reply is not None:

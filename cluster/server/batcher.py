@@ -1,4 +1,4 @@
-"""Proposes operations to the log in batches, one batch at a time. Operations that arrive meanwhile form the next batch."""
+"""Proposes operations to the log in batches. Operations that arrive while a batch is in flight form the next one."""
 
 from __future__ import annotations
 
@@ -12,22 +12,22 @@ from tenure.cluster.platform.ports import Env, ReplicatedLog
 from tenure.cluster.protocol.limits import BATCH_MAX_BYTES, BATCH_MAX_OPS, FIRST_FORMAT_LEVEL, REQUESTS_QUEUED_MAX
 
 _HEADER = struct.Struct("<BBHIQq")
-# Time for all other work that is done in slices, in each turn of the event loop.
+# The time budget per event loop iteration for work that is split into slices.
 SLICE_S: Final = 0.004
-# If applying a batch takes longer than this, the next ones are small.
-LONG_S: Final = 0.03
+# If a batch takes longer than this to apply, the following batches are limited to SMALL_BATCH_OPS.
+SLOW_BATCH_S: Final = 0.03
 SMALL_BATCH_OPS: Final = BATCH_MAX_OPS // 20
 
 Answered = Callable[[bytes], None]
 
 
 def batch_of(operation: bytes, epoch: int, stamp_ms: int) -> bytes:
-    """A batch of one operation that every release can read."""
+    """Encode a batch with a single operation at the first format level, which every version can read."""
     return _HEADER.pack(FIRST_FORMAT_LEVEL, 0, 0, 1, epoch, stamp_ms) + operation
 
 
 def header_of(batch: bytes) -> tuple[int, int, int]:
-    """(format level, epoch, stamp) of a batch; (0, 0, 0) if it has no header."""
+    """Return a batch's format level, epoch and timestamp, or (0, 0, 0) if it is too short to have a header."""
     if len(batch) < _HEADER.size:
         return 0, 0, 0
     fields = _HEADER.unpack_from(batch)
@@ -35,13 +35,14 @@ def header_of(batch: bytes) -> tuple[int, int, int]:
 
 
 class Batcher(BatcherFields):
-    """Collects operations, stamps and proposes them as a batch, and hands out the replies.
+    """Collects operations, proposes them as a timestamped batch, and dispatches the replies.
 
     Attributes:
-        deliver: called with a connection's number and the reply frames for it. Replies to operations of ``submit`` go to their callbacks.
+        deliver: called with a connection number and the reply frames for that connection. Replies to operations queued
+            with ``submit`` go to their callbacks instead.
 
     Args:
-        refusal: makes the reply to operations that could not be proposed because this node no longer leads.
+        refusal: builds the reply for operations that cannot be proposed because this node is no longer the leader.
     """
 
     deliver: Callable[[int, bytes], None]
@@ -52,16 +53,16 @@ class Batcher(BatcherFields):
         self._stamp = stamp
         self._refusal = refusal
         self.queue = RequestQueue(FIRST_FORMAT_LEVEL, BATCH_MAX_OPS, BATCH_MAX_BYTES, REQUESTS_QUEUED_MAX)
-        self._flying: Batch | None = None
+        self._in_flight: Batch | None = None
         self._index = 0
         self._term = 0
         self._scheduled = False
-        self._alone = False
+        self._last_batch_was_single = False
         self._tickets: dict[int, Answered] = {}
         self._next_ticket = 1
-        self._afterwards: list[Callable[[], None]] = []
+        self._waiting_callbacks: list[Callable[[], None]] = []
         self._due: deque[Callable[[], None]] = deque()
-        self._handing_out = False
+        self._dispatching = False
 
     @property
     def serving(self) -> bool:
@@ -69,27 +70,30 @@ class Batcher(BatcherFields):
 
     @property
     def idle(self) -> bool:
-        """Whether no operation is queued or under way."""
-        return self._flying is None and not self.queue.queued and not self._handing_out
+        """Whether no operation is queued or in flight."""
+        return self._in_flight is None and not self.queue.queued and not self._dispatching
 
     def open(self, epoch: int) -> None:
-        """Accept requests that name this epoch."""
+        """Start accepting requests for this epoch."""
         self.queue.epoch = epoch
         self.kick()
 
     def submit(self, operation: bytes, answered: Answered) -> None:
-        """Queue one operation. ``answered`` gets the reply, or the refusal of ``close``, after this method has returned."""
+        """Queue one operation. ``answered`` is called later with its reply, or with the rejection from ``close``."""
         self.queue.add(operation, self._ticket(answered))
         self.kick()
 
     def submit_next(self, make: Callable[[], bytes], answered: Answered) -> None:
-        """Propose ``make()`` between two batches, ahead of the queue. So it is applied to the very table that ``make`` has seen."""
+        """Propose the operation returned by ``make()`` in a batch of its own, ahead of the queue.
+
+        ``make`` runs between two batches, so the operation is applied to exactly the table state that ``make`` saw.
+        """
 
         def between_batches() -> None:
             if not self.serving:
                 answered(self._refusal())
-            elif self._flying is not None:
-                self._afterwards.append(soon)
+            elif self._in_flight is not None:
+                self._waiting_callbacks.append(soon)
             else:
                 alone = RequestQueue(self.queue.level, 1, BATCH_MAX_BYTES, REQUESTS_QUEUED_MAX)
                 alone.epoch = self.queue.epoch
@@ -97,7 +101,7 @@ class Batcher(BatcherFields):
                 self._propose(alone)
 
         def soon() -> None:
-            # Not while a batch is being applied. This comes before the next one is sealed.
+            # Defer the call until the current batch has been applied. It still runs before the next batch is sealed.
             self._env.call_soon(between_batches)
 
         soon()
@@ -107,27 +111,28 @@ class Batcher(BatcherFields):
         self._tickets[self._next_ticket - 1] = answered
         return self._next_ticket - 1
 
-    def after_flight(self, then: Callable[[], None]) -> bool:
-        """Call ``then`` after all replies of the present batch have been handed out, or of the next one; at once if there is none.
+    def after_batch(self, then: Callable[[], None]) -> bool:
+        """Call ``then`` after the replies to the current or next batch were dispatched, or immediately if idle.
 
-        Returns False, and never calls ``then``, if REQUESTS_QUEUED_MAX calls wait already.
+        Returns False without calling ``then`` if REQUESTS_QUEUED_MAX callbacks are already waiting.
         """
         if self.idle:
             then()
-        elif len(self._afterwards) + len(self._due) >= REQUESTS_QUEUED_MAX:
+        elif len(self._waiting_callbacks) + len(self._due) >= REQUESTS_QUEUED_MAX:
             return False
         else:
-            self._afterwards.append(then)
+            self._waiting_callbacks.append(then)
         return True
 
-    def kick(self, *, at_once: bool = False) -> None:
-        """Schedule a batch for the end of this turn of the event loop, so that all operations of this turn share it.
+    def kick(self, *, immediately: bool = False) -> None:
+        """Schedule a batch for the end of this event loop iteration, so that it includes all of its operations.
 
         Args:
-            at_once: propose it now if the last batch had only one operation. Then probably no other one comes in this turn.
+            immediately: propose the batch right away if the previous one had a single operation, because more
+                operations are then unlikely to arrive in this iteration.
         """
-        if self._flying is None and not self._scheduled and self.queue.queued and self.queue.epoch:
-            if at_once and self._alone:
+        if self._in_flight is None and not self._scheduled and self.queue.queued and self.queue.epoch:
+            if immediately and self._last_batch_was_single:
                 self._seal()
             else:
                 self._scheduled = True
@@ -135,81 +140,86 @@ class Batcher(BatcherFields):
 
     def _seal(self) -> None:
         self._scheduled = False
-        if self._flying is None and self.queue.epoch:
+        if self._in_flight is None and self.queue.epoch:
             self._propose(self.queue)
 
     def _propose(self, queue: RequestQueue) -> None:
         sealed = queue.seal(self._stamp())
         if sealed is None:
-            # The connections of all queued operations are gone.
-            self._go_on()
+            # All queued operations were dropped because their connections closed.
+            self._release_callbacks()
             return
-        # Before proposing: a raft group of one node applies the batch at once. An epoch has the number of its leader's term.
-        self._flying, self._index, self._term = sealed, 0, self.queue.epoch
-        self._alone = sealed.count == 1
+        # Set this before proposing, because a single-node group may apply the batch during the call. The epoch number
+        # is the leader's term.
+        self._in_flight, self._index, self._term = sealed, 0, self.queue.epoch
+        self._last_batch_was_single = sealed.count == 1
         index = self._log.propose(sealed.batch)
         if index is None:
-            self._flying = None
-            self._hand_out(sealed.refuse(self._refusal()))
-        elif self._flying is sealed:
+            self._in_flight = None
+            self._dispatch_replies(sealed.refuse(self._refusal()))
+        elif self._in_flight is sealed:
             self._index = index
 
     def applied(self, index: int, term: int, replies: bytes, took_s: float) -> None:
-        """A batch was applied. If it is the present one, hand out its replies and prepare the next."""
-        sealed = self._flying
+        """Handle an applied batch. If it is the one in flight, dispatch its replies and schedule the next."""
+        sealed = self._in_flight
         if sealed is None or term != self._term or (self._index and index != self._index):
             return
-        self._flying = None
-        self._pace(sealed.count, took_s)
-        self._hand_out(sealed.route(replies))
+        self._in_flight = None
+        self._adjust_batch_size(sealed.count, took_s)
+        self._dispatch_replies(sealed.route(replies))
         self.kick()
 
-    def _pace(self, count: int, took_s: float) -> None:
-        """Adapt the size of batches: some operations cost a hundred times more than others, and every node stands still for a batch.
+    def _adjust_batch_size(self, count: int, took_s: float) -> None:
+        """Adjust the maximum batch size to how long the last batch took to apply.
 
-        Batches grow again only after a full one was quick.
+        Some operations cost a hundred times more than others, and applying a batch blocks the event loop on every node.
+        The limit only grows again after a full batch was applied quickly.
         """
         ops = self.queue.max_ops
-        if took_s > LONG_S:
+        if took_s > SLOW_BATCH_S:
             self.queue.max_ops = SMALL_BATCH_OPS
-        elif count == ops < BATCH_MAX_OPS and took_s < LONG_S / 2:
+        elif count == ops < BATCH_MAX_OPS and took_s < SLOW_BATCH_S / 2:
             self.queue.max_ops = min(2 * ops, BATCH_MAX_OPS)
 
-    def close(self, queued: bytes, flying: bytes) -> None:
-        """Stop serving. Queued operations get the first reply: they did not happen. Those under way get the second: they may happen."""
+    def close(self, queued: bytes, in_flight: bytes) -> None:
+        """Stop serving, and send the first reply to queued operations and the second to those in flight.
+
+        Queued operations were definitely not applied, while those in flight may still be.
+        """
         self.queue.epoch = 0
-        sealed, self._flying = self._flying, None
+        sealed, self._in_flight = self._in_flight, None
         if sealed is not None:
-            self._hand_out(sealed.refuse(flying))
+            self._dispatch_replies(sealed.refuse(in_flight))
         waiting = self.queue.take_all()
         if waiting is not None:
-            self._hand_out(waiting.refuse(queued))
-        self._go_on()
+            self._dispatch_replies(waiting.refuse(queued))
+        self._release_callbacks()
         while self._due:
             self._due.popleft()()
 
-    def _hand_out(self, routed: tuple[list[tuple[int, bytes]], list[tuple[int, bytes]]]) -> None:
+    def _dispatch_replies(self, routed: tuple[list[tuple[int, bytes]], list[tuple[int, bytes]]]) -> None:
         frames, answers = routed
         deliver = self.deliver
-        self._handing_out = True
+        self._dispatching = True
         try:
             for conn_id, data in frames:
                 deliver(conn_id, data)
             for ticket, answer in answers:
                 self._tickets.pop(ticket)(answer)
         finally:
-            self._handing_out = False
-        self._go_on()
+            self._dispatching = False
+        self._release_callbacks()
 
-    def _go_on(self) -> None:
-        """Start the calls that waited for this batch."""
+    def _release_callbacks(self) -> None:
+        """Start running the callbacks that were waiting for this batch."""
         waiting = bool(self._due)
-        self._due.extend(self._afterwards)
-        self._afterwards.clear()
+        self._due.extend(self._waiting_callbacks)
+        self._waiting_callbacks.clear()
         if not waiting:
-            self._work_off()
+            self._run_callbacks()
 
-    def _work_off(self) -> None:
+    def _run_callbacks(self) -> None:
         until = self._env.clock() + SLICE_S
         try:
             while self._due:
@@ -217,6 +227,6 @@ class Batcher(BatcherFields):
                 if self._env.clock() >= until:
                     break
         finally:
-            # Even after an unexpected error in one of them.
+            # Keep going even if a callback raised an exception.
             if self._due:
-                self._env.call_soon(self._work_off)
+                self._env.call_soon(self._run_callbacks)

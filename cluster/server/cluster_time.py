@@ -1,4 +1,4 @@
-"""Cluster time: the stamp of each batch. It never runs faster than real time (docs/architecture.md, Time)."""
+"""Cluster time, which timestamps each batch and never runs faster than real time (see docs/architecture.md)."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from tenure.cluster._wire import ClusterClockFields
 
 
 class ClusterClock(ClusterClockFields):
-    """Stamps batches while this node is the raft leader.
+    """Provides the timestamps for batches while this node is the Raft leader.
 
-    After its own epoch entry a leader stamps with ``T_B + (now - a)``. ``B`` is the last accepted batch before that entry, and ``a`` is
-    when this node applied ``B``. A batch is stamped before it is applied, so ``a`` is not too early, and cluster time cannot run ahead.
-    The base stays for the whole epoch: to renew it would lose the commit delay each time.
+    After its epoch entry, a leader uses the timestamp ``T_B + (now - a)``, where ``T_B`` is the timestamp of the last
+    accepted batch before that entry and ``a`` is when this node applied that batch. A batch is always timestamped
+    before it is applied, so cluster time cannot run ahead of real time. The base stays fixed for the whole epoch,
+    because each update would make cluster time fall behind by one commit latency.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -24,32 +25,32 @@ class ClusterClock(ClusterClockFields):
         self.leading = False
 
     def applied(self, time_ms: int) -> None:
-        """Cluster time is now ``time_ms``: a batch was accepted and applied, or a snapshot loaded. Not for epoch entries."""
+        """Record the cluster time after applying a batch or loading a snapshot. Not called for epoch entries."""
         self._last_ms = time_ms
         self._last_at = self._clock()
 
     def idle_s(self) -> float:
-        """Seconds since the last accepted batch was applied, or a snapshot loaded."""
+        """Return the seconds since the last accepted batch was applied or a snapshot was loaded."""
         return self._clock() - self._last_at
 
     def begin(self) -> None:
-        """This node has applied its own epoch entry and leads."""
+        """Fix the base for a new epoch, after this node has applied its own epoch entry."""
         self._base_ms = self._last_ms
         self._base_at = self._last_at
         self.leading = True
 
     def end(self) -> None:
-        """This node no longer leads."""
+        """Record that this node is no longer the leader."""
         self.leading = False
 
     def stamp(self) -> int:
-        """The present cluster time in milliseconds. Only while leading."""
+        """Return the current cluster time in milliseconds. Only valid on the leader."""
         return self._base_ms + int((self._clock() - self._base_at) * 1000.0)
 
     def reached(self) -> int:
-        """An estimate for people. A follower learns the time only from batches."""
+        """Estimate the current cluster time for display. A follower extrapolates from the last batch."""
         return self.stamp() if self.leading else self._last_ms + int(self.idle_s() * 1000.0)
 
     def delay_s(self, time_ms: int) -> float:
-        """Seconds until cluster time reaches ``time_ms``; 0 or less if it has."""
+        """Return the seconds until cluster time reaches ``time_ms``, or 0 or less if it already has."""
         return (time_ms - self._base_ms) / 1000.0 - (self._clock() - self._base_at)

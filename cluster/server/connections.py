@@ -1,7 +1,7 @@
-"""The connections of clients: one per client, and fair turns for their requests.
+"""Client connections, one per client, and fair scheduling of their requests.
 
-Frames on the hot path go straight into the batcher's queue. All other frames are answered one by one, in time slices: a thousand clients
-that ask at once must not keep the raft leader from its peers a thousand times as long.
+Frames on the fast path go directly into the batcher's queue. All other frames are handled one by one in time slices, so
+that a burst from many clients cannot keep the Raft leader from communicating with its peers.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tenure.cluster.platform.ports import Connection, Env
 from tenure.cluster.protocol.limits import CLIENTS_INPUT_MAX_BYTES, FRAME_MAX_BYTES, INPUT_BUFFER_MAX_BYTES
 from tenure.cluster.server.batcher import SLICE_S, Batcher
 
-# Memory for each frame that waits for its turn, in addition to its bytes.
+# Memory overhead of a queued frame, in addition to its payload.
 FRAME_COST_BYTES: Final = 64
 
 logger = logging.getLogger(__name__)
@@ -29,27 +29,27 @@ _numbers = count(1)
 
 
 class FairQueue:
-    """Serves clients round robin, one request each, for at most ``SLICE_S`` in each turn of the event loop."""
+    """Serves clients round-robin, one request each, for at most ``SLICE_S`` per event loop iteration."""
 
     def __init__(self, env: Env) -> None:
         self._env = env
-        self._line: deque[ClientConnection] = deque()
+        self._queue: deque[ClientConnection] = deque()
         self._until = 0.0
         self._scheduled = False
 
     def serve(self, client: ClientConnection) -> None:
-        """Serve a client that has requests: now if there is time left and nobody waits, in a later turn otherwise."""
+        """Serve a client's requests now if no other client is waiting and the slice has time left, else queue it."""
         if client.queued:
             return
         fresh = not self._scheduled
         if fresh:
             self._start_slice()
-        while not self._line and (fresh or self._env.clock() < self._until):
+        while not self._queue and (fresh or self._env.clock() < self._until):
             fresh = False
             if not client.step():
                 return
         client.queued = True
-        self._line.append(client)
+        self._queue.append(client)
 
     def _start_slice(self) -> None:
         self._scheduled = True
@@ -58,30 +58,30 @@ class FairQueue:
 
     def _next_turn(self) -> None:
         self._scheduled = False
-        line = self._line
-        if not line:
+        queue = self._queue
+        if not queue:
             return
         self._start_slice()
-        while line:
-            client = line.popleft()
-            # Before the step: a client whose request raises an error must not be left out forever.
+        while queue:
+            client = queue.popleft()
+            # Clear the flag first, so that the client can be queued again if its request raises an exception.
             client.queued = False
             if client.step():
                 client.queued = True
-                line.append(client)
+                queue.append(client)
             if self._env.clock() >= self._until:
                 return
 
 
 class ClientConnection(ClientConnectionFields):
-    """One client.
+    """The connection to one client.
 
     Attributes:
-        number: names the connection in the batcher's queue.
-        heard_rid: the last frame that was read outside the hot path: a ping, a wait, a control request.
-        opened: sessions of the cluster that were opened over this connection; some may have ended.
-        opening: how many more are being opened.
-        queued: whether it waits in the ``FairQueue``, which keeps this.
+        number: identifies the connection in the batcher's queue.
+        heard_rid: the request id of the last frame handled outside the fast path, such as a ping or a wait.
+        opened: the sessions opened over this connection, some of which may have ended.
+        opening: the number of sessions that are still being opened.
+        queued: whether the client is in the ``FairQueue``, which maintains this flag.
     """
 
     def __init__(self, connections: ClientConnections, connection: Connection) -> None:
@@ -101,12 +101,12 @@ class ClientConnection(ClientConnectionFields):
 
     def received(self, data: bytes) -> None:
         if self._frames or self._unread:
-            # Later frames must not use the hot path to overtake those that wait for their turn.
+            # Buffer the data, because later frames must not use the fast path to overtake queued ones.
             self._unread.append(data)
             self._unread_bytes += len(data)
             if self._unread_bytes > INPUT_BUFFER_MAX_BYTES:
                 self.connection.close(
-                    f"more than {INPUT_BUFFER_MAX_BYTES} bytes wait to be read: the client sends too fast"
+                    f"the client is sending too fast: more than {INPUT_BUFFER_MAX_BYTES} bytes are waiting to be read"
                 )
         else:
             self._feed(data)
@@ -121,7 +121,7 @@ class ClientConnection(ClientConnectionFields):
             self._connections.budget.note(self, size)
 
     def held(self) -> int:
-        """Bytes of frames that are incomplete or wait for their turn."""
+        """Return the bytes buffered for incomplete and queued frames."""
         return self.reader.held + self._frames_bytes + self._unread_bytes
 
     def shed(self, reason: str) -> None:
@@ -144,20 +144,20 @@ class ClientConnection(ClientConnectionFields):
     def _fed(self, frames: list[bytes]) -> None:
         self._frames.extend(frames)
         self._frames_bytes += sum(map(len, frames)) + FRAME_COST_BYTES * len(frames)
-        self._connections.batcher.kick(at_once=not self._frames)
+        self._connections.batcher.kick(immediately=not self._frames)
 
     def step(self) -> bool:
-        """Answer one frame. Returns whether there is more to do."""
+        """Handle one frame, and return whether there is more to do."""
         frames, unread = self._frames, self._unread
         if self.connection.reason is not None:
-            # Closed, so nobody reads any further reply.
+            # The connection is closed, so no further reply could be delivered.
             self._drop()
         elif frames:
             frame = frames.popleft()
             self._frames_bytes -= len(frame) + FRAME_COST_BYTES
             self._connections.on_frame(self, frame)
         elif unread:
-            # One piece at a time: split into small frames it takes many times the memory.
+            # Parse one buffer at a time, because many small frames take far more memory than the raw data.
             data = unread.popleft()
             self._unread_bytes -= len(data)
             self._feed(data)
@@ -165,12 +165,12 @@ class ClientConnection(ClientConnectionFields):
 
 
 class ClientConnections:
-    """All connections, by number and by client.
+    """All client connections, indexed by connection number and by client id.
 
     Attributes:
-        receive: takes the bytes of each client.
-        on_frame: called with each frame that is not for the hot path.
-        on_gone: called once for each connection that ends.
+        receive: called with the data received from a client.
+        on_frame: called with each frame that the fast path does not handle.
+        on_gone: called once for each connection that closes.
         owns_session: see ``ServerContext``.
     """
 
@@ -190,7 +190,9 @@ class ClientConnections:
         return len(self._by_number)
 
     def add(self, connection: Connection) -> None:
-        """Serve a connection. An older one of the same client is closed first, and its requests that no batch contains yet are dropped."""
+        """Start serving a connection, after closing any older one of the same client and dropping its
+        queued requests.
+        """
         client_id = connection.hello.incarnation
         self.drop_client(client_id, "replaced by a newer connection of the same client")
         client = ClientConnection(self, connection)
@@ -200,8 +202,8 @@ class ClientConnections:
         connection.on_closed = lambda reason: self._closed(client, reason)
         connection.on_data = MethodType(self.receive, client)
 
-    def drop_client(self, client_id: bytes, reason: str = "its process has ended") -> None:
-        """Close a client's connection, and drop its requests that no batch contains yet."""
+    def drop_client(self, client_id: bytes, reason: str = "the client's process has exited") -> None:
+        """Close a client's connection, and drop those of its requests that are not in a batch yet."""
         client = self._by_client.get(client_id)
         if client is not None:
             self._gone(client)

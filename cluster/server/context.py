@@ -1,4 +1,4 @@
-"""The state that all request handlers of a node share, and the two ways to answer a request later."""
+"""State shared by all request handlers of a node, and helpers for deferred replies and linearizable reads."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ TICK = pack([int(Op.TICK)])
 
 
 class ServerContext(ABC):
-    """Base of the server. Handlers see this part of it only.
+    """The base class of ``Server``, and the only part of it that request handlers use.
 
     Attributes:
-        table: the state machine, driven by the log.
-        events: the newest events of the table.
-        record_changes: the newest writes of records.
-        cluster_clock: gives each batch its stamp.
+        table: the lease table, which is the state machine of the log.
+        events: the table's recent events.
+        record_changes: recent record writes.
+        cluster_clock: provides the timestamp of each batch.
         log: the replicated log.
-        batcher: proposes operations and hands out their replies.
-        connections: the clients.
-        refused: by limit, how many requests were refused because it was reached.
+        batcher: proposes operations and dispatches their replies.
+        connections: the client connections.
+        refused: the number of requests rejected as overloaded, by the name of the limit.
     """
 
     log: ReplicatedLog
@@ -48,10 +48,10 @@ class ServerContext(ABC):
 
     @abstractmethod
     def status(self) -> dict[str, Any]:
-        """The answer to STATUS."""
+        """Return the response to a STATUS request."""
 
     def owns_session(self, client_id: bytes, session: int) -> bool | None:
-        """Whether this client opened the session. None if the session is not live: then the table answers."""
+        """Return whether this client opened the session, or None if it is not live, which the table will report."""
         owner = self.table.session_owner(session)
         return None if owner is None else owner == client_id
 
@@ -59,21 +59,23 @@ class ServerContext(ABC):
         return replies.not_leader(self.log.leader, self.batcher.queue.epoch)
 
     def reply(self, number: int, rid: int, reply: bytes) -> None:
-        """Answer a request of the connection with this number, if the connection still exists."""
+        """Send a reply on the connection with this number, if it is still open."""
         if replies.is_overloaded(reply):
             limit = unpack(reply)[1]
             self.refused[limit] = self.refused.get(limit, 0) + 1
         self.connections.write(number, replies.framed(rid, reply))
 
     def read(self, client: ClientConnection, rid: int, read: Callable[[], bytes | None]) -> bytes | None:
-        """A linearizable read: at once if a majority has just confirmed this raft leader, through the log otherwise."""
+        """Do a linearizable read: immediately if a majority recently confirmed this leader, else through the log."""
         if self.log.has_fresh_majority():
             return read()
         self.read_after_log(client.number, rid, read)
         return None
 
     def read_after_log(self, number: int, rid: int, read: Callable[[], bytes | None]) -> None:
-        """Reply with ``read()`` after an entry that is proposed now: it sees all that was acknowledged before the request."""
+        """Commit a new entry and then reply with ``read()``, which therefore sees all previously
+        acknowledged writes.
+        """
 
         def answer() -> None:
             reply = read() if self.batcher.serving else self.not_leader()
@@ -81,10 +83,10 @@ class ServerContext(ABC):
                 self.reply(number, rid, reply)
 
         def applied(reply: bytes) -> None:
-            # ``read`` may be expensive, and a thousand clients may have asked: the batcher calls ``answer`` in time slices.
+            # Let the batcher call ``answer`` in time slices, because there may be many expensive reads waiting.
             if reply != replies.OK:
                 self.reply(number, rid, reply)
-            elif not self.batcher.after_flight(answer):
+            elif not self.batcher.after_batch(answer):
                 self.reply(number, rid, replies.overloaded("REQUESTS_QUEUED_MAX"))
 
         if self.batcher.queue.takes(False):

@@ -1,6 +1,6 @@
-"""The newest events of the table, kept for watchers.
+"""The lease table's recent events, kept for watchers.
 
-Every node keeps them, not only the raft leader, so that watchers can continue with the next leader.
+Followers keep them too, so that watchers can resume from the same event after the Raft leader changes.
 """
 
 from __future__ import annotations
@@ -14,23 +14,23 @@ from tenure.cluster.protocol.codes import Event
 from tenure.cluster.protocol.limits import EVENTS_KEPT_MAX_BYTES, EVENTS_PAGE_MAX
 from tenure.cluster.server.replies import events_of
 
-# Memory for each batch of events, in addition to its bytes.
+# Memory overhead of a batch of events, in addition to its payload.
 BATCH_COST_BYTES: Final = 256
-# Decoded events that are kept for other watchers.
+# Maximum number of decoded events that are cached for other watchers.
 DECODED_MAX: Final = 20_000
-# Events that are checked for one watcher at a time.
-LOOK_MAX: Final = 5_000
+# Maximum number of events scanned for one watcher in one step.
+SCAN_MAX: Final = 5_000
 
 
 CLOCK_SET_MS: Final = 1_000
-"""The raft leader's clock was set if it differs by more than this from what it said before."""
+"""If the Raft leader's wall clock deviates from the recorded offset by more than this, it was adjusted."""
 
 
 class EpochClock:
-    """How to get the wall-clock time of an event from its cluster time. For people: nothing is decided by it.
+    """Converts an event's cluster time to wall-clock time. The result is only used for display.
 
-    ``offset_ms``: the difference between the two in one epoch. The raft leader says it in its epoch entry. None: that is not known here,
-    because this node loaded a snapshot from after that entry.
+    ``offset_ms`` is the difference between the two clocks during one epoch, taken from the Raft leader's epoch entry.
+    It is None if this node loaded a snapshot from after that entry.
     """
 
     __slots__ = ("offset_ms",)
@@ -39,7 +39,7 @@ class EpochClock:
         self.offset_ms = offset_ms
 
     def compare(self, time_ms: int, wall_ms: int, *, leading: bool) -> None:
-        """A batch of the present epoch, stamped ``time_ms``, was just applied."""
+        """Update the offset if it is unknown or the leader's wall clock was adjusted. Called after applying a batch."""
         offset, known = wall_ms - time_ms, self.offset_ms
         if known is None or (leading and abs(offset - known) > CLOCK_SET_MS):
             self.offset_ms = offset
@@ -49,7 +49,7 @@ class EpochClock:
 
 
 class Page(NamedTuple):
-    """``rows`` are the wanted events among those from number ``first`` to ``last``."""
+    """A scanned range of event numbers, ``first`` to ``last``, and the events in it that match the filter."""
 
     first: int
     last: int
@@ -57,12 +57,12 @@ class Page(NamedTuple):
 
 
 class EventHistory(EventHistoryFields):
-    """Events by number; the oldest are dropped first.
+    """A bounded history of numbered events. The oldest events are dropped first.
 
     Attributes:
-        first: number of the oldest event here, or ``next`` if there is none.
-        next: number of the next event.
-        clock: of the present epoch.
+        first: the number of the oldest retained event, or ``next`` if there is none.
+        next: the number of the next event.
+        clock: the ``EpochClock`` of the current epoch.
     """
 
     def __init__(self, next_event: int) -> None:
@@ -74,18 +74,22 @@ class EventHistory(EventHistoryFields):
         self.clock = EpochClock(None)
 
     def restart(self, next_event: int) -> None:
-        """The state was replaced: events before ``next_event`` are unknown."""
+        """Clear the history after the state was replaced, and continue from ``next_event``."""
         self._batches.clear()
         self._decoded.clear()
         self._bytes = self._decoded_rows = 0
         self.first = self.next = next_event
 
     def begin_epoch(self, time_ms: int, wall_ms: int) -> None:
-        """``wall_ms``: by the clock of the new raft leader, when cluster time was ``time_ms``; 0: not known."""
+        """Start an epoch. ``wall_ms`` is the new leader's wall-clock time at cluster time ``time_ms``, or 0
+        if unknown.
+        """
         self.clock = EpochClock(wall_ms - time_ms if wall_ms else None)
 
     def add(self, events: bytes, next_event: int, time_ms: int) -> None:
-        """Keep the events of a batch that was applied at cluster time ``time_ms``. Its last one has the number before ``next_event``."""
+        """Store the events of a batch applied at cluster time ``time_ms``. The last has the number
+        ``next_event - 1``.
+        """
         self._batches.append((self.next, events, time_ms, self.clock))
         self._bytes += len(events) + BATCH_COST_BYTES
         self.next = next_event
@@ -93,7 +97,7 @@ class EventHistory(EventHistoryFields):
             self._trim()
 
     def _trim(self) -> None:
-        """Drop many batches at once: removing one from the front of a list costs as much."""
+        """Drop many batches in one step, because removing one from the front of a list costs just as much."""
         count = 0
         while count < len(self._batches) and self._bytes > EVENTS_KEPT_MAX_BYTES * 7 // 8:
             self._bytes -= len(self._batches[count][1]) + BATCH_COST_BYTES
@@ -102,7 +106,10 @@ class EventHistory(EventHistoryFields):
         self.first = self._batches[0][0] if self._batches else self.next
 
     def newest(self, first: int, max_bytes: int) -> list[tuple[int, bytes, int, EpochClock]]:
-        """The batches from event ``first`` on, or as many of the last ones as fit. Each with its first number, time and clock."""
+        """Return the batches from event ``first`` on, limited to the most recent ones that fit in ``max_bytes``.
+
+        Each batch is a tuple of its first event number, its events, its cluster time and its clock.
+        """
         at = len(self._batches)
         while at and self._batches[at - 1][0] >= first and max_bytes > 0:
             at -= 1
@@ -110,14 +117,14 @@ class EventHistory(EventHistoryFields):
         return self._batches[at:]
 
     def page(self, after: int, prefix: bytes, *, extended: bool) -> Page:
-        """Find up to EVENTS_PAGE_MAX events after a number, among at most LOOK_MAX.
+        """Return up to EVENTS_PAGE_MAX matching events after ``after``, scanning at most ``SCAN_MAX`` events.
 
-        If ``first`` does not follow ``after``, the events between them are unknown. ``last`` is smaller than ``after`` if there never
-        was such an event.
+        If the page's ``first`` is not ``after + 1``, the events in between are no longer available. Its ``last`` is
+        less than ``after`` if that event number has not been reached yet.
         """
         start = after + 1 if self.first <= after + 1 <= self.next else self.first if after < self.first else self.next
         rows: list[list[Any]] = []
-        number, end = start, min(self.next, start + LOOK_MAX)
+        number, end = start, min(self.next, start + SCAN_MAX)
         at = bisect_left(self._batches, (start + 1,)) - 1
         while number < end and len(rows) < EVENTS_PAGE_MAX:
             base, _, time_ms, clock = self._batches[at]

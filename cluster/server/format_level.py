@@ -1,4 +1,4 @@
-"""Raises the format level of the raft group as soon as all members can read a higher one."""
+"""Raises the format level of the Raft group as soon as all members can read a higher one."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ CHECK_S: Final = 1.0
 
 
 class LevelRaiser:
-    """Runs on the raft leader, and only while the group's level is below that of this release."""
+    """Runs on the Raft leader while the group's format level is lower than this version supports."""
 
     def __init__(self, context: ServerContext) -> None:
         self._context = context
         self._timer: Timer | None = None
 
     def check(self) -> None:
-        """Write batches at the group's level, and propose a higher one if every member is connected and reads it."""
+        """Write batches at the group's level, and propose a higher one if all members are connected and support it."""
         context = self._context
         self.stop()
         level = context.batcher.queue.level = context.table.level
         if level >= FORMAT_LEVEL:
             return
         self._timer = context.env.call_later(CHECK_S, self.check)
-        # A member that is down may come back with any release.
+        # A disconnected member counts as the current level, because it may restart with any version.
         common = min(member["level"] or level for member in context.log.status()["members"])
         if common > level:
             context.batcher.submit(pack([int(Op.RAISE_LEVEL), common]), self._answered)
@@ -40,7 +40,10 @@ class LevelRaiser:
         context = self._context
         if context.table.level > context.batcher.queue.level:
             context.batcher.queue.level = context.table.level
-            logger.info("cluster.level_raised level=%d older releases cannot be members any more", context.table.level)
+            logger.info(
+                "cluster.level_raised level=%d nodes running older versions can no longer be members",
+                context.table.level,
+            )
 
     def stop(self) -> None:
         if self._timer is not None:

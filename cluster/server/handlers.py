@@ -1,4 +1,4 @@
-"""Requests about records, candidates, and the members of the raft group."""
+"""Handlers for requests about records, candidates, exited clients and Raft group membership."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ GROUP_OPS = frozenset((Op.TRANSFER, Op.MEMBER_ADD, Op.MEMBER_REMOVE))
 
 
 class RecordHandler:
-    """Reads records, and limits the writes in the queue: large values must not delay what keeps leases alive."""
+    """Reads and writes records. Queued writes are limited, so that large values cannot delay lease renewals."""
 
     def __init__(self, context: ServerContext, watches: WatchHandler) -> None:
         self._context = context
@@ -42,7 +42,7 @@ class RecordHandler:
         return self._context.read(client, rid, lambda: self._record(client, key))
 
     def _record(self, client: ClientConnection, key: bytes) -> bytes:
-        # Checked when the reply is built: many reads that waited for the log are answered together.
+        # Check when the reply is built, because many reads that waited for the log complete together.
         if client.connection.unsent() > RECORD_REPLIES_UNSENT_MAX_BYTES:
             return replies.overloaded("RECORD_REPLIES_UNSENT_MAX_BYTES")
         table = self._context.table
@@ -84,7 +84,7 @@ class RecordHandler:
 
 
 class CandidateHandler:
-    """Shows the candidates of a name. Strategies elect one of them elsewhere, and the table checks every claim."""
+    """Lists the candidates for a name. The election strategy runs in the clients, and the table checks each claim."""
 
     def __init__(self, context: ServerContext) -> None:
         self._context = context
@@ -99,17 +99,19 @@ class CandidateHandler:
         now_ms = self._context.cluster_clock.stamp()
         revision, last_token, candidates = table.candidates(name, now_ms)
         free_in_ms = max(0, table.next_free(name, 1, now_ms) - now_ms)
-        # After a restore nobody holds the name, and still it is not granted: waiting for that is not contention.
+        # During the grace period after a restore, even a free name is not granted. Report this separately, so that the
+        # client does not mistake it for contention.
         grants_in_ms = max(0, table.grants_from - now_ms)
         event = table.next_event - 1
         return replies.encode(Status.OK, now_ms, revision, last_token, free_in_ms, grants_in_ms, event, candidates)
 
 
 class EndedClientHandler:
-    """Ends the leases of a client whose process has died, on the word of another process of its machine.
+    """Releases the leases of a client whose process has exited, as reported by another process on its machine.
 
-    The word is true forever: ids of clients are never used again. But requests of the dead process may still be on their way. So its
-    connection goes first. Then the log applies all that came before. Only after that does the search for its leases begin.
+    Such a report cannot become stale, because client ids are never reused. Requests from the exited process may still
+    be in flight, however. The handler therefore closes the client's connection, waits until all earlier operations have
+    been applied, and only then searches for its leases.
     """
 
     def __init__(self, context: ServerContext) -> None:
@@ -124,7 +126,7 @@ class EndedClientHandler:
             context.read_after_log(number, rid, lambda: self._search(number, rid, client_id, b"", 0))
 
     def _search(self, number: int, rid: int, client_id: bytes, after_name: bytes, ended: int) -> None:
-        """Search a part of the table in each turn of the event loop. The reply follows when the log has ended all leases."""
+        """Scan part of the table in each event loop iteration, and reply once all releases have been applied."""
         context = self._context
         if not context.batcher.serving:
             context.reply(number, rid, context.not_leader())
@@ -144,9 +146,9 @@ class EndedClientHandler:
 def change_group(
     log: ReplicatedLog, role: str, client: str, operation: list[Any], reply: Callable[[bytes], None]
 ) -> bytes | None:
-    """Start one of ``GROUP_OPS``. Returns the reply, or None if ``reply`` gets it later."""
+    """Start one of ``GROUP_OPS``. Returns the reply, or None if it will be passed to ``reply`` later."""
     if role != "admin":
-        return replies.bad_request("changing the raft group needs the admin role")
+        return replies.bad_request("changing the Raft group requires the admin role")
     code, given = operation[0], arguments_of(operation)
     member = given["member"]
     if member or code != Op.TRANSFER:

@@ -1,4 +1,4 @@
-"""Who holds a few chosen names, and who held them before. For the metrics: nothing is decided by it."""
+"""Tracks the current and previous holders of selected names, for metrics only."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tenure.cluster.server.replies import events_of
 from tenure.core.holder_metrics import RECENT_MAX, Holder
 from tenure.core.values import Outcome
 
-# Of the newest events, at each look: some 3,000 batches.
-LOOK_BACK_MAX_BYTES: Final = 1 << 20
+# How much of the recent event history each read scans: about 3,000 batches.
+HISTORY_SCAN_MAX_BYTES: Final = 1 << 20
 _REASONS: Final = {
     Event.EXPIRED: "expired",
     Event.REVOKED: "revoked",
@@ -24,7 +24,7 @@ _REASONS: Final = {
 
 
 class Holders:
-    """Reads the table and the retained events only when it is asked, so it adds no cost to a grant."""
+    """Reads the table and the event history on demand, so that it adds no cost to granting a lease."""
 
     def __init__(self, context: ServerContext, names: Sequence[str]) -> None:
         self._context = context
@@ -33,7 +33,7 @@ class Holders:
         self._next_event = 0
 
     def read(self) -> dict[str, list[Holder]]:
-        """Return the former and current holders of each name. Only the Raft leader knows them; others return nothing."""
+        """Return the previous and current holders of each name. The result is empty except on the Raft leader."""
         if not self._names or not self._context.batcher.serving:
             return {}
         self._follow_events()
@@ -49,9 +49,9 @@ class Holders:
         ]
 
     def _follow_events(self) -> None:
-        """If there were too many events since the last call, the holders from before them are forgotten."""
+        """Process the events since the last call. If some were missed, clear the list of previous holders."""
         events = self._context.events
-        batches = events.newest(self._next_event, LOOK_BACK_MAX_BYTES)
+        batches = events.newest(self._next_event, HISTORY_SCAN_MAX_BYTES)
         if (batches[0][0] if batches else events.next) != self._next_event:
             for former in self._former.values():
                 former.clear()
@@ -65,7 +65,7 @@ class Holders:
         for kind, name, slot, token, node_id, detail in events_of(events):
             reason = Outcome(detail).name.lower() if kind == Event.RELEASED else _REASONS.get(kind)
             former = self._former.get(name)
-            # The first reason counts: the holder of a revoked lease releases it afterwards.
+            # Keep only the first reason, because the holder of a revoked lease also releases it afterward.
             if reason and former is not None and all(each.token != token for each in former):
                 wall_s = wall_ms and round(wall_ms / 1000)
                 former.append(Holder(node_id.decode("utf-8", "replace"), slot, token, wall_s, reason))

@@ -1,7 +1,7 @@
-"""The newest writes of records, for watchers.
+"""Recent record writes, kept for watchers.
 
-The raft leader keeps them itself, from the moment on which it leads. Under a new leader, or after too many writes, a watcher learns that
-changes are missing, and lists the records again. So nothing of this is replicated.
+Only the Raft leader keeps this history, starting when it is elected, and it is not replicated. After a leader change or
+too many writes, a watcher is told that it missed changes and lists the records again.
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ from typing import Any, Final
 
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.protocol.limits import EVENTS_PAGE_MAX, RECORD_CHANGES_KEPT, RECORDS_PAGE_MAX_BYTES
-from tenure.cluster.server.events import LOOK_MAX, Page
+from tenure.cluster.server.events import SCAN_MAX, Page
 
 KEPT_AFTER_TRIM: Final = RECORD_CHANGES_KEPT // 2
 
 
 class RecordChanges:
-    """Keys by the version that a write gave them. For ``WatchHandler`` these versions are the numbers of events.
+    """The keys of recently written records, ordered by version. ``WatchHandler`` uses versions as event numbers.
 
     Attributes:
-        first: no write from this version on is missing.
-        next: larger than the version of the newest write here.
+        first: the history is complete from this version on.
+        next: one more than the version of the latest write.
     """
 
     def __init__(self, table: LeaseTable) -> None:
@@ -31,13 +31,13 @@ class RecordChanges:
         self.first = self.next = 0
 
     def restart(self) -> None:
-        """This node leads from now on."""
+        """Start an empty history when this node becomes the leader."""
         self._versions.clear()
         self._keys.clear()
         self.first = self.next = self._table.next_token
 
     def add(self, version: int, key: bytes) -> None:
-        """A write was applied, or a repeated one was answered again."""
+        """Record a write. A retried write that returns an earlier version is ignored."""
         if version < self.next:
             return
         self._versions.append(version)
@@ -48,12 +48,12 @@ class RecordChanges:
             del self._versions[:-KEPT_AFTER_TRIM], self._keys[:-KEPT_AFTER_TRIM]
 
     def page(self, after: int, prefix: bytes, *, extended: bool) -> Page:
-        """Find records that were written after a version, as they are now. ``[version, key]`` of one that does not exist any more."""
+        """Return the current values of records written after version ``after``. Deleted ones are ``[version, key]``."""
         start = max(after + 1, self.first)
         rows: list[list[Any]] = []
         size = 0
         at = bisect_right(self._versions, after)
-        end = min(len(self._versions), at + LOOK_MAX)
+        end = min(len(self._versions), at + SCAN_MAX)
         for version, key in zip(self._versions[at:end], self._keys[at:end], strict=True):
             if not key.startswith(prefix):
                 continue
@@ -61,7 +61,7 @@ class RecordChanges:
             if found is None:
                 rows.append([version, key])
             elif found[1] == version:
-                # Otherwise it was written again, and comes later.
+                # A record with a different version was overwritten, and appears again later in the history.
                 name, _, token, value = found
                 rows.append([version, key, token, value, name])
                 size += len(value)

@@ -1,4 +1,4 @@
-"""Replies that a node gives by itself, encoded, and the frames around all replies."""
+"""Encodes the replies that the server generates without the lease table, and frames all replies."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ def bad_request(text: str) -> bytes:
 
 
 def refused(text: str, hint: str, *, again: bool) -> bytes:
-    """``again``: the same request may succeed later."""
+    """Encode a REFUSED reply. ``again`` means that retrying the same request may succeed."""
     return encode(Status.REFUSED, text, hint, again)
 
 
 def framed(rid: int, reply: bytes, heard: int = 0) -> bytes:
-    """The frame of a reply. ``heard`` is sent only if it differs from ``rid``."""
+    """Frame a reply. ``heard``, the id of the last request received, is only included if it differs from ``rid``."""
     if heard and heard != rid:
         return frame(b"\x93" + pack(rid) + reply + pack(heard))
     return frame(b"\x92" + pack(rid) + reply)
@@ -54,5 +54,5 @@ def push(*values: Any) -> bytes:
 
 
 def events_of(data: bytes) -> Iterator[list[Any]]:
-    """The events of one batch: ``[kind, name, slot, token, node_id, detail]``."""
+    """Decode the events of one batch. Each event is ``[kind, name, slot, token, node_id, detail]``."""
     return unpack_stream(data)

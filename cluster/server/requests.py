@@ -1,4 +1,4 @@
-"""Requests that did not take the hot path: checks them, and answers or passes them on."""
+"""Validates and dispatches the requests that the fast path does not handle."""
 
 from __future__ import annotations
 
@@ -30,17 +30,18 @@ from tenure.cluster.server.wait_handler import WaitHandler
 from tenure.cluster.server.watch_handler import WatchHandler
 from tenure.core.limits import MAX_LEADERS_MAX
 
-# If the table still sorts its leases after this long, the client gets an empty page and asks again. Millions take longer than it waits.
+# If the table is still sorting its leases after this long, the client gets an empty page and retries. Sorting millions
+# of leases takes longer than the client's timeout.
 SORT_WAIT_S: Final = 0.05
 
 
 def _is_request(value: Any) -> bool:
-    """``[number, epoch, operation]``, the number above 0."""
+    """Return whether the value has the form ``[request id, epoch, operation]`` with a positive id."""
     return isinstance(value, list) and len(value) == 3 and is_uint(value[0]) and value[0] > 0 and is_uint(value[1])
 
 
 def _session_of(operation: list[Any]) -> int:
-    """The session that an operation would renew; 0: none."""
+    """Return the session that an operation would renew, or 0 if there is none."""
     if operation[0] == Op.WAIT:
         return _session_of(operation[2])
     names = ARGUMENTS[operation[0]]
@@ -48,10 +49,11 @@ def _session_of(operation: list[Any]) -> int:
 
 
 class RequestHandler(RequestHandlerFields):
-    """Answers the frames that are not for the hot path.
+    """Handles the frames that the fast path does not.
 
     Attributes:
-        revocations: how many are under way. The server reads a batch's events only if somebody needs them.
+        revocations: the number of revocations in flight. The server only decodes a batch's events while there are
+            revocations or waiters.
     """
 
     def __init__(
@@ -83,7 +85,7 @@ class RequestHandler(RequestHandlerFields):
             client.connection.close(f"protocol error: {error}")
             return
         if not _is_request(request):
-            client.connection.close("protocol error: a request is [number, epoch, operation]")
+            client.connection.close("protocol error: a request must be [number, epoch, operation]")
             return
         rid, epoch, operation = request
         client.heard_rid = rid
@@ -93,7 +95,7 @@ class RequestHandler(RequestHandlerFields):
             self._context.reply(client.number, rid, reply)
 
     def _answer(self, client: ClientConnection, rid: int, epoch: int, operation: list[Any]) -> bytes | None:
-        """The reply, or None if it is sent later."""
+        """Handle a valid request. Returns the reply, or None if it will be sent later."""
         context = self._context
         code, *arguments = operation
         if code == Op.PING:
@@ -157,7 +159,7 @@ class RequestHandler(RequestHandlerFields):
         return self._propose(client, rid, operation)
 
     def _propose(self, client: ClientConnection, rid: int, operation: list[Any]) -> bytes | None:
-        """An operation of the log."""
+        """Handle an operation that must go through the log."""
         context = self._context
         code = operation[0]
         acquisition = code == Op.ACQUIRE or code == Op.ACQUIRE_ALL or code == Op.ELECT
@@ -170,9 +172,10 @@ class RequestHandler(RequestHandlerFields):
             given = arguments_of(operation)
             acq_id, names = given["acq_id"], given["names"] if "names" in given else [given["name"]]
             if any(map(self._waits.queues.length, names)) and not self._waits.holds(acq_id, names):
-                return self._waits.turn_away(client.number, rid, acq_id, names, pack(operation))
+                return self._waits.reject(client.number, rid, acq_id, names, pack(operation))
             if code == Op.ACQUIRE_ALL:
-                # The table checks all holders of all names before it refuses a set. A batch of sets could name a thousand full groups.
+                # Limit the queued work, because the table checks every holder of every name before it rejects
+                # ACQUIRE_ALL, and one batch could refer to a thousand full leader groups.
                 to_check = sum(map(context.table.chain_length, names))
                 if self._leases_to_check and self._leases_to_check + to_check > SET_LOOKS_QUEUED_MAX:
                     return replies.overloaded("SET_LOOKS_QUEUED_MAX")
@@ -195,24 +198,24 @@ class RequestHandler(RequestHandlerFields):
         if not context.batcher.queue.takes(False) or self.revocations >= REQUESTS_QUEUED_MAX:
             return replies.overloaded("REQUESTS_QUEUED_MAX")
         if client.connection.hello.role != "admin":
-            return replies.bad_request("revoking needs the admin role")
+            return replies.bad_request("revoking a lease requires the admin role")
         self.revocations += 1
 
-        def of_the_token() -> bytes:
+        def revoke_by_token() -> bytes:
             slots = [row[1] for row in context.table.rows(name, context.cluster_clock.stamp()) if row[2] == which]
-            # Also "nothing" goes through the log: this node may no longer lead.
+            # Go through the log even if no lease has the token, because this node may no longer be the leader.
             return pack([int(Op.REVOKE), name, slots[0], force]) if slots else TICK
 
         def answered(reply: bytes) -> None:
             if self.revocations:
-                # After the events of this batch, which the server reads next.
+                # Defer the decrement until the server has read this batch's events.
                 self._env.call_soon(self._revocation_done)
             context.reply(number, rid, replies.encode(Status.OK, 0) if reply == replies.OK else reply)
 
         if code == Op.REVOKE:
             context.batcher.submit(pack(operation), answered)
         else:
-            context.batcher.submit_next(of_the_token, answered)
+            context.batcher.submit_next(revoke_by_token, answered)
         return None
 
     def _revocation_done(self) -> None:
@@ -241,17 +244,17 @@ class RequestHandler(RequestHandlerFields):
         return None
 
     def _backup(self, client: ClientConnection, rid: int, backup_id: bytes, offset: int) -> bytes | None:
-        """Any node answers, not only the raft leader."""
+        """Serve a backup request. Followers can do this too."""
         if client.connection.hello.role != "admin":
-            return replies.bad_request("a backup needs the admin role")
+            return replies.bad_request("creating a backup requires the admin role")
         number = client.number
         self._backups.get(backup_id, offset, lambda reply: self._context.reply(number, rid, reply))
         return None
 
-    # Reads that cost time: one step in each turn of the event loop.
+    # Expensive reads, which advance by one step per event loop iteration.
 
     def _queue_page(self, client: ClientConnection, rid: int, operation: list[Any]) -> bytes | None:
-        """A page of leases, or the state of a name, which costs a look at each of its holders."""
+        """Queue a read for a page of leases or records, or for the state of a name with all its holders."""
         if len(self._pages) >= PAGES_QUEUED_MAX:
             return replies.overloaded("PAGES_QUEUED_MAX")
         self._pages.append((client, rid, operation, self._env.clock() + SORT_WAIT_S))
@@ -273,7 +276,9 @@ class RequestHandler(RequestHandlerFields):
                 return
 
     def _page(self, client: ClientConnection, operation: list[Any], until: float) -> bytes | None:
-        """The reply, or None if no lease was found yet: ``operation`` continues there."""
+        """Return the reply, or None if the scan has found no lease yet. In that case ``operation`` is updated to
+        resume.
+        """
         if not self._context.batcher.serving:
             return self._context.not_leader()
         if operation[0] == Op.STATE:

@@ -1,4 +1,4 @@
-"""The server of one node: applies the log to the table, and serves clients while this node is the raft leader."""
+"""A node's server: applies the log to the lease table, and serves clients while the node is the Raft leader."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tenure.cluster.protocol.operations import ID_BYTES
 from tenure.cluster.server import events as event_limits
 from tenure.cluster.server import replies
 from tenure.cluster.server.backups import Backups
-from tenure.cluster.server.batcher import LONG_S, Batcher, batch_of, header_of
+from tenure.cluster.server.batcher import SLOW_BATCH_S, Batcher, batch_of, header_of
 from tenure.cluster.server.cluster_time import ClusterClock
 from tenure.cluster.server.connections import ClientConnection, ClientConnections
 from tenure.cluster.server.context import TICK, ServerContext
@@ -32,20 +32,20 @@ from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)
 
-# With a short name and no metadata.
+# Approximate size in a snapshot of a lease with a short name and no metadata.
 LEASE_SNAPSHOT_BYTES: Final = 80
 SWEEP_INTERVAL_S = 1.0
-# If one sweep could not take all that has expired.
+# Delay before the next sweep if one sweep could not remove all expired leases.
 SWEEP_AGAIN_S = 0.02
-# Events after which a waiter may be granted the name.
+# Events after which the name may be granted to a waiter.
 _FREEING = frozenset({Event.RELEASED, Event.EXPIRED, Event.FREED, Event.VACATED, Event.ABANDONED})
 _EPOCH = pack([int(Op.EPOCH)])
-# Replies to operations that were under way when this node ceased to lead. The next raft leader asks again.
+# Statuses of operations that were interrupted by a leader change. The next Raft leader proposes INIT again.
 _STOPPED_SERVING = (Status.WRONG_EPOCH, Status.NOT_LEADER, Status.CLOSING, Status.UNSURE)
 
 
 class Server(ServerFields, ServerContext):
-    """See ``ports.StateMachine``. ``bind`` gives it its log before anything is applied."""
+    """Implements ``ports.StateMachine``. ``bind`` must be called with the log before any entry is applied."""
 
     def __init__(self, env: Env, *, new_cluster_id: Callable[[], bytes], peers_wall_s: Callable[[], float]) -> None:
         super().__init__(env)
@@ -77,7 +77,7 @@ class Server(ServerFields, ServerContext):
         self.connections.on_gone = self._connection_gone
         self.connections.owns_session = self.owns_session
         if COMPILED.describes(self):
-            fast = FastBatches(self, LONG_S, event_limits)
+            fast = FastBatches(self, SLOW_BATCH_S, event_limits)
             self.connections.receive = fast.received
             self.batcher._seal, self.apply = fast.seal, fast.apply  # type: ignore[method-assign]
 
@@ -93,7 +93,8 @@ class Server(ServerFields, ServerContext):
         if level > FORMAT_LEVEL or self.table.level > FORMAT_LEVEL:
             newer = max(level, self.table.level)
             raise CoordinationError(
-                f"the raft group uses batch format level {newer}, this node knows {FORMAT_LEVEL}: upgrade it"
+                f"the Raft group uses batch format level {newer}, but this node only supports {FORMAT_LEVEL}; "
+                "upgrade tenure on this node"
             )
         before = self.table.epoch
         started = self.env.clock()
@@ -101,7 +102,8 @@ class Server(ServerFields, ServerContext):
         took_s = self.env.clock() - started
         if self.table.epoch != before:
             self.events.begin_epoch(self.table.time_ms, stamp)
-            # An epoch entry moves no time and is no base for any clock: repeated elections must not make leases longer.
+            # An epoch entry does not advance cluster time or reset the clock's base, because repeated elections would
+            # otherwise prolong leases.
             if epoch == self._opening:
                 self._open(epoch)
             return
@@ -125,7 +127,7 @@ class Server(ServerFields, ServerContext):
         if events:
             self.watches.events_added()
         if pushes:
-            # In one write for each client: a group of a thousand holders may be revoked while a thousand clients are connected.
+            # Use one write per client, because a thousand leases may be revoked with a thousand clients connected.
             self.connections.broadcast(pushes)
         self.waits.queues.freed(freed)
         self._arm_sweep()
@@ -147,35 +149,39 @@ class Server(ServerFields, ServerContext):
         self._stop_serving(leader)
         if leading:
             self._opening = term
-            # Later: the log is calling this method.
+            # Defer the proposal, because this method is a callback from the log.
             self.env.call_soon(self._propose_epoch, term)
         else:
             self.connections.broadcast(replies.push(int(Push.LEADER), 0, leader or ""))
 
-    # Leading.
+    # Starting and stopping as the leader.
 
     def _propose_epoch(self, term: int) -> None:
         if self._opening == term and self.log.term == term:
             if not self.table.cluster_id and self.cluster_clock.idle_s() > restores.FORMING_S:
-                # A long wait for the other members is not cluster time, so that ``restores.last_write_ms`` can count from the formation.
+                # Exclude a long wait for the other members from cluster time, so that ``restores.last_write_ms`` can
+                # measure from the moment the group formed.
                 self.cluster_clock.applied(self.table.time_ms)
             self.log.propose(batch_of(_EPOCH, term, self._base_wall_ms()))
 
     def _base_wall_ms(self) -> int:
-        """From when on, by the wall clock, this node will count cluster time: when it applied the last batch, or now if it has yet to."""
+        """Return the wall-clock time from which this node will measure cluster time.
+
+        This is when it applied the last batch, or the current time if there are still batches to apply.
+        """
         status = self.log.status()
-        # The first entry of a leader is no batch.
+        # Allow for the leader's no-op entry, which is not a batch.
         applied = status["last_index"] <= status["applied_index"] + 1
         return int((self.env.wall() - (self.cluster_clock.idle_s() if applied else 0.0)) * 1000)
 
     def _open(self, epoch: int) -> None:
-        """This node has applied its own epoch entry: serve from now on."""
+        """Start serving clients, after this node has applied its own epoch entry."""
         self._opening = 0
         self.record_changes.restart()
         init = b"" if self.table.cluster_id else self._init()
         self.cluster_clock.begin()
         if init:
-            self.batcher.submit(init, self._initialised)
+            self.batcher.submit(init, self._initialized)
         if (restored := restores.read(self.table)).open:
             closing = restores.closing(restored, self._peers_wall_s(), self.env.entropy(ID_BYTES))
             self.batcher.submit(closing, lambda reply: None)
@@ -188,27 +194,32 @@ class Server(ServerFields, ServerContext):
         self._arm_sweep()
 
     def _init(self) -> bytes:
-        """The first operation of a group. Raises CoordinationError, which stops this node, if its wall clock cannot be right."""
+        """Build the INIT operation of a new group.
+
+        Raises CoordinationError, which stops this node, if the wall clock is implausible.
+        """
         wall_s = self._peers_wall_s()
         if why := wall_clock.objection(wall_s):
             raise CoordinationError(why)
         return pack([int(Op.INIT), self._new_cluster_id(), int(wall_s * 1000)])
 
-    def _initialised(self, reply: bytes) -> None:
+    def _initialized(self, reply: bytes) -> None:
         status, *fields = unpack(reply)
         if status == Status.OK:
             cluster_id, next_token = fields
             if self.table.grants_from > self.table.time_ms:
                 wait_ms = self.table.grants_from - self.table.time_ms
                 logger.warning(
-                    "cluster.restored wait_ms=%d nothing is granted before: old holders may still run", wait_ms
+                    "cluster.restored wait_ms=%d no leases are granted during this time, "
+                    "because holders from before the restore may still be running",
+                    wait_ms,
                 )
             logger.info("cluster.formed cluster_id=%s next_token=%d", cluster_id.hex(), next_token)
         elif status not in _STOPPED_SERVING:
-            # Without INIT the tokens would start at 1 again.
-            logger.error("cluster.not_formed status=%s nothing is served", status)
+            # Without INIT, fencing tokens would start at 1 again.
+            logger.error("cluster.not_formed status=%s this node will not serve requests", status)
             self._stop_serving(None)
-            raise CoordinationError(f"the raft group could not start: the answer to INIT was {status}")
+            raise CoordinationError(f"the Raft group could not start: the INIT operation failed with status {status}")
 
     def _stop_serving(self, leader: str | None) -> None:
         self._opening = 0
@@ -226,7 +237,7 @@ class Server(ServerFields, ServerContext):
         self.watches.stop_serving(refusal)
         self.record_watches.stop_serving(refusal)
 
-    # After a batch.
+    # Processing after a batch was applied.
 
     def _keep_events(self, index: int, events: bytes) -> None:
         time_ms = self.table.time_ms
@@ -235,15 +246,17 @@ class Server(ServerFields, ServerContext):
         self.events.add(events, self.table.next_event, time_ms)
 
     def _learn_cluster_id(self) -> None:
-        """Every node keeps the id, and refuses peers of another group."""
+        """Report the cluster id once it is known, so that the node can persist it and reject peers from
+        other groups.
+        """
         if not self._knows_cluster and self.table.cluster_id:
             self._knows_cluster = True
-            # A new group numbers its events above those of all groups before it.
+            # A new group's event numbers start above those of any earlier group.
             self.events.restart(self.table.next_event)
             self.on_cluster_id(self.table.cluster_id)
 
     def _read_events(self, events: bytes) -> tuple[dict[bytes, list[Any]], bytes]:
-        """Return the names that can be granted again, each with how its last lease ended, and what to push to the clients."""
+        """Return the names that became free, with how each last lease ended, and the notifications for clients."""
         freed: dict[bytes, list[Any]] = {}
         pushes: list[bytes] = []
         for kind, name, slot, token, node_id, detail in replies.events_of(events):
@@ -254,7 +267,10 @@ class Server(ServerFields, ServerContext):
         return freed, b"".join(pushes)
 
     def _arm_sweep(self) -> None:
-        """Schedule a tick for the next expiry. An expired lease ends without it; the tick frees its memory and reports the event."""
+        """Schedule a tick for the next lease expiry.
+
+        Leases expire on time without a tick. The tick only frees their memory and emits the events.
+        """
         deadline = self.table.next_deadline()
         if deadline < 0:
             return
@@ -281,7 +297,8 @@ class Server(ServerFields, ServerContext):
             self._arm_sweep()
 
     def _swept(self, reply: bytes) -> None:
-        # Refused during a leadership transfer. If that fails, this node goes on leading, and perhaps no other batch sets the timer.
+        # The tick is rejected during a leadership transfer. If the transfer fails, this node remains the leader, and
+        # there may be no other batch to restart the timer.
         if reply != replies.OK and self.batcher.serving:
             self._arm_sweep()
 
@@ -289,14 +306,14 @@ class Server(ServerFields, ServerContext):
 
     def client_connected(self, connection: Connection) -> None:
         if self._closed:
-            connection.close("this node stops")
+            connection.close("the node is shutting down")
             return
         self.connections.add(connection)
         if self._members_push:
             connection.write(self._members_push)
 
     def members_changed(self, members: Sequence[str]) -> None:
-        """Tell clients where else to look for the raft leader."""
+        """Send clients the current members, so that they can find the next Raft leader."""
         self._members_push = replies.push(int(Push.MEMBERS), list(members))
         self.connections.broadcast(self._members_push)
 
@@ -309,7 +326,7 @@ class Server(ServerFields, ServerContext):
         )
 
     def status(self) -> dict[str, Any]:
-        """The log's view, and this node's table. After a start the table may be older than what the node knows of its group."""
+        """Return the status of the log and of this node's table. After a restart, the table may lag behind the log."""
         status = self.log.status()
         now_ms = self.cluster_clock.reached() if self.log.leader is not None else self.table.time_ms
         return {
@@ -337,17 +354,17 @@ class Server(ServerFields, ServerContext):
         }
 
     def close(self) -> None:
-        """Stop serving. Every client is told; no lease is released."""
+        """Stop serving and notify all clients. No leases are released."""
         self._closed = True
         self.backups.close()
         self._refuse_all(replies.CLOSING)
-        self.connections.close("this node stops")
+        self.connections.close("the node is shutting down")
 
 
 COMPILED: Final = Reference(
     {
         Server: ("apply", "_keep_events", "_learn_cluster_id", "_answer", "_arm_sweep"),
-        Batcher: ("applied", "_pace", "_hand_out", "_go_on", "kick", "_seal"),
+        Batcher: ("applied", "_adjust_batch_size", "_dispatch_replies", "_release_callbacks", "kick", "_seal"),
         ClientConnection: ("received", "_feed", "_fed", "_note_size"),
         ClusterClock: ("applied", "stamp"),
         EventHistory: ("add",),
@@ -356,4 +373,4 @@ COMPILED: Final = Reference(
         WatchHandler: ("events_added",),
     }
 )
-"""Functions that ``FastBatches`` also contains, for the usual batch."""
+"""The Python methods that ``FastBatches`` reimplements for the common case."""

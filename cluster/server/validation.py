@@ -1,4 +1,4 @@
-"""Checks a client's operation that did not take the hot path: types and lengths. The lease table judges the ranges of numbers."""
+"""Validates argument types and lengths of operations outside the fast path. The lease table checks numeric ranges."""
 
 from __future__ import annotations
 
@@ -34,19 +34,21 @@ def _fits(value: Any, field: Field) -> bool:
 
 
 def fault(operation: Any) -> str:
-    """What is wrong with a decoded operation, for its sender; empty if it can be read."""
+    """Return an error message for the client if a decoded operation is malformed, or an empty string if it is valid."""
     if not isinstance(operation, list) or not operation or not is_uint(operation[0]):
-        return "an operation is an array that begins with its code"
+        return "an operation must be an array that starts with the operation code"
     code = operation[0]
     arguments = ARGUMENTS.get(code)
     if arguments is None or code in NOT_FOR_CLIENTS:
-        return f"operation {code} is unknown, or not for clients"
+        return f"operation {code} is unknown or not available to clients"
     if len(operation) != len(arguments) + 1:
-        return f"operation {code} takes {len(arguments)} arguments, not {len(operation) - 1}"
+        return f"operation {code} takes {len(arguments)} arguments, got {len(operation) - 1}"
     for name, value in zip(arguments, operation[1:], strict=True):
         if not _fits(value, FIELDS[name]):
             return f"operation {code}: {name} has the wrong type or length"
     if code == Op.WAIT:
         inner = operation[2]
-        return fault(inner) if inner and inner[0] in (Op.ACQUIRE, Op.ACQUIRE_ALL) else "only acquisitions can wait"
+        if inner and inner[0] in (Op.ACQUIRE, Op.ACQUIRE_ALL):
+            return fault(inner)
+        return "WAIT must contain an ACQUIRE or ACQUIRE_ALL operation"
     return ""

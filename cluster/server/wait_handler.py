@@ -1,4 +1,4 @@
-"""Acquisitions that wait for a name, and acquisitions that are refused because others wait."""
+"""Handles acquisitions that wait for a name, and rejects non-waiting ones that would overtake them."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ TICK_S = 0.001
 
 
 class WaitHandler:
-    """Handles WAIT, and decides for the wait queues when a waiter may be proposed.
+    """Handles WAIT requests, and tells the wait queues when a waiter can be proposed.
 
     Attributes:
-        queues: who waits for which name.
+        queues: the waiters for each name.
     """
 
     def __init__(self, context: ServerContext) -> None:
         self._context = context
         self.queues = WaitQueues(context.env, self, context.batcher.queue.waited)
-        # Acquisitions that were submitted and have no reply yet, even if their connection is gone.
-        self._under_way: Counter[bytes] = Counter()
+        # Acquisitions that were submitted and have no reply yet, including those whose connection has closed.
+        self._pending: Counter[bytes] = Counter()
         self._undecided_bytes = 0
 
     def stop_serving(self, refusal: bytes) -> None:
-        """Send the waiters to the next raft leader. Those that were proposed get their reply from the batcher."""
+        """Redirect the waiters to the next Raft leader. The batcher replies to those that were already proposed."""
         for waiter in self.queues.drain():
             if not waiter.proposed:
                 self._context.reply(waiter.number, waiter.rid, refusal)
@@ -46,67 +46,71 @@ class WaitHandler:
         acq_id, names = given["acq_id"], tuple(given["names"]) if "names" in given else (given["name"],)
         packed = pack(acquisition)
         if len(set(names)) != len(names):
-            return replies.bad_request("names are given twice")
+            return replies.bad_request("the list of names contains a duplicate")
         if self.holds(acq_id, names):
-            # It was granted, and the reply was lost. All who wait, wait for this very lease: it must not wait behind them.
+            # This is a retry of an acquisition whose reply was lost. It must skip the queue, because the other waiters
+            # are waiting for this same lease.
             return self._repeat_grant(client.number, rid, acq_id, packed, waits=True)
         if self.queues.count >= WAITERS_MAX:
             return replies.overloaded("WAITERS_MAX")
         if self.queues.weight >= WAITERS_MAX_BYTES:
             return replies.overloaded("WAITERS_MAX_BYTES")
         if self.queues.of(client.number, acq_id) is not None:
-            return replies.bad_request("this acquisition waits already")
+            return replies.bad_request("an acquisition with this id is already waiting")
         until = self._context.env.clock() + min(wait_ms, 1 << 40) / 1000.0
-        # The table refuses a limit that is out of range. Until then it must fit into the table's queries.
+        # Clamp the limit for the table's queries. The table rejects an out-of-range limit once it is proposed.
         limit = min(given["max_leaders"], MAX_LEADERS_MAX)
         client_id = client.connection.hello.incarnation
         waiter = QueuedAcquire(
             client.number, rid, acq_id, names, limit, packed, until, client_id=client_id, node_id=given["node_id"]
         )
         self.queues.arrive(waiter)
-        overloaded = None if waiter.proposed else self._after_flight(lambda: self._find_older_copy(waiter))
+        overloaded = None if waiter.proposed else self._after_batch(lambda: self._check_earlier_attempt(waiter))
         if overloaded is not None:
             self.queues.remove(waiter)
         return overloaded
 
     def submit(self, acq_id: bytes, operation: bytes, answered: Answered) -> None:
-        """Propose an acquisition. Unlike one on the hot path it is proposed even if its connection ends first."""
+        """Propose an acquisition. Unlike on the fast path, it is proposed even if its connection closes first."""
 
         def decided(reply: bytes) -> None:
-            self._under_way[acq_id] -= 1
-            if not self._under_way[acq_id]:
-                del self._under_way[acq_id]
+            self._pending[acq_id] -= 1
+            if not self._pending[acq_id]:
+                del self._pending[acq_id]
             answered(reply)
 
-        self._under_way[acq_id] += 1
+        self._pending[acq_id] += 1
         self._context.batcher.submit(operation, decided)
 
     def _repeat_grant(
         self, number: int, rid: int, acq_id: bytes, operation: bytes, *, waits: bool = False
     ) -> bytes | None:
-        """Have the table repeat the grant of a lease that is held. ``waits``: if it has ended meanwhile, the client should ask again."""
+        """Resubmit an acquisition that already holds its lease, so that the table returns the grant again.
+
+        If ``waits`` is true and the lease has ended in the meantime, the client is told to retry.
+        """
         if not self._context.batcher.queue.takes(False):
             return replies.overloaded("REQUESTS_QUEUED_MAX")
 
         def answered(reply: bytes) -> None:
-            # Held by another now: perhaps ``_return_grant`` was just returning the lease.
+            # Another client may hold the name by now, for example if ``_return_grant`` was just releasing the lease.
             ended = waits and unpack(reply)[0] == Status.HELD
             self._context.reply(number, rid, replies.WRONG_EPOCH if ended else reply)
 
         self.submit(acq_id, operation, answered)
         return None
 
-    def _find_older_copy(self, waiter: QueuedAcquire) -> None:
-        """Propose a waiter that already holds its names: an older copy of it, from a connection that is gone, was granted meanwhile.
+    def _check_earlier_attempt(self, waiter: QueuedAcquire) -> None:
+        """Propose a waiter out of order if an earlier attempt, from a closed connection, was granted in the meantime.
 
-        Otherwise it would wait behind others that wait for its own lease.
+        Otherwise it would be queued behind waiters that are waiting for its own lease.
         """
         if waiter.proposed or self.queues.of(waiter.number, waiter.acq_id) is not waiter:
             return
         if not self._context.batcher.serving:
             return
-        if waiter.acq_id in self._under_way:
-            self._after_flight(lambda: self._find_older_copy(waiter))
+        if waiter.acq_id in self._pending:
+            self._after_batch(lambda: self._check_earlier_attempt(waiter))
         elif self.holds(waiter.acq_id, waiter.names):
             waiter.proposed = True
             self.propose(waiter)
@@ -116,7 +120,7 @@ class WaitHandler:
         if waiter is None:
             return
         if waiter.proposed:
-            # It may be granted. Then the client learns of the lease and returns it.
+            # The acquisition may still be granted. The client then receives the lease and releases it.
             waiter.cancelled = True
         else:
             self._cancelled(waiter)
@@ -136,7 +140,7 @@ class WaitHandler:
         if table.holds(name, waiter.acq_id, clock.stamp()):
             return 0.0
         at_ms = table.next_free(name, waiter.max_leaders, clock.stamp())
-        # Cluster time has whole milliseconds: an earlier look would find the same.
+        # Wait at least one millisecond, which is the resolution of cluster time.
         return max(TICK_S, clock.delay_s(at_ms)) if at_ms else 0.0
 
     def propose(self, waiter: QueuedAcquire) -> None:
@@ -144,16 +148,16 @@ class WaitHandler:
         waiter.heard = client.heard_rid if client is not None else waiter.rid
         self.submit(waiter.acq_id, waiter.operation, lambda reply: self._decided(waiter, reply))
 
-    def unheard(self, waiter: QueuedAcquire) -> None:
+    def unresponsive(self, waiter: QueuedAcquire) -> None:
         self._context.reply(waiter.number, waiter.rid, self._context.not_leader())
 
     def timed_out(self, waiter: QueuedAcquire) -> None:
-        reply = self.turn_away(waiter.number, waiter.rid, waiter.acq_id, waiter.names, waiter.operation)
+        reply = self.reject(waiter.number, waiter.rid, waiter.acq_id, waiter.names, waiter.operation)
         if reply is not None:
             self._context.reply(waiter.number, waiter.rid, reply)
 
     def _decided(self, waiter: QueuedAcquire, reply: bytes) -> None:
-        """The table's reply to a waiter's acquisition."""
+        """Handle the table's reply to a waiter's acquisition."""
         fields = unpack(reply)
         status = fields[0]
         if status in (Status.HELD, Status.NOT_YET):
@@ -172,10 +176,11 @@ class WaitHandler:
             self._return_grant(waiter)
 
     def _return_grant(self, waiter: QueuedAcquire) -> None:
-        """Free names that were granted to a connection that is gone.
+        """Release names that were granted to a connection that has since closed.
 
-        If the client has no other connection here, nothing of it is queued or under way, and all its later requests come after this. So
-        the grant can be undone at once. Otherwise the client asks again with the same id, or abandons the lease.
+        This is only safe if the client has no other connection to this node, because it then has no pending requests
+        and any later request is ordered after the release. A client that has reconnected either retries with the same
+        id or abandons the lease itself.
         """
         if (
             waiter.client_id
@@ -185,12 +190,12 @@ class WaitHandler:
             for name in waiter.names:
                 self._context.batcher.submit(pack([int(Op.ABANDON), waiter.acq_id, name]), lambda reply: None)
 
-    # Refusals.
+    # Rejecting acquisitions.
 
-    def turn_away(self, number: int, rid: int, acq_id: bytes, names: Sequence[bytes], operation: bytes) -> bytes | None:
-        """Refuse an acquisition without the log, after all older copies of it that are under way have been decided.
+    def reject(self, number: int, rid: int, acq_id: bytes, names: Sequence[bytes], operation: bytes) -> bytes | None:
+        """Reject an acquisition without going through the log, once all earlier attempts with its id have completed.
 
-        A client that is refused does not ask again. A lease that was granted to an older copy would then have no holder.
+        A rejected client does not retry, so a lease granted to an earlier attempt would be held by no process.
         """
         size = len(operation)
         if self._undecided_bytes + size > REFUSALS_QUEUED_MAX_BYTES:
@@ -199,14 +204,14 @@ class WaitHandler:
 
         def decide() -> None:
             batcher = self._context.batcher
-            if acq_id in self._under_way and batcher.serving and batcher.after_flight(decide):
+            if acq_id in self._pending and batcher.serving and batcher.after_batch(decide):
                 return
             self._undecided_bytes -= size
             reply = self._refusal(number, rid, acq_id, names, operation)
             if reply is not None:
                 self._context.reply(number, rid, reply)
 
-        overloaded = self._after_flight(decide)
+        overloaded = self._after_batch(decide)
         if overloaded is not None:
             self._undecided_bytes -= size
         return overloaded
@@ -214,11 +219,11 @@ class WaitHandler:
     def _refusal(self, number: int, rid: int, acq_id: bytes, names: Sequence[bytes], operation: bytes) -> bytes | None:
         context = self._context
         if context.connections.get(number) is None:
-            # Its client has connected again, and may have returned what it held: this copy must not take it back.
+            # The client may have reconnected and released the lease, so this stale request must not acquire it again.
             return None
         if not context.batcher.serving:
             return context.not_leader()
-        if acq_id in self._under_way:
+        if acq_id in self._pending:
             return replies.overloaded("REQUESTS_QUEUED_MAX")
         if self.holds(acq_id, names):
             return self._repeat_grant(number, rid, acq_id, operation)
@@ -230,9 +235,9 @@ class WaitHandler:
         now_ms = self._context.cluster_clock.stamp()
         left_ms = self._context.table.grants_from - now_ms
         if left_ms > 0:
-            # Nobody holds the name, and still it is not granted: waiting for that is not contention.
+            # The name is free, but the grace period after a restore has not ended. Do not report this as contention.
             return replies.encode(Status.NOT_YET, left_ms)
-        row = self._context.table.leaver(name, now_ms)
+        row = self._context.table.first_to_end(name, now_ms)
         if row is None:
             return replies.encode(Status.HELD, b"", 0, 0, 0)
         _, slot, token, node_id, remaining_ms, *_ = row
@@ -242,5 +247,5 @@ class WaitHandler:
         now_ms = self._context.cluster_clock.stamp()
         return all(self._context.table.holds(name, acq_id, now_ms) for name in names)
 
-    def _after_flight(self, then: Callable[[], None]) -> bytes | None:
-        return None if self._context.batcher.after_flight(then) else replies.overloaded("REQUESTS_QUEUED_MAX")
+    def _after_batch(self, then: Callable[[], None]) -> bytes | None:
+        return None if self._context.batcher.after_batch(then) else replies.overloaded("REQUESTS_QUEUED_MAX")

@@ -1,8 +1,8 @@
-"""Who waits for which name, in the order of arrival.
+"""First-come, first-served queues of the acquisitions that are waiting for each name.
 
-A waiter stands in the queue of each of its names from its arrival on, even while its first attempt is under way. So nobody
-overtakes it. Only a waiter that is first in all of its queues is proposed, one at a time per name. A new raft leader starts with empty
-queues. Prior art: the queue of ZooKeeper's lock recipe, without its nodes to clean up.
+A waiter joins the queue of each of its names on arrival and stays there while its attempt is in flight, so that no
+later waiter can overtake it. It is only proposed when it is first in all of its queues. A new Raft leader starts with
+empty queues. The design follows ZooKeeper's lock recipe, but there are no znodes to clean up.
 """
 
 from __future__ import annotations
@@ -18,24 +18,24 @@ from tenure.cluster.platform.ports import Env
 from tenure.cluster.server.batcher import SLICE_S
 from tenure.core.runtime.env import Timer
 
-# Memory for each name that a waiter waits for: its place, and the name's queue.
+# Memory overhead for each name that a waiter wants, including the queue itself.
 WAITER_COST_BYTES: Final = 512
 
 
 @dataclass(eq=False, slots=True)
 class QueuedAcquire:
-    """One waiting acquisition.
+    """A waiting acquisition.
 
     Attributes:
-        number: of the connection.
-        rid: of the request.
-        names: wanted all at once.
+        number: the connection number.
+        rid: the request id.
+        names: the names to acquire together.
         operation: the encoded acquisition.
-        until: when the wait ends, by the env's clock.
-        proposed: the acquisition is queued or under way; only a reply ends that.
-        cancelled: a refusal ends the wait.
-        heard: the connection's last frame before it was proposed.
-        node_id: its process's name for people.
+        until: when the wait times out, on the clock of ``env``.
+        proposed: whether the acquisition was submitted to the batcher. It then stays until the table replies.
+        cancelled: whether the client cancelled the wait, in which case it is not retried after a rejection.
+        heard: the id of the last request received on the connection before the acquisition was proposed.
+        node_id: the display name of the client's process.
     """
 
     number: int
@@ -54,48 +54,52 @@ class QueuedAcquire:
 
     @property
     def weight(self) -> int:
-        """Its memory in bytes, about."""
+        """The waiter's approximate memory use, in bytes."""
         return len(self.operation) + WAITER_COST_BYTES * len(self.names)
 
 
 class WaitRules(Protocol):
-    """What the queues ask and report."""
+    """The callbacks that the wait queues use."""
 
     def alive(self, waiter: QueuedAcquire) -> bool:
-        """Whether its connection was heard recently."""
+        """Return whether data was recently received on the waiter's connection."""
 
     def free_in_s(self, waiter: QueuedAcquire, name: bytes) -> float:
-        """Seconds until the name might be granted to it; 0 or less: now."""
+        """Return the seconds until the name could be granted to the waiter, or 0 or less if it can be now."""
 
     def propose(self, waiter: QueuedAcquire) -> None: ...
-    def unheard(self, waiter: QueuedAcquire) -> None:
-        """It left the queues because its connection is silent."""
+    def unresponsive(self, waiter: QueuedAcquire) -> None:
+        """Handle a waiter that was removed because its connection is unresponsive."""
 
     def timed_out(self, waiter: QueuedAcquire) -> None:
-        """It left the queues because its wait is over."""
+        """Handle a waiter that was removed because its wait timed out."""
 
 
 class WaitQueues(WaitQueuesFields):
-    """The queues of all names. ``waited`` is shared with the batcher's queue, which diverts acquisitions of these names."""
+    """The wait queues of all names.
+
+    ``waited`` is the set of names that have waiters. The batcher's queue shares it, and keeps acquisitions of those
+    names off the fast path.
+    """
 
     def __init__(self, env: Env, rules: WaitRules, waited: set[bytes]) -> None:
         self._env = env
         self._rules = rules
         self._waited = waited
-        # Ordered dictionaries: a waiter leaves the middle of a long queue in constant time.
+        # An ordered dict lets a waiter leave the middle of a long queue in constant time.
         self._queues: dict[bytes, OrderedDict[QueuedAcquire, None]] = {}
         self._timers: dict[bytes, Timer] = {}
         self._of_connection: dict[int, dict[bytes, QueuedAcquire]] = {}
         # How the last lease of each name ended.
         self._ends: dict[bytes, list[Any]] = {}
-        self._left: dict[bytes, None] = {}
-        self._over: deque[QueuedAcquire] = deque()
-        self._looking = False
+        self._names_to_check: dict[bytes, None] = {}
+        self._timed_out: deque[QueuedAcquire] = deque()
+        self._checks_scheduled = False
         self.count = 0
         self.weight = 0
 
     def arrive(self, waiter: QueuedAcquire) -> None:
-        """Put the waiter in the queue of each of its names, and propose it if it is first in all."""
+        """Add the waiter to the queue of each of its names, and propose it if it is first in all of them."""
         self.count += 1
         self.weight += waiter.weight
         self._of_connection.setdefault(waiter.number, {})[waiter.acq_id] = waiter
@@ -103,13 +107,13 @@ class WaitQueues(WaitQueuesFields):
             self._queues.setdefault(name, OrderedDict())[waiter] = None
             self._waited.add(name)
         waiter.timer = self._env.call_later(max(0.0, waiter.until - self._env.clock()), self._expire, waiter)
-        self.look(waiter.names[0])
+        self.try_grant(waiter.names[0])
 
     def length(self, name: bytes) -> int:
         return len(self._queues.get(name, ()))
 
     def node_ids(self, name: bytes, count: int) -> list[bytes]:
-        """The process names of the first in line."""
+        """Return the node ids of the first ``count`` waiters for a name."""
         return [waiter.node_id for waiter in islice(self._queues.get(name, ()), count)]
 
     def first(self, name: bytes) -> QueuedAcquire | None:
@@ -120,28 +124,29 @@ class WaitQueues(WaitQueuesFields):
         return self._of_connection.get(number, {}).get(acq_id)
 
     def ended(self, ends: Mapping[bytes, list[Any]]) -> None:
-        """Remember how the leases of these names ended, for who is granted the names next."""
+        """Record how the leases on these names ended, so that the next holder can be told."""
         self._ends.update((name, end) for name, end in ends.items() if name in self._queues)
 
     def end_of(self, name: bytes) -> list[Any] | None:
-        """How the last lease of a name that is waited for ended: ``[event, node_id, detail]``. None: before anybody waited."""
+        """Return how the last lease on a name ended, as ``[event, node_id, detail]``, or None if it had no waiters."""
         return self._ends.get(name)
 
     def freed(self, names: Iterable[bytes]) -> None:
-        """These names may be granted again."""
+        """Check the queues of names that have become free."""
         for name in names:
             if name in self._queues:
-                self.look(name)
+                self.try_grant(name)
 
-    def look(self, name: bytes) -> None:
-        """Propose the first waiter of the name if it is first everywhere, or set a timer for when the name might be free."""
+    def try_grant(self, name: bytes) -> None:
+        """Propose the name's first waiter if it is first in all its queues, or set a timer if a name is still held."""
         waiter = self.first(name)
         if waiter is None or waiter.proposed or any(self.first(other) is not waiter for other in waiter.names):
             return
         if not self._rules.alive(waiter):
-            # Removing it schedules a look at the next one. Many may have fallen silent together, so that happens in time slices.
+            # Removing the waiter schedules a check of the next one. That runs in time slices, because many connections
+            # may have become unresponsive together.
             self.remove(waiter)
-            self._rules.unheard(waiter)
+            self._rules.unresponsive(waiter)
             return
         delay_s = max(self._rules.free_in_s(waiter, other) for other in waiter.names)
         if delay_s <= 0:
@@ -151,17 +156,17 @@ class WaitQueues(WaitQueuesFields):
             self._arm(name, delay_s)
 
     def refused(self, waiter: QueuedAcquire, *, again_in_s: float = 0.0) -> None:
-        """The table refused it. It keeps its place, or times out if its wait is over."""
+        """Handle a rejected attempt. The waiter keeps its position, unless its wait has timed out."""
         waiter.proposed = False
         if waiter.until <= self._env.clock():
             self._expire(waiter)
         elif again_in_s > 0:
             self._arm(waiter.names[0], again_in_s)
         else:
-            self.look(waiter.names[0])
+            self.try_grant(waiter.names[0])
 
     def remove(self, waiter: QueuedAcquire) -> None:
-        """Take a waiter out of all queues and look at the next ones. Does nothing if it has left already."""
+        """Remove a waiter from all queues and schedule a check of its successors. Does nothing if it is not queued."""
         mine = self._of_connection.get(waiter.number)
         if mine is None or mine.get(waiter.acq_id) is not waiter:
             return
@@ -182,40 +187,41 @@ class WaitQueues(WaitQueuesFields):
                 timer = self._timers.pop(name, None)
                 if timer is not None:
                     timer.cancel()
-        # Later: the caller may be handing out replies. And only once for all that leave in this turn.
-        self._left.update(dict.fromkeys(waiter.names))
-        self._look_soon()
+        # Defer the check, because the caller may be dispatching replies. This also combines several removals into one
+        # check.
+        self._names_to_check.update(dict.fromkeys(waiter.names))
+        self._schedule_checks()
 
-    def _look_soon(self) -> None:
-        if not self._looking:
-            self._looking = True
-            self._env.call_soon(self._look_again)
+    def _schedule_checks(self) -> None:
+        if not self._checks_scheduled:
+            self._checks_scheduled = True
+            self._env.call_soon(self._run_checks)
 
-    def _look_again(self) -> None:
-        """Time out waiters whose wait is over, and look at the names that others have left, for one time slice."""
+    def _run_checks(self) -> None:
+        """For one time slice, time out expired waiters and check the queues that waiters have left."""
         until = self._env.clock() + SLICE_S
         try:
-            while self._over or self._left:
-                if self._over:
-                    self._time_out(self._over.popleft())
+            while self._timed_out or self._names_to_check:
+                if self._timed_out:
+                    self._time_out(self._timed_out.popleft())
                 else:
-                    name = next(iter(self._left))
-                    del self._left[name]
-                    self.look(name)
+                    name = next(iter(self._names_to_check))
+                    del self._names_to_check[name]
+                    self.try_grant(name)
                 if self._env.clock() >= until:
                     break
         finally:
-            # Even after an unexpected error with one of them.
-            self._looking = False
-            if self._over or self._left:
-                self._look_soon()
+            # Keep going even if one of them raised an exception.
+            self._checks_scheduled = False
+            if self._timed_out or self._names_to_check:
+                self._schedule_checks()
 
     def drop_connection(self, number: int) -> None:
         for waiter in list(self._of_connection.get(number, {}).values()):
             self.remove(waiter)
 
     def drain(self) -> list[QueuedAcquire]:
-        """Empty all queues. Returns the waiters, to be answered."""
+        """Empty all queues and return the waiters, so that the caller can reply to them."""
         waiters = [waiter for mine in self._of_connection.values() for waiter in mine.values()]
         for waiter in waiters:
             if waiter.timer is not None:
@@ -227,8 +233,8 @@ class WaitQueues(WaitQueuesFields):
         self._timers.clear()
         self._of_connection.clear()
         self._waited.clear()
-        self._left.clear()
-        self._over.clear()
+        self._names_to_check.clear()
+        self._timed_out.clear()
         self.count = self.weight = 0
         return waiters
 
@@ -240,17 +246,17 @@ class WaitQueues(WaitQueuesFields):
 
     def _wake(self, name: bytes) -> None:
         self._timers.pop(name, None)
-        self.look(name)
+        self.try_grant(name)
 
     def _expire(self, waiter: QueuedAcquire) -> None:
-        # The loop's timers may be a millisecond early. A proposal that is refused within that time must still time out.
+        # Timers may fire a millisecond early, and an attempt that is rejected within that time must still time out.
         waiter.until = min(waiter.until, self._env.clock())
-        # Later: thousands of waits may end in the same moment.
-        self._over.append(waiter)
-        self._look_soon()
+        # Defer the timeout to a time slice, because thousands of waits may expire together.
+        self._timed_out.append(waiter)
+        self._schedule_checks()
 
     def _time_out(self, waiter: QueuedAcquire) -> None:
-        # A waiter that is proposed keeps the grant if it gets one; a refusal leads back here.
+        # A proposed waiter keeps the lease if it is granted. If it is rejected, it times out then.
         if not waiter.proposed and self.of(waiter.number, waiter.acq_id) is waiter:
             self.remove(waiter)
             self._rules.timed_out(waiter)

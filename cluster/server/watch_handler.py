@@ -1,7 +1,8 @@
-"""WATCH requests, each of which waits until there are events for it.
+"""Handles WATCH requests, which are long polls for events.
 
-No events are queued for a watcher: it asks again from the last number that it has seen. A slow watcher learns then that older events are
-gone. All watchers of the same names have seen the same events, so each event is checked once for all of them.
+Events are not queued per watcher. Each request carries the last event number that the client has seen, and a slow
+client is told if older events have been dropped. Waiting watchers with the same filter are grouped, so that each event
+is only checked once per group.
 """
 
 from __future__ import annotations
@@ -19,15 +20,15 @@ from tenure.cluster.server import replies
 from tenure.cluster.server.events import EventHistory, Page
 from tenure.cluster.server.record_changes import RecordChanges
 
-# Time for watchers in each turn of the event loop.
+# The time budget for watchers per event loop iteration.
 SLICE_S: Final = 0.002
 
-# The connection's number, and the watch's id.
+# The connection number and the watch id.
 Key = tuple[int, bytes]
 
 
 class WatchGroup:
-    """The watchers of the same names. ``seen``: the last event that was checked for them."""
+    """Watchers with the same filter. ``seen`` is the last event that was checked for them."""
 
     __slots__ = ("extended", "prefix", "seen", "waiting")
 
@@ -44,7 +45,7 @@ def _encode(page: Page) -> bytes:
 
 
 class WatchHandler(WatchHandlerFields):
-    """Answers through ``reply(connection number, request number, reply)``."""
+    """Holds WATCH requests until there are matching events, then calls ``reply(connection, request id, reply)``."""
 
     def __init__(
         self, env: Env, events: EventHistory | RecordChanges, reply: Callable[[int, int, bytes], None]
@@ -52,10 +53,10 @@ class WatchHandler(WatchHandlerFields):
         self._env = env
         self._events = events
         self._reply = reply
-        # With the number of the request.
+        # Maps each watcher to its request id and its group.
         self._waiting: dict[Key, tuple[int, WatchGroup]] = {}
         self._of_connection: dict[int, set[bytes]] = {}
-        # The group that was checked longest ago comes first.
+        # Ordered from least to most recently checked.
         self._groups: OrderedDict[tuple[bytes, bool], WatchGroup] = OrderedDict()
         # Replies that are ready to be encoded and sent.
         self._due: deque[tuple[Key, int, Callable[[], bytes]]] = deque()
@@ -67,19 +68,20 @@ class WatchHandler(WatchHandlerFields):
     def watch(
         self, number: int, rid: int, watch_id: bytes, prefix: bytes, after: int | None, extended: bool
     ) -> bytes | None:
-        """The reply, or None if it comes later."""
+        """Return the reply, or None if the request has to wait for events."""
         events = self._events
         if after is None:
             return _encode(Page(events.next, events.next - 1, []))
         page = events.page(after, prefix, extended=extended)
         if page.rows or page.first != after + 1 or page.last + 1 != events.next:
-            # There are events, or so many to check that others have their turn first: the client continues from there.
+            # There are matching events, a gap, or too many events to scan in one step. The client resumes from this
+            # page.
             return _encode(page)
         if len(self._waiting) >= WATCHERS_MAX:
             return replies.overloaded("WATCHERS_MAX")
         key = (number, watch_id)
         if key in self._waiting:
-            return replies.bad_request("this watch waits already")
+            return replies.bad_request("a watch with this id is already waiting")
         group = self._group(prefix, extended)
         group.waiting[key] = after
         self._waiting[key] = (rid, group)
@@ -87,14 +89,14 @@ class WatchHandler(WatchHandlerFields):
         return None
 
     def page(self, prefix: bytes, after: int, extended: bool) -> bytes:
-        """What happened so far, without waiting for more."""
+        """Return the events that have happened so far, without waiting for more."""
         return _encode(self._events.page(after, prefix, extended=extended))
 
     def _group(self, prefix: bytes, extended: bool) -> WatchGroup:
-        """The group for a newcomer, which has seen all events."""
+        """Return the group for a new watcher that has seen all events so far."""
         group = self._groups.get((prefix, extended))
         while group is not None and group.seen + 1 != self._events.next:
-            # Its watchers have not seen the newest events: check those for them first.
+            # Bring the existing group up to date first, because its watchers have not seen the latest events.
             self._check(group)
             group = self._groups.get((prefix, extended))
         if group is None:
@@ -109,13 +111,13 @@ class WatchHandler(WatchHandlerFields):
             self._forget((number, watch_id))
 
     def stop_serving(self, refusal: bytes) -> None:
-        """Send all watchers to the next raft leader, where they continue."""
+        """Redirect all watchers to the next Raft leader."""
         for key in list(self._waiting):
             self._answer(key, refusal)
         self._due.clear()
 
     def _forget(self, key: Key) -> int:
-        """Remove a watcher. Returns the number of its request, or 0 if there is none under this key."""
+        """Remove a watcher and return its request id, or 0 if it does not exist."""
         rid, group = self._waiting.pop(key, (0, None))
         if group is None:
             return 0
@@ -125,10 +127,10 @@ class WatchHandler(WatchHandlerFields):
             del self._of_connection[key[0]]
         group.waiting.pop(key, None)
         if not group.waiting:
-            self._disband(group)
+            self._remove_group(group)
         return rid
 
-    def _disband(self, group: WatchGroup) -> None:
+    def _remove_group(self, group: WatchGroup) -> None:
         key = (group.prefix, group.extended)
         if self._groups.get(key) is group:
             del self._groups[key]
@@ -139,13 +141,13 @@ class WatchHandler(WatchHandlerFields):
             self._reply(key[0], rid, reply)
 
     def events_added(self) -> None:
-        """Schedule the work for watchers, if there is any."""
+        """Schedule a check of new events and the sending of pending replies, if needed."""
         if not self._scheduled and (self._due or self._behind() is not None):
             self._scheduled = True
             self._env.call_soon(self._work)
 
     def _behind(self) -> WatchGroup | None:
-        """The next group that has not seen all events."""
+        """Return the next group that has unchecked events, if any."""
         group = next(iter(self._groups.values()), None)
         return group if group is not None and group.seen + 1 != self._events.next else None
 
@@ -166,10 +168,10 @@ class WatchHandler(WatchHandlerFields):
         self.events_added()
 
     def _check(self, group: WatchGroup) -> None:
-        """Check the next events for a group, or a part of them if there are many."""
+        """Check the next page of events for a group."""
         page = self._events.page(group.seen, group.prefix, extended=group.extended)
         if page.rows or page.first != group.seen + 1:
-            self._disband(group)
+            self._remove_group(group)
             encode_from = functools.lru_cache(1)(lambda first: _encode(Page(first, page.last, page.rows)))
             for key, after in group.waiting.items():
                 # The reply also covers the events for other names that were skipped while the watcher waited.

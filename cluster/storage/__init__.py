@@ -1,6 +1,6 @@
-"""What a node must remember: its term and vote, the log, and snapshots, in files or in memory.
+"""A node's persistent state: its term and vote, the log, and snapshots, kept in files or in memory.
 
-Knows: files and their formats. Must not know: the raft engine that uses them.
+This package defines the file formats (see docs/storage.md) and does not import the Raft code that uses them.
 """
 
 from tenure.cluster.storage.damage import StorageDamaged as StorageDamaged

@@ -1,4 +1,4 @@
-"""The error for damaged files."""
+"""The exception raised for a corrupt data directory."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ import posixpath
 from tenure.core.errors import CoordinationError
 
 _HINT = (
-    "This node must not start from it. Keep the directory for inspection, give the node an empty one and start it again: "
-    "it comes back as a new incarnation and copies everything from the other nodes"
+    "Do not start the node from this data directory. Keep it for inspection and restart the node with an empty one, "
+    "so that it rejoins the group and copies its data from the other nodes"
 )
 
 
 class StorageDamaged(CoordinationError):
-    """A file of the data directory differs from what was written, or two files contradict each other. Nothing was loaded or changed.
+    """A file in the data directory is corrupt, or two files are inconsistent. Nothing was loaded or changed.
 
     Attributes:
-        file: the file, with its directory if that is known.
-        offset: the position of the first damage, in bytes.
-        why: the damage.
+        file: the name of the file, including its directory if known.
+        offset: the byte offset of the first corruption.
+        why: a description of the problem.
     """
 
     def __init__(self, file: str, offset: int, why: str) -> None:
@@ -31,5 +31,5 @@ class StorageDamaged(CoordinationError):
         return (StorageDamaged, (self.file, self.offset, self.why))
 
     def within(self, directory: str) -> StorageDamaged:
-        """Return the same error with the file's whole path."""
+        """Return a copy of this error with the file's full path."""
         return StorageDamaged(posixpath.join(directory, self.file), self.offset, self.why)

@@ -1,4 +1,4 @@
-"""Runs slow disk calls on the env's disk thread until it is stopped."""
+"""Runs blocking disk operations in the disk thread of ``env``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ Done = Callable[[BaseException | None], None]
 
 
 class DiskThread:
-    """Runs calls one after the other. After ``stop`` none runs and no ``done`` is called, so the owner may close the files itself."""
+    """Runs disk operations in order.
+
+    After ``stop``, no more operations run and no ``done`` callback is called, so the owner can safely close the files.
+    """
 
     def __init__(self, env: Env) -> None:
         self._env = env
@@ -23,7 +26,7 @@ class DiskThread:
         self._sync_thread: SyncThread | None = None
 
     def submit(self, work: Callable[[], object], done: Done) -> None:
-        """Run ``work`` on the disk thread. Then call ``done`` on the loop with its error or None."""
+        """Run ``work`` in the disk thread, then call ``done`` on the event loop with its exception or None."""
 
         def run() -> None:
             with self._running:
@@ -37,7 +40,10 @@ class DiskThread:
         self._env.on_disk_thread(run, report)
 
     def write(self, file: File, data: bytes, offset: int, done: Done) -> None:
-        """See ``ports.SyncThread``. It may overtake the calls of ``submit``, so a commit does not queue behind a snapshot."""
+        """Write and sync data. See ``ports.SyncThread``.
+
+        The write may overtake operations queued with ``submit``, so that a commit does not wait for a snapshot.
+        """
         if self._stopped:
             return
         thread = self._sync_thread = self._sync_thread or self._env.start_sync_thread()
@@ -52,7 +58,10 @@ class DiskThread:
         self.submit(work, done)
 
     def stop(self) -> bool:
-        """Start no more calls, and wait ``STOP_WAIT_S`` for the current one. Returns False if the disk hangs: leave the files alone."""
+        """Stop running operations, and wait up to ``STOP_WAIT_S`` for the current one.
+
+        Returns False if the disk has stalled. The caller must then leave the files open.
+        """
         waited = self._running.acquire(timeout=STOP_WAIT_S)
         self._stopped = True
         if waited:

@@ -1,6 +1,6 @@
-"""The raft log as a list, in memory and on disk.
+"""The journal, which stores the Raft log and exposes it as a list.
 
-Names in mixedCase belong to the engine, which accepts any object with these methods as its journal.
+The mixedCase method names are the journal interface that pysyncobj expects.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from tenure.cluster.storage.segments import SegmentLog
 
 logger = logging.getLogger(__name__)
 
-# So many take about 3 ms.
+# Unloading this many entries takes about 3 ms.
 UNLOAD_MAX_ENTRIES: Final = 1 << 14
 
 
 class MemoryLog:
-    """A ``SegmentLog`` that keeps nothing, for nodes without a data directory."""
+    """A replacement for ``SegmentLog`` that stores nothing, for nodes without a data directory."""
 
     def __init__(self) -> None:
         self.end = 0
@@ -54,23 +54,25 @@ class MemoryLog:
         return
 
 
-def _unheard(error: BaseException) -> None:
+def _log_unhandled_error(error: BaseException) -> None:
     logger.critical("journal.error_unheard error=%s", error)
 
 
 class Journal(JournalFields):
-    """The live entries ``(command, index, term)``, contiguous by index, and their copy on disk.
+    """The log's entries, as ``(command, index, term)`` tuples with consecutive indexes, backed by files.
 
-    Positions (``pos``) count from the first live entry. A change is durable when a later ``sync`` has called back.
+    Positions (``pos``) are relative to the first entry. A change is durable once a later ``sync`` has called its
+    callback.
 
-    The first entries may be *old*: their commands are only on disk, and the list shows them empty. The others are *loaded*.
+    To save memory, the oldest entries can be *unloaded*. Their commands are then only on disk, and appear as empty in
+    the list.
 
-    After an I/O error the node must stop. The list in memory still works, but nothing becomes durable any more, no ``sync`` calls back, and
-    ``flush`` raises.
+    After an I/O error the node must stop. The in-memory list still works, but nothing becomes durable, ``sync`` never
+    calls its callback, and ``flush`` raises the error.
 
     Attributes:
-        loaded_bytes: the size of the loaded entries on disk.
-        on_error: called once, on the loop, with the error that made the journal or the meta file unusable.
+        loaded_bytes: the on-disk size of the entries that are in memory.
+        on_error: called once, on the event loop, with the error that made the journal or the meta file unusable.
     """
 
     def __init__(
@@ -86,10 +88,10 @@ class Journal(JournalFields):
         self.loaded_bytes = sum(map(_size, self._entries))
         self.on_disk = isinstance(log, SegmentLog)
         self._reported = False
-        self.on_error: Callable[[BaseException], None] = _unheard
+        self.on_error: Callable[[BaseException], None] = _log_unhandled_error
         log.on_error = self.failed
         if self._starts:
-            # Remove what the last process had no time to remove.
+            # Remove obsolete segments that the previous process left behind.
             log.drop_before(self._starts[0])
 
     def __len__(self) -> int:
@@ -113,23 +115,23 @@ class Journal(JournalFields):
         return self._entries[at - old] if at >= old else (b"", self.loaded_from - old + at, self._old_terms[at])
 
     def command_sizes(self, count: int) -> list[int]:
-        """The sizes of the first ``count`` commands."""
+        """Return the sizes of the first ``count`` commands."""
         old = self._old_sizes[:count]
         return [*old, *(len(command) for command, _, _ in self._entries[: count - len(old)])]
 
     @property
     def size_bytes(self) -> int:
-        """The size of the live entries on disk."""
+        """The on-disk size of all entries."""
         return self._old_bytes + self.loaded_bytes
 
     @property
     def command_bytes(self) -> int:
-        """The size of their commands."""
+        """The total size of all commands."""
         return self.size_bytes - r.RECORD_BYTES * len(self)
 
     @property
     def syncs(self) -> tuple[int, float]:
-        """See ``SegmentLog``."""
+        """The number of syncs so far, and their total duration in seconds."""
         return self._log.syncs, self._log.sync_s
 
     @property
@@ -139,7 +141,10 @@ class Journal(JournalFields):
 
     @property
     def durable_index(self) -> int:
-        """The last index up to which all live entries are durable. It is below the first live entry if none is; 0: the log is empty."""
+        """The index up to which all entries are durable.
+
+        This is less than the first index if no entry is durable, and 0 if the log is empty.
+        """
         if not self._entries:
             return 0
         return self._entries[0][1] - 1 + bisect_left(self._starts, self._log.settled)
@@ -160,15 +165,16 @@ class Journal(JournalFields):
             return
         index = self[pos][1]
         if old and pos <= old:
-            raise ValueError(f"entry {index} is committed, and cannot be deleted")
+            raise ValueError(f"cannot delete entry {index} because it is committed")
         self._log.append(r.CUT, index, 0, b"")
         self._log.next_index = index
         self._forget(slice(0), slice(pos - old, None))
 
     def deleteEntriesTo(self, pos: int) -> None:
-        """Delete the first ``pos`` entries. Whole segments are removed when the new head is durable.
+        """Delete the first ``pos`` entries. Obsolete segments are removed once the deletion is durable.
 
-        A finished ``snapshots.save`` must cover these entries. A head beyond the snapshot counts as damage at the next start.
+        A completed ``snapshots.save`` must cover these entries, because a gap between the snapshot and the log is
+        reported as corruption at the next start.
         """
         pos = min(pos, len(self))
         if pos <= 0:
@@ -178,7 +184,7 @@ class Journal(JournalFields):
         self._log.drop_before((self._old_starts or self._starts or [record])[0])
 
     def reset(self, entries: Sequence[Entry]) -> None:
-        """Replace the whole log by ``entries``, contiguous by index. A crash leaves either the old log or the new one."""
+        """Atomically replace the whole log with ``entries``, which must have consecutive indexes."""
         entries = [(bytes(command), index, term) for command, index, term in entries]
         for before, after in pairwise(entries):
             if after[1] != before[1] + 1:
@@ -193,7 +199,10 @@ class Journal(JournalFields):
         self._log.drop_before(record)
 
     def clear(self) -> None:
-        """Empty the log; any index may come next. Prefer ``reset``: a crash before the next ``add`` leaves the log empty."""
+        """Empty the log, so that any index may be added next.
+
+        Prefer ``reset``, because a crash before the next ``add`` leaves the log empty.
+        """
         self.reset(())
 
     def _forget(self, old: slice, loaded: slice) -> None:
@@ -209,21 +218,22 @@ class Journal(JournalFields):
         )
         self._kept = [entry for entry in self._kept if self._old_terms and entry[1] >= self[0][1]]
 
-    # Old entries.
+    # Unloaded entries.
 
     @property
     def loaded_from(self) -> int:
-        """The index of the first entry that is not old."""
+        """The index of the first loaded entry."""
         return self._entries[0][1]
 
     def in_memory(self) -> list[Entry]:
-        """The old entries that ``unload`` has kept, and the loaded ones."""
+        """Return the entries whose commands are in memory: those that ``unload`` retained, and the loaded ones."""
         return self._kept + self._entries
 
     def unload(self, before: int, keep_bytes: int, keep_prefix: bytes) -> None:
-        """Make the first entries old until ``keep_bytes`` are loaded. Only durable ones before the committed index ``before`` qualify.
+        """Unload the oldest entries until only ``keep_bytes`` remain loaded.
 
-        Those whose command begins with ``keep_prefix`` stay ``in_memory``.
+        Only durable entries before the committed index ``before`` are unloaded. Entries whose command starts with
+        ``keep_prefix`` remain available through ``in_memory``.
         """
         count = min(min(before, self.durable_index) - self.loaded_from, UNLOAD_MAX_ENTRIES)
         done = size = 0
@@ -244,15 +254,16 @@ class Journal(JournalFields):
     def load(
         self, index: int, count: int, full_bytes: int, done: Callable[[list[Entry], BaseException | None], None]
     ) -> None:
-        """Read old entries from ``index`` on: at most ``count``, and only until their commands reach ``full_bytes``. They stay old.
+        """Read up to ``count`` unloaded entries from disk, starting at ``index``, without keeping them in memory.
 
-        ``done`` gets them on the loop, or an OSError or StorageDamaged.
+        Reading stops once the commands reach ``full_bytes``. ``done`` is called on the event loop with the entries, or
+        with an OSError or StorageDamaged.
         """
         assert isinstance(self._log, SegmentLog)
         pos = index - self[0][1]
         sums = list(accumulate(self._old_sizes[pos : pos + count]))
         starts = self._old_starts[pos : pos + min(len(sums), bisect_left(sums, full_bytes) + 1)]
-        # The entries of a reset share one record.
+        # Find where the last record ends. All entries of a reset share one record, so skip equal positions.
         later = (
             each[at] for each in (self._old_starts, self._starts) if (at := bisect_right(each, starts[-1])) < len(each)
         )
@@ -261,35 +272,39 @@ class Journal(JournalFields):
     # Durability.
 
     def flush(self) -> None:
-        """With durability "process", write all records to the kernel, where they survive kill -9. With "fsync" this does nothing.
+        """With durability "process", write all buffered records to the kernel, so that they survive ``kill -9``.
 
-        Nor does it while the next segment's file is being created: look at ``durable_index``, and ``sync`` if it lags behind.
+        This does nothing with durability "fsync", or while the next segment file is being created. Check
+        ``durable_index`` afterward, and call ``sync`` if it is behind.
 
         Raises:
-            OSError: the write failed, which ``on_error`` reports, too. Do not acknowledge anything.
+            OSError: the write failed, so the entries must not be acknowledged. ``on_error`` is called as well.
         """
         self._log.flush()
 
     def sync(self, done: Callable[[], None]) -> None:
-        """Call ``done`` on the loop when all records so far are durable, possibly before this returns.
+        """Call ``done`` on the event loop once all records so far are durable, possibly before this method returns.
 
-        All callers during a running sync share the next one. After an error or a close ``done`` is never called.
+        Calls made during a running sync share the next one (group commit). ``done`` is never called after an error or
+        after ``close``.
         """
         self._log.sync(done)
 
     def onOneSecondTimer(self) -> None:
-        """Make all records durable and prove it. So only records of the last moments can ever be taken for torn."""
+        """Sync all records and mark the durable ones with a seal, so that corruption is not mistaken for a
+        torn write.
+        """
         self._log.seal()
         self._log.sync(_nothing)
 
     def _destroy(self) -> None:
-        """Do nothing when the engine ends: closing the storage writes what is buffered."""
+        """Do nothing when pysyncobj shuts down, because closing the storage writes any buffered records."""
 
     def close(self) -> None:
         self._log.close()
 
     def failed(self, error: BaseException) -> None:
-        """Report once that the storage is unusable."""
+        """Report that the storage is unusable, unless that was already reported."""
         if not self._reported:
             self._reported = True
             self.on_error(error)
@@ -297,7 +312,7 @@ class Journal(JournalFields):
     # Term, vote and commit index.
 
     def setCurrentTerm(self, term: int, voted_for: str | None) -> None:
-        """Save both. Raises OSError: do not act on either then."""
+        """Save the term and the vote. If this raises OSError, the node must not act on either."""
         self._meta.save(term=term, voted_for=voted_for)
 
     def getCurrentTerm(self) -> int:
@@ -307,10 +322,13 @@ class Journal(JournalFields):
         return self._meta.voted_for
 
     def setRaftCommitIndex(self, index: int) -> None:
-        """Do nothing. A stored commit index could be ahead of a log that lost its tail, and commit entries that no majority has."""
+        """Do nothing, because the commit index is deliberately not stored.
+
+        If the log lost its tail, a stored commit index could cover entries that no majority has.
+        """
 
     def getRaftCommitIndex(self) -> int:
-        """Return the first live index, which is certainly committed. The leader tells the rest."""
+        """Return the first index, which is always committed. The node learns the real commit index from the leader."""
         return self[0][1] if self._entries else 1
 
 

@@ -1,11 +1,12 @@
-"""The journal's bytes: segment headers and records.
+"""The journal's binary format: segment headers and records.
 
-The journal is an endless stream of records, cut into segment files. A *position* is an offset in that stream. The header of a segment
-contains the position of its first record. Every record contains ``settled``: all records before that position were durable when this one
-was made. This tells damage from a torn tail (see ``replay``).
+The journal is a continuous stream of records, split into segment files. A *position* is an offset in that stream, and
+each segment header holds the position of its first record. Each record also has a ``settled`` position: all records
+before it were durable when the record was created. This lets ``replay`` distinguish corruption from a torn write.
 
-A record's checksum starts from the segment's secret seed and the record's own position. So a record at another place is never valid, and
-neither are bytes that a client put into a command. ``ext/cluster/_journal_record.pxi`` writes and reads the bytes of a record.
+A record's checksum is seeded with the segment's random seed and the record's position. A misplaced record is therefore
+invalid, and a client cannot forge one inside a command. ``ext/cluster/_journal_record.pxi`` encodes and decodes the
+records.
 """
 
 from __future__ import annotations
@@ -19,18 +20,18 @@ from typing import Final
 from tenure.cluster import _peer
 
 Entry = tuple[bytes, int, int]
-"""(command, index, term), as the engine keeps it."""
+"""``(command, index, term)``, in the order that pysyncobj uses."""
 
 MAGIC: Final = b"TENUREJ\n"
 VERSION: Final = 1
 HEADER_BYTES: Final = 64
 RECORD_BYTES: Final = _peer.RECORD_BYTES
 
-ENTRY: Final = _peer.ENTRY  # index, term, and the command as data
-CUT: Final = 2  # every entry from this index on is gone
-HEAD: Final = 3  # every entry below this index is gone
-RESET: Final = 4  # the whole log is replaced by the entries in data: one record, so that it happens whole or not at all
-SEAL: Final = 5  # nothing but its ``settled``
+ENTRY: Final = _peer.ENTRY  # A log entry, with the command as its data.
+CUT: Final = 2  # Deletes the entry at this index and all later ones.
+HEAD: Final = 3  # Deletes all entries before this index.
+RESET: Final = 4  # Replaces the whole log with the entries in its data. Using one record makes this atomic.
+SEAL: Final = 5  # Only records a ``settled`` position.
 _KINDS: Final = frozenset((ENTRY, CUT, HEAD, RESET, SEAL))
 
 _HEADER = struct.Struct("<8sHHQQQQQ4sI")
@@ -40,14 +41,14 @@ _NESTED = struct.Struct("<QQI")
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """The header of a segment. It is complete and on disk before the file gets its name.
+    """The header of a segment, which is written before any of its records.
 
     Attributes:
-        number: counts segments from 1.
+        number: the segment's sequence number, starting at 1.
         base: the position of the first record.
-        next_index: the index of the next entry when the segment was begun; 0: any.
+        next_index: the index of the next entry when the segment was started, or 0 if any index may follow.
         capacity: the file's size in bytes.
-        mark: the 4 bytes that begin each record, none of them zero.
+        mark: the four nonzero bytes that start each record.
     """
 
     number: int
@@ -64,17 +65,17 @@ class Header:
 
     @classmethod
     def decode(cls, data: bytes) -> Header:
-        """Raises ValueError if this is not a valid header."""
+        """Decode a segment header. Raises ValueError if it is invalid."""
         if len(data) < HEADER_BYTES:
-            raise ValueError("the segment's header is cut short")
+            raise ValueError("the segment header is truncated")
         magic, version, _, *fields = _HEADER.unpack_from(data)
         (crc,) = _CRC.unpack_from(data, _HEADER.size)
         if magic != MAGIC:
-            raise ValueError("this is not a journal segment")
+            raise ValueError("the file is not a journal segment")
         if crc != zlib.crc32(data[: _HEADER.size]):
-            raise ValueError("the segment header's checksum is wrong")
+            raise ValueError("checksum mismatch in the segment header")
         if version != VERSION:
-            raise ValueError(f"the segment has format {version}, this release reads {VERSION}")
+            raise ValueError(f"the segment has format {version}, but this version of tenure reads format {VERSION}")
         return cls(*fields)
 
 
@@ -114,16 +115,16 @@ def encode_entries(entries: Sequence[Entry]) -> bytes:
 
 
 def decode_entries(data: bytes) -> list[Entry]:
-    """Raises ValueError for anything that ``encode_entries`` never returns."""
+    """Decode the data of a RESET record. Raises ValueError if it is truncated."""
     entries: list[Entry] = []
     offset = 0
     while offset < len(data):
         if len(data) - offset < _NESTED.size:
-            raise ValueError("an entry of a reset is cut short")
+            raise ValueError("an entry header in a RESET record is truncated")
         index, term, size = _NESTED.unpack_from(data, offset)
         offset += _NESTED.size
         if len(data) - offset < size:
-            raise ValueError("a command of a reset is cut short")
+            raise ValueError("a command in a RESET record is truncated")
         entries.append((data[offset : offset + size], index, term))
         offset += size
     return entries

@@ -1,4 +1,4 @@
-"""What a node must never forget, in one small file: term, vote and identity."""
+"""The ``meta`` file, which holds a node's term, vote and identity."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _LENGTH = struct.Struct("<I")
 
 @dataclass(frozen=True, slots=True)
 class PersistentState:
-    """See ``Meta``."""
+    """The contents of the meta file. ``Meta`` describes the fields."""
 
     term: int = 0
     voted_for: str | None = None
@@ -39,17 +39,20 @@ _NAMES: Final = frozenset(f.name for f in fields(PersistentState))
 
 
 class Meta:
-    """The persistent state, which only ``save`` changes.
+    """A node's persistent Raft state. Change it only through ``save``.
 
     Attributes:
-        term, voted_for: Raft's current term, and the id of the node that got this node's vote in it, or None.
-        incarnation: 16 bytes, made when a node first starts with the directory. A restored directory has none before that.
-        cluster_id: 16 bytes, or empty while it is unknown.
+        term: the current Raft term.
+        voted_for: the id of the node that this node voted for in that term, or None.
+        incarnation: 16 random bytes, generated when a node first starts with this directory. Empty in a restored
+            directory until then.
+        cluster_id: 16 bytes, or empty if not known yet.
         formed: the incarnation of each node that formed the group, by node id.
-        joined: whether this node has ever caught up with a group.
-        no_vote_through: the node does not vote in terms up to this one.
-        member_since: the index of an applied entry that names this node a member, or of the mark of its joining; 0: none.
-        on_error: called with the error of a failed save, which also raises it.
+        joined: whether this node has formed a group or caught up with one.
+        no_vote_through: the node must not vote in this term or any earlier one.
+        member_since: the index of the applied entry that added this node, or of its admission entry. 0 if there is
+            none.
+        on_error: called with the error when ``save`` fails, before ``save`` raises it.
     """
 
     term: int
@@ -76,19 +79,20 @@ class Meta:
         return dict(self._state.formed)
 
     def save(self, **changes: Any) -> None:
-        """Change some attributes, all or none. They are on disk when this returns. It blocks for two syncs, unless nothing changes.
+        """Change the given attributes atomically and durably. Blocks for two syncs, unless nothing changes.
 
         Raises:
-            OSError: do not act on the change. The file's content is unknown, so every later save raises this, too.
-            TypeError, ValueError: there is no such attribute, or the term would decrease. Nothing was changed.
+            OSError: the write failed, so the caller must not act on the change. All later saves raise the same error,
+                because the contents of the file are unknown.
+            TypeError, ValueError: an attribute does not exist, or the term would decrease. Nothing was changed.
         """
         if unknown := changes.keys() - _NAMES:
-            raise TypeError(f"meta has no {sorted(unknown)}")
+            raise TypeError(f"unknown meta attributes: {sorted(unknown)}")
         if "formed" in changes:
             changes["formed"] = dict(changes["formed"])
         state = replace(self._state, **changes)
         if state.term < self._state.term:
-            raise ValueError(f"term {self._state.term} cannot go back to {state.term}")
+            raise ValueError(f"the term cannot decrease from {self._state.term} to {state.term}")
         if state == self._state:
             return
         if self._failed is not None:
@@ -105,7 +109,7 @@ class Meta:
 
 
 def write(disk: Disk, data: bytes) -> None:
-    """Replace the file: write another one, sync it, rename it, and sync the directory."""
+    """Replace the meta file atomically: write a temporary file, sync it, rename it and sync the directory."""
     file = disk.open(NEW, create=True)
     try:
         file.truncate(0)
@@ -132,28 +136,30 @@ def encode(state: PersistentState) -> bytes:
 
 
 def decode(data: bytes) -> PersistentState:
-    """Raises StorageDamaged for anything that ``encode`` never returns, such as an empty file."""
+    """Decode the meta file. Raises StorageDamaged if it is empty, truncated or otherwise invalid."""
     start = _FRONT.size + _LENGTH.size
     if len(data) < start:
-        raise StorageDamaged(NAME, len(data), "the file is cut short" if data else "the file is empty")
+        raise StorageDamaged(NAME, len(data), "the file is truncated" if data else "the file is empty")
     magic, version, _, size, crc = _FRONT.unpack_from(data)
     if magic != MAGIC or zlib.crc32(data[: _FRONT.size]) != _LENGTH.unpack_from(data, _FRONT.size)[0]:
-        raise StorageDamaged(NAME, 0, "this is not the header that was written")
+        raise StorageDamaged(NAME, 0, "the header is corrupt")
     if version != VERSION:
-        raise StorageDamaged(NAME, 8, f"it has format {version}, this release reads {VERSION}")
+        raise StorageDamaged(
+            NAME, 8, f"the file has format {version}, but this version of tenure reads format {VERSION}"
+        )
     body = data[start:]
     if len(body) != size:
-        raise StorageDamaged(NAME, min(len(data), start + size), f"it has {len(body)} bytes of {size}")
+        raise StorageDamaged(NAME, min(len(data), start + size), f"the body has {len(body)} bytes, expected {size}")
     if zlib.crc32(body) != crc:
-        raise StorageDamaged(NAME, start, "its checksum is wrong")
+        raise StorageDamaged(NAME, start, "checksum mismatch")
     try:
         return _decode_body(body)
     except (struct.error, ValueError) as error:
-        raise StorageDamaged(NAME, start, f"it is not what any release wrote: {error}") from None
+        raise StorageDamaged(NAME, start, f"the body cannot be decoded: {error}") from None
 
 
 def _decode_body(body: bytes) -> PersistentState:
-    """Raises struct.error, ValueError."""
+    """Decode the fields. Raises struct.error or ValueError if they are malformed."""
     term, no_vote_through, member_since, joined, voted = _NUMBERS.unpack_from(body)
     texts: list[bytes] = []
     offset = _NUMBERS.size

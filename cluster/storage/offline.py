@@ -1,4 +1,4 @@
-"""Data directories of stopped nodes: read one without changing it, or make one that begins with a state."""
+"""Offline access to data directories: read a stopped node's data, or create a directory from a snapshot."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tenure.core.errors import UsageError
 
 
 class StoppedNodeData(NamedTuple):
-    """The data of a stopped node. ``entries``: the part of the log that a start would keep."""
+    """The data of a stopped node. ``entries`` is the part of the log that the node would keep at startup."""
 
     state: PersistentState
     entries: Sequence[Entry]
@@ -30,25 +30,25 @@ def read_directory(disk: Disk, directory: str) -> StoppedNodeData:
     """Read and verify a data directory, which is open as ``disk``, without changing it.
 
     Raises:
-        UsageError: no node of a raft group has used it.
-        StorageDamaged: a file is damaged.
-        CoordinationError: the disk failed.
+        UsageError: the directory does not belong to a node that has joined a Raft group.
+        StorageDamaged: a file is corrupt.
+        CoordinationError: a disk operation failed.
     """
     with guarded(directory):
         found = read_files(disk)
         check_files(found)
     if found.state is None or not found.state.joined:
-        text = f"data directory {directory!r} is of no node that has belonged to a raft group"
-        raise UsageError(text, "Name the directory of a node that has")
+        text = f"data directory {directory!r} does not belong to a node that has joined a Raft group"
+        raise UsageError(text, "Pass the data directory of a node that was a member of the group")
     return StoppedNodeData(found.state, entries_kept(found), found.snapshot)
 
 
 def begin_directory(env: Env, directory: str, state: PersistentState, snapshot: Snapshot) -> None:
-    """Fill an empty data directory. If this is interrupted, no node starts with the directory.
+    """Initialize an empty data directory from a snapshot. A node refuses to start from a partly written one.
 
     Raises:
-        UsageError: the directory is not empty, is in use, or cannot be used. Nothing was changed.
-        CoordinationError: the disk failed or is full. Remove what was written.
+        UsageError: the directory is not empty, is in use, or is not accessible. Nothing was changed.
+        CoordinationError: a disk operation failed or the disk is full. Delete the partly written files.
     """
     disk = open_disk(env, directory)
     try:
@@ -56,7 +56,7 @@ def begin_directory(env: Env, directory: str, state: PersistentState, snapshot: 
             if disk.listdir():
                 text = f"data directory {directory!r} is not empty"
                 raise UsageError(
-                    text, "Name a directory that is empty or does not exist; what is in this one may still be needed"
+                    text, "Use an empty or new directory, because the files in this one may still be needed"
                 )
             _fill(env, disk, state, snapshot)
     finally:
@@ -70,12 +70,13 @@ def _fill(env: Env, disk: Disk, state: PersistentState, snapshot: Snapshot) -> N
     files = SegmentLog(disk, env, DiskThread(env), synced=True, segment_bytes=SEGMENT_BYTES)
     files.create()
     try:
-        # The log continues after this entry, of which only index and term are ever read.
+        # The log starts with a placeholder for the snapshot. Only its index and term are ever read.
         Journal(files, Meta(None, state)).reset([(b"", index, term)])
         files.settle_now()
         files.seal()
         files.settle_now()
     finally:
         files.abandon()
-    # Last: without this file the others count as damage, so no node takes an unfinished directory for an empty one.
+    # Write the meta file last. Without it the directory is reported as damaged, so a node cannot mistake an incomplete
+    # directory for an empty one.
     meta_file.write(disk, meta_file.encode(state))

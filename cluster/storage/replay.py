@@ -1,14 +1,15 @@
-"""Reads the log from the bytes of its segments, or finds the place where they are damaged. A pure function.
+"""Rebuilds the log from the contents of its segments, or locates corruption in them. This module does no I/O.
 
-**Torn or damaged.** The log is read up to the first place X without a valid record.
+The log is read up to the first position X that has no valid record. There are then three cases:
 
 - If only zeros follow, the log ends at X.
-- If a readable record or segment header after X has a ``settled`` beyond X, the journal is *damaged*: the record at X had been durable.
-- Otherwise everything from X on belongs to the *last group*, which nothing proves to be durable. A power cut can keep any part of it, in
-  any order. So damage looks the same as a torn write here, and the group is cut off.
+- If a valid record or segment header after X has a ``settled`` position beyond X, then the record at X was once
+  durable, so the journal is corrupt.
+- Otherwise, everything from X on belongs to the last group of writes, which is not known to have been durable. A power
+  failure can persist any subset of those writes, so this is treated as a torn write and the log is truncated at X.
 
-A log that rests for a second, or is closed, ends with a SEAL, which proves everything before it. So only records of the last moments can
-ever be cut off.
+A journal that is idle for a second or is closed gets a SEAL record, which marks all earlier records as durable. Only
+the most recent records can therefore be truncated.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class Segment(NamedTuple):
 
 
 class Cut(NamedTuple):
-    """The place where the last group is torn. Segments after ``ordinal`` are removed, and this one is zeroed from ``offset`` on."""
+    """The location of a torn write. Segment ``ordinal`` is zeroed from ``offset`` on, and later ones are removed."""
 
     ordinal: int
     offset: int
@@ -38,13 +39,13 @@ class Cut(NamedTuple):
 
 @dataclass(slots=True)
 class Log:
-    """The log in the segments.
+    """The log as read from the segments.
 
     Attributes:
-        next_index: the index that the next entry must have; 0: any.
-        end: the position of the next record, in the last segment that stays.
-        starts: the positions of the records of ``entries``.
-        proven: the log itself proves that everything before this position was durable.
+        next_index: the index that the next entry must have, or 0 if any index may follow.
+        end: the position for the next record, in the last segment that is kept.
+        starts: the position of the record of each entry in ``entries``.
+        proven: the highest ``settled`` position found. Everything before it is known to be durable.
     """
 
     headers: list[Header]
@@ -58,15 +59,15 @@ class Log:
 
     @property
     def head(self) -> int:
-        """The index of the first entry, or of the next one if there is none; 0: any."""
+        """The index of the first entry, or ``next_index`` if the log is empty."""
         return self.entries[0][1] if self.entries else self.next_index
 
 
 def replay(segments: Sequence[Segment]) -> Log:
-    """Read a whole journal in one pass. ``segments``: at least one, in the order of their names.
+    """Read a whole journal in one pass. ``segments`` must be nonempty and sorted by name.
 
     Raises:
-        StorageDamaged: with the segment and the offset.
+        StorageDamaged: a segment is corrupt. The error has its name and the offset.
     """
     headers = _headers(segments)
     log = Log(headers, headers[0].next_index, headers[0].base)
@@ -76,22 +77,22 @@ def replay(segments: Sequence[Segment]) -> Log:
         limit = header.capacity if last else r.offset_of(header, headers[ordinal + 1].base)
         offset = _read(log, segment, header, limit)
         log.end = r.position_of(header, offset)
-        if offset == limit or (last and not any_byte(segment.data, offset)):
+        if offset == limit or (last and not has_nonzero_bytes(segment.data, offset)):
             continue
         if _settled_after(segments, headers, ordinal, offset) > log.end:
-            raise StorageDamaged(segment.name, offset, "a record that had been settled cannot be read")
+            raise StorageDamaged(segment.name, offset, "a record that was already durable is corrupt")
         log.cut = Cut(ordinal, offset)
         break
     return log
 
 
-def any_byte(data: bytes, offset: int) -> bool:
-    """Return whether there is anything but zeros from ``offset`` on."""
+def has_nonzero_bytes(data: bytes, offset: int) -> bool:
+    """Return whether the data has any nonzero bytes from ``offset`` on."""
     return data.count(0, offset) != len(data) - offset
 
 
 def without_unused(segments: Sequence[Segment]) -> list[Segment]:
-    """Leave out the files at the end that were created ahead and contain no record. A header may be written in part."""
+    """Drop the preallocated segments at the end that have no records and at most a partly written header."""
     used = list(segments)
     while used and _unused(used[-1].data):
         used.pop()
@@ -99,7 +100,7 @@ def without_unused(segments: Sequence[Segment]) -> list[Segment]:
 
 
 def _unused(data: bytes) -> bool:
-    if not data.startswith(r.MAGIC) or any_byte(data, r.HEADER_BYTES):
+    if not data.startswith(r.MAGIC) or has_nonzero_bytes(data, r.HEADER_BYTES):
         return False
     try:
         r.Header.decode(data)
@@ -116,17 +117,17 @@ def _headers(segments: Sequence[Segment]) -> list[Header]:
         except ValueError as error:
             raise StorageDamaged(segment.name, 0, str(error)) from None
         if len(segment.data) != header.capacity:
-            # A segment has its full size before it gets its name, and the size never changes.
+            # A segment is allocated at its full size before it is renamed into place, and never changes size.
             shorter = min(len(segment.data), header.capacity)
             raise StorageDamaged(
-                segment.name, shorter, f"the file has {len(segment.data)} bytes, it was made with {header.capacity}"
+                segment.name, shorter, f"the file has {len(segment.data)} bytes, expected {header.capacity}"
             )
         if headers:
             before = headers[-1]
             if header.number != before.number + 1:
-                raise StorageDamaged(segment.name, 0, f"segment {before.number + 1} before it is missing")
+                raise StorageDamaged(segment.name, 0, f"the preceding segment {before.number + 1} is missing")
             if not r.HEADER_BYTES <= r.offset_of(before, header.base) <= before.capacity:
-                raise StorageDamaged(segment.name, 0, f"it does not continue segment {before.number}")
+                raise StorageDamaged(segment.name, 0, f"the segment does not continue segment {before.number}")
         headers.append(header)
     return headers
 
@@ -149,29 +150,29 @@ def _take(log: Log, record: r.JournalRecord, position: int) -> None:
     """Apply a record to the log. Raises ValueError if it cannot follow the records before it."""
     if record.kind == r.ENTRY:
         if log.next_index not in (0, record.index):
-            raise ValueError(f"entry {record.index} stands where {log.next_index} belongs")
+            raise ValueError(f"found entry {record.index}, expected entry {log.next_index}")
         _append(log, (record.data, record.index, record.term), position)
     elif record.kind == r.CUT:
         if record.index > log.next_index:
-            raise ValueError(f"a cut at {record.index} of a log that ends before {log.next_index}")
+            raise ValueError(f"a CUT record has index {record.index}, but the log ends before {log.next_index}")
         keep = max(0, record.index - log.head) if log.entries else 0
         del log.entries[keep:], log.starts[keep:]
         log.next_index = record.index
     elif record.kind == r.HEAD:
         if record.index > log.next_index:
-            raise ValueError(f"a head at {record.index} of a log that ends before {log.next_index}")
+            raise ValueError(f"a HEAD record has index {record.index}, but the log ends before {log.next_index}")
         drop = max(0, record.index - log.head) if log.entries else 0
         del log.entries[:drop], log.starts[:drop]
     elif record.kind == r.RESET:
         entries = r.decode_entries(record.data)
         if len(entries) != record.term:
-            raise ValueError(f"a reset to {record.term} entries holds {len(entries)}")
+            raise ValueError(f"a RESET record has {len(entries)} entries, expected {record.term}")
         log.entries.clear()
         log.starts.clear()
         log.next_index = 0
         for entry in entries:
             if log.next_index not in (0, entry[1]):
-                raise ValueError(f"a reset holds entry {entry[1]} where {log.next_index} belongs")
+                raise ValueError(f"a RESET record has entry {entry[1]}, expected entry {log.next_index}")
             _append(log, entry, position)
 
 
@@ -182,7 +183,7 @@ def _append(log: Log, entry: Entry, position: int) -> None:
 
 
 def _settled_after(segments: Sequence[Segment], headers: Sequence[Header], ordinal: int, offset: int) -> int:
-    """Return the last position that a record or header after this place proves to be durable."""
+    """Return the highest ``settled`` position in any valid record or header after the given offset."""
     proof = 0
     for segment, header in zip(segments[ordinal:], headers[ordinal:], strict=True):
         if header is not headers[ordinal]:

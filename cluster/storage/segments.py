@@ -1,16 +1,17 @@
-"""The journal's segment files: appending, syncing in groups, and removing.
+"""The journal's segment files: appending records, group commit, and removing obsolete segments.
 
-A record is *settled* when it is durable in the sense of the node's durability:
+A record is *settled* once it is durable according to the node's durability setting:
 
-- "fsync" (``synced``): the loop only buffers records. ``sync`` passes them to another thread, which writes them and calls fdatasync, once
-  for all callers that came meanwhile.
-- "process": ``flush`` writes the records on the loop's thread. They are settled when the kernel has them.
+- With "fsync" (``synced``), the event loop only buffers records. ``sync`` passes them to another thread, which writes
+  them and calls fdatasync once for all waiting callers.
+- With "process", ``flush`` writes the records in the event loop's thread, and they are settled once the kernel has
+  them.
 
-The disk thread creates segment files, and some of them ahead, because the file system may make that wait for a second. Records for a file
-that does not exist yet are written by that thread with either durability.
+Creating a file can block for a second, so the disk thread creates the segment files and preallocates a few. With either
+setting, that thread also writes the records whose file does not exist yet.
 
-A failed write or sync is final. The disk's content is unknown from then on: a second fdatasync would succeed for pages that the kernel has
-dropped. So nothing is settled any more, and the error is reported once.
+A failed write or sync is never retried, because the kernel may have dropped the pages and a second fdatasync would
+falsely succeed. The error is reported once, and no further records are settled.
 """
 
 from __future__ import annotations
@@ -31,9 +32,9 @@ from tenure.cluster.storage.disk_thread import DiskThread
 from tenure.cluster.storage.journal_format import Entry, Header
 from tenure.cluster.storage.replay import Log, Segment
 
-# The size of a segment file. Each new file costs one more sync.
+# The size of a segment file. Each new file costs an additional sync.
 SEGMENT_BYTES: Final = 8 << 20
-# A log that has filled one segment has this many empty ones ready. At full load they last for about half a second.
+# The number of segments to preallocate once the first one is full. At full load they last about half a second.
 SEGMENTS_AHEAD: Final = 4
 
 PREFIX: Final = "journal-"
@@ -42,8 +43,8 @@ NEW: Final = ".new"
 logger = logging.getLogger(__name__)
 
 
-class _Open(SegmentFields):
-    """A segment in use. ``begun``: its file contains the header."""
+class _OpenSegment(SegmentFields):
+    """An open segment file. ``begun`` is true once its header has been written."""
 
     __slots__ = ("name", "removed")
 
@@ -65,8 +66,8 @@ class _Open(SegmentFields):
             self.file = None
 
 
-_Write = tuple[_Open, int, list[bytes]]
-"""Successive records of one segment and their offset in it, for one pwrite."""
+_Write = tuple[_OpenSegment, int, list[bytes]]
+"""A segment, an offset and consecutive records, to be written with one pwrite."""
 
 
 def segment_name(number: int) -> str:
@@ -74,14 +75,14 @@ def segment_name(number: int) -> str:
 
 
 class SegmentLog(SegmentLogFields):
-    """The stream of records on disk. Call all methods on the loop's thread.
+    """The on-disk stream of journal records. All methods must be called in the event loop's thread.
 
     Attributes:
         end: the position after the last record.
-        settled: everything before this position is settled. It never decreases.
-        syncs: how many groups of records were written and synced.
-        next_index: the index of the next entry, for the header of a new segment. The journal sets it.
-        on_error: called once, on the loop, with the error.
+        settled: the position up to which all records are durable. It never decreases.
+        syncs: the number of groups of records that were written and synced.
+        next_index: the index of the next entry, for new segment headers. Maintained by the journal.
+        on_error: called once, on the event loop, with the first I/O error.
     """
 
     def __init__(self, disk: Disk, env: Env, work: DiskThread, *, synced: bool, segment_bytes: int) -> None:
@@ -90,8 +91,8 @@ class SegmentLog(SegmentLogFields):
         self._work = work
         self._synced = synced
         self._segment_bytes = segment_bytes
-        self._segments: list[_Open] = []
-        self._doomed: list[_Open] = []
+        self._segments: list[_OpenSegment] = []
+        self._obsolete: list[_OpenSegment] = []
         self._removing = False
         self._ahead: dict[int, File] = {}
         self._preparing = False
@@ -114,50 +115,58 @@ class SegmentLog(SegmentLogFields):
 
     @property
     def sync_s(self) -> float:
-        """The seconds that the syncs took, with the one under way: it may never end."""
+        """The total seconds spent in syncs. Includes the current one, so that a stalled disk is visible."""
         return self._sync_s + (0.0 if self._group is None else self._env.clock() - self._group_began_s)
 
     # Opening.
 
     def create(self) -> None:
-        """Create an empty journal. Raises OSError."""
+        """Create an empty journal. May raise OSError."""
         segment = self._begin(self._segment_bytes)
         self._make(segment)
 
     def adopt(self, log: Log, segments: Sequence[Segment]) -> None:
-        """Continue the log that ``replay`` found: cut off a torn tail and settle the rest. Raises OSError. A crash here does no harm."""
+        """Resume the log that ``replay`` found: truncate a torn tail and sync the rest.
+
+        Raises OSError if that fails. It is safe to crash at any point in this method.
+        """
         keep = log.cut.ordinal + 1 if log.cut else len(segments)
         for segment in reversed(segments[keep:]):
-            # From the end, one by one. After a crash here, the next start cuts at the same place.
+            # Remove the segments one at a time from the end, so that after a crash the next start truncates at the same
+            # position.
             self._disk.remove(segment.name)
             self._disk.sync_directory()
         ends = [header.base for header in log.headers[1:keep]] + [log.end]
         for header, end in zip(log.headers[:keep], ends, strict=True):
-            self._segments.append(_Open(header, r.offset_of(header, end), self._disk.open(segment_name(header.number))))
+            self._segments.append(
+                _OpenSegment(header, r.offset_of(header, end), self._disk.open(segment_name(header.number)))
+            )
         for ours, segment in zip(self._segments, segments[:keep], strict=True):
-            self._settle_again(ours, segment.data, log)
+            self._rewrite_unsynced(ours, segment.data, log)
         self.end = self.settled = self._last_content_end = log.end
         self.next_index = log.next_index
 
-    def _settle_again(self, segment: _Open, data: bytes, log: Log) -> None:
-        """Write the records that nothing proves to be durable again, and sync them.
+    def _rewrite_unsynced(self, segment: _OpenSegment, data: bytes, log: Log) -> None:
+        """Rewrite and sync the records that are not known to be durable.
 
-        They may exist in the kernel only. The last process may have ended before its sync, or its sync may have failed, after which the
-        kernel considers the pages clean.
+        They may exist only in the page cache, because the previous process exited before syncing them or its sync
+        failed. After a failed sync the kernel marks the pages as clean, so they must be written again.
         """
         assert segment.file is not None
         start = max(r.HEADER_BYTES, r.offset_of(segment.header, log.proven))
         if start < segment.used:
             segment.file.pwrite(data[start : segment.used], start)
         if log.cut and segment is self._segments[-1]:
-            # Write zeros, because old records beyond the cut must never be read again. A file's size never changes.
+            # Overwrite the rest with zeros, so that stale records can never be read again. The file keeps its size.
             segment.file.pwrite(bytes(segment.header.capacity - segment.used), segment.used)
         segment.file.datasync()
 
     # Appending.
 
     def append(self, kind: int, index: int, term: int, data: bytes) -> int:
-        """Buffer one record and return its position. After an error this only counts positions."""
+        """Buffer one record and return its position. After an I/O error, the position advances but nothing
+        is buffered.
+        """
         segment = self._segments[-1]
         size = r.RECORD_BYTES + len(data)
         if segment.used + size > segment.header.capacity:
@@ -176,9 +185,9 @@ class SegmentLog(SegmentLogFields):
         return position
 
     def flush(self) -> None:
-        """Write the buffered records, unless ``synced`` or the disk thread has to create a file for them first.
+        """Write the buffered records, unless ``synced`` is set or the disk thread must create their file first.
 
-        Raises OSError, which ``on_error`` reports, too: none of them is settled then.
+        Raises OSError if the write fails. None of the records is then settled, and ``on_error`` is called as well.
         """
         if self._synced:
             return
@@ -196,13 +205,15 @@ class SegmentLog(SegmentLogFields):
         self._drop(self._keep_from)
 
     def sync(self, done: Callable[[], None]) -> None:
-        """Call ``done`` when all records so far are settled, possibly at once. It is never called after an error or a close."""
+        """Call ``done`` once all records so far are settled, possibly immediately, but never after an error
+        or close.
+        """
         if self.failed is not None:
             return
         try:
             self.flush()
         except OSError:
-            return  # ``on_error`` reports it.
+            return  # The error is reported through ``on_error``.
         if self.settled == self.end:
             done()
         elif self._group is not None and self._group_end == self.end:
@@ -213,7 +224,7 @@ class SegmentLog(SegmentLogFields):
                 self._start_group()
 
     def seal(self) -> None:
-        """Append a proof that all records are settled, if they are and nothing proves it yet."""
+        """Append a SEAL record if all records are settled and no later record says so yet."""
         if self._proven < self._last_content_end <= self.settled:
             self.append(r.SEAL, 0, 0, b"")
 
@@ -222,7 +233,7 @@ class SegmentLog(SegmentLogFields):
         self._keep_from = position
 
     def close(self) -> None:
-        """Settle and prove the rest, and close the files. Stop the disk thread first."""
+        """Sync and seal the remaining records, and close the files. The disk thread must be stopped first."""
         if self.failed is None:
             try:
                 self._settle_now()
@@ -233,14 +244,14 @@ class SegmentLog(SegmentLogFields):
         self.abandon()
 
     def abandon(self) -> None:
-        """Only close the files."""
-        for segment in self._segments + self._doomed:
+        """Close the files without writing anything."""
+        for segment in self._segments + self._obsolete:
             segment.shut()
         for file in self._ahead.values():
             file.close()
 
     def settle_now(self) -> None:
-        """Sync on the calling thread, while the storage is being opened. Raises OSError."""
+        """Sync in the calling thread, for use while the storage is being opened. May raise OSError."""
         self._settle_now()
         self._drop(self._keep_from)
 
@@ -249,9 +260,10 @@ class SegmentLog(SegmentLogFields):
     def read(
         self, index: int, starts: Sequence[int], end: int, done: Callable[[list[Entry], BaseException | None], None]
     ) -> None:
-        """Read the entries from ``index`` on whose settled records begin at ``starts`` and end by ``end``, as far as one segment has them.
+        """Read entries, starting at ``index``, from the settled records at the positions ``starts``.
 
-        The disk thread also removes segments, so it cannot do so in between.
+        Reading stops at the position ``end`` or at the end of the segment. It runs in the disk thread, which also
+        removes segments, so the segment cannot be removed during the read.
         """
         segment = next(segment for segment in self._segments if starts[0] < segment.end)
         header, size = segment.header, min(end, segment.end) - starts[0]
@@ -260,14 +272,12 @@ class SegmentLog(SegmentLogFields):
         def work() -> None:
             assert segment.file is not None
             data = segment.file.pread(size, r.offset_of(header, starts[0]))
-            # As if the file began there.
+            # Shift the base, because ``data`` starts at the first requested record and not at the start of the file.
             shifted = replace(header, base=starts[0] + r.HEADER_BYTES)
             for start in dict.fromkeys(start for start in starts if start < starts[0] + size):
                 record = r.decode_record(shifted, data, start - starts[0], len(data))
                 if record is None:
-                    raise StorageDamaged(
-                        segment.name, r.offset_of(header, start), "this is not the record that was written"
-                    )
+                    raise StorageDamaged(segment.name, r.offset_of(header, start), "the record is corrupt")
                 found = (
                     r.decode_entries(record.data)
                     if record.kind == r.RESET
@@ -281,7 +291,8 @@ class SegmentLog(SegmentLogFields):
 
         self._work.submit(work, partial(done, entries))
 
-    # Writing. The disk thread runs ``_make``, ``_create`` and ``_remove``, and ``_write`` if it syncs or there is no file yet.
+    # Writing. ``_make``, ``_create`` and ``_remove`` run in the disk thread. So does ``_write``, if it is followed by a
+    # sync or has to create the file.
 
     def _write(self, writes: Sequence[_Write]) -> None:
         for segment, offset, records in writes:
@@ -298,8 +309,8 @@ class SegmentLog(SegmentLogFields):
             assert segment.file is not None
             segment.file.datasync()
 
-    def _make(self, segment: _Open) -> None:
-        """Write the header, and create the file if none was prepared. The header is durable before any record."""
+    def _make(self, segment: _OpenSegment) -> None:
+        """Write the segment header before any record, and create the file if it was not preallocated."""
         if segment.file is None:
             segment.file = self._create(segment.header.number, segment.header.capacity)
         segment.file.pwrite(segment.header.encode(), 0)
@@ -308,7 +319,7 @@ class SegmentLog(SegmentLogFields):
         segment.begun = True
 
     def _create(self, number: int, capacity: int) -> File:
-        """Create a segment under another name first. So every file with a segment's name has its full size and at least an empty header."""
+        """Create a segment under a temporary name, so that a segment file always has its full size and magic bytes."""
         name = segment_name(number)
         file = self._disk.open(name + NEW, create=True)
         try:
@@ -326,7 +337,7 @@ class SegmentLog(SegmentLogFields):
         return file
 
     def _prepare(self) -> None:
-        """Have the disk thread create the next missing one of the segments ahead."""
+        """Preallocate the next missing spare segment in the disk thread."""
         last = self._segments[-1].header.number
         missing = [number for number in range(last + 1, last + 1 + SEGMENTS_AHEAD) if number not in self._ahead]
         if self._preparing or not missing:
@@ -336,25 +347,25 @@ class SegmentLog(SegmentLogFields):
 
         def create() -> None:
             if self._disk.free_bytes() < SEGMENTS_AHEAD * self._segment_bytes:
-                raise OSError(errno.ENOSPC, "the space that is left is for records and snapshots")
+                raise OSError(errno.ENOSPC, "the remaining disk space is reserved for records and snapshots")
             self._ahead[number] = self._create(number, self._segment_bytes)
 
         def done(error: BaseException | None) -> None:
             self._preparing = False
             if error is not None:
-                # Whoever needs the file will try again, and report it.
+                # The file is created again when it is needed, and a failure is reported as an error then.
                 logger.info("journal.not_prepared file=%s error=%s", segment_name(number), error)
                 return
             if number <= self._segments[-1].header.number and number in self._ahead:
-                # It came too late, and another file has taken its name.
+                # The segment was needed before it was ready, so another file has already been created with its name.
                 self._ahead.pop(number).close()
             self._prepare()
 
         self._work.submit(create, done)
 
-    def _begin(self, capacity: int) -> _Open:
+    def _begin(self, capacity: int) -> _OpenSegment:
         number = self._segments[-1].header.number + 1 if self._segments else 1
-        # No byte of the mark is zero, so that unwritten space never contains it.
+        # The mark has no zero bytes, so that it never matches unwritten space.
         mark = bytes(byte or 0xFF for byte in self._env.entropy(4))
         seed = int.from_bytes(self._env.entropy(4), "little")
         header = Header(number, self.end, self.next_index, self.settled, capacity, mark, seed)
@@ -362,11 +373,11 @@ class SegmentLog(SegmentLogFields):
         if ready is not None and capacity != self._segment_bytes:
             ready.close()
             ready = None
-        segment = _Open(header, r.HEADER_BYTES, ready)
+        segment = _OpenSegment(header, r.HEADER_BYTES, ready)
         self._segments.append(segment)
         return segment
 
-    # Settling.
+    # Syncing and removing segments.
 
     def _start_group(self) -> None:
         group = self._writes
@@ -389,7 +400,7 @@ class SegmentLog(SegmentLogFields):
         self.settled, keep_from = self._group_end, self._group_keeps_from
         self.syncs += 1
         if self._callbacks:
-            with suppress(OSError):  # ``on_error`` reports it.
+            with suppress(OSError):  # The error is reported through ``on_error``.
                 self.flush()
             if self.settled == self.end:
                 callbacks += self._callbacks
@@ -406,37 +417,37 @@ class SegmentLog(SegmentLogFields):
         self.settled = self.end
 
     def _drop(self, keep_from: int) -> None:
-        """Remove whole segments. The records that replace them are settled."""
+        """Remove the segments that end at or before ``keep_from``. The records that supersede them must be settled."""
         count = 0
         while count + 1 < len(self._segments) and self._segments[count].end <= keep_from:
             count += 1
-        self._doomed += self._segments[:count]
+        self._obsolete += self._segments[:count]
         del self._segments[:count]
-        if self._doomed and not self._removing:
+        if self._obsolete and not self._removing:
             self._removing = True
-            doomed = tuple(self._doomed)
-            self._work.submit(lambda: self._remove(doomed), self._removed)
+            obsolete = tuple(self._obsolete)
+            self._work.submit(lambda: self._remove(obsolete), self._removed)
 
-    def _remove(self, doomed: Sequence[_Open]) -> None:
-        for segment in doomed:
+    def _remove(self, obsolete: Sequence[_OpenSegment]) -> None:
+        for segment in obsolete:
             segment.shut()
-            with suppress(FileNotFoundError):  # It was removed before, and the sync failed.
+            with suppress(FileNotFoundError):  # An earlier attempt removed the file, but its sync failed.
                 self._disk.remove(segment.name)
-            # Sync after each: a lost removal must never leave a gap.
+            # Sync after each removal, so that a crash cannot leave a gap between segments.
             self._disk.sync_directory()
             segment.removed = True
 
     def _removed(self, error: BaseException | None) -> None:
         self._removing = False
-        # Segments may only be removed from the front. So the rest comes first next time.
-        self._doomed = [segment for segment in self._doomed if not segment.removed]
+        # Segments must be removed oldest first, so any that remain go first in the next attempt.
+        self._obsolete = [segment for segment in self._obsolete if not segment.removed]
         if error is not None:
-            logger.warning("journal.segment_not_removed file=%s error=%s", self._doomed[0].name, error)
+            logger.warning("journal.segment_not_removed file=%s error=%s", self._obsolete[0].name, error)
 
     def _fail(self, error: BaseException) -> None:
         if self.failed is None:
             self.failed = error
             self._writes = []
             logger.error("journal.failed error=%s", error)
-            # Later, since this may run inside a call of the engine.
+            # Defer the callback, because this may be running inside a call from the Raft code.
             self._env.call_soon(self.on_error, error)

@@ -1,7 +1,8 @@
-"""Snapshot files. A file is written block by block, gets its name when it is complete, and is verified when it is read.
+"""Snapshot files, which are written block by block, renamed into place when complete, and verified when read.
 
-It is a header and blocks of ``BLOCK_BYTES`` (the last one may be shorter). Each block is followed by its checksum, which starts from the
-header's checksum and the block's number. So a block of another file or at another place is never valid.
+A file consists of a header and blocks of ``BLOCK_BYTES``, of which the last may be shorter. Each block is followed by a
+checksum that is seeded with the header's checksum and the block number, so a misplaced block or one from another file
+is detected.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ PREFIX: Final = "snapshot-"
 NEW: Final = ".new"
 MAGIC: Final = b"TENURES\n"
 VERSION: Final = 1
-# Blocks are written and synced one by one, so that the journal can sync in between.
+# Blocks are written and synced one at a time, so that the journal can sync in between.
 BLOCK_BYTES: Final = 1 << 20
 
 _HEADER = struct.Struct("<8sHHIQQQ")
@@ -35,11 +36,11 @@ logger = logging.getLogger(__name__)
 
 
 Snapshot = tuple[int, int, bytes]
-"""(index, term, data): the state after the entry ``index`` of ``term``."""
+"""``(index, term, data)``: the state after applying the entry with that index and term."""
 
 
 class MemorySnapshots:
-    """Like ``FileSnapshots``, for nodes without a data directory."""
+    """An in-memory replacement for ``FileSnapshots``, for nodes without a data directory."""
 
     def __init__(self, env: Env) -> None:
         self._env = env
@@ -65,7 +66,7 @@ class MemorySnapshots:
 
 
 class FileSnapshots:
-    """Keeps the newest snapshot in a data directory, beside a journal whose next segment takes ``segment_bytes``."""
+    """Keeps the newest snapshot in a data directory. ``segment_bytes`` is the space to reserve for the journal."""
 
     def __init__(self, disk: Disk, work: DiskThread, directory: str, index: int, segment_bytes: int) -> None:
         self._segment_bytes = segment_bytes
@@ -77,31 +78,32 @@ class FileSnapshots:
 
     @property
     def index(self) -> int:
-        """The index of the newest snapshot; 0: there is none."""
+        """The index of the newest snapshot, or 0 if there is none."""
         return self._index
 
     def save(self, index: int, term: int, data: Content, done: Done) -> None:
-        """Save a snapshot. Later ``done`` is called on the loop, with None or with an OSError.
+        """Save a snapshot in the background, then call ``done`` on the event loop with None or an OSError.
 
-        ``done(None)`` means that this snapshot or a newer one is durable. After an error the previous one is intact, and you can try again.
-        Saves finish in order. After a close ``done`` is never called.
+        ``done(None)`` means that this snapshot or a newer one is durable. After an error, the previous snapshot is
+        intact and the save can be retried. Saves complete in order. ``done`` is never called after the storage is
+        closed.
         """
         self._queue.append(((index, term, data), done))
         if len(self._queue) == 1:
             self._next()
 
     def fits(self, size: int) -> bool:
-        """Return whether the disk has space for a snapshot of this size and for the journal meanwhile. Raises OSError."""
-        # Snapshots that are being written will need more space.
+        """Return whether the disk has space for a snapshot of this size plus one journal segment. May raise OSError."""
+        # Reserve space for the snapshots that are still being written.
         queued = sum(file_bytes(len(data)) for (_, _, data), _ in self._queue)
         return self._disk.free_bytes() >= queued + file_bytes(size) + self._segment_bytes
 
     def free_bytes(self) -> int | None:
-        """Return the free space on the disk, or None without one. Raises OSError. It may block."""
+        """Return the free disk space in bytes. May block, and may raise OSError."""
         return self._disk.free_bytes()
 
     def latest(self) -> Snapshot | None:
-        """Read and verify the newest snapshot. Raises StorageDamaged, OSError."""
+        """Read and verify the newest snapshot. May raise StorageDamaged or OSError."""
         if not self._index:
             return None
         try:
@@ -120,7 +122,7 @@ class FileSnapshots:
             try:
                 finished = next(steps, None) is None
             except OSError:
-                # The disk may be full, and the journal needs the space.
+                # Remove the partial file, because the disk may be full and the journal needs the space.
                 with suppress(OSError):
                     self._disk.remove(snapshot_name(snapshot[0]) + NEW)
                 raise
@@ -152,35 +154,37 @@ def snapshot_name(index: int) -> str:
 
 
 def read(disk: Disk, name: str) -> Snapshot:
-    """Raises StorageDamaged, OSError."""
+    """Read and verify a snapshot file. May raise StorageDamaged or OSError."""
     return decode(name, disk.read(name))
 
 
 def decode(name: str, raw: bytes) -> Snapshot:
-    """Raises StorageDamaged if this is not a complete snapshot with this name."""
+    """Decode a snapshot file. Raises StorageDamaged if it is incomplete, is corrupt or does not match its name."""
     if len(raw) < _START:
-        raise StorageDamaged(name, len(raw), "the file is cut short" if raw else "the file is empty")
+        raise StorageDamaged(name, len(raw), "the file is truncated" if raw else "the file is empty")
     magic, version, _, block_bytes, index, term, size = _HEADER.unpack_from(raw)
     (seed,) = _CRC.unpack_from(raw, _HEADER.size)
     if magic != MAGIC or seed != zlib.crc32(raw[: _HEADER.size]):
-        raise StorageDamaged(name, 0, "this is not the header that was written")
+        raise StorageDamaged(name, 0, "the header is corrupt")
     if version != VERSION:
-        raise StorageDamaged(name, 8, f"it has format {version}, this release reads {VERSION}")
+        raise StorageDamaged(
+            name, 8, f"the file has format {version}, but this version of tenure reads format {VERSION}"
+        )
     if name != snapshot_name(index):
-        raise StorageDamaged(name, 0, f"it holds the snapshot of index {index}")
+        raise StorageDamaged(name, 0, f"the file contains the snapshot at index {index}, which does not match its name")
     if not block_bytes:
-        raise StorageDamaged(name, 12, "its blocks have no bytes")
+        raise StorageDamaged(name, 12, "the block size is 0")
     blocks = -(-size // block_bytes)
     expected = _START + size + blocks * _CRC.size
     if len(raw) != expected:
-        raise StorageDamaged(name, min(len(raw), expected), f"it has {len(raw)} bytes of {expected}")
+        raise StorageDamaged(name, min(len(raw), expected), f"the file has {len(raw)} bytes, expected {expected}")
     view, parts = memoryview(raw), []
     for number in range(blocks):
         start = _START + number * (block_bytes + _CRC.size)
         end = min(start + block_bytes, expected - _CRC.size)
         block = view[start:end]
         if zlib.crc32(block, seed + number & 0xFFFF_FFFF) != _CRC.unpack_from(raw, end)[0]:
-            raise StorageDamaged(name, start, f"the checksum of block {number} is wrong")
+            raise StorageDamaged(name, start, f"checksum mismatch in block {number}")
         parts.append(block)
     return index, term, b"".join(parts)
 
@@ -196,7 +200,7 @@ def encode_header(index: int, term: int, size: int) -> bytes:
 
 
 def slices(disk: Disk, snapshot: tuple[int, int, Content]) -> Iterator[bool]:
-    """Write one snapshot, one block with each step. It is complete when the iteration ends."""
+    """Write a snapshot file, yielding after each block. The file is complete when the iterator is exhausted."""
     index, term, data = snapshot
     name = snapshot_name(index)
     header = encode_header(index, term, len(data))
@@ -204,7 +208,8 @@ def slices(disk: Disk, snapshot: tuple[int, int, Content]) -> Iterator[bool]:
     file = disk.open(name + NEW, create=True)
     try:
         file.truncate(0)
-        # Do not fill a disk that is too small. ``preallocate`` would make the journal wait: some file systems write all the zeros for it.
+        # Check the free space instead of preallocating it. Some file systems preallocate by writing zeros, which would
+        # delay the journal.
         if disk.free_bytes() < file_bytes(len(data)):
             raise OSError(errno.ENOSPC, "No space left on device")
         file.pwrite(header, 0)

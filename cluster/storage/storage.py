@@ -1,4 +1,4 @@
-"""Opens a data directory, and checks that its files fit together."""
+"""Opens a data directory and checks that its files are consistent."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 
 class Storage:
-    """What one node remembers. Use it on the loop's thread."""
+    """One node's meta file, journal and snapshots. Must only be used in the event loop's thread."""
 
     def __init__(
         self, meta: Meta, journal: Journal, snapshots: FileSnapshots | MemorySnapshots, shut: Callable[[], bool]
@@ -43,22 +43,23 @@ class Storage:
 
     @property
     def empty(self) -> bool:
-        """Whether this node has never been part of a raft group: no term, no snapshot, no entry of a term above 0."""
+        """Whether this node has never been part of a Raft group: it has no term, snapshot or entry with a term."""
         journal = self.journal
         return not self.meta.term and not self.snapshots.index and not (len(journal) and journal[-1][2])
 
     def close(self) -> None:
-        """Write what is buffered, close the files and unlock the directory. Idempotent. Pending callbacks are never called.
+        """Write buffered records, close the files and unlock the directory. Pending callbacks are never called.
 
-        This blocks. If the disk hangs, it gives up after ``disk_thread.STOP_WAIT_S`` and leaves the directory locked.
+        This method blocks, and can be called more than once. If the disk has stalled, it gives up after
+        ``disk_thread.STOP_WAIT_S`` and leaves the directory locked.
         """
         shut, self._shut = self._shut, None
         if shut is not None and not shut():
-            logger.warning("storage.close_gave_up the disk does not answer")
+            logger.warning("storage.close_gave_up the disk is not responding, so the data directory stays locked")
 
 
 class DirectoryFiles(NamedTuple):
-    """The verified files of a data directory. ``half_written``: there is an unfinished snapshot."""
+    """The verified contents of a data directory. ``half_written`` is true if it has an incomplete snapshot."""
 
     state: PersistentState | None
     segments: list[Segment]
@@ -70,17 +71,17 @@ class DirectoryFiles(NamedTuple):
 def open_storage(
     env: Env, directory: str | None, durability: Durability, *, segment_bytes: int = SEGMENT_BYTES
 ) -> Storage:
-    """Open a data directory, or create it. This blocks while it reads and verifies all files.
+    """Open or create a data directory. Blocks while it reads and verifies all files.
 
     Args:
-        directory: created with mode 0700, and locked until ``close``. None keeps nothing.
-        durability: "fsync" survives power cuts, "process" survives kill -9, "memory" keeps nothing.
+        directory: created with mode 0700 if needed, and locked until ``close``. None keeps everything in memory.
+        durability: "fsync" survives a power failure, "process" survives ``kill -9``, and "memory" writes nothing.
         segment_bytes: the size of a journal segment.
 
     Raises:
-        UsageError: the durability is unknown, or the directory is in use, is not a directory, or is not accessible for this user.
-        StorageDamaged: a file is damaged. Nothing was changed.
-        CoordinationError: the disk failed or is full.
+        UsageError: the durability is unknown, or the path is in use, is not a directory or is not accessible.
+        StorageDamaged: a file is corrupt. Nothing was changed.
+        CoordinationError: a disk operation failed or the disk is full.
     """
     if durability not in DURABILITIES:
         raise UsageError(f"durability {durability!r} is unknown", f"Choose one of {', '.join(DURABILITIES)}")
@@ -100,7 +101,7 @@ def open_storage(
         directory, durability, storage.meta.term, len(journal), journal.getRaftCommitIndex(), storage.snapshots.index,
     )  # fmt: skip
     if durability == "process":
-        logger.warning("storage.durability durability=process survives a killed process, not a power cut")
+        logger.warning("storage.durability durability=process data survives a process crash, but not a power failure")
     return storage
 
 
@@ -116,12 +117,12 @@ def guarded(directory: str) -> Iterator[None]:
 
 
 def open_disk(env: Env, directory: str) -> Disk:
-    """Raises UsageError if the directory is in use or cannot be used, and CoordinationError if the disk failed."""
+    """Open and lock a directory. Raises UsageError if it is in use or unusable, or CoordinationError on I/O errors."""
     try:
         return env.disk(directory)
     except BlockingIOError as error:
         text = f"data directory {directory!r} is in use by another node"
-        raise UsageError(text, "Stop that one, or give this node a directory of its own") from error
+        raise UsageError(text, "Stop the other node, or use a separate directory for this one") from error
     except OSError as error:
         raise _explain(error, directory) from error
 
@@ -130,10 +131,10 @@ def _explain(error: OSError, directory: str, file: str = "") -> CoordinationErro
     reason = f"{file}: {error.strerror}" if file else error.strerror or str(error)
     if isinstance(error, (FileExistsError, NotADirectoryError)):
         return UsageError(
-            f"data directory {directory!r} is not a directory", "Name a directory, or a path where one can be made"
+            f"data directory {directory!r} is not a directory", "Pass a directory, or a path where one can be created"
         )
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
-        hint = "Give it, and every file in it, to the user that runs this node (mode 0700), or name another directory"
+        hint = "Make the user that runs this node the owner of the directory (mode 0700) and its files, or use another"
         return UsageError(f"data directory {directory!r} cannot be used: {reason}", hint)
     return CoordinationError(
         f"data directory {directory!r} cannot be used: {reason}", "Check the disk, then start the node again"
@@ -144,16 +145,17 @@ def _open_files(env: Env, disk: Disk, directory: str, synced: bool, segment_byte
     found = read_files(disk)
     check_files(found)
     if found.log and found.log.cut:
-        _tell_of_cut(directory, found.segments, found.log)
-    # The last process may have ended before it synced a rename. Sync the directory before old files are removed, or a power cut could take
-    # both the new and the old file. If its sync failed, the kernel may consider the directory clean. So change the directory first.
+        _log_truncation(directory, found.segments, found.log)
+    # Sync the directory before removing old files. The previous process may have exited before syncing a rename, so a
+    # power failure could otherwise lose both the old and the new file. Modify the directory first, because after a
+    # failed sync the kernel may consider it clean.
     try:
         disk.open(meta_file.NEW, create=True).close()
         disk.remove(meta_file.NEW)
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             raise
-        # The next step may free space.
+        # Continue, because removing the leftover files may free some space.
     disk.sync_directory()
     _remove_leftovers(disk, {segment.name for segment in found.segments})
     disk.sync_directory()
@@ -163,14 +165,15 @@ def _open_files(env: Env, disk: Disk, directory: str, synced: bool, segment_byte
     try:
         journal = _open_journal(found, files, meta)
         if not meta.incarnation:
-            # Last of the three files: a directory with a meta file has a journal. A restored directory lacks only the incarnation.
+            # Write the meta file last, so that a directory with a meta file always has a journal. A restored directory
+            # already has both, and only needs an incarnation.
             meta.save(incarnation=env.entropy(INCARNATION_BYTES))
     except BaseException:
         files.abandon()
         raise
 
-    def tell(error: BaseException) -> None:
-        # Later, because a save may fail inside a call of the engine.
+    def report_error(error: BaseException) -> None:
+        # Defer the callback, because the save may have failed inside a call from the Raft code.
         env.call_soon(journal.failed, error)
 
     def shut() -> bool:
@@ -180,7 +183,7 @@ def _open_files(env: Env, disk: Disk, directory: str, synced: bool, segment_byte
         disk.close()
         return True
 
-    meta.on_error = tell
+    meta.on_error = report_error
     snapshots = FileSnapshots(disk, work, directory, found.snapshot[0] if found.snapshot else 0, segment_bytes)
     return Storage(meta, journal, snapshots, shut)
 
@@ -193,24 +196,27 @@ def _open_journal(found: DirectoryFiles, files: SegmentLog, meta: Meta) -> Journ
     journal = Journal(files, meta, found.log.entries, found.log.starts)
     if found.snapshot and not entries_kept(found):
         index, term, _ = found.snapshot
-        logger.warning("journal.reset index=%d term=%d the journal does not reach the snapshot", index, term)
-        # The engine needs a first entry. Only its index and term are read, and it is never sent.
+        logger.warning(
+            "journal.reset index=%d term=%d discarding the journal because the snapshot supersedes it", index, term
+        )
+        # pysyncobj needs a first entry. This placeholder is never sent, and only its index and term are read.
         journal.reset([(b"", index, term)])
         files.settle_now()
     return journal
 
 
-def _tell_of_cut(directory: str, segments: list[Segment], log: Log) -> None:
+def _log_truncation(directory: str, segments: list[Segment], log: Log) -> None:
     assert log.cut is not None
     file = posixpath.join(directory, segments[log.cut.ordinal].name)
     logger.warning(
-        "journal.tail_cut file=%s offset=%d last_index=%d the last group was torn or damaged; what was settled before is whole",
+        "journal.tail_cut file=%s offset=%d last_index=%d "
+        "discarded the last writes because they were incomplete or corrupt; earlier records are intact",
         file, log.cut.offset, log.next_index - 1,
     )  # fmt: skip
 
 
 def _remove_leftovers(disk: Disk, segments: set[str]) -> None:
-    """Remove unfinished files, journal segments that were not used yet, and snapshots that a newer one replaces."""
+    """Remove temporary files, unused journal segments and superseded snapshots."""
     snapshots = _names(disk, snapshot_files.PREFIX)
     for name in snapshots[:-1] + [name for name in _names(disk, segment_files.PREFIX) if name not in segments]:
         disk.remove(name)
@@ -226,7 +232,7 @@ def _names(disk: Disk, prefix: str) -> list[str]:
 
 
 def read_files(disk: Disk) -> DirectoryFiles:
-    """Read and verify every file, without changing any. Raises StorageDamaged, OSError."""
+    """Read and verify every file, without changing any. May raise StorageDamaged or OSError."""
     state = meta_file.decode(disk.read(meta_file.NAME)) if disk.exists(meta_file.NAME) else None
     segments = without_unused([Segment(name, disk.read(name)) for name in _names(disk, segment_files.PREFIX)])
     snapshots = _names(disk, snapshot_files.PREFIX)
@@ -236,13 +242,13 @@ def read_files(disk: Disk) -> DirectoryFiles:
 
 
 def check_files(found: DirectoryFiles) -> None:
-    """Raise StorageDamaged if the files are valid but do not fit together."""
+    """Raise StorageDamaged if the files are individually valid but inconsistent with each other."""
     state, log, snapshot = found.state, found.log, found.snapshot
     first_segment = found.segments[0].name if found.segments else segment_files.segment_name(1)
     if state is None:
-        # A node saves its meta file before its first snapshot. So this snapshot belongs to an unfinished restore.
+        # A node writes its meta file before any snapshot or record, so either it was lost or a restore was interrupted.
         if snapshot or found.half_written or (log and log.records):
-            text = "the file is missing, and with it this node's term and vote, or a restore into this directory was not finished"
+            text = "the file with this node's term and vote is missing, or a restore into this directory did not finish"
             raise StorageDamaged(meta_file.NAME, 0, text)
         return
     if log is None:
@@ -254,14 +260,16 @@ def check_files(found: DirectoryFiles) -> None:
     newest = max(snapshot[1] if snapshot else 0, log.entries[-1][2] if log.entries else 0)
     if state.term < newest:
         raise StorageDamaged(
-            meta_file.NAME, 0, f"it says term {state.term}, and there are entries of term {newest}: it is an old copy"
+            meta_file.NAME,
+            0,
+            f"the file is an outdated copy: it has term {state.term}, but there are entries of term {newest}",
         )
 
 
 def entries_kept(found: DirectoryFiles) -> Sequence[Entry]:
-    """Return the log if it continues the snapshot, else nothing.
+    """Return the log's entries if they are consistent with the snapshot, otherwise an empty sequence.
 
-    When a snapshot replaces a log that disagrees with it, the snapshot is saved first. A crash in between leaves both.
+    When a snapshot replaces a conflicting log, the snapshot is saved first, so a crash can leave both on disk.
     """
     entries = found.log.entries if found.log else []
     if not entries or found.snapshot is None:

@@ -1,4 +1,4 @@
-# A batch, and the way back for its replies. Included by _wire.pyx.
+# A batch of operations, and the routing of its replies to connections. Included by _wire.pyx.
 
 
 cdef inline bint _is_array(const uint8_t *data, Py_ssize_t size) noexcept nogil:
@@ -10,7 +10,7 @@ cdef inline Py_ssize_t _frame_size(uint64_t rid, Py_ssize_t answer_size) noexcep
 
 
 cdef inline uint8_t *_store_frame(uint8_t *out, uint64_t rid, const Slice *answer) noexcept nogil:
-    """The frame ``[rid, answer]`` with its length prefix."""
+    """Write the frame ``[rid, answer]`` with its length prefix, and return the position after it."""
     out = write_big(out, <uint64_t>(_frame_size(rid, answer.size) - 4), 4)
     out = write_big(out, 0x92, 1)
     out = write_uint(out, rid)
@@ -19,7 +19,7 @@ cdef inline uint8_t *_store_frame(uint8_t *out, uint64_t rid, const Slice *answe
 
 
 cdef int _slice_answers(const uint8_t *data, Py_ssize_t size, bint same, Slice *answers, Py_ssize_t count) except -1:
-    """Find ``count`` replies that fill ``data``; with ``same``, one reply for all."""
+    """Split ``data`` into ``count`` replies. If ``same`` is true, it holds a single reply for all operations."""
     cdef Cursor c
     cdef Py_ssize_t i
     c.at = data
@@ -27,21 +27,24 @@ cdef int _slice_answers(const uint8_t *data, Py_ssize_t size, bint same, Slice *
     for i in range(count):
         answers[i].at = c.at
         if not _is_array(c.at, <Py_ssize_t>left(&c)) or not skip_value(&c):
-            raise RuntimeError(f"answer {i} of {count} cannot be read")
+            raise RuntimeError(f"cannot decode reply {i} of {count}")
         answers[i].size = c.at - answers[i].at
         if same:
             c.at = data
             if answers[i].size != size:
-                raise RuntimeError("the answer is not exactly one msgpack array")
+                raise RuntimeError("the reply must be exactly one msgpack array")
     if not same and c.at != c.end:
-        raise RuntimeError(f"{c.end - c.at} bytes follow the last of {count} answers")
+        raise RuntimeError(f"unexpected {c.end - c.at} bytes after the last of {count} replies")
     return 0
 
 
-cdef Py_ssize_t _group(ReplyTo *to, const Slice *answers, Py_ssize_t count, Output *outputs, uint32_t *table, int bits) noexcept:
-    """Give each connection one output, in the order of their first replies, and add up its size.
+cdef Py_ssize_t _group(
+    ReplyTo *to, const Slice *answers, Py_ssize_t count, Output *outputs, uint32_t *table, int bits
+) noexcept:
+    """Assign each connection one output buffer, in order of its first reply, and compute the buffer sizes.
 
-    ``table`` is a zeroed hash table of ``2 ** bits`` places, at least twice the number of outputs. It holds indexes + 1.
+    ``table`` is a zeroed hash table with ``2 ** bits`` slots, at least twice the number of outputs. Each slot holds an
+    output's index plus 1. Returns the number of outputs.
     """
     cdef Py_ssize_t i
     cdef Py_ssize_t outputs_count = 0
@@ -71,17 +74,17 @@ cdef Py_ssize_t _group(ReplyTo *to, const Slice *answers, Py_ssize_t count, Outp
 @cython.final
 @cython.freelist(8)
 cdef class Batch:
-    """A batch, and where to send its replies. Made by ``RequestQueue`` only.
+    """A batch of operations and the destination of each reply. Only ``RequestQueue`` creates batches.
 
     Attributes:
-        batch: header and operations, as in the log; empty from ``RequestQueue.take_all``.
-        count: operations in it.
+        batch: the header and the operations, as stored in the log. Empty if created by ``RequestQueue.take_all``.
+        count: the number of operations.
     """
 
     cdef readonly bytes batch
     cdef readonly Py_ssize_t count
-    cdef ReplyTo *_to            # one for each operation, in order
-    cdef Py_ssize_t _runs        # stretches of neighbours that go to one connection: an upper bound of the connections
+    cdef ReplyTo *_to  # one per operation, in order
+    cdef Py_ssize_t _runs  # runs of consecutive operations from one connection; at least the number of connections
 
     def __cinit__(self):
         self.batch = b""
@@ -90,29 +93,29 @@ cdef class Batch:
         free(self._to)
 
     def route(self, bytes replies not None):
-        """Sort a batch's replies by connection.
+        """Group the batch's replies by connection.
 
         Args:
-            replies: as many msgpack arrays as the batch has operations, one after the other.
+            replies: concatenated msgpack arrays, one per operation.
 
         Returns:
-            ``(frames, replies)``: ``[(conn_id, complete reply frames)]`` with each connection once, and ``[(ticket, reply)]`` for
-            operations that did not take the hot path.
+            ``(frames, replies)``. ``frames`` has one ``(conn_id, framed replies)`` pair per connection, and ``replies``
+            has a ``(ticket, reply)`` pair for each operation that did not take the fast path.
 
         Raises:
-            RuntimeError: the number of replies is wrong, or one cannot be read.
+            RuntimeError: the number of replies is wrong, or a reply is malformed.
         """
         return self._deliver(<const uint8_t *>PyBytes_AS_STRING(replies), PyBytes_GET_SIZE(replies), False)
 
     def refuse(self, bytes answer not None):
-        """The same reply for each operation; otherwise as ``route``."""
+        """Like ``route``, but send the same reply to every operation."""
         return self._deliver(<const uint8_t *>PyBytes_AS_STRING(answer), PyBytes_GET_SIZE(answer), True)
 
     cdef tuple _deliver(self, const uint8_t *replies, Py_ssize_t size, bint same):
         cdef int bits = 1
         while (<Py_ssize_t>1 << bits) < 2 * self._runs:
             bits += 1
-        # One allocation for replies, outputs, and the hash table of connections.
+        # Use a single allocation for the reply slices, the outputs and the hash table of connections.
         cdef size_t answers_size = self.count * sizeof(Slice)
         cdef size_t outputs_size = self._runs * sizeof(Output)
         cdef size_t table_size = (<size_t>1 << bits) * sizeof(uint32_t)

@@ -1,22 +1,25 @@
 # cython: auto_pickle=False, autotestdict=False
-"""Encodes and decodes small messages of the usual types, as msgpack does but more quickly. ``protocol/codec.py`` uses it."""
+"""A faster msgpack encoder and decoder for small messages with common types, used by ``protocol/codec.py``."""
 
 include "_small_messages.pxi"
 
 
 def encode(value):
-    """The msgpack bytes of a value.
+    """Encode a value as msgpack, or return None if the caller must fall back to the msgpack library.
 
-    None for what it leaves to msgpack: negative and huge numbers, floats, maps, text beyond ASCII, long data.
+    Negative or huge integers, floats, maps, non-ASCII strings and large values are not supported.
     """
-    cdef uint8_t buffer[ROOM]
-    cdef uint8_t *end = put(value, buffer, buffer + ROOM, 0)
+    cdef uint8_t buffer[BUFFER_BYTES]
+    cdef uint8_t *end = encode_value(value, buffer, buffer + BUFFER_BYTES, 0)
     return None if end == NULL else PyBytes_FromStringAndSize(<char *>buffer, end - buffer)
 
 
 def decode(data):
-    """The value of these bytes, if it has only short lists, unsigned numbers and flags, as replies to acquire, extend and release do.
+    """Decode msgpack data, or return None if the caller must fall back to the msgpack library.
 
-    None for everything else, which it leaves to msgpack.
+    Only short arrays, unsigned integers and booleans are supported, which covers the replies to acquire, extend and
+    release.
     """
-    return whole(<const uint8_t *>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data)) if type(data) is bytes else None
+    return (
+        decode_exact(<const uint8_t *>PyBytes_AS_STRING(data), PyBytes_GET_SIZE(data)) if type(data) is bytes else None
+    )

@@ -1,7 +1,7 @@
-"""Reads msgpack from untrusted bytes, and writes numbers.
+"""Low-level helpers that read msgpack from untrusted data and write integers.
 
-Every reading function returns whether it succeeded, and never reads a byte at or behind ``end``. After a failure the cursor's position means
-nothing. Nothing here touches a Python object.
+The read functions return whether they succeeded, and never read at or beyond ``end``. After a failure, the cursor's
+position is undefined. None of these functions uses Python objects.
 """
 
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
@@ -13,7 +13,7 @@ cdef enum:
 
 cdef struct Cursor:
     const uint8_t *at   # the next byte to read
-    const uint8_t *end  # behind the last byte
+    const uint8_t *end  # one past the last byte
 
 
 cdef inline size_t left(const Cursor *c) noexcept nogil:
@@ -33,7 +33,7 @@ cdef inline uint64_t load_u64(const uint8_t *p) noexcept nogil:
 
 
 cdef inline uint8_t *write_big(uint8_t *at, uint64_t value, int width) noexcept nogil:
-    """A big-endian number. Returns the byte behind it."""
+    """Write a big-endian integer, and return the position after it."""
     cdef int i
     for i in range(width):
         at[i] = <uint8_t>(value >> (8 * (width - 1 - i)))
@@ -41,8 +41,8 @@ cdef inline uint8_t *write_big(uint8_t *at, uint64_t value, int width) noexcept 
 
 
 cdef inline uint8_t *write_uint(uint8_t *at, uint64_t value) noexcept nogil:
-    """An unsigned integer in its shortest form, at most 9 bytes. Returns the byte behind it."""
-    # Each width is a constant, so that the compiler makes one store of it.
+    """Write an unsigned integer in its shortest encoding (at most 9 bytes), and return the position after it."""
+    # Pass each width as a constant, so that the compiler can emit a single store.
     if value < 0x80:
         return write_big(at, value, 1)
     if value < 0x100:
@@ -55,7 +55,7 @@ cdef inline uint8_t *write_uint(uint8_t *at, uint64_t value) noexcept nogil:
 
 
 cdef inline bint read_uint(Cursor *c, uint64_t *value) noexcept nogil:
-    """An unsigned integer of any width. Signed encodings are refused."""
+    """Read an unsigned integer of any width. Signed encodings are rejected."""
     if c.at >= c.end:
         return False
     cdef uint8_t head = c.at[0]
@@ -81,7 +81,7 @@ cdef inline bint read_uint(Cursor *c, uint64_t *value) noexcept nogil:
 
 
 cdef inline bint read_array(Cursor *c, uint32_t *count) noexcept nogil:
-    """The head of an array of at most 15 elements, in its shortest encoding."""
+    """Read the header of a fixarray, which has at most 15 elements."""
     if c.at >= c.end or (c.at[0] & 0xf0) != 0x90:
         return False
     count[0] = c.at[0] & 0x0f
@@ -90,19 +90,19 @@ cdef inline bint read_array(Cursor *c, uint32_t *count) noexcept nogil:
 
 
 cdef inline bint _skip_head(Cursor *c, uint8_t head, uint64_t *body, uint64_t *children) noexcept nogil:
-    """Read the rest of a head after its first byte. Sets how many bytes follow it, and then how many values."""
+    """Read the rest of a header after its first byte, and set how many data bytes and child values follow."""
     cdef size_t width
     if head == 0xc1:  # Never used by msgpack.
         return False
     if head == 0xc0 or head == 0xc2 or head == 0xc3:
         return True
-    if 0xca <= head <= 0xd3:  # float 32/64, uint 8 to 64, int 8 to 64: the width is in the head.
+    if 0xca <= head <= 0xd3:  # float 32/64, uint and int 8 to 64: the first byte gives the width.
         body[0] = (<uint64_t>4 << (head - 0xca)) if head <= 0xcb else (<uint64_t>1 << ((head - 0xcc) & 3))
         return True
     if 0xd4 <= head <= 0xd8:  # fixext: a type byte and 1 to 16 bytes.
         body[0] = 1 + (<uint64_t>1 << (head - 0xd4))
         return True
-    # What is left carries a length: bin, ext and str in 8, 16 or 32 bits, array and map in 16 or 32.
+    # The remaining types have a length field: 8, 16 or 32 bits for bin, ext and str, and 16 or 32 for array and map.
     if head <= 0xc9:
         width = <size_t>1 << ((head - 0xc4) % 3)
     elif head <= 0xdb:
@@ -121,7 +121,7 @@ cdef inline bint _skip_head(Cursor *c, uint8_t head, uint64_t *body, uint64_t *c
 
 
 cdef inline bint step_into(Cursor *c, uint64_t *children, bint *holds) noexcept nogil:
-    """Step over a value, or over the head of an array or map. Then ``holds`` is set, and ``children`` values follow."""
+    """Skip a scalar or the header of an array or map. For the latter, set ``holds`` and the number of ``children``."""
     if c.at >= c.end:
         return False
     cdef uint8_t head = c.at[0]
@@ -144,7 +144,7 @@ cdef inline bint step_into(Cursor *c, uint64_t *children, bint *holds) noexcept 
 
 
 cdef inline bint skip_value(Cursor *c) noexcept nogil:
-    """Step over one whole value. No recursion, so nesting cannot exhaust the stack. Cost: linear in the bytes skipped."""
+    """Skip one complete value, in linear time and without recursion, so that deep nesting cannot overflow the stack."""
     cdef uint64_t due = 1
     cdef uint64_t children
     cdef bint holds
@@ -157,10 +157,10 @@ cdef inline bint skip_value(Cursor *c) noexcept nogil:
 
 
 cdef inline int skip_nested(Cursor *c) noexcept nogil:
-    """Step over one whole value with at most ``NESTING_MAX`` arrays and maps around each of its parts.
+    """Skip one complete value that is nested at most ``NESTING_MAX`` levels deep.
 
-    Returns 1; 0: the value is incomplete or not msgpack; -1: it is nested deeper. Cost: linear in the bytes that exist, not in the
-    lengths that they announce.
+    Returns 1 on success, 0 if the value is truncated or invalid, and -1 if it is nested too deeply. The time is linear
+    in the actual size of the data, regardless of the lengths that it declares.
     """
     cdef uint64_t due[NESTING_MAX + 1]
     cdef uint64_t children

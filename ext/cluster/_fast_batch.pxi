@@ -1,16 +1,17 @@
-# The fast path of a request into a batch, and of a committed batch to its replies. Included by _wire.pyx.
+# The server's fast path: from a request to a batch, and from a committed batch to its replies. Included by _wire.pyx.
 
 
 @cython.final
 cdef class FastBatches:
-    """How the server reads requests, proposes a batch of the present epoch, and applies it, in the usual case.
+    """Compiled versions of the server's code for reading requests, and proposing and applying batches.
 
-    It works on the state of the server and its parts, and has none of its own. The functions in Python are the reference.
+    This class only handles the common case. It operates on the state of the server's Python objects and keeps none of
+    its own. The Python methods are the reference implementation.
 
     Args:
-        server: its ``apply`` takes everything else.
-        long_s: as ``LONG_S`` of ``cluster/server/batcher.py``.
-        limits: the module ``cluster/server/events.py``, for its constants.
+        server: the ``Server``, whose ``apply`` handles all other cases.
+        slow_batch_s: the value of ``SLOW_BATCH_S`` in ``cluster/server/batcher.py``.
+        limits: the module ``cluster/server/events.py``, which provides constants.
     """
 
     cdef ServerFields _server
@@ -26,12 +27,12 @@ cdef class FastBatches:
     cdef RequestHandlerFields _requests
     cdef RequestQueue _queue
     cdef dict _clients
-    cdef double _long_s
+    cdef double _slow_batch_s
     cdef int64_t _clock_set_ms
     cdef Py_ssize_t _batch_cost_bytes
     cdef Py_ssize_t _events_max_bytes
 
-    def __init__(self, server, double long_s, limits):
+    def __init__(self, server, double slow_batch_s, limits):
         self._server = server
         self._otherwise = server.apply
         self._env = server.env
@@ -45,13 +46,13 @@ cdef class FastBatches:
         self._requests = server.requests
         self._queue = server.batcher.queue
         self._clients = server.connections._by_number
-        self._long_s = long_s
+        self._slow_batch_s = slow_batch_s
         self._clock_set_ms = limits.CLOCK_SET_MS
         self._batch_cost_bytes = limits.BATCH_COST_BYTES
         self._events_max_bytes = limits.EVENTS_KEPT_MAX_BYTES
 
     def received(self, ClientConnectionFields client not None, bytes data not None):
-        """As ``ClientConnection.received``."""
+        """Compiled equivalent of ``ClientConnection.received``."""
         if client._frames_bytes or client._unread_bytes or client._noted:
             client.received(data)
             return
@@ -66,16 +67,19 @@ cdef class FastBatches:
             client._fed(frames)
             client._connections.fair_queue.serve(client)
         else:
-            self._kick(self._batcher._alone)
+            self._kick(self._batcher._last_batch_was_single)
         if frames or reader._part_room:
             client._note_size()
 
-    cdef int _kick(self, bint at_once) except -1:
-        """As ``Batcher.kick``."""
+    cdef int _kick(self, bint immediately) except -1:
+        """Compiled equivalent of ``Batcher.kick``."""
         batcher = self._batcher
         cdef RequestQueue queue = self._queue
-        if queue._tail - queue._head > queue._dead and queue._epoch and batcher._flying is None and not batcher._scheduled:
-            if at_once:
+        if (
+            queue._tail - queue._head > queue._dead and queue._epoch and batcher._in_flight is None
+            and not batcher._scheduled
+        ):
+            if immediately:
                 self.seal()
             else:
                 batcher._scheduled = True
@@ -83,27 +87,27 @@ cdef class FastBatches:
         return 0
 
     cpdef seal(self):
-        """As ``Batcher._seal``."""
+        """Compiled equivalent of ``Batcher._seal``."""
         batcher, cluster_clock = self._batcher, self._cluster_clock
         batcher._scheduled = False
-        if batcher._flying is not None or not self._queue._epoch:
+        if batcher._in_flight is not None or not self._queue._epoch:
             return
         cdef double since_s = <double>self._clock() - cluster_clock._base_at
         cdef Batch batch = self._queue.seal(cluster_clock._base_ms + <int64_t>(since_s * 1000.0))
         if batch is None:
-            batcher._go_on()
+            batcher._release_callbacks()
             return
-        batcher._flying, batcher._index, batcher._term = batch, 0, self._queue._epoch
-        batcher._alone = batch.count == 1
+        batcher._in_flight, batcher._index, batcher._term = batch, 0, self._queue._epoch
+        batcher._last_batch_was_single = batch.count == 1
         index = self._log.propose(batch.batch)
         if index is None:
-            batcher._flying = None
-            batcher._hand_out(batch.refuse(batcher._refusal()))
-        elif batcher._flying is batch:
+            batcher._in_flight = None
+            batcher._dispatch_replies(batch.refuse(batcher._refusal()))
+        elif batcher._in_flight is batch:
             batcher._index = index
 
     def apply(self, index, term, bytes command not None):
-        """As ``Server.apply``."""
+        """Compiled equivalent of ``Server.apply``."""
         cdef const uint8_t *header = <const uint8_t *>PyBytes_AS_STRING(command)
         cdef uint64_t epoch = 0
         cdef int i
@@ -123,7 +127,7 @@ cdef class FastBatches:
         self._cluster_clock._last_ms, self._cluster_clock._last_at = time_ms, now
         cdef bytes events = <bytes>applied[1]
         if events:
-            self._keep(index, events, time_ms, table.next_event)
+            self._keep_events(index, events, time_ms, table.next_event)
         if not self._queue._epoch:
             return
         if events and (self._waiters.count or self._requests.revocations):
@@ -136,8 +140,8 @@ cdef class FastBatches:
         if deadline >= 0 and (self._server._sweep_timer is None or deadline < self._server._sweep_ms):
             self._server._arm_sweep()
 
-    cdef int _keep(self, object index, bytes events, object time_ms, object next_event) except -1:
-        """As ``Server._keep_events``."""
+    cdef int _keep_events(self, object index, bytes events, object time_ms, object next_event) except -1:
+        """Compiled equivalent of ``Server._keep_events``."""
         history = self._events
         clock = history.clock
         known = clock.offset_ms
@@ -153,25 +157,25 @@ cdef class FastBatches:
         return 0
 
     cdef int _answer(self, object index, object term, bytes replies, double took_s) except -1:
-        """As ``Batcher.applied``."""
+        """Compiled equivalent of ``Batcher.applied``."""
         batcher = self._batcher
-        cdef Batch batch = batcher._flying
+        cdef Batch batch = batcher._in_flight
         cdef list frames
         cdef list slow
         cdef ClientConnectionFields client
         if batch is None or term != batcher._term or (batcher._index and index != batcher._index):
             return 0
-        batcher._flying = None
-        if took_s > self._long_s or batch.count >= self._queue.max_ops:
-            batcher._pace(batch.count, took_s)
+        batcher._in_flight = None
+        if took_s > self._slow_batch_s or batch.count >= self._queue.max_ops:
+            batcher._adjust_batch_size(batch.count, took_s)
         frames, slow = batch._deliver(<const uint8_t *>PyBytes_AS_STRING(replies), PyBytes_GET_SIZE(replies), False)
         if slow:
-            batcher._hand_out((frames, slow))
+            batcher._dispatch_replies((frames, slow))
         else:
             for number, data in frames:
                 client = self._clients.get(number)
                 if client is not None:
                     client.connection.write(data)
-            if batcher._afterwards:
-                batcher._go_on()
+            if batcher._waiting_callbacks:
+                batcher._release_callbacks()
         return self._kick(False)

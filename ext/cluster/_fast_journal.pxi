@@ -1,13 +1,13 @@
-# The fast path of an entry into the journal and onto the disk. Included by _peer.pyx.
+# The fast path for writing an entry to the journal. Included by _peer.pyx.
 
 
 @cython.final
 @cython.internal
 cdef class FastJournal:
-    """What ``Journal`` and ``SegmentLog`` do with an entry that fits into the present segment. A part of ``FastPath``."""
+    """Compiled ``Journal`` and ``SegmentLog`` code for an entry that fits in the current segment."""
 
     cdef JournalFields _journal
-    cdef SegmentLogFields _disk     # None without a data directory
+    cdef SegmentLogFields _disk  # None if the node has no data directory
     cdef object _clock
     cdef object _on_group_done
     cdef list _entries
@@ -25,9 +25,10 @@ cdef class FastJournal:
             self._disk, self._segments, self.synced = journal._log, journal._log._segments, journal._log._synced
 
     cdef bint add(self, bytes command, uint64_t index, uint64_t term) except -1:
-        """As ``Journal.add`` and ``Journal.flush``. Returns False, and does nothing, if they have more to do than usual.
+        """Compiled equivalent of ``Journal.add`` and ``Journal.flush``.
 
-        Unless ``synced``, the entry is then durable. Raises OSError as ``flush`` does.
+        Returns False and does nothing if the entry needs the Python code. Otherwise the entry is durable on return,
+        unless ``synced`` is set. Raises OSError if the write fails.
         """
         cdef uint64_t size = HEAD_BYTES + PyBytes_GET_SIZE(command)
         if self._disk is None:
@@ -37,7 +38,8 @@ cdef class FastJournal:
         header = segment.header
         cdef list writes = disk._writes
         cdef uint64_t used = segment.used
-        if (disk.failed is not None or disk.next_index != index or not segment.begun or used + size > <uint64_t>header.capacity
+        if (disk.failed is not None or disk.next_index != index or not segment.begun
+                or used + size > <uint64_t>header.capacity
                 or not self.synced and (writes or disk._group is not None)):
             return False
         cdef uint64_t position = disk.end
@@ -65,18 +67,20 @@ cdef class FastJournal:
         return True
 
     cdef int sync(self, object done) except -1:
-        """As ``SegmentLog.sync``, right after ``add``."""
+        """Compiled equivalent of ``SegmentLog.sync``. Only valid immediately after ``add``."""
         self._disk._callbacks.append(done)
         return self._start_group() if self._disk._group is None else 0
 
     @cython.boundscheck(True)
     cdef tuple entry(self, uint64_t index):
-        """An entry that is not old."""
+        """Return the entry at ``index``, which must be loaded in memory."""
         cdef Py_ssize_t last = len(self._entries) - 1
         return self._entries[last - <Py_ssize_t>(<uint64_t>(<tuple>self._entries[last])[1] - index)]
 
     cdef uint64_t durable_index(self) except? 0:
-        """As ``Journal.durable_index``. Mostly all entries are durable, or all but the last one."""
+        """Compiled equivalent of ``Journal.durable_index``, optimized for when at most the last entry is
+        not durable.
+        """
         cdef uint64_t settled = 0 if self._disk is None else self._disk.settled
         cdef Py_ssize_t at
         for at in range(len(self._starts) - 1, max(len(self._starts) - 3, -1), -1):
@@ -85,7 +89,7 @@ cdef class FastJournal:
         return self._journal.durable_index
 
     cdef int _start_group(self) except -1:
-        """As ``SegmentLog._start_group``."""
+        """Compiled equivalent of ``SegmentLog._start_group``."""
         disk = self._disk
         cdef list group = disk._writes
         cdef SegmentFields segment
@@ -100,7 +104,7 @@ cdef class FastJournal:
         return 0
 
     def _group_done(self, error):
-        """As ``SegmentLog._group_done``."""
+        """Compiled equivalent of ``SegmentLog._group_done``."""
         disk = self._disk
         if error is not None:
             disk._group_done(error)
@@ -117,7 +121,7 @@ cdef class FastJournal:
             callback()
 
     cdef int _drop(self, uint64_t keep_from) except -1:
-        """As ``SegmentLog._drop``."""
-        if self._disk._doomed or len(self._segments) > 1 and <uint64_t>self._segments[1].header.base <= keep_from:
+        """Compiled equivalent of ``SegmentLog._drop``."""
+        if self._disk._obsolete or len(self._segments) > 1 and <uint64_t>self._segments[1].header.base <= keep_from:
             self._disk._drop(keep_from)
         return 0

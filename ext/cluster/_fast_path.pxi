@@ -1,4 +1,4 @@
-# The fast path of an entry through a raft node. Included by _peer.pyx.
+# The fast path for replicating one entry in a Raft node. Included by _peer.pyx.
 
 cdef enum:
     LEADER = 2
@@ -7,15 +7,16 @@ cdef enum:
 
 @cython.final
 cdef class FastPath:
-    """What ``Replication``, ``FollowerLog`` and ``RaftLog`` do with one entry in the usual case, in one step.
+    """Compiled ``Replication``, ``FollowerLog`` and ``RaftLog`` code for the common case of a single entry.
 
-    It works on the state of those parts, and has none of its own. Each method first checks for the usual case, and otherwise leaves
-    everything to the functions in Python, which are also the reference: both forms send the same bytes and leave the same state.
+    This class operates on the state of those objects and keeps none of its own. Each method checks for the common case
+    and otherwise falls back to the Python code, which is the reference implementation. Both versions must send the same
+    bytes and produce the same state.
 
     Args:
-        parts: the parts of a ``RaftNode`` by their names in it.
-        otherwise: takes each frame that this class leaves.
-        command_max, in_flight_max: limits of ``cluster/raft/config.py``.
+        parts: the components of a ``RaftNode``, by attribute name.
+        otherwise: the fallback for frames that this class does not handle.
+        command_max, in_flight_max: the limits from ``cluster/raft/config.py``.
     """
 
     cdef RuntimeFields _runtime
@@ -66,7 +67,7 @@ cdef class FastPath:
         self._in_flight_max = in_flight_max
 
     def propose(self, bytes command not None):
-        """As ``Replication.propose``."""
+        """Compiled equivalent of ``Replication.propose``."""
         cdef Py_ssize_t size = PyBytes_GET_SIZE(command)
         if (size < 2 or size > self._command_max or <uint8_t>PyBytes_AS_STRING(command)[0] == RESERVED
                 or self._engine.role != LEADER or self._runtime.stopped or self._leader.paused):
@@ -92,10 +93,10 @@ cdef class FastPath:
         try:
             added = self._disk.add(command, index, term)
         except OSError:
-            leader._sync(index)  # It meets the same error.
+            leader._sync(index)  # This hits the same error again and handles it.
             return index
         if not added:
-            leader._keep(command, index, term)
+            leader._write_to_journal(command, index, term)
         elif self._disk.synced:
             if not leader._syncing:
                 leader._syncing = True
@@ -105,7 +106,7 @@ cdef class FastPath:
         return index
 
     def _synced(self):
-        """As ``Replication._synced``."""
+        """Compiled equivalent of ``Replication._synced``."""
         leader = self._leader
         leader._syncing = False
         if self._engine.role != LEADER or self._runtime.stopped:
@@ -119,7 +120,7 @@ cdef class FastPath:
             leader._sync(last)
 
     def on_frame(self, str peer_id not None, bytes payload not None):
-        """As ``RaftNode._on_frame``."""
+        """Compiled equivalent of ``RaftNode._on_frame``."""
         cdef Cursor c
         cdef bint done = False
         c.at = <const uint8_t *>PyBytes_AS_STRING(payload)
@@ -139,7 +140,7 @@ cdef class FastPath:
             self._otherwise(peer_id, payload)
 
     cdef bint _on_append(self, PeerFields peer, Cursor *c) except -1:
-        """One entry that follows the last one, from the leader that this node follows."""
+        """Handle an append from the current leader with one entry that extends the log. Returns False for any other."""
         cdef uint64_t term
         cdef uint64_t prev
         cdef uint64_t prev_term
@@ -152,16 +153,21 @@ cdef class FastPath:
             return False
         sent = read_float(c)
         if (sent is None or not read_uint(c, &prev) or not read_uint(c, &prev_term) or not read_uint(c, &commit)
-                or not read_array(c, &count) or count != 1 or not read_array(c, &count) or count != 2 or not read_uint(c, &entry_term)):
+                or not read_array(c, &count) or count != 1 or not read_array(c, &count) or count != 2
+                or not read_uint(c, &entry_term)):
             return False
         command = read_bytes(c)
-        if command is None or c.at != c.end or not PyBytes_GET_SIZE(command) or <uint8_t>PyBytes_AS_STRING(command)[0] == RESERVED:
+        if (
+            command is None or c.at != c.end or not PyBytes_GET_SIZE(command)
+            or <uint8_t>PyBytes_AS_STRING(command)[0] == RESERVED
+        ):
             return False
         cdef tuple last = <tuple>self._entries[len(self._entries) - 1]
         engine = self._engine
         log = self._log
-        if (term != engine.term or engine.leader is not peer.node or prev != <uint64_t>last[1] or prev_term != <uint64_t>last[2]
-                or log.installing or not log.abreast or not self._members.joined):
+        if (term != engine.term or engine.leader is not peer.node or prev != <uint64_t>last[1]
+                or prev_term != <uint64_t>last[2]
+                or log.installing or not log.caught_up_index or not self._members.joined):
             return False
         cdef tuple newest = self._filter._newest
         if term < <uint64_t>newest[0] or term == <uint64_t>newest[0] and <double>sent < <double>newest[1]:
@@ -171,7 +177,7 @@ cdef class FastPath:
         self._elections.heard_at = now
         engine.election_deadline = now + self._elections.timeout_s
         cdef uint64_t index = prev + 1
-        self._keep(peer, term, sent, command, index, entry_term)
+        self._write_to_journal(peer, term, sent, command, index, entry_term)
         if commit > index:
             commit = index
         if commit > log.commit_index:
@@ -180,7 +186,7 @@ cdef class FastPath:
         return True
 
     cdef bint _on_ack(self, PeerFields peer, Cursor *c) except -1:
-        """A voter has everything up to an entry that it had not acknowledged before."""
+        """Handle an acknowledgment that advances a voter's match index. Returns False for any other."""
         cdef uint64_t term
         cdef uint64_t index
         cdef object sent
@@ -208,12 +214,14 @@ cdef class FastPath:
             leader.on_answer(peer)
         return True
 
-    cdef int _keep(self, PeerFields peer, uint64_t term, object sent, bytes command, uint64_t index, uint64_t entry_term) except -1:
-        """As ``Journal.add`` and ``FollowerLog.acknowledge``."""
+    cdef int _write_to_journal(
+        self, PeerFields peer, uint64_t term, object sent, bytes command, uint64_t index, uint64_t entry_term
+    ) except -1:
+        """Compiled equivalent of ``Journal.add`` and ``FollowerLog.acknowledge``."""
         try:
             added = self._disk.add(command, index, entry_term)
         except OSError:
-            self._follower.acknowledge(peer, term, sent, index)  # It meets the same error.
+            self._follower.acknowledge(peer, term, sent, index)  # This hits the same error again and handles it.
             return 0
         if not added:
             self._journal.add(command, index, entry_term)
@@ -225,16 +233,19 @@ cdef class FastPath:
         return 0
 
     def _acknowledge(self, PeerFields peer not None, uint64_t term, sent, index, double connected_at):
-        """What ``FollowerLog.acknowledge`` does after a sync, on a node that has joined."""
+        """Compiled equivalent of the sync callback in ``FollowerLog.acknowledge``, for a node that has joined."""
         engine = self._engine
-        if term == engine.term and engine.leader is peer.node and connected_at == peer.connected_at and not self._runtime.stopped:
+        if (
+            term == engine.term and engine.leader is peer.node and connected_at == peer.connected_at
+            and not self._runtime.stopped
+        ):
             try:
                 self._send(peer.id, ack_frame(term, sent, index, True, self._members.joined))
             except Exception as error:
                 self._runtime.guard(_raise, error)
 
     cdef int _commit(self) except -1:
-        """As ``Replication._commit``."""
+        """Compiled equivalent of ``Replication._commit``."""
         cdef uint64_t durable = self._disk.durable_index()
         cdef uint64_t index = durable if self._majority_has(durable, durable) else 0
         cdef PeerFields peer
@@ -244,7 +255,7 @@ cdef class FastPath:
         log = self._log
         if index > log.commit_index and self._disk.entry(index)[2] == self._engine.term:
             log.commit_index = index
-            log.abreast = log.abreast or index
+            log.caught_up_index = log.caught_up_index or index
             self._apply(index)
         return 0
 
@@ -256,7 +267,7 @@ cdef class FastPath:
         return count >= self._members.majority
 
     cdef int _apply(self, uint64_t index) except -1:
-        """As ``RaftLog.apply``, when everything up to ``index`` has just become committed."""
+        """Compiled equivalent of ``RaftLog.apply``, called when the commit index has just advanced to ``index``."""
         log = self._log
         cdef tuple entry = self._disk.entry(index)
         cdef bytes command = <bytes>entry[0]
@@ -276,7 +287,7 @@ cdef class FastPath:
         cdef uint64_t loaded = self._journal.loaded_bytes
         if (log.commit_index != index or self._receiver._incoming is not None or loaded > self._compaction._loaded_max
                 or loaded + self._journal._old_bytes >= self._compaction._compact_at):
-            # This also applies what was committed meanwhile.
+            # This also applies any entries that were committed in the meantime.
             log.apply()
         return 0
 

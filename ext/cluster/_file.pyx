@@ -1,5 +1,5 @@
 # cython: auto_pickle=False, autotestdict=False
-"""Writing and syncing a file, on the calling thread or on one that never needs the interpreter."""
+"""Writes and syncs files, either in the calling thread or in a dedicated thread that never needs the GIL."""
 
 import os
 
@@ -12,7 +12,7 @@ cdef extern from *:
     """
     #include <fcntl.h>
     #include <unistd.h>
-    /* On macOS fsync leaves the data in the drive's cache; F_FULLFSYNC does not. */
+    /* On macOS, fsync leaves the data in the drive's cache, so use F_FULLFSYNC. */
     #ifdef F_FULLFSYNC
     static int flush_to_disk(int fd) { return fcntl(fd, F_FULLFSYNC); }
     #else
@@ -24,13 +24,13 @@ cdef extern from *:
 
 cdef struct Write:
     int fd
-    const char *data    # NULL ends the thread
+    const char *data  # NULL tells the thread to exit
     Py_ssize_t size
     off_t offset
 
 
 cdef int write_all(Write write) noexcept nogil:
-    """Returns 0 or the number of the error, as the next function does."""
+    """Write all the data. Returns 0 on success, or the errno value."""
     cdef Py_ssize_t done = 0
     cdef Py_ssize_t step
     while done < write.size:
@@ -54,7 +54,7 @@ cdef object error_of(int number):
 
 
 cdef class WritableFile:
-    """The two methods of ``ports.File`` that every commit needs."""
+    """Compiled ``pwrite`` and ``datasync`` methods for ``ports.File``, which run on every commit."""
 
     cdef readonly int _fd
 
@@ -79,48 +79,50 @@ cdef class WritableFile:
 
 
 cdef class SyncedWrites:
-    """Passes one write at a time to the thread that calls ``run``, and its result back. Each way is a pipe that never fills.
+    """Passes one write at a time to the thread that calls ``run``, and passes the result back.
+
+    Each direction uses a pipe, which cannot fill up because only one write is pending at a time.
 
     Attributes:
-        finished: a descriptor that is readable when you should call ``report``.
+        finished: a file descriptor that becomes readable when ``report`` should be called.
 
     Raises:
-        OSError: the process has no descriptors left.
+        OSError: the process has run out of file descriptors.
     """
 
     cdef readonly int finished
-    cdef int _finish
-    cdef int _ordered
-    cdef int _order
-    cdef bytes _data    # keeps alive what the thread reads
+    cdef int _result_pipe
+    cdef int _request_reader
+    cdef int _request_writer
+    cdef bytes _data  # keeps the buffer alive while the thread reads it
     cdef object _done
 
     def __cinit__(self):
-        self.finished = self._finish = self._ordered = self._order = -1
-        self.finished, self._finish = os.pipe()
-        self._ordered, self._order = os.pipe()
+        self.finished = self._result_pipe = self._request_reader = self._request_writer = -1
+        self.finished, self._result_pipe = os.pipe()
+        self._request_reader, self._request_writer = os.pipe()
         os.set_blocking(self.finished, False)
 
     def __dealloc__(self):
         cdef int fd
-        for fd in (self.finished, self._finish, self._ordered, self._order):
+        for fd in (self.finished, self._result_pipe, self._request_reader, self._request_writer):
             if fd >= 0:
                 unistd.close(fd)
 
     def write(self, WritableFile file not None, bytes data not None, off_t offset, done):
         """See ``ports.SyncThread``."""
         if self._data is not None:
-            raise AssertionError("a write is under way")
+            raise AssertionError("another write is still in progress")
         self._send(file._write(data, offset))
         self._data, self._done = data, done
 
     def end(self):
-        """Let ``run`` return after the write that is under way. Nobody hears of that one."""
+        """Make ``run`` return after the current write, whose callback is not called."""
         self._done = None
         self._send(Write(-1, NULL, 0, 0))
 
     cdef int _send(self, Write write) except -1:
-        if unistd.write(self._order, &write, sizeof(write)) < 0:
+        if unistd.write(self._request_writer, &write, sizeof(write)) < 0:
             raise error_of(errno)
         return 0
 
@@ -129,17 +131,17 @@ cdef class SyncedWrites:
         cdef int failed
         with nogil:
             while True:
-                size = unistd.read(self._ordered, &write, sizeof(write))
+                size = unistd.read(self._request_reader, &write, sizeof(write))
                 if size < 0 and errno == EINTR:
                     continue
                 if size != sizeof(write) or write.data == NULL:
                     break
                 failed = write_all(write) or sync_data(write.fd)
-                if unistd.write(self._finish, &failed, sizeof(failed)) < 0:
+                if unistd.write(self._result_pipe, &failed, sizeof(failed)) < 0:
                     break
 
     def report(self):
-        """Call ``done`` if the write has ended."""
+        """Call the ``done`` callback if the write has finished."""
         cdef int failed
         if unistd.read(self.finished, &failed, sizeof(failed)) == sizeof(failed) and self._done is not None:
             done, self._done, self._data = self._done, None, None

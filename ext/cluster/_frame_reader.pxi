@@ -1,38 +1,38 @@
-# One connection's bytes, split into frames. Included by _wire.pyx.
+# Splits a connection's byte stream into frames. Included by _wire.pyx.
 
 
 @cython.final
 cdef class FrameReader:
-    """Splits one connection's bytes into frames and queues the hot ones.
+    """Splits one connection's byte stream into frames, and queues the requests that can take the fast path.
+
+    The buffer for an incomplete frame is at most twice as large as the data received so far.
 
     Args:
-        intake: where hot operations go.
-        conn_id: names the connection in ``Batch.route`` and ``RequestQueue.drop``; no two readers of an intake may share one.
-        frame_max: longest frame accepted, in bytes after the length; 1 to 2**31 - 1.
+        queue: the queue for fast-path operations.
+        conn_id: identifies the connection in ``Batch.route`` and ``RequestQueue.drop``. Must be unique per queue.
+        frame_max: the maximum frame size, excluding the length prefix. From 1 to 2**31 - 1.
 
     Attributes:
-        owns: tells whether a session belongs to this connection's client; None if the session is unknown. Operations with the session
-            of another client are diverted. Without it, none is.
-
-    Memory: at most twice the bytes of the unfinished frame that have arrived.
+        owns: an optional function that returns whether a session belongs to this connection's client, or None if the
+            session is unknown. Operations that use another client's session are diverted to the slow path.
     """
 
     cdef RequestQueue _intake
     cdef object _key             # the connection id as a Python object
     cdef int64_t _conn
     cdef Py_ssize_t _frame_max
-    cdef uint8_t *_part          # the beginning of a frame whose end has not come yet
+    cdef uint8_t *_part  # buffer for an incomplete frame
     cdef Py_ssize_t _part_size
     cdef Py_ssize_t _part_room
-    cdef int64_t _last           # sequence number of this connection's last queued operation; -1 for none
-    cdef uint64_t _listed        # the intake's generation in which this reader is in its _readers
+    cdef int64_t _last  # sequence number of the last operation queued by this connection, or -1
+    cdef uint64_t _listed  # the queue generation in which this reader was added to _readers
     cdef bint _broken
-    cdef uint64_t _own_session   # the last one that ``owns`` has confirmed
+    cdef uint64_t _own_session  # the last session that ``owns`` confirmed
     cdef public object owns
 
     def __cinit__(self, RequestQueue queue not None, int64_t conn_id, Py_ssize_t frame_max):
         if not 1 <= frame_max <= 0x7fffffff:
-            raise ValueError(f"frame_max {frame_max} is not 1 to 2**31 - 1")
+            raise ValueError(f"frame_max must be between 1 and 2**31 - 1, got {frame_max}")
         self._intake = queue
         self._key = conn_id
         self._conn = conn_id
@@ -44,17 +44,18 @@ cdef class FrameReader:
 
     @property
     def held(self) -> int:
-        """Bytes of memory for an unfinished frame."""
+        """The size in bytes of the buffer for an incomplete frame."""
         return self._part_room
 
     def feed(self, bytes data not None):
-        """Take the next bytes of the connection.
+        """Process the next bytes received on the connection.
 
         Returns:
-            The payloads of frames that are not for the hot path, in order.
+            The payloads of the frames that must take the slow path, in order.
 
         Raises:
-            WireError: a frame is empty or longer than ``frame_max``, in this call or an earlier one. Close the connection.
+            WireError: a frame in this or an earlier call was empty or larger than ``frame_max``. The caller must close
+                the connection.
         """
         return self._feed(data)
 
@@ -64,7 +65,7 @@ cdef class FrameReader:
         cdef list diverted = []
         cdef Py_ssize_t size
         if self._broken:
-            raise WireError("an earlier frame of this connection was refused")
+            raise WireError("an earlier frame on this connection was invalid")
         if self._part_size:
             at = self._finish(at, end, diverted)
         while end - at >= 4:
@@ -78,7 +79,7 @@ cdef class FrameReader:
         return diverted
 
     cdef const uint8_t *_finish(self, const uint8_t *at, const uint8_t *end, list diverted) except NULL:
-        """Complete the partial frame with new bytes. Returns the first byte behind it."""
+        """Add new bytes to the incomplete frame, and return the position after the bytes that were used."""
         cdef Py_ssize_t size
         cdef Py_ssize_t step
         if self._part_size < 4:
@@ -107,15 +108,17 @@ cdef class FrameReader:
             self._part = NULL
             self._part_size = 0
             self._part_room = 0
-            raise WireError("an empty frame" if size == 0 else f"a frame of {size} bytes is longer than {self._frame_max}")
+            if size == 0:
+                raise WireError("received an empty frame")
+            raise WireError(f"a frame of {size} bytes exceeds the limit of {self._frame_max}")
         return size
 
     cdef int _keep(self, const uint8_t *at, Py_ssize_t size, Py_ssize_t limit) except -1:
-        """Append to the partial frame, which will have at most ``limit`` bytes."""
+        """Append data to the incomplete frame, whose final size is at most ``limit``."""
         cdef void *grown
         cdef Py_ssize_t room
         if self._part_size + size > self._part_room:
-            # Doubled, so that a frame in many pieces is not copied for each of them.
+            # Double the buffer, so that a frame that arrives in many parts is not copied for each part.
             room = max(self._part_size + size, min(2 * self._part_size, limit), 64)
             grown = realloc(self._part, room)
             if grown == NULL:
@@ -127,7 +130,10 @@ cdef class FrameReader:
         return 0
 
     cdef inline bint _may_use_session(self, const Operation *o) except -1:
-        if (o.code != ACQUIRE and o.code != SESSION_RENEW) or o.session == 0 or o.session == self._own_session or self.owns is None:
+        if (
+            (o.code != ACQUIRE and o.code != SESSION_RENEW) or o.session == 0 or o.session == self._own_session
+            or self.owns is None
+        ):
             return True
         owned = self.owns(o.session)
         if owned:
@@ -135,7 +141,7 @@ cdef class FrameReader:
         return owned is not False
 
     cdef int _payload(self, const uint8_t *at, Py_ssize_t size, list diverted) except -1:
-        """Queue the request in one payload, or divert the payload."""
+        """Queue the request in a payload, or add the payload to ``diverted`` if it must take the slow path."""
         cdef Cursor c
         cdef RequestQueue queue = self._intake
         cdef uint32_t arity

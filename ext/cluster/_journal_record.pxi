@@ -1,12 +1,12 @@
-# A record of the journal as bytes; ``cluster/storage/journal_format.py`` says what it means. Included by _peer.pyx.
+# Encodes and decodes journal records; see ``cluster/storage/journal_format.py``. Included by _peer.pyx.
 #
-# Little-endian: the segment's mark (4 bytes), the checksum of all that follows (u32), the size of the data (u32), the kind (u32), index,
-# term and settled (u64 each), and the data.
+# The layout is little-endian: the segment's mark (4 bytes), a checksum of the rest (u32), the data size (u32), the kind
+# (u32), the index, term and settled position (u64 each), and the data.
 
 cdef enum:
     ENTRY_KIND = 1
     HEAD_BYTES = 40
-    SHORT_RECORD_BYTES = 512    # up to here, the way to zlib takes longer than the checksum
+    SHORT_RECORD_BYTES = 512  # up to this size, calling zlib costs more than computing the checksum here
 
 ENTRY = ENTRY_KIND
 RECORD_BYTES = HEAD_BYTES
@@ -28,7 +28,7 @@ init_crc_of_byte()
 
 
 cdef uint32_t checksum(const uint8_t *at, Py_ssize_t size, uint32_t seed) except? 0:
-    """``zlib.crc32``."""
+    """Compute the same checksum as ``zlib.crc32``."""
     if size > SHORT_RECORD_BYTES:
         return crc32(PyMemoryView_FromMemory(<char *>at, size, PyBUF_READ), seed)
     cdef uint32_t crc = ~seed
@@ -39,7 +39,7 @@ cdef uint32_t checksum(const uint8_t *at, Py_ssize_t size, uint32_t seed) except
 
 
 cdef inline uint8_t *write_little(uint8_t *at, uint64_t value, int width) noexcept nogil:
-    """A little-endian number. Returns the byte behind it."""
+    """Write a little-endian integer, and return the position after it."""
     cdef int i
     for i in range(width):
         at[i] = <uint8_t>(value >> (8 * i))
@@ -58,8 +58,10 @@ cdef uint32_t checksum_of(const uint8_t *record, Py_ssize_t data_size, object he
     return checksum(record + 8, HEAD_BYTES - 8 + data_size, <uint32_t>(<uint64_t>header.seed + position))
 
 
-cpdef bytes encode_record(object header, uint64_t position, uint8_t kind, uint64_t index, uint64_t term, uint64_t settled, bytes data):
-    """The record for this position, in the segment with this header."""
+cpdef bytes encode_record(
+    object header, uint64_t position, uint8_t kind, uint64_t index, uint64_t term, uint64_t settled, bytes data
+):
+    """Encode a record for the given position in the segment with this header."""
     cdef Py_ssize_t size = len(data)
     cdef bytes mark = header.mark
     cdef bytes record = PyBytes_FromStringAndSize(NULL, HEAD_BYTES + size)
@@ -73,7 +75,10 @@ cpdef bytes encode_record(object header, uint64_t position, uint8_t kind, uint64
 
 
 def record_fields(object header, object position, bytes data not None, Py_ssize_t offset, Py_ssize_t limit):
-    """(kind, index, term, settled, data) of the record at ``offset``. None if no intact one ends at or before ``limit``."""
+    """Decode the record at ``offset`` as (kind, index, term, settled, data).
+
+    Returns None if the record is invalid or extends beyond ``limit``.
+    """
     cdef Py_ssize_t room = min(limit, len(data)) - offset - HEAD_BYTES
     if offset < 0 or room < 0 or data[offset : offset + 4] != header.mark:
         return None
@@ -82,4 +87,7 @@ def record_fields(object header, object position, bytes data not None, Py_ssize_
     if size > room or checksum_of(at, size, header, position & 0xffffffff) != read_little(at + 4, 4):
         return None
     offset += HEAD_BYTES
-    return read_little(at + 12, 4), read_little(at + 16, 8), read_little(at + 24, 8), read_little(at + 32, 8), data[offset : offset + size]
+    return (
+        read_little(at + 12, 4), read_little(at + 16, 8), read_little(at + 24, 8), read_little(at + 32, 8),
+        data[offset : offset + size],
+    )

@@ -1,7 +1,8 @@
-# Operations out of bytes. Included by _wire.pyx and _table.pyx.
+# Parses operations. Included by _wire.pyx and _table.pyx.
 #
-# Reading checks only the types and the number of arguments. An operation that fails there is unreadable, and so is all that follows it,
-# since nobody knows where the next one begins. ``bad_argument`` judges the ranges afterwards. Every width that msgpack has is read.
+# Parsing only checks the number and types of the arguments, and accepts every width that msgpack allows.
+# ``bad_argument`` checks the ranges afterward. If an operation cannot be parsed, neither can the rest of its batch,
+# because the start of the next operation is unknown.
 
 include "constants.pxi"
 
@@ -9,11 +10,11 @@ include "constants.pxi"
 cdef struct Text:
     const uint8_t *at
     uint32_t size
-    uint32_t hash  # of names, set before one is looked up (``hash_name``)
+    uint32_t hash  # for names only; set by ``hash_name`` before a lookup
 
 
 cdef struct NameList:
-    uint32_t count  # as the operation says; at most the limit of them are kept
+    uint32_t count  # as declared by the operation; only the first ACQUIRE_ALL_MAX_NAMES are stored
     Text at[ACQUIRE_ALL_MAX_NAMES]
 
 
@@ -22,7 +23,7 @@ cdef inline bint same_text(const Text *a, const Text *b) noexcept nogil:
 
 
 cdef inline bint read_text(Cursor *c, Text *text) noexcept nogil:
-    """A byte string; ``text`` points into the cursor's bytes."""
+    """Read a byte string without copying it. ``text`` points into the cursor's data."""
     cdef size_t head = 2
     if left(c) < 2:
         return False
@@ -44,7 +45,7 @@ cdef inline bint read_text(Cursor *c, Text *text) noexcept nogil:
 
 
 cdef inline bint read_list(Cursor *c, uint32_t *count) noexcept nogil:
-    """The head of an array."""
+    """Read an array header of any width."""
     if read_array(c, count):
         return True
     if c.at >= c.end or (c.at[0] != 0xdc and c.at[0] != 0xdd):
@@ -66,7 +67,7 @@ cdef inline bint read_bool(Cursor *c, bint *value) noexcept nogil:
 
 
 cdef inline bint read_nil(Cursor *c) noexcept nogil:
-    """Step over a nil if one comes next; if not, the cursor stays."""
+    """Skip the next value if it is nil, and return whether it was."""
     if c.at >= c.end or c.at[0] != 0xc0:
         return False
     c.at += 1
@@ -74,7 +75,7 @@ cdef inline bint read_nil(Cursor *c) noexcept nogil:
 
 
 cdef inline bint read_optional(Cursor *c, bint *given, uint64_t *value) noexcept nogil:
-    """A number or nil; nil reads as 0."""
+    """Read an unsigned integer or nil. For nil, ``given`` is false and ``value`` is 0."""
     value[0] = 0
     given[0] = not read_nil(c)
     return not given[0] or read_uint(c, value)
@@ -93,7 +94,7 @@ cdef bint read_names(Cursor *c, NameList *names) noexcept nogil:
     return True
 
 
-cdef uint8_t name_bytes[256]  # 1: may stand in a name; 3: may also begin it
+cdef uint8_t name_bytes[256]  # 1: allowed in a name; 3: also allowed as the first character
 
 
 cdef void init_name_bytes() noexcept:
@@ -108,7 +109,7 @@ init_name_bytes()
 
 
 cdef inline bint is_name(const Text *name) noexcept nogil:
-    """The rule for names. Python asks it, too."""
+    """Return whether this is a valid name. The Python code also uses this check, through ``is_valid_name``."""
     if name.size < 1 or name.size > NAME_MAX_BYTES or name_bytes[name.at[0]] != 3:
         return False
     cdef const uint8_t *at = name.at
@@ -124,7 +125,7 @@ cdef inline bint is_name(const Text *name) noexcept nogil:
 
 
 cdef bint are_names(const NameList *names) noexcept nogil:
-    """Whether all are names, not too many, and no two the same."""
+    """Return whether the list has an allowed length and contains only valid, distinct names."""
     cdef uint32_t i
     cdef uint32_t j
     if names.count < 1 or names.count > ACQUIRE_ALL_MAX_NAMES:
@@ -142,7 +143,7 @@ include "operations.pxi"
 
 
 cdef inline bint read_operation(Cursor *c, Operation *o) noexcept nogil:
-    """Whether the next operation could be read; the cursor then stands after it."""
+    """Parse the next operation and advance the cursor past it. Returns False if it is malformed."""
     cdef uint32_t elements
     cdef uint64_t code
     if not read_list(c, &elements) or elements == 0 or not read_uint(c, &code) or code >= PING:

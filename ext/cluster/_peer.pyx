@@ -1,5 +1,8 @@
 # cython: auto_pickle=False, autotestdict=False
-"""The messages between raft nodes, and the fast path of an entry between them. ``cluster/raft/messages.py`` describes the fields."""
+"""Encodes and decodes Raft messages, and provides the fast path for replication.
+
+``cluster/raft/messages.py`` describes the fields of each message.
+"""
 
 cimport cython
 from cpython.buffer cimport PyBUF_READ
@@ -16,11 +19,11 @@ cdef enum:
     APPEND = 1
     ACK = 2
     KINDS = 12
-    HEAD_MAX = 5        # bytes of the longest head of a byte string or an array
+    HEAD_MAX = 5  # maximum header size of a byte string or an array
     UINT_MAX = 9
-    FRONT_BYTES = 80    # more than all of an append before its entries
+    FRONT_BYTES = 80  # upper bound on the size of an append without its entries
 
-# One letter a field after the kind: u unsigned integer, f float, b boolean, d bytes, e entries.
+# The field types of each message kind: u unsigned integer, f float, b boolean, d bytes, e entries.
 cdef const char **SHAPES = [
     NULL, b"ufuuue", b"ufubb", b"ufuuuuuud", b"ufuuub", b"uuub", b"u", b"u", b"uuuu", b"uu", b"uu", b"u",
 ]
@@ -72,7 +75,7 @@ cdef inline object read_number(Cursor *c):
 
 
 cdef list read_entries(Cursor *c):
-    """``[[term, command], …]`` as a list of tuples. The list grows with the entries that exist, not with the announced count."""
+    """Read ``[[term, command], …]`` as a list of tuples, without trusting the declared count for allocation."""
     cdef uint32_t count
     cdef uint32_t fields
     cdef list entries = []
@@ -104,10 +107,10 @@ cdef object read_field(Cursor *c, char kind):
 
 
 def decode(bytes payload not None):
-    """One message as a list: the kind, then its fields; entries as (term, command).
+    """Decode a message into a list of its kind and its fields. Entries are (term, command) tuples.
 
     Raises:
-        ValueError: for anything that is not exactly one message of a known kind.
+        ValueError: the payload is not exactly one valid message of a known kind.
     """
     cdef Cursor c
     cdef uint32_t count
@@ -116,19 +119,19 @@ def decode(bytes payload not None):
     c.at = <const uint8_t *>PyBytes_AS_STRING(payload)
     c.end = c.at + PyBytes_GET_SIZE(payload)
     if not read_array(&c, &count) or count == 0 or not read_uint(&c, &kind) or kind == 0 or kind >= KINDS:
-        raise ValueError("not a raft message")
+        raise ValueError("not a Raft message")
     shape = SHAPES[kind]
     if count != 1 + strlen(shape):
-        raise ValueError(f"raft message of kind {kind} with {count} fields is not what it should be")
+        raise ValueError(f"Raft message of kind {kind} has the wrong number of fields: {count}")
     cdef list message = [kind]
     while shape[0]:
         field = read_field(&c, shape[0])
         if field is None:
-            raise ValueError(f"raft message of kind {kind}: field {len(message)} is not what it should be")
+            raise ValueError(f"Raft message of kind {kind} has an invalid value in field {len(message)}")
         message.append(field)
         shape += 1
     if c.at != c.end:
-        raise ValueError(f"raft message of kind {kind} is followed by {left(&c)} bytes")
+        raise ValueError(f"Raft message of kind {kind} has {left(&c)} trailing bytes")
     return message
 
 
@@ -158,21 +161,23 @@ cdef inline uint8_t *put_array_head(uint8_t *at, uint64_t count) noexcept nogil:
     return write_big(at + 1, count, 2)
 
 
-cpdef bytes append_frame(uint64_t term, double sent, uint64_t prev_index, uint64_t prev_term, uint64_t commit, object entries):
-    """An APPEND with its length prefix. ``entries``: a sequence of at most 65,535 (term, command).
+cpdef bytes append_frame(
+    uint64_t term, double sent, uint64_t prev_index, uint64_t prev_term, uint64_t commit, object entries
+):
+    """Encode an APPEND message with its length prefix. ``entries`` is a sequence of (term, command) tuples.
 
     Raises:
-        ValueError: too many entries, or together more than a frame can say.
+        ValueError: there are more than 65,535 entries, or the frame would be 2 GiB or larger.
     """
     cdef uint64_t size = FRONT_BYTES
     cdef uint64_t count = len(entries)
     cdef bytes command
     if count > 0xffff:
-        raise ValueError(f"{count} entries are more than an append holds")
+        raise ValueError(f"an append can hold at most 65535 entries, got {count}")
     for _, command in entries:
         size += 1 + UINT_MAX + HEAD_MAX + <uint64_t>PyBytes_GET_SIZE(command)
     if size > 0x7fffffff:
-        raise ValueError("the entries are more than a frame holds")
+        raise ValueError("the entries are too large for one frame")
     cdef bytes room = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>size)
     cdef uint8_t *start = <uint8_t *>PyBytes_AS_STRING(room)
     cdef uint8_t *at = write_uint(put_array_head(start + 4, 7), APPEND)
@@ -188,7 +193,7 @@ cpdef bytes append_frame(uint64_t term, double sent, uint64_t prev_index, uint64
 
 
 cpdef bytes ack_frame(uint64_t term, double sent, uint64_t index, bint agreed, bint voter):
-    """An ACK with its length prefix."""
+    """Encode an ACK message with its length prefix."""
     cdef uint8_t room[FRONT_BYTES]
     cdef uint8_t *at = write_uint(put_array_head(room + 4, 6), ACK)
     at = write_uint(put_float(write_uint(at, term), sent), index)

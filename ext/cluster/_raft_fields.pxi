@@ -1,6 +1,6 @@
-# Base classes with the attributes that compiled code needs for every commit. Included by _peer.pyx.
+# Base classes that declare the attributes used by compiled code on every commit. Included by _peer.pyx.
 #
-# It reaches them here without a look-up by name. The classes in Python set them, and say what they mean.
+# Declaring them as C fields avoids attribute lookups. The Python subclasses initialize and document them.
 
 
 cdef class RuntimeFields:
@@ -16,7 +16,7 @@ cdef class EngineFields:
 
 
 cdef class RaftLogFields:
-    cdef public uint64_t commit_index, applied_index, installing, abreast
+    cdef public uint64_t commit_index, applied_index, installing, caught_up_index
     cdef public bint _applying
 
 
@@ -52,9 +52,10 @@ cdef class JournalFields:
 
 
 cdef class SegmentLogFields:
-    cdef public uint64_t end, settled, next_index, syncs, _proven, _last_content_end, _keep_from, _group_end, _group_keeps_from
+    cdef public uint64_t end, settled, next_index, syncs
+    cdef public uint64_t _proven, _last_content_end, _keep_from, _group_end, _group_keeps_from
     cdef public double _sync_s, _group_began_s
-    cdef public list _writes, _group, _callbacks, _group_callbacks, _doomed
+    cdef public list _writes, _group, _callbacks, _group_callbacks, _obsolete
     cdef public object failed
 
 

@@ -1,25 +1,27 @@
-# The queue between connections and the log. Included by _wire.pyx.
+# The queue of operations between the client connections and the log. Included by _wire.pyx.
 
 
 @cython.final
 cdef class RequestQueue:
-    """Operations that wait for the next batch, in the order of arrival, and where to send each reply. One per node.
+    """A node's FIFO queue of operations for the next batch, with the destination of each reply.
+
+    A request that cannot be queued directly is *diverted*: ``FrameReader`` returns it to the Python code.
 
     Args:
-        level: format level written into each batch, 1 to 255.
-        max_ops: operations in one batch, at least 1.
-        max_bytes: bytes of one batch, header included; a larger operation gets a batch of its own.
-        queue_max: queued operations at which new work (ACQUIRE) is diverted; everything else is accepted up to twice that.
-            The queue's bytes are limited likewise, by ``max(queue_max * 256, max_bytes)`` and twice that.
+        level: the format level written into each batch, from 1 to 255. Can be changed later.
+        max_ops: the maximum number of operations in a batch, at least 1. Can be changed later.
+        max_bytes: the maximum size of a batch, including its header. A larger operation gets its own batch.
+        queue_max: the queue length at which new acquisitions are diverted. Other operations are accepted up to twice
+            this length. The size in bytes is limited in the same way, by ``max(queue_max * 256, max_bytes)``.
 
     Attributes:
-        epoch: requests that name another epoch are diverted; 0 diverts everything. Setting a new one raises RuntimeError while
-            requests of an earlier one are queued.
-        waited: names with waiters; an ACQUIRE of one of them is diverted, so that it cannot overtake.
-        level, max_ops: as above; they may be changed at any time.
+        epoch: requests for any other epoch are diverted, and 0 diverts all requests. Setting a new epoch raises
+            RuntimeError if requests from an earlier one are still queued.
+        waited: the names that have waiters. Acquisitions of these names are diverted, so that they cannot overtake the
+            waiters.
 
     Raises:
-        ValueError: when an argument is out of its range.
+        ValueError: an argument is out of range.
     """
 
     cdef public int level
@@ -28,7 +30,7 @@ cdef class RequestQueue:
     cdef public Py_ssize_t max_ops
     cdef Py_ssize_t _max_bytes
     cdef Py_ssize_t _queue_max
-    cdef Py_ssize_t _bytes_max   # bytes queued at which new work is diverted, whatever its count
+    cdef Py_ssize_t _bytes_max  # queued bytes at which new acquisitions are diverted
     cdef Entry *_entries         # the live queue is _entries[_head:_tail]
     cdef Py_ssize_t _head
     cdef Py_ssize_t _tail
@@ -37,16 +39,16 @@ cdef class RequestQueue:
     cdef Py_ssize_t _bytes_head
     cdef Py_ssize_t _bytes_tail
     cdef Py_ssize_t _bytes_room
-    cdef Py_ssize_t _dead        # of the queue: entries whose connection was dropped
-    cdef int64_t _base           # sequence number of _entries[0]; numbers are never used twice
-    cdef dict _readers           # connection id -> reader, of those that queued something since the queue was last empty
-    cdef uint64_t _generation    # counts the times that _readers was emptied
+    cdef Py_ssize_t _dead  # queued entries whose connection was dropped
+    cdef int64_t _base  # sequence number of _entries[0]; numbers are never reused
+    cdef dict _readers  # by connection id, the readers that queued something since the queue was last empty
+    cdef uint64_t _generation  # incremented whenever _readers is cleared
 
     def __cinit__(self, int level, Py_ssize_t max_ops, Py_ssize_t max_bytes, Py_ssize_t queue_max):
         if not 1 <= level <= 255 or max_ops < 1 or max_bytes < 1 or queue_max < 1:
-            raise ValueError("level is 1 to 255; max_ops, max_bytes and queue_max are at least 1")
+            raise ValueError("level must be between 1 and 255, and max_ops, max_bytes and queue_max at least 1")
         if max_ops > 0x7fffffff or max_bytes > 0x7fffffff or queue_max > 0x7fffffff:
-            raise ValueError("max_ops, max_bytes and queue_max are less than 2**31")
+            raise ValueError("max_ops, max_bytes and queue_max must be less than 2**31")
         self.level = level
         self.waited = set()
         self.max_ops = max_ops
@@ -66,51 +68,56 @@ cdef class RequestQueue:
 
     @epoch.setter
     def epoch(self, uint64_t epoch):
-        # A request is valid only in the epoch that it names. Otherwise an old copy from a stopped node's socket could take effect.
+        # A request is only valid in its own epoch. Otherwise a stale copy, left in the socket buffer of a paused node,
+        # could still take effect.
         cdef Py_ssize_t i
         if epoch and epoch != self._epoch:
             for i in range(self._head, self._tail):
                 if self._entries[i].kind == HOT:
-                    raise RuntimeError(f"requests of an earlier epoch are queued at the begin of epoch {epoch}: take_all() first")
+                    raise RuntimeError(
+                        f"cannot start epoch {epoch} while requests of an earlier epoch are queued; "
+                        "call take_all() first"
+                    )
         self._epoch = epoch
 
     @property
     def queued(self) -> int:
-        """Queued operations, without dropped ones."""
+        """The number of queued operations, excluding dropped ones."""
         return self._tail - self._head - self._dead
 
     def add(self, bytes operation not None, int64_t ticket):
-        """Queue one operation that did not take the hot path. Its reply comes back under ``ticket``. There is no limit here.
+        """Queue a slow-path operation, regardless of the queue's limits.
 
         Args:
-            operation: one msgpack array, as docs/protocol.md has it.
-            ticket: greater than 0.
+            operation: one msgpack array, as described in docs/protocol.md.
+            ticket: a positive integer that identifies the operation's reply in ``Batch.route``.
 
         Raises:
-            ValueError: if the ticket is not positive or the bytes are not exactly one array. Nothing was queued.
+            ValueError: the ticket is not positive, or the operation is not exactly one array. Nothing was queued.
         """
         cdef Cursor c
         cdef Py_ssize_t size = PyBytes_GET_SIZE(operation)
         cdef const uint8_t *data = <const uint8_t *>PyBytes_AS_STRING(operation)
         if ticket <= 0:
-            raise ValueError(f"ticket {ticket} is not positive")
+            raise ValueError(f"ticket must be positive, got {ticket}")
         c.at = data
         c.end = data + size
-        # Anything else would make the table refuse all later operations of the batch.
+        # Malformed data would make the table reject all later operations in the same batch.
         if not _is_array(data, size) or not skip_value(&c) or c.at != c.end:
-            raise ValueError("the operation is not exactly one msgpack array")
+            raise ValueError("the operation must be exactly one msgpack array")
         self._append(0, <uint64_t>ticket, -1, SLOW, data, size)
 
     cpdef Batch seal(self, int64_t stamp_ms):
-        """Take the oldest operations as a batch of the present epoch.
+        """Remove the oldest operations from the queue and return them as a batch for the current epoch.
+
+        Operations that do not fit in the batch stay queued. The operations are copied once, and the batch needs another
+        24 bytes per operation for its reply destination.
 
         Args:
-            stamp_ms: cluster time, written into the header.
+            stamp_ms: the cluster time to write into the header.
 
         Returns:
-            None if nothing is queued. What does not fit stays queued.
-
-        Cost: one copy of the operations' bytes, and 24 bytes of address for each.
+            The batch, or None if the queue is empty.
         """
         cdef Py_ssize_t i = self._head
         cdef Py_ssize_t live = 0
@@ -140,7 +147,7 @@ cdef class RequestQueue:
         return sealed
 
     def take_all(self):
-        """Take all queued operations, to refuse them. None if there are none."""
+        """Remove all queued operations and return them as a batch to be rejected, or None if the queue is empty."""
         cdef Batch sealed = None
         if self.queued:
             sealed = self._take(self._tail, self.queued)
@@ -148,13 +155,7 @@ cdef class RequestQueue:
         return sealed
 
     def drop(self, int64_t conn_id):
-        """Drop this connection's queued operations.
-
-        Returns:
-            How many were dropped.
-
-        Cost: linear in the connection's own queued operations.
-        """
+        """Drop a connection's queued operations and return their number. The time is linear in that number."""
         cdef FrameReader reader = self._readers.pop(conn_id, None)
         cdef int64_t at
         cdef Py_ssize_t dropped = 0
@@ -172,29 +173,36 @@ cdef class RequestQueue:
             at = entry.prev - self._base
         self._dead += dropped
         if not self.queued:
-            # An empty queue is never sealed, and dropped operations count until then: they would keep all others out.
+            # Clear the dropped entries now. They count toward the limits until a batch is sealed, which never happens
+            # with an empty queue, so they could block all new requests.
             self._consume(self._tail, self._bytes_tail - self._bytes_head)
         return dropped
 
     def takes(self, bint new):
-        """Whether the queue has room for one more operation that does not take the hot path.
+        """Return whether the queue has room for another slow-path operation.
 
         Args:
-            new: it wants something new (ACQUIRE, SESSION_OPEN), instead of keeping, ending or checking something.
+            new: whether the operation creates state (ACQUIRE, SESSION_OPEN), as opposed to renewing, releasing or
+                checking it.
         """
         return self._takes(NEW if new else KEEP, NULL)
 
     cdef bint _takes(self, int kind, const Text *name) except -1:
-        """Whether an operation of this kind may be queued now."""
+        """Return whether an operation of this kind can be queued now."""
         cdef Py_ssize_t factor = 2 if kind == KEEP else 1
-        # Dropped entries still take memory until the next batch.
-        if self._tail - self._head >= factor * self._queue_max or self._bytes_tail - self._bytes_head >= factor * self._bytes_max:
+        # Count dropped entries too, because they use memory until the next batch.
+        if (
+            self._tail - self._head >= factor * self._queue_max
+            or self._bytes_tail - self._bytes_head >= factor * self._bytes_max
+        ):
             return False
         if kind == NAMED and self.waited:
             return PyBytes_FromStringAndSize(<const char *>name.at, name.size) not in self.waited
         return True
 
-    cdef int _append(self, int64_t conn, uint64_t rid, int64_t prev, uint32_t kind, const uint8_t *data, Py_ssize_t size) except -1:
+    cdef int _append(
+        self, int64_t conn, uint64_t rid, int64_t prev, uint32_t kind, const uint8_t *data, Py_ssize_t size
+    ) except -1:
         cdef Entry *entry
         if self._tail == self._room or self._bytes_tail + size > self._bytes_room:
             self._make_room(size)
@@ -210,7 +218,9 @@ cdef class RequestQueue:
         return 0
 
     cdef int _make_room(self, Py_ssize_t size) except -1:
-        """Make room for one more operation: move the queue to the front if that frees at least half, double it otherwise."""
+        """Make room for another operation: compact the buffers if they are at least half unused, and grow
+        them if full.
+        """
         cdef void *grown
         cdef Py_ssize_t room
         if self._head and self._head >= self._tail - self._head:
@@ -239,7 +249,7 @@ cdef class RequestQueue:
         return 0
 
     cdef Batch _take(self, Py_ssize_t upto, Py_ssize_t live):
-        """A batch with the return addresses of the ``live`` operations before entry ``upto``."""
+        """Create a batch with the reply destinations of the ``live`` operations before entry ``upto``."""
         cdef Batch sealed = Batch.__new__(Batch)
         cdef Py_ssize_t i
         cdef Entry *entry
@@ -262,7 +272,7 @@ cdef class RequestQueue:
         return sealed
 
     cdef Py_ssize_t _copy(self, uint8_t *out, Py_ssize_t upto, Py_ssize_t live_bytes) noexcept:
-        """Copy the operations before entry ``upto``. Returns their bytes in the queue, including dropped ones."""
+        """Copy the live operations before entry ``upto``, and return the bytes consumed, including dropped ones."""
         cdef const uint8_t *at = self._bytes + self._bytes_head
         cdef Py_ssize_t i
         cdef Py_ssize_t size = 0

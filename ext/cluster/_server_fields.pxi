@@ -1,6 +1,6 @@
-# Base classes with the attributes that compiled code needs for every commit. Included by _wire.pyx.
+# Base classes that declare the attributes used by compiled code on every commit. Included by _wire.pyx.
 #
-# It reaches them here without a look-up by name. The classes in Python set them, and say what they mean.
+# Declaring them as C fields avoids attribute lookups. The Python subclasses initialize and document them.
 
 
 cdef class ServerFields:
@@ -10,10 +10,10 @@ cdef class ServerFields:
 
 
 cdef class BatcherFields:
-    cdef public Batch _flying
+    cdef public Batch _in_flight
     cdef public object _index, _term
-    cdef public list _afterwards
-    cdef public bint _scheduled, _alone
+    cdef public list _waiting_callbacks
+    cdef public bint _scheduled, _last_batch_was_single
 
 
 cdef class ClusterClockFields:

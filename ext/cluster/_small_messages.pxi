@@ -1,4 +1,4 @@
-# Writes and reads small messages of the usual types in msgpack. Included by _codec.pyx.
+# Encodes and decodes small msgpack messages with common types. Included by _codec.pyx.
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
@@ -11,13 +11,13 @@ cdef extern from "Python.h":
     const char *PyUnicode_AsUTF8AndSize(object value, Py_ssize_t *size) except NULL
 
 cdef enum:
-    ROOM = 1024
+    BUFFER_BYTES = 1024
     HEAD_MAX = 9
     DEPTH_MAX = 4
 
 
-cdef uint8_t *put(object value, uint8_t *at, uint8_t *end, int depth) except? NULL:
-    """Write a value. Returns the byte behind it, or NULL."""
+cdef uint8_t *encode_value(object value, uint8_t *at, uint8_t *end, int depth) except? NULL:
+    """Encode a value and return the position after it, or NULL if it is unsupported or does not fit."""
     cdef int overflow = 0
     cdef long long number
     cdef Py_ssize_t size
@@ -43,7 +43,7 @@ cdef uint8_t *put(object value, uint8_t *at, uint8_t *end, int depth) except? NU
     elif (type(value) is tuple or type(value) is list) and len(value) < 16 and depth < DEPTH_MAX:
         at = write_big(at, 0x90 + len(value), 1)
         for element in value:
-            at = put(element, at, end, depth + 1)
+            at = encode_value(element, at, end, depth + 1)
             if at == NULL:
                 return NULL
         return at
@@ -55,15 +55,15 @@ cdef uint8_t *put(object value, uint8_t *at, uint8_t *end, int depth) except? NU
     return at + size
 
 
-cdef object whole(const uint8_t *at, Py_ssize_t size):
+cdef object decode_exact(const uint8_t *at, Py_ssize_t size):
     cdef Cursor c
     c.at = at
     c.end = at + size
-    value = take(&c, 0)
+    value = decode_value(&c, 0)
     return value if c.at == c.end else None
 
 
-cdef object take(Cursor *c, int depth):
+cdef object decode_value(Cursor *c, int depth):
     cdef uint64_t number
     cdef uint32_t count
     if c.at >= c.end:
@@ -76,7 +76,7 @@ cdef object take(Cursor *c, int depth):
     read_array(c, &count)
     cdef list elements = []
     for _ in range(count):
-        element = take(c, depth + 1)
+        element = decode_value(c, depth + 1)
         if element is None:
             return None
         elements.append(element)

@@ -1,8 +1,8 @@
 # cython: autotestdict=False
-"""A client's socket that two threads use: the I/O thread, and one caller who sends a request and reads the reply itself.
+"""A client socket shared by the I/O thread and one calling thread that sends a request and reads its own reply.
 
-Each method runs to its end without giving up the interpreter, but for the wait in ``ask``. So no other thread and no signal handler ever
-finds the socket half used. Only Linux has what this needs (epoll).
+Every method holds the GIL throughout, except while ``ask`` waits for the reply, so no other thread or signal handler
+can see the socket in an inconsistent state. This module needs epoll, so it only works on Linux.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
@@ -51,26 +51,28 @@ cdef extern from *:
 
 cdef enum:
     READ_MAX = 64 * 1024
-    REPLY_MAX = 1024        # a caller leaves longer replies to the I/O thread
+    REPLY_MAX = 1024  # longer replies are left to the I/O thread
 
 
 cdef class SharedSocket:
-    """Takes over a connected, non-blocking socket. Close the original descriptor afterwards.
+    """Wraps a duplicate of a connected, nonblocking socket. Close the original descriptor afterward.
 
     Args:
-        on_behind: ``ask`` calls it last if the I/O thread has something to send or to read that does not wake it.
+        on_behind: called at the end of ``ask`` if it left buffered data for the I/O thread to send or read, because
+            that thread would not wake up by itself.
 
     Attributes:
-        poller: a descriptor that is readable while the I/O thread should call ``read``. It is not while a caller waits for its reply.
+        poller: a file descriptor that is readable when the I/O thread should call ``read``. It is never readable while
+            ``ask`` is waiting for a reply.
 
     Raises:
-        OSError: this system cannot do it, or has no descriptor left.
+        OSError: the platform is not supported, or the process has run out of file descriptors.
     """
 
     cdef readonly int poller
     cdef readonly int fd
-    cdef bint _lent         # a caller waits for its reply, and reads the socket
-    cdef bytes _unread      # what a caller has read and could not use
+    cdef bint _lent  # true while ``ask`` is waiting for a reply
+    cdef bytes _unread  # data that ``ask`` read and left for the I/O thread
     cdef bytes _unsent
     cdef object _on_behind
 
@@ -91,13 +93,15 @@ cdef class SharedSocket:
             close(self.poller)
 
     def close(self):
-        """End the connection. The descriptors close with this object, since a caller may still wait at them."""
+        """Shut down the connection. The descriptors stay open until deallocation, because ``ask`` may be using them."""
         shutdown(self.fd, SHUT_RDWR)
         self._on_behind = None
 
     def write(self, bytes data not None) -> int:
-        """Send data, or keep what the system does not take now. Returns how many bytes are kept: call again, with or without data, when
-        the socket is writable.
+        """Send data, and buffer whatever the socket does not accept immediately.
+
+        Returns the number of buffered bytes. If it is not 0, call this method again when the socket is writable, with
+        or without more data.
 
         Raises:
             OSError: the connection is broken.
@@ -114,7 +118,9 @@ cdef class SharedSocket:
         return size - sent
 
     def read(self):
-        """What has come, for the I/O thread; empty at the end of the connection. None: nothing now, or a caller reads.
+        """Read the available data in the I/O thread.
+
+        Returns empty bytes at the end of the stream, and None if there is no data or ``ask`` is waiting for a reply.
 
         Raises:
             OSError: the connection is broken.
@@ -134,15 +140,15 @@ cdef class SharedSocket:
         return PyBytes_FromStringAndSize(buffer, size)
 
     def ask(self, dict waiting not None, uint64_t number, object request, bytes frame not None, int timeout_ms):
-        """Send one request on the caller's thread, if nobody else uses the connection, and wait for the reply.
+        """Send a request from the calling thread and wait for its reply, provided that the connection is idle.
 
         Args:
-            waiting: who waits for which reply. ``request`` is in there, under ``number``, exactly while its reply has not come.
-            timeout_ms: 0 never waits.
+            waiting: the pending requests by id. ``request`` is stored under ``number`` until its reply arrives.
+            timeout_ms: how long to wait for the reply. 0 does not wait.
 
         Returns:
-            The reply's payload. Empty: the I/O thread will read the reply, because it took too long, a signal came, or something else
-            came first. None: others use the connection, and nothing was sent.
+            The reply's payload. Empty bytes mean that the I/O thread will read the reply, because of a timeout, a
+            signal or other data arriving first. None means that the connection was busy and nothing was sent.
         """
         payload = self._ask(waiting, number, request, frame, timeout_ms)
         if (self._unread or self._unsent) and self._on_behind is not None:
@@ -153,12 +159,15 @@ cdef class SharedSocket:
         cdef char buffer[REPLY_MAX]
         cdef Py_ssize_t size = PyBytes_GET_SIZE(frame)
         cdef Py_ssize_t sent
-        if self._lent or self._unread or self._unsent or waiting or (timeout_ms and watch(self.poller, self.fd, 0, 0) < 0):
+        if (
+            self._lent or self._unread or self._unsent or waiting
+            or (timeout_ms and watch(self.poller, self.fd, 0, 0) < 0)
+        ):
             return None
         waiting[number] = request
         sent = send(self.fd, PyBytes_AS_STRING(frame), size, MSG_DONTWAIT | MSG_NOSIGNAL)
         if sent != size:
-            # The I/O thread sends the rest, or finds the connection broken.
+            # The I/O thread sends the rest, or detects that the connection is broken.
             self._unsent = PyBytes_FromStringAndSize(PyBytes_AS_STRING(frame) + max(sent, 0), size - max(sent, 0))
         if not timeout_ms:
             return b""
@@ -178,7 +187,7 @@ cdef class SharedSocket:
 
 
 cdef bint answers(const char *data, Py_ssize_t size, uint64_t number) noexcept:
-    """Whether the data is one whole frame: the reply to request ``number``."""
+    """Return whether the data is exactly one frame that holds the reply to request ``number``."""
     cdef Cursor c
     cdef uint32_t count
     cdef uint64_t found

@@ -1,5 +1,8 @@
 # cython: auto_pickle=False, autotestdict=False
-"""What a node's connections do for every read and write. The classes of ``cluster/net`` inherit it, and add how they begin and end."""
+"""Compiled read and write paths for a node's connections.
+
+The classes in ``cluster/net`` inherit from these and add connection setup and teardown.
+"""
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
 from libc.errno cimport EAGAIN, EINTR, errno
@@ -23,32 +26,33 @@ cdef enum:
 
 
 cdef class Traffic:
-    """The attributes of ``Stream`` that every read and write needs. Nobody else may write to the transport."""
+    """The attributes of ``Stream`` that every read and write uses. All writes must go through this class."""
 
     cdef public object transport
     cdef public object reason
     cdef public double heard_at
     cdef public object plain_socket
     cdef object _clock
-    cdef Py_ssize_t _waiting    # bytes that the transport kept at the last write; -1: not known
+    cdef Py_ssize_t _waiting  # bytes in the transport's buffer after the last write; -1 if unknown
 
     def __cinit__(self):
         self._waiting = -1
 
     cdef bint _write(self, bytes data) except -1:
-        """Returns whether the connection is still open. The transport gets only what the socket does not take at once."""
+        """Write directly to the socket if possible, and pass the rest to the transport. Returns False if closed."""
         cdef Py_ssize_t sent = 0
         if self.reason is not None:
             return False
         if self._waiting == 0 and self.plain_socket is not None:
-            # Asked each time: it is -1 once the transport has closed it, and its old number may be another client's.
+            # Call fileno() every time, because the transport may have closed the socket and another client may have
+            # reused its descriptor.
             sent = send(self.plain_socket.fileno(), data, len(data), MSG_DONTWAIT | MSG_NOSIGNAL)
             if sent == len(data):
                 return True
             if sent < 0 and errno != EAGAIN and errno != EINTR:
-                # The transport would try again, and that raises SIGPIPE.
+                # Abort, because the transport would retry the write and trigger SIGPIPE.
                 self.transport.abort()
-        # A failed write closes the transport before the stream hears of it. asyncio logs every write after that.
+        # A failed write closes the transport before the stream is notified, and asyncio would log every later write.
         self._waiting = -1
         if self.transport.is_closing():
             return False
@@ -60,7 +64,7 @@ cdef class Traffic:
 
 
 cdef class ClientTraffic(Traffic):
-    """Bytes of a client. ``budget``, if there is one, hears when more than ``small_bytes`` wait to be sent."""
+    """A client's byte stream. The optional ``budget`` is notified when more than ``small_bytes`` are unsent."""
 
     cdef public object _deliver
     cdef readonly object _budget
@@ -84,14 +88,17 @@ cdef class ClientTraffic(Traffic):
 
 
 cdef class PeerTraffic(Traffic):
-    """Frames of a peer that has proven itself. ``sink.on_frame`` gets each that is not empty. One over ``frame_max`` closes the stream."""
+    """The frames of an authenticated peer.
+
+    Each nonempty frame is passed to ``sink.on_frame``. A frame larger than ``frame_max`` closes the stream.
+    """
 
     cdef readonly str peer
     cdef object _sink
     cdef uint32_t _frame_max
     cdef uint8_t _prefix[PREFIX]
-    cdef bytes _payload         # None while the prefix is read
-    cdef Py_ssize_t _filled     # bytes of the prefix, or of the payload
+    cdef bytes _payload  # None while the length prefix is being read
+    cdef Py_ssize_t _filled  # bytes received of the current prefix or payload
 
     def __init__(self, clock, str peer, sink, uint32_t frame_max):
         self._clock = clock
@@ -100,7 +107,7 @@ cdef class PeerTraffic(Traffic):
         self._frame_max = frame_max
 
     cpdef bint write(self, frames) except -1:
-        """Queue whole frames. Returns False if the connection is closed, also if this has filled its buffer and closed it."""
+        """Queue complete frames. Returns False if the connection is closed, or if this write overflowed its buffer."""
         return self._write(frames)
 
     def data_received(self, bytes data not None):
@@ -109,7 +116,7 @@ cdef class PeerTraffic(Traffic):
         cdef uint32_t size
         if self.reason is None:
             self.heard_at = self._clock()
-        # The sink may close this connection.
+        # Check on every iteration, because the sink may close the connection.
         while at < end and self.reason is None:
             if self._payload is not None:
                 if self._fill(PyBytes_AS_STRING(self._payload), PyBytes_GET_SIZE(self._payload), &at, end):
@@ -118,12 +125,12 @@ cdef class PeerTraffic(Traffic):
             elif self._fill(<char *>self._prefix, PREFIX, &at, end):
                 size = load_u32(self._prefix)
                 if size > self._frame_max:
-                    self.close(f"a frame of {size} bytes; the limit is {self._frame_max}", abort=True)
+                    self.close(f"a frame of {size} bytes exceeds the limit of {self._frame_max}", abort=True)
                 elif size:
                     self._payload = PyBytes_FromStringAndSize(NULL, size)
 
     cdef bint _fill(self, char *to, Py_ssize_t size, const char **at, const char *end) noexcept:
-        """Copy what is missing of ``size`` bytes. Returns whether they are complete."""
+        """Copy received data into a buffer of ``size`` bytes, and return whether the buffer is now full."""
         cdef Py_ssize_t step = min(size - self._filled, end - at[0])
         memcpy(to + self._filled, at[0], step)
         at[0] += step
@@ -135,7 +142,7 @@ cdef class PeerTraffic(Traffic):
 
 
 cdef class LiveStreams(dict):
-    """The connection that is in use for each peer."""
+    """Maps each peer to its active connection."""
 
     def send_encoded(self, peer, frame):
         """See ``ports.PeerNetwork``."""

@@ -1,22 +1,23 @@
 # cython: auto_pickle=False, autotestdict=False
-"""The lease table: the state machine of the log. Batches of operations go in, replies and events come out.
+"""The lease table, which is the state machine of the Raft log. It applies batches and returns replies and events.
 
-Knows: leases, sessions, tokens, records, cluster time, and the formats of ``docs/protocol.md``. Must not know: clocks, sockets, files, threads,
-random numbers, Raft.
+The table holds leases, sessions, fencing tokens, records and cluster time, in the formats described in
+``docs/protocol.md``. It must be deterministic, so its state never depends on clocks, I/O, random numbers or Raft.
 
-The class below is the only thing that Python sees. Everything behind it works on C structures, without a Python object per operation:
+``LeaseTable`` is the interface for Python. The implementation uses C structures, and creates no Python object per
+operation:
 
-    _parser.pxi           operations out of bytes     table/candidates.pxi  candidates, who may claim a name
-    table/buffer.pxi      msgpack values into bytes   table/acquire.pxi     ACQUIRE, ACQUIRE_ALL, ELECT
-    table/arena.pxi       memory in blocks            table/operations.pxi  all other operations on leases and sessions
-    table/index.pxi       names and ids to blocks     table/batches.pxi     a batch: header, epoch, time
-    table/heap.pxi        what ends next              table/snapshot.pxi    the state into bytes
-    table/table.pxi       the table and its limits    table/restore.pxi     the state out of bytes
-    table/replies.pxi     replies into bytes          table/queries.pxi     reads that change nothing
-    table/leases.pxi      leases and sessions         table/terms.pxi       what leases of one caller share
-    table/records.pxi     records and their writers   table/listing.pxi     leases and records, sorted
+    _parser.pxi           operation parsing           table/candidates.pxi  election candidates and claims
+    table/buffer.pxi      msgpack encoding            table/acquire.pxi     ACQUIRE, ACQUIRE_ALL, ELECT
+    table/arena.pxi       block allocator             table/operations.pxi  other lease and session operations
+    table/index.pxi       hash index                  table/batches.pxi     batch header, epoch and time
+    table/heap.pxi        expiry heap                 table/snapshot.pxi    writing snapshots
+    table/table.pxi       table struct and limits     table/restore.pxi     loading snapshots
+    table/replies.pxi     reply encoding              table/queries.pxi     read-only queries
+    table/leases.pxi      leases and sessions         table/terms.pxi       parameters shared between leases
+    table/records.pxi     records and fenced writes   table/listing.pxi     sorted listings
 
-Invariants I1 to I7 of ``docs/architecture.md`` are cited where they are kept.
+The labels I1 to I10 in comments refer to the invariants in ``docs/architecture.md``.
 """
 
 cimport cython
@@ -51,7 +52,7 @@ include "table/listing.pxi"
 
 include "checksum.pxi"
 
-# Only for tests: with a known seed, chosen names could slow the table down.
+# For tests only. With a known seed, a client could choose colliding names and slow the table down.
 DEFAULT_SEED = 0x9e3779b97f4a7c15
 
 TABLE_LIMITS = {
@@ -86,13 +87,13 @@ cdef inline bytes bytes_in(const Buffer *b):
 
 @cython.final
 cdef class LeaseTable:
-    """Leases by name. Only batches change it.
+    """Stores leases by name. The table is only modified by applying batches, and is not thread-safe.
 
-    Equal batches give equal replies, events and snapshots on every node, whatever the seed. Not thread-safe.
+    The same batches produce the same replies, events and snapshots on every node, regardless of the seed.
 
     Args:
-        seed: 64 bits for the hash of names and ids. Use a secret one; it influences nothing that leaves the table.
-        others: other values than ``TABLE_LIMITS``, for tests only.
+        seed: a 64-bit seed for hashing names and ids. It should be secret, and does not affect the replicated state.
+        others: overrides for ``TABLE_LIMITS``, for tests only.
     """
 
     cdef Table table
@@ -105,101 +106,102 @@ cdef class LeaseTable:
         drop_table(&self.table)
 
     def __reduce__(self):
-        raise TypeError("a LeaseTable is not pickled or copied: its snapshot() is what can leave the process")
+        raise TypeError("a LeaseTable cannot be pickled or copied; use snapshot() instead")
 
     def apply(self, bytes batch not None):
-        """Apply one batch.
+        """Apply one batch, preserving invariants I1 to I7 and I10.
+
+        The time is linear in the size of the batch, plus up to SWEEP_MAX_PER_BATCH lease expirations and any sessions
+        that ended.
 
         Args:
-            batch: any bytes; see "Batches" in ``docs/protocol.md``.
+            batch: arbitrary bytes. See "Batches" in ``docs/protocol.md`` for the format.
 
         Returns:
-            ``(replies, events)``: a msgpack array for each operation, one after the other, and one for each event.
+            ``(replies, events)``: concatenated msgpack arrays, one per operation and one per event.
 
         Raises:
-            MemoryError: the batch may be applied in part. Do not use the table any more.
-
-        Invariants: I1 to I7, I10.
-        Cost: linear in the batch, plus at most SWEEP_MAX_PER_BATCH expiries and the ended sessions.
+            MemoryError: the batch may have been partly applied, so the table must be discarded.
         """
         cdef Table *t = &self.table
         apply_batch(t, <const uint8_t *><const char *>batch, len(batch))
         if t.no_memory:
-            raise MemoryError("no memory for a batch: some of it was applied, this table is of no use any more")
+            raise MemoryError("out of memory while applying a batch; the table is inconsistent and must be discarded")
         return bytes_in(&t.replies), bytes_in(&t.events)
 
     def snapshot(self):
-        """The whole state, in canonical bytes (I6). Cost: linear in leases and sessions."""
+        """Serialize the whole state in its canonical form (invariant I6), in linear time."""
         return self.freeze()()[:]
 
     def freeze(self):
-        """The state of this moment. Call it for its snapshot, later and on any thread, once.
+        """Capture the current state as a ``FrozenTable``, which can be serialized later, once, in any thread.
+
+        The time is linear in the number of sessions, records and candidates, and independent of the number of leases.
 
         Raises:
-            MemoryError: the table is unchanged.
-
-        Cost: linear in sessions, records and candidates, not in leases.
+            MemoryError: out of memory. The table is unchanged.
         """
         cdef FrozenTable frozen = FrozenTable.__new__(FrozenTable)
         frozen.table = self
-        if not begin_saving(&self.table, &frozen.saving):
-            raise MemoryError("no memory for a snapshot; the table is unchanged")
+        if not begin_snapshot(&self.table, &frozen.writer):
+            raise MemoryError("out of memory while creating a snapshot; the table is unchanged")
         return frozen
 
     def restore(self, bytes data not None):
-        """Replace the state by that of a snapshot.
+        """Replace the state with the contents of a snapshot.
 
         Raises:
-            ValueError: the bytes are not a snapshot of a known level; the state is unchanged.
-            MemoryError: the state is unchanged.
+            ValueError: the data is not a valid snapshot at a supported format level. The table is unchanged.
+            MemoryError: out of memory. The table is unchanged.
         """
         cdef Table fresh
-        cdef Loading loading
+        cdef SnapshotLoader loader
         init_table(&fresh, self.table.seed, &self.table.limits)
-        memset(&loading, 0, sizeof(loading))
-        loading.table = &fresh
-        loading.cursor.at = <const uint8_t *><const char *>data
-        loading.cursor.end = loading.cursor.at + len(data)
-        if not load_snapshot(&loading):
+        memset(&loader, 0, sizeof(loader))
+        loader.table = &fresh
+        loader.cursor.at = <const uint8_t *><const char *>data
+        loader.cursor.end = loader.cursor.at + len(data)
+        if not load_snapshot(&loader):
             drop_table(&fresh)
-            if loading.no_memory:
-                raise MemoryError("no memory to restore a snapshot; the table is unchanged")
+            if loader.no_memory:
+                raise MemoryError("out of memory while restoring a snapshot; the table is unchanged")
             raise ValueError(
-                f"not a snapshot of a lease table of level {FORMAT_LEVEL} or below (unreadable or impossible at byte "
-                f"{len(data) - <Py_ssize_t>(loading.cursor.end - loading.cursor.at)} of {len(data)}); the table is unchanged"
+                f"not a snapshot of a lease table at format level {FORMAT_LEVEL} or lower (invalid data at byte "
+                f"{len(data) - <Py_ssize_t>(loader.cursor.end - loader.cursor.at)} of {len(data)}); "
+                "the table is unchanged"
             )
-        finish_savings(&self.table)
+        finish_snapshots(&self.table)
         drop_table(&self.table)
         self.table = fresh
 
     @property
     def time_ms(self):
-        """Cluster time T (I3)."""
+        """The cluster time in milliseconds (invariant I3)."""
         return self.table.time_ms
 
     @property
     def epoch(self):
-        """Raft term of the leader whose batches are accepted (I3)."""
+        """The Raft term of the leader whose batches are accepted (invariant I3)."""
         return self.table.epoch
 
     @property
     def level(self):
-        """Format level of the raft group. If it is above FORMAT_LEVEL, this code must not apply the next batch."""
+        """The Raft group's format level. If it exceeds FORMAT_LEVEL, this version must not apply further batches."""
         return self.table.level
 
     @property
     def next_token(self):
-        """The token of the next grant (I2)."""
+        """The fencing token of the next lease (invariant I2)."""
         return self.table.next_token
 
     @property
     def next_event(self):
-        """The number of the next event. Numbers are consecutive, except that INIT leaves some out."""
+        """The number of the next event. Numbers are consecutive, except for a jump at INIT."""
         return self.table.next_event
 
     @property
     def grants_from(self):
-        """Nothing is granted before this cluster time; 0 unless the state was restored from a backup."""
+        """The cluster time before which no leases are granted. 0 unless the state was restored from a backup."""
         return self.table.grants_from
 
     @property
@@ -209,58 +211,58 @@ cdef class LeaseTable:
 
     @property
     def lease_count(self):
-        """Leases that are live, that occupy their slot after an early end, or that have expired and were not swept."""
+        """The number of leases, including released ones that still occupy a slot and expired ones not yet swept."""
         return self.table.lease_count
 
     @property
     def session_count(self):
-        """Live sessions."""
+        """The number of live sessions."""
         return self.table.session_count
 
     @property
     def record_count(self):
-        """Records."""
+        """The number of records."""
         return self.table.record_count
 
     @property
     def record_bytes(self):
-        """Bytes of the records' keys, bound names and values."""
+        """The total size of the records' keys, bound lease names and values."""
         return self.table.record_bytes
 
     @property
     def candidate_count(self):
-        """Candidates, including expired ones that were not removed yet."""
+        """The number of candidates, including expired ones that have not been removed yet."""
         return self.table.candidate_count
 
     @property
     def candidate_bytes(self):
-        """Bytes of the candidates' names, node ids and infos."""
+        """The total size of the candidates' names, node ids and info values."""
         return self.table.candidate_bytes
 
     @property
     def memory_bytes(self):
-        """Bytes of memory that the table has allocated."""
+        """The memory that the table has allocated, in bytes."""
         return memory_of(&self.table)
 
     @property
     def cluster_id(self):
-        """16 bytes; empty until INIT."""
+        """The 16-byte cluster id, or empty bytes before INIT."""
         return PyBytes_FromStringAndSize(<const char *>self.table.cluster_id, ID_BYTES if self.table.formed else 0)
 
     def next_deadline(self):
-        """The earliest time at which a lease or a session ends, in ms; -1: there is none.
+        """Return the cluster time in milliseconds at which the next lease or session ends, or -1 if there is none.
 
-        May be too early if more than a thousand of them were extended since the last call; each call comes closer. At or before
-        ``time_ms`` while expired leases wait to be swept.
+        The result may be too early if more than a thousand were extended since the last call, and gets more accurate
+        with each call. It is at or before ``time_ms`` while there are expired leases to sweep.
         """
         return earliest_end(&self.table)
 
     def live_sessions(self, list sessions not None):
-        """Those of these sessions that are live."""
+        """Return the sessions in the list that are still live."""
         return [session for session in sessions if find_session(&self.table, session)]
 
     def session_owner(self, uint64_t session):
-        """The id of the client that opened this session. None if it is not live."""
+        """Return the id of the client that opened a session, or None if the session is not live."""
         cdef uint32_t ref = find_session(&self.table, session)
         if ref == 0:
             return None
@@ -268,16 +270,15 @@ cdef class LeaseTable:
         return PyBytes_FromStringAndSize(<const char *>session_text(s), s.owner_size)
 
     def next_free(self, bytes name not None, int64_t max_leaders, int64_t now_ms):
-        """When a name may be granted.
+        """Return 0 if the name can be granted at ``now_ms``, otherwise the earliest time at which that may change.
 
-        Returns:
-            0: at ``now_ms``. Otherwise the earliest time at which an occupant leaves, or at which the table grants at all.
+        That is when the first of its leases ends, or when the grace period after a restore ends.
         """
         cdef Text text = name_in(&self.table, name)
-        return next_chance(&self.table, &text, max_leaders, later(now_ms, self.table.time_ms))
+        return next_grant_time(&self.table, &text, max_leaders, later(now_ms, self.table.time_ms))
 
     def holds(self, bytes name not None, bytes acq_id not None, int64_t now_ms):
-        """Whether the acquisition with this id holds the name at ``now_ms``."""
+        """Return whether the acquisition with this id holds the name at ``now_ms``."""
         cdef Text text = name_in(&self.table, name)
         cdef Slot *slot = find_name(&self.table, &text)
         cdef Survey found
@@ -288,27 +289,28 @@ cdef class LeaseTable:
         return found.mine != 0
 
     def record(self, bytes key not None):
-        """``(name, version, token, value)`` of a record, the name empty if it is not bound; None: there is no such record."""
+        """Return a record as ``(name, version, token, value)``, or None. ``name`` is empty if it is not bound."""
         cdef Text text = name_in(&self.table, key)
         return record_of(&self.table, &text)
 
     def candidates(self, bytes name not None, int64_t now_ms):
-        """The candidates of a name at ``now_ms``, in the order of registration.
+        """Return the live candidates for a name at ``now_ms``, in order of registration.
 
         Returns:
-            ``(revision, last_token, [(node_id, info, registered, last_start, last_completion, successes, failures), …])``, times in ms of
-            cluster time or None; ``(0, 0, [])`` if there are none.
+            ``(revision, last_token, candidates)``, or ``(0, 0, [])`` if there are none. Each candidate is ``(node_id,
+            info, registered, last_start, last_completion, successes, failures)``. Times are cluster time in
+            milliseconds, or None.
         """
         cdef Text text = name_in(&self.table, name)
         return roster_of(&self.table, &text, later(now_ms, self.table.time_ms))
 
     def rows(self, bytes name not None, int64_t now_ms):
-        """The occupants of a name at ``now_ms``, by slot, as rows of ``docs/protocol.md``."""
+        """Return the leases on a name at ``now_ms``, ordered by slot, in the row format of ``docs/protocol.md``."""
         cdef Text text = name_in(&self.table, name)
         return rows_of(&self.table, &text, later(now_ms, self.table.time_ms))
 
-    def leaver(self, bytes name not None, int64_t now_ms):
-        """The occupant of a name that leaves first, as a row; of equals, the one with the smaller slot. None: there is none."""
+    def first_to_end(self, bytes name not None, int64_t now_ms):
+        """Return the row of the lease on this name that ends first (lowest slot on a tie), or None if it is free."""
         cdef Text text = name_in(&self.table, name)
         cdef Slot *slot = find_name(&self.table, &text)
         cdef int64_t now = later(now_ms, self.table.time_ms)
@@ -316,66 +318,71 @@ cdef class LeaseTable:
         if slot == NULL:
             return None
         survey(&self.table, slot.ref, NULL, 1, now, &found)
-        return row_of(&self.table, found.leaver, now) if found.leaver else None
+        return row_of(&self.table, found.first_to_end, now) if found.first_to_end else None
 
     def chain_length(self, bytes name not None):
-        """How many leases an acquisition of the name has to check, live or not."""
+        """Return how many leases, live or expired, an acquisition of this name has to check."""
         cdef Text text = name_in(&self.table, name)
         cdef Slot *slot = find_name(&self.table, &text)
         cdef Survey found
         if slot == NULL:
             return 0
         survey(&self.table, slot.ref, NULL, 1, self.table.time_ms, &found)
-        return found.occupants + found.leftovers
+        return found.occupants + found.expired
 
     def leases_of_client(self, bytes client_id not None, bytes after_name not None):
-        """Some of the live leases of a client: those of the next PAGE_LOOKS names.
+        """Return a client's live leases among the next ``PAGE_SCAN_STEPS`` names.
 
         Args:
-            client_id: 16 bytes, of which the acquisition ids of the client have the first half.
-            after_name: where the last call ended; empty: from the start.
+            client_id: the 16-byte client id. The client's acquisition ids start with its first half.
+            after_name: the cursor from the previous call, or empty to start from the beginning.
 
         Returns:
-            ``([(name, acq_id, token), …], next)``; ``next`` is None at the end.
+            ``([(name, acq_id, token), …], cursor)``. The cursor is None when the scan is complete.
         """
         cdef Text name = text_of(after_name)
         if len(client_id) != ID_BYTES:
-            raise ValueError("a client's id has 16 bytes")
+            raise ValueError("client_id must be 16 bytes long")
         name.hash = 0
         if name.size:
             hash_name(&self.table, &name)
         return client_page(&self.table, <const uint8_t *><const char *>client_id, &name)
 
     def scan(self, bytes prefix not None, bytes after_name not None, int64_t after_slot, int64_t limit, int64_t now_ms):
-        """One page of all occupants at ``now_ms``, by name and slot.
+        """Return one page of the leases at ``now_ms``, ordered by name and slot.
+
+        The time is linear in the number of rows, or in ``PAGE_SCAN_STEPS`` if most leases have just expired.
 
         Args:
-            prefix: only names that begin with it.
-            after_name, after_slot: where the previous page ended; an empty name: from the start.
-            limit: rows in a page, at least 1.
+            prefix: only include names that start with this prefix.
+            after_name, after_slot: the cursor from the previous page. An empty name starts from the beginning.
+            limit: the maximum number of rows, at least 1.
 
         Returns:
-            The rows, and where the next page continues, as ``(name, slot)``; None: this was the last. There may be no rows and a next page.
-            It continues at the same place while the table sorts its leases, SORT_LOOKS of them with each call.
-
-        Cost: linear in the rows, or in PAGE_LOOKS leases if most of them have just expired.
+            The rows and a ``(name, slot)`` cursor for the next page, which is None on the last page. Pages before the
+            last may be empty. The cursor does not advance while the table is still sorting its leases, which it does
+            ``SORT_STEPS`` at a time.
         """
         cdef Text start = text_of(prefix)
-        return lease_page(&self.table, &start, text_of(after_name), after_slot, max(limit, 1), later(now_ms, self.table.time_ms))
+        return lease_page(
+            &self.table, &start, text_of(after_name), after_slot, max(limit, 1), later(now_ms, self.table.time_ms)
+        )
 
     def scan_records(self, bytes prefix not None, bytes after_key not None, size_t limit, size_t bytes_max):
-        """One page of records, by key. A record that stays during a whole listing is in exactly one page, also if it is written meanwhile.
+        """Return one page of records, ordered by key.
+
+        A record that exists throughout a listing appears in exactly one page, even if it is updated in between. The
+        table keeps the records sorted after the first listing, so the time is linear in the number of rows.
 
         Args:
-            prefix: only keys that begin with it.
-            after_key: where the previous page ended; empty: from the start.
-            limit, bytes_max: the page ends with the row that reaches one of them.
+            prefix: only include keys that start with this prefix.
+            after_key: the cursor from the previous page, or empty to start from the beginning.
+            limit, bytes_max: the page ends with the row that reaches either limit.
 
         Returns:
-            ``[(key, name, version, token, value), …]``, and where the next page continues; None: this was the last. There may be no rows and
-            a next page. It continues at the same place while the table sorts its records, SORT_LOOKS of them with each call.
-
-        Cost: linear in the rows. The table keeps the order once it has sorted the records.
+            ``[(key, name, version, token, value), …]`` and a cursor for the next page, which is None on the last page.
+            Pages before the last may be empty. The cursor does not advance while the table is still sorting its
+            records, which it does ``SORT_STEPS`` at a time.
         """
         cdef Text start = text_of(prefix)
         return record_page(&self.table, &start, text_of(after_key), limit, bytes_max)

@@ -1,11 +1,12 @@
 # cython: auto_pickle=False, autotestdict=False
-"""The hot path of client frames: from a socket's bytes into the next batch, and from a batch's replies to each socket's bytes.
+"""The fast path for client frames: from received bytes to the next batch, and from its replies to outgoing bytes.
 
-Knows: frames, batches, and which connection waits for which reply. Must not know: what an operation means, which node leads, sockets, time.
-Operations on this path need no Python object.
+This module handles framing, batching and reply routing without creating a Python object per operation. It does not
+execute operations or use sockets.
 
-The bytes are untrusted. Only operations that the lease table accepts enter a batch. All other frames leave as whole payloads, for Python to
-answer. Every length is checked before memory is allocated, and memory is allocated only for bytes that have arrived.
+The input is untrusted. Only operations with arguments that the lease table accepts enter a batch, and all other frames
+are returned for the Python code to handle. Every length is checked before allocating, and memory is only allocated for
+data that has actually arrived.
 """
 
 cimport cython
@@ -15,19 +16,20 @@ from libc.stdlib cimport free, malloc, realloc
 from libc.string cimport memcmp, memcpy, memmove, memset
 
 from cluster._cursor cimport (
-    NESTING_MAX, Cursor, left, load_u16, load_u32, read_array, read_uint, skip_nested, skip_value, write_big, write_uint,
+    NESTING_MAX, Cursor, left, load_u16, load_u32, read_array, read_uint, skip_nested, skip_value,
+    write_big, write_uint,
 )
 
 include "_parser.pxi"
 
 cdef enum:
     HEADER_SIZE = 24
-    AVERAGE_OP_BYTES = 256         # queue_max times this limits the queue's memory
+    AVERAGE_OP_BYTES = 256  # multiplied by queue_max, this limits the queue's memory
     PART_KEPT_BYTES = 16 * 1024    # a larger buffer for a partial frame is freed when the frame is complete
     QUEUE_KEPT_BYTES = 4 << 20     # a larger queue is freed when it is empty
     QUEUE_KEPT_ENTRIES = 1 << 16
 
-# Kinds of entries.
+# Kinds of queue entries: from the fast path, from the slow path, or dropped with their connection.
 cdef enum:
     HOT = 0
     SLOW = 1
@@ -35,36 +37,36 @@ cdef enum:
 
 # Kinds of operations.
 cdef enum:
-    OTHER = 0   # not for the hot path
-    NEW = 1     # wants something new: refused first under load
-    NAMED = 2   # as NEW, and must not overtake waiters of its name
-    KEEP = 3    # renews, ends or checks something: refusing these would lose leases
+    OTHER = 0  # must take the slow path
+    NEW = 1  # creates state, and is rejected first under load
+    NAMED = 2  # like NEW, and must not overtake the waiters for its name
+    KEEP = 3  # renews, releases or checks a lease; rejecting these could lose leases
 
 cdef struct Entry:
-    # One operation in the queue. Its bytes follow those of the entry before it, so that a batch is one copy.
-    int64_t conn    # the connection to answer; unused for a slow-path operation
-    uint64_t rid    # the request id on that connection; the ticket of a slow-path operation
-    int64_t prev    # sequence number of the same connection's operation before this one; -1 for none
+    # A queued operation. The encoded operations are stored contiguously, so that a batch needs only one copy.
+    int64_t conn  # the connection to reply to; unused for a slow-path operation
+    uint64_t rid  # the request id, or the ticket of a slow-path operation
+    int64_t prev  # sequence number of the connection's previous operation, or -1
     uint32_t size   # bytes of the operation
     uint32_t kind   # HOT, SLOW or DEAD
 
 
 cdef struct ReplyTo:
-    # Where one answer of a batch goes.
+    # The destination of one reply in a batch.
     int64_t conn
     uint64_t rid
     uint32_t kind   # HOT or SLOW
-    uint32_t group  # scratch of route(): the index of the connection's output
+    uint32_t group  # index of the connection's output; only used during route()
 
 
 cdef struct Slice:
-    # One answer, in the bytes it came in.
+    # One reply, as a slice of the buffer that holds all replies.
     const uint8_t *at
     Py_ssize_t size
 
 
 cdef struct Output:
-    # What goes to one connection.
+    # The output buffer for one connection.
     int64_t conn
     Py_ssize_t size
     uint8_t *at     # where its next frame is written
@@ -75,26 +77,27 @@ cdef class FrameReader
 
 
 class WireError(ValueError):
-    """A connection's bytes cannot be split into frames. Close it."""
+    """The data received on a connection is not a valid sequence of frames. The connection must be closed."""
 
 
 def check_value(bytes data not None):
-    """Raise ValueError unless the bytes are exactly one whole msgpack value, nested at most ``NESTING_MAX`` deep.
+    """Raise ValueError unless the data is exactly one complete msgpack value, at most ``NESTING_MAX`` levels deep.
 
-    Call it before a general decoder: some allocate memory for every announced element before it has arrived.
+    Call this before a general-purpose decoder, because some decoders allocate memory for the declared number of
+    elements without checking that they exist.
     """
     cdef Cursor c
     c.at = <const uint8_t *>PyBytes_AS_STRING(data)
     c.end = c.at + PyBytes_GET_SIZE(data)
     cdef int found = skip_nested(&c)
     if found < 0:
-        raise ValueError(f"nested deeper than {NESTING_MAX}")
+        raise ValueError(f"the msgpack value is nested deeper than {NESTING_MAX} levels")
     if not found or c.at != c.end:
-        raise ValueError("not exactly one whole msgpack value")
+        raise ValueError("the data is not exactly one complete msgpack value")
 
 
 def is_valid_name(bytes name not None):
-    """Whether these bytes may name a lease or a record."""
+    """Return whether the bytes are a valid lease name or record key."""
     cdef Text text
     text.at = <const uint8_t *>PyBytes_AS_STRING(name)
     text.size = <uint32_t>min(PyBytes_GET_SIZE(name), NAME_MAX_BYTES + 1)
@@ -102,7 +105,7 @@ def is_valid_name(bytes name not None):
 
 
 cdef int _classify(Cursor *c, Operation *o) noexcept nogil:
-    """The kind of the operation that fills the cursor. OTHER unless the lease table would accept its arguments."""
+    """Parse the operation at the cursor and return its kind. Returns OTHER if the lease table would reject it."""
     if not read_operation(c, o) or c.at != c.end or bad_argument(o):
         return OTHER
     if o.code == ACQUIRE:

@@ -89,7 +89,7 @@ class Weather(Faults):
         except Crash:
             self.died(name)
             return
-        if node.fatal and "was removed from its raft group" in node.fatal[0]:
+        if node.fatal and "was removed from its Raft group" in node.fatal[0]:
             self.removed(name)
         elif node.fatal and node.machine.failed:
             self.failed(name)

@@ -43,7 +43,7 @@ def test_nodes_that_have_exchanged_their_addresses_are_not_told_to_begin_with_no
     for name in "AB":
         with pytest.raises(UsageError) as refused:
             w.restart(name)
-        assert "exchanged their addresses, exchange them, or the directories, back" in refused.value.hint
+        assert "swapped addresses, swap the addresses or the directories back" in refused.value.hint
 
 
 @pytest.mark.shows("I9")
@@ -61,7 +61,7 @@ def test_who_joined_later_does_not_let_its_own_copy_in() -> None:
         objection = w[called].raft.objection(w[caller].hello())
         assert objection is not None
         assert objection[0] == "duplicate"
-        assert "with an empty one" in objection[1]
+        assert "with an empty directory" in objection[1]
     assert w.let_in("D", "B")
 
 

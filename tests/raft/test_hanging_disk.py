@@ -8,13 +8,13 @@ from collections.abc import Callable
 import pytest
 
 from tenure.cluster.protocol.limits import ELECTION_TIMEOUT_MAX_S
-from tenure.cluster.raft.leader_transfer import PATIENCE_ROUNDS
+from tenure.cluster.raft.leader_transfer import DISK_STALL_TIMEOUTS
 from tenure.cluster.raft.messages import TIMEOUT_NOW, decode
 from tests.raft.lab import World
 
 pytestmark = pytest.mark.fast
 
-PATIENCE_S = PATIENCE_ROUNDS * ELECTION_TIMEOUT_MAX_S
+PATIENCE_S = DISK_STALL_TIMEOUTS * ELECTION_TIMEOUT_MAX_S
 STEP_S = 0.04
 
 

@@ -30,7 +30,7 @@ def test_a_majority_without_data_is_said_once(caplog: pytest.LogCaptureFixture) 
         w.wipe(name)
         w.restart(name, "C")
     (line,) = said(w, "C", caplog)
-    assert "unreached=- without_data=A,B hint=a majority has lost its data" in line
+    assert "unreached=- without_data=A,B hint=a majority lost its data" in line
     assert said(w, "C", caplog) == []
 
 
@@ -40,7 +40,7 @@ def test_who_is_not_reached_is_said_whenever_nobody_leads(caplog: pytest.LogCapt
         w.isolate("A")
         assert said(w, "A", caplog, 5.0) == [], "an election takes a moment"
         (line,) = said(w, "A", caplog)
-        assert "unreached=B,C without_data=- hint=a majority of the members must run" in line
+        assert "unreached=B,C without_data=- hint=a majority of the members must be running" in line
         for name in "BC":
             w.link("A", name)
         w.elect("A", "BC")

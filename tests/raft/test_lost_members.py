@@ -64,7 +64,7 @@ def test_who_has_formed_another_group_already_does_not_count_in_its_own() -> Non
     assert all(w[name].storage.meta.joined for name in "AB")
     for name in "AB":
         meet(w, "D", name)
-        assert "is a member of another one that still runs: D belongs to that one" in w[name].fatal[0]
+        assert "its original group is still running (reported by D)" in w[name].fatal[0]
     with pytest.raises(AssertionError, match="D was not elected"):
         w.elect("D", "ABE")
     assert not w.checker.violations
@@ -91,9 +91,9 @@ def test_who_leads_alone_beside_its_own_group_stops_when_that_calls_and_does_not
     w = alone()
     w.elect("B", "C")
     assert not w.let_in("B", "A")
-    assert "is a member of another one that still runs: B belongs to that one" in w["A"].fatal[0]
+    assert "its original group is still running (reported by B)" in w["A"].fatal[0]
     w.kill("A")
-    with pytest.raises(UsageError, match="is a member of another one") as refused:
+    with pytest.raises(UsageError, match="its original group is still running") as refused:
         w.restart("A")
     assert "without --single" in refused.value.hint
 

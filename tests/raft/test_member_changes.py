@@ -63,7 +63,7 @@ def test_a_group_of_one_grows_and_shrinks_again() -> None:
     exchange(w, "A", "B")
     assert change(w, "A", "remove", "B").kind == "done", "it needs nobody's consent"
     exchange(w, "A", "B")
-    assert "was removed from its raft group (its members are A)" in w["B"].fatal[0]
+    assert "was removed from its Raft group (the members are now A)" in w["B"].fatal[0]
     w.isolate("B")
     w.propose("A", "x2")
     w["A"].env.run_soon()
@@ -134,7 +134,7 @@ def test_a_removed_node_is_told_and_stops_and_others_forget_it() -> None:
     exchange(w, "A", "BC")
     assert asked.kind == "done"
     assert w["C"].fatal
-    assert "node C was removed from its raft group (its members are A, B)" in w["C"].fatal[0]
+    assert "node C was removed from its Raft group (the members are now A, B)" in w["C"].fatal[0]
     w.kill("C")
     w["A"].env.run_soon()
     assert sorted(w["A"].net.known) == ["B"]
@@ -148,7 +148,7 @@ def test_a_node_that_has_not_heard_of_its_removal_is_not_added() -> None:
     w.flow("B", "A")
     assert members(w, "A") == "AB"
     again = change(w, "A", "add", "C")
-    assert again[0].text == "C was removed a moment ago and may not know it yet"
+    assert again[0].text == "C was only just removed and may not have stopped yet"
     assert again[0].again
     exchange(w, "A", "BC")
     assert w["C"].fatal, "as who was removed, and counts no more"
@@ -233,7 +233,7 @@ def test_a_newcomer_that_is_not_there_is_named() -> None:
     asked = change(w, "A", "add", "D")
     for _ in range(130):
         exchange(w, "A", "BC", 2)
-    assert asked[0].text == "D was not reached within 10 s"
+    assert asked[0].text == "D could not be reached within 10 s"
     assert "--peers A,B,C" in asked[0].hint
     assert sorted(w["A"].net.known) == ["B", "C"]
 
@@ -250,7 +250,7 @@ def test_a_newcomer_that_dies_while_it_catches_up_does_not_keep_others_waiting()
     for _ in range(int(CONNECT_S / 2)):
         exchange(w, "A", "BC", 60)
     assert asked.kind == "refused"
-    assert "D was not reached" in asked[0].text
+    assert "D could not be reached" in asked[0].text
     assert change(w, "A", "remove", "C").kind == "open", "the next one may begin"
 
 
@@ -261,7 +261,7 @@ def test_a_removal_that_would_leave_no_majority_is_refused() -> None:
         exchange(w, "A", "B", 2)
     outcome = change(w, "A", "remove", "B")[0]
     assert outcome.kind == "refused"
-    assert "answer: C do not" in outcome.text
+    assert "is available: no response from C" in outcome.text
     assert change(w, "A", "remove", "C").kind == "open"
     exchange(w, "A", "B")
     assert members(w, "B") == "AB"

@@ -351,8 +351,8 @@ def test_peers_wall_ms_is_the_largest_that_was_said_and_moves_on() -> None:
     [
         ({}, "single"),
         ({"peers": ("B",), "single": True}, "single"),
-        ({"peers": ("A", "B")}, "repeat"),
-        ({"peers": ("B", "B")}, "repeat"),
+        ({"peers": ("A", "B")}, "a duplicate or the node itself"),
+        ({"peers": ("B", "B")}, "a duplicate or the node itself"),
         ({"peers": ("B", "C"), "heartbeat_s": 0.2}, "heartbeat"),
         ({"peers": ("B", "C"), "tail_bytes": 10, "compact_bytes": 5}, "tail"),
     ],

@@ -65,15 +65,15 @@ def test_every_kind_is_read_whole_and_nothing_less_or_more(message: list[Any]) -
     read = _peer.decode(payload)
     assert [list(map(list, field)) if isinstance(field, list) else field for field in read] == message
     for cut in range(len(payload)):
-        with pytest.raises(ValueError, match="raft message"):
+        with pytest.raises(ValueError, match="Raft message"):
             _peer.decode(payload[:cut])
-    with pytest.raises(ValueError, match="followed by 1 bytes"):
+    with pytest.raises(ValueError, match="has 1 trailing bytes"):
         _peer.decode(payload + b"\0")
     for at, field in enumerate(message):
         wrongs: tuple[Any, ...] = (None, "text", -1, [], {}, b"x", 0.5, True, 1 << 63)
         for wrong in wrongs:
             if type(wrong) is not type(field):
-                with pytest.raises(ValueError, match="raft message"):
+                with pytest.raises(ValueError, match="Raft message"):
                     _peer.decode(pack([*message[:at], wrong, *message[at + 1 :]]))
 
 
@@ -101,5 +101,5 @@ def test_a_claimed_length_allocates_nothing() -> None:
         b"\x97\x01\x01\xcb" + bytes(8) + b"\x00\x00\x00\xdc\xff\xff",
         b"\x97\x01\x01\xcb" + bytes(8) + b"\x00\x00\x00\x91\x92\x01\xc6\xff\xff\xff\xff",
     ):
-        with pytest.raises(ValueError, match="raft message"):
+        with pytest.raises(ValueError, match="Raft message"):
             _peer.decode(payload)

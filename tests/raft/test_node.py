@@ -122,7 +122,7 @@ def s17_command_that_fails(variant: Variant) -> World:
 def test_a_command_that_fails_stops_the_node_once() -> None:
     whole = s17_command_that_fails(WHOLE)
     assert len(whole["A"].fatal) == 1
-    assert "cannot be applied" in whole["A"].fatal[0]
+    assert "cannot apply the command" in whole["A"].fatal[0]
     assert whole["A"].machine.tried == [b"boom"]
     assert not whole["A"].raft.is_leader
     assert whole["A"].raft.propose(b"x1") is None
@@ -141,7 +141,7 @@ def test_an_unforeseen_error_stops_the_node_with_a_message() -> None:
     w["B"].raft._handlers[messages.APPEND] = lambda peer, message: 1 / 0  # type: ignore[assignment]
     w.tick("A")
     w.flow("A", "B")
-    assert w["B"].fatal == ["an unexpected error: ZeroDivisionError: division by zero"]
+    assert w["B"].fatal == ["unexpected error: ZeroDivisionError: division by zero"]
     w.lose("B", "A")
     w.tick("A")
     w.flow("A", "B")
@@ -178,7 +178,7 @@ def test_a_full_disk_stops_a_node_that_stands_for_election_and_says_why() -> Non
     w.lose("A", "B")
     with pytest.raises(AssertionError, match="B was not elected"):
         w.elect("B", "C")
-    assert w["B"].fatal == ["the disk of this node failed: [Errno 28] No space left on device"]
+    assert w["B"].fatal == ["disk I/O failed on this node: [Errno 28] No space left on device"]
 
 
 def test_after_close_nothing_is_said_or_heard() -> None:

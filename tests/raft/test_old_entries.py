@@ -47,7 +47,7 @@ def test_an_entry_that_was_damaged_on_disk_is_not_sent_and_stops_the_leader() ->
     w.work("A")
     w.flow("A", "C")
     (why,) = w["A"].fatal
-    assert "cannot be read" in why
+    assert "cannot read this node's journal" in why
     assert "journal-0" in why
     assert not any(command == b"command 700" for command, _, _ in w["C"].storage.journal[:])
 

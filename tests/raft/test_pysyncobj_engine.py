@@ -22,7 +22,7 @@ pytestmark = pytest.mark.fast
 def test_another_release_is_refused() -> None:
     real = pysyncobj.syncobj.SyncObj
     pysyncobj_engine.check("0.3.17", real)
-    with pytest.raises(ImportError, match=r"needs pysyncobj 0\.3\.17, and this is 0\.3\.18"):
+    with pytest.raises(ImportError, match=r"requires pysyncobj 0\.3\.17, but 0\.3\.18 is installed"):
         pysyncobj_engine.check("0.3.18", real)
 
     class Renamed:

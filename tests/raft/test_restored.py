@@ -133,7 +133,7 @@ def test_a_group_of_one_begins_at_once() -> None:
 def test_told_of_other_members_than_it_was_restored_for_it_does_not_start() -> None:
     w = World("ABC", connect=False)
     with pytest.raises(
-        UsageError, match=r"restored for a raft group of A, B, but this node is configured with A, B, C"
+        UsageError, match=r"restored for a Raft group of A, B, but this node is configured with A, B, C"
     ):
         begin(w, "A", members="AB")
 

@@ -34,7 +34,7 @@ def test_a_node_that_has_its_removal_in_the_log_and_not_its_commit_learns_it_too
     assert members(w, "C") == "AB"
     assert not w["C"].fatal
     assert not w.let_in("C", "B")
-    assert "B says: node C was removed from its raft group" in w["C"].fatal[0]
+    assert "reported by B: node C was removed from its Raft group" in w["C"].fatal[0]
 
 
 @pytest.mark.shows("E11")
@@ -115,7 +115,7 @@ def added_then_removed_while_away(**config: Any) -> World:
 def test_a_node_that_was_removed_before_it_had_applied_its_addition_learns_it_too() -> None:
     w = added_then_removed_while_away()
     assert not w.let_in("D", "B")
-    assert "B says: node D was removed from its raft group" in w["D"].fatal[0]
+    assert "reported by B: node D was removed from its Raft group" in w["D"].fatal[0]
 
 
 def not_added_as_it_is(w: World) -> None:
@@ -124,7 +124,7 @@ def not_added_as_it_is(w: World) -> None:
     w.link("D", "A")
     exchange(w, "A", "BCD")
     assert asked.kind == "refused"
-    assert "D still has the data of the member that was removed" in asked[0].text
+    assert "D was removed from the group earlier and still has its old data" in asked[0].text
     assert not w["D"].fatal, "as a member, that is: it would have stopped while it counts"
 
 
@@ -174,7 +174,7 @@ def test_a_node_that_had_applied_its_addition_is_told_whatever_is_left_of_the_lo
     w.restart("D")
     assert w["A"].raft._log.first > w["D"].last
     assert not w.let_in("D", "B")
-    assert "B says: node D was removed from its raft group" in w["D"].fatal[0]
+    assert "reported by B: node D was removed from its Raft group" in w["D"].fatal[0]
 
 
 def test_a_node_whose_addition_came_to_nothing_is_not_told_that_it_was_removed() -> None:
@@ -335,7 +335,7 @@ def test_a_group_of_one_that_is_started_under_another_name_says_so() -> None:
     w.tick("A", 0.001)
     with pytest.raises(UsageError, match="node A, but this node is B") as refused:
         move(w, "A", "B", "")
-    assert "start it as A" in refused.value.hint
+    assert "start the node as A" in refused.value.hint
     w["A"].drive.crash_process()
     w.restart("A")
     w.tick("A", 0.001)

@@ -127,7 +127,7 @@ def test_who_voted_does_not_vote_again_in_that_term_after_a_restart_election_saf
         return replace(state, term=0, voted_for=None) if data.startswith(FORGOTTEN) else state
 
     monkeypatch.setattr(meta_file, "decode", is_term_0)
-    with pytest.raises(StorageDamaged, match="an old copy"):
+    with pytest.raises(StorageDamaged, match="an outdated copy"):
         s14_term_and_vote_are_gone(FORGOTTEN)
     without_check_files(monkeypatch)
     twice = s14_term_and_vote_are_gone(FORGOTTEN)

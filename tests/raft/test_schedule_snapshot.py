@@ -195,7 +195,7 @@ def test_a_snapshot_that_the_machine_refuses_stops_the_node_unacknowledged() -> 
         if not w["C"].fatal:
             w.flow("C", "A")
     assert len(w["C"].fatal) == 1
-    assert "cannot be loaded" in w["C"].fatal[0]
+    assert "cannot load the Raft leader's snapshot" in w["C"].fatal[0]
     assert not [message for message in w.pending("C", "A") if message[0] not in (PIECE_ACK,)]
 
 
@@ -353,7 +353,7 @@ def test_while_a_snapshot_is_read_its_receiver_hears_the_leader_and_the_loop_is_
     for _ in range(5):
         w.now += config.heartbeat_s
         w["A"].env.fire_due()
-        assert w["A"].raft._leader.next_beat > w.now
+        assert w["A"].raft._leader.next_heartbeat > w.now
         w.flow("A", "C")
         assert w["C"].raft._elections.heard_at == w.now
         w.flow("C", "A")

@@ -17,9 +17,9 @@ pytestmark = pytest.mark.fast
 class KeepsItsTransfer(Replication):
     """A refusal sets the next entry back, but does not end the transfer."""
 
-    def _go_back(self, peer: Peer, index: int) -> None:
+    def _rewind(self, peer: Peer, index: int) -> None:
         transfer = peer.transfer
-        super()._go_back(peer, index)
+        super()._rewind(peer, index)
         peer.transfer = peer.transfer or transfer
 
 

@@ -206,7 +206,7 @@ def test_the_document_says_which_hazards_are_not_found_when_they_alone_are_let_i
     found = {variant.name for variant, _, _ in BROKEN}
     rest = {hazard for hazard in HAZARDS if f"without {hazard}" not in found}
     assert rest == {"asksanew", "oneatatime", "prevote", "checkquorum"}
-    said = read("docs/raft.md").partition("is found when it alone is let in, but for")[2].partition("\n")[0]
+    said = read("docs/raft.md").partition("any single safeguard, except for")[2].partition("\n")[0]
     assert all(f"`{each}`" in said for each in rest)
 
 
@@ -214,7 +214,7 @@ def test_the_document_says_which_hazards_are_not_found_when_they_alone_are_let_i
 def test_each_label_in_the_code_is_a_hazard_that_tests_can_let_in_and_the_document_explains() -> None:
     code = "".join(read(path) for path in files("cluster/raft") if path.endswith(".py"))
     assert set(re.findall(r"# hazard: (\w+)\n", code)) == set(HAZARDS)
-    table = read("docs/raft.md").partition("| hazard of pysyncobj |")[2]
+    table = read("docs/raft.md").partition("| Code | Hazard |")[2]
     assert all(f"`{hazard}`" in table for hazard in HAZARDS)
 
 

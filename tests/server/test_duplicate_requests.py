@@ -256,12 +256,12 @@ def test_who_is_to_be_told_after_a_batch_is_told_when_all_of_that_batch_vanishes
         batcher = node.server.batcher
         seals: list[Any] = []
         monkeypatch.setattr(batcher, "_seal", lambda: seals.append(None))
-        batcher._alone = False
+        batcher._last_batch_was_single = False
         first.acquire(MINE)
         await turns()
         assert batcher.queue.queued == 1
         told: list[bool] = []
-        assert batcher.after_flight(lambda: told.append(True))
+        assert batcher.after_batch(lambda: told.append(True))
         first.close()
         await turns()
         assert (batcher.queue.queued, told, seals) == (0, [], [None])

@@ -17,7 +17,7 @@ from tenure.cluster.protocol.limits import EVENTS_KEPT_MAX_BYTES, EVENTS_PAGE_MA
 from tenure.cluster.server import context as context_module
 from tenure.cluster.server import server as server_module
 from tenure.cluster.server import watch_handler as watches_module
-from tenure.cluster.server.events import BATCH_COST_BYTES, LOOK_MAX, EventHistory
+from tenure.cluster.server.events import BATCH_COST_BYTES, SCAN_MAX, EventHistory
 from tenure.cluster.server.watch_handler import WatchHandler
 from tests.server.test_hostile_requests import Talker, acquire
 from tests.server.test_retries import on_a_node, turns
@@ -83,11 +83,11 @@ def test_the_oldest_are_let_go_when_there_are_too_many_bytes() -> None:
 
 def test_a_page_and_a_look_have_an_end() -> None:
     events = EventHistory(1)
-    events.add(event(b"a") * (LOOK_MAX + 10), LOOK_MAX + 11, 0)
+    events.add(event(b"a") * (SCAN_MAX + 10), SCAN_MAX + 11, 0)
     page = events.page(0, b"a", extended=False)
     assert (page.last, len(page.rows)) == (EVENTS_PAGE_MAX, EVENTS_PAGE_MAX)
-    assert events.page(0, b"b", extended=False) == (1, LOOK_MAX, [])
-    assert events.page(LOOK_MAX, b"b", extended=False) == (LOOK_MAX + 1, LOOK_MAX + 10, [])
+    assert events.page(0, b"b", extended=False) == (1, SCAN_MAX, [])
+    assert events.page(SCAN_MAX, b"b", extended=False) == (SCAN_MAX + 1, SCAN_MAX + 10, [])
 
 
 def test_events_have_the_wall_clock_time_of_their_own_epoch() -> None:

@@ -78,7 +78,7 @@ def stops(group: Group, leader: str, others: str, index: int, state: bytes) -> N
     group.beat(leader, others, 6)
     assert (
         told(group, leader)
-        == f"the raft group uses batch format level {FORMAT_LEVEL + 1}, this node knows {FORMAT_LEVEL}: upgrade it"
+        == f"the Raft group uses batch format level {FORMAT_LEVEL + 1}, but this node only supports {FORMAT_LEVEL}; upgrade tenure on this node"
     )
     assert table(group, leader).snapshot() == state
     group.work(leader)
@@ -121,7 +121,7 @@ def s16_an_old_node_meets_a_new_command(variant: Variant) -> Group:
 def test_no_node_goes_on_with_another_state() -> None:
     whole = s16_an_old_node_meets_a_new_command(WHOLE)
     assert table(whole, "A").snapshot() == table(whole, "B").snapshot()
-    assert "upgrade it" in told(whole, "C")
+    assert "upgrade tenure on this node" in told(whole, "C")
     assert whole["C"].raft.status()["applied_index"] < whole["B"].raft.status()["applied_index"]
     passed = s16_an_old_node_meets_a_new_command(PASSES_OVER)
     assert not passed["C"].fatal
@@ -153,7 +153,9 @@ def test_a_snapshot_of_a_newer_format_is_not_loaded() -> None:
     node.storage.snapshots.save(index, term, encode_snapshot(index, term, "ABC", newer), lambda error: None)
     group.work("A")
     group.kill("A")
-    with pytest.raises(CoordinationError, match=f"not a snapshot of a lease table of level {FORMAT_LEVEL} or below"):
+    with pytest.raises(
+        CoordinationError, match=f"not a snapshot of a lease table at format level {FORMAT_LEVEL} or lower"
+    ):
         node.boot()
 
 

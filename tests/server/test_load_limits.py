@@ -134,7 +134,7 @@ def test_refusals_that_come_due_together_are_worked_off_in_slices(monkeypatch: p
         go_on = hold_back(node, monkeypatch)
         holder.send(acquire(b"o" * 16, name=b"other"))
         numbers = crowd.send(*[acquire(b"c%015d" % number) for number in range(100)])
-        await until(lambda: len(node.server.batcher._afterwards) == 100)
+        await until(lambda: len(node.server.batcher._waiting_callbacks) == 100)
         await turns()
         told = [0]
         go_on()
@@ -160,7 +160,7 @@ def test_who_was_to_be_refused_is_told_when_the_reign_ends(monkeypatch: pytest.M
         go_on = hold_back(node, monkeypatch)
         holder.send(acquire(b"o" * 16, name=b"other"))
         numbers = crowd.send(*[acquire(b"c%015d" % number) for number in range(50)])
-        await until(lambda: len(node.server.batcher._afterwards) == 50)
+        await until(lambda: len(node.server.batcher._waiting_callbacks) == 50)
         await turns()
         go_on()
         node.server.role_changed(False, 9, None)

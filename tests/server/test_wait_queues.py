@@ -58,8 +58,8 @@ class Host:
     def propose(self, waiter: QueuedAcquire) -> None:
         self.proposed.append(waiter)
 
-    def unheard(self, waiter: QueuedAcquire) -> None:
-        self.told.append(("unheard", waiter))
+    def unresponsive(self, waiter: QueuedAcquire) -> None:
+        self.told.append(("unresponsive", waiter))
 
     def timed_out(self, waiter: QueuedAcquire) -> None:
         self.told.append(("timed out", waiter))
@@ -145,7 +145,7 @@ def test_who_is_not_heard_is_not_proposed(bench: Bench) -> None:
     bench.host.silent.add(1)
     bench.env.run_until(3.0)
     assert bench.host.proposed == [live]
-    assert bench.host.told == [("unheard", silent)]
+    assert bench.host.told == [("unresponsive", silent)]
 
 
 @pytest.mark.shows("C4")
@@ -238,7 +238,7 @@ def test_many_who_fell_silent_together_are_dropped_in_slices(bench: Bench, monke
     pending = bench.env.pending()
     bench.queues.freed([b"a"])
     for dropped in range(1, 21):
-        assert bench.host.told == [("unheard", waiter) for waiter in silent[:dropped]]
+        assert bench.host.told == [("unresponsive", waiter) for waiter in silent[:dropped]]
         assert bench.host.proposed == []
         assert bench.env.pending() <= pending, "one look to come, however many have left"
         bench.env.turn()

@@ -261,13 +261,13 @@ def test_a_cut_is_told_with_file_and_offset(caplog: pytest.LogCaptureFixture) ->
 @pytest.mark.parametrize(
     ("kind", "index", "term", "data", "why"),
     [
-        (r.ENTRY, 9, 1, b"", "where 3 belongs"),
-        (r.CUT, 9, 0, b"", "a cut at 9"),
-        (r.HEAD, 9, 0, b"", "a head at 9"),
-        (r.RESET, 9, 2, r.encode_entries([(b"", 9, 1)]), "holds 1"),
-        (r.RESET, 9, 2, r.encode_entries([(b"", 9, 1), (b"", 11, 1)]), "where 10 belongs"),
-        (r.RESET, 9, 1, b"short", "cut short"),
-        (r.RESET, 9, 1, r.encode_entries([(b"longer", 9, 1)])[:-1], "cut short"),
+        (r.ENTRY, 9, 1, b"", "expected entry 3"),
+        (r.CUT, 9, 0, b"", "a CUT record has index 9"),
+        (r.HEAD, 9, 0, b"", "a HEAD record has index 9"),
+        (r.RESET, 9, 2, r.encode_entries([(b"", 9, 1)]), "has 1 entries, expected 2"),
+        (r.RESET, 9, 2, r.encode_entries([(b"", 9, 1), (b"", 11, 1)]), "expected entry 10"),
+        (r.RESET, 9, 1, b"short", "truncated"),
+        (r.RESET, 9, 1, r.encode_entries([(b"longer", 9, 1)])[:-1], "truncated"),
     ],
 )
 def test_sound_records_that_cannot_follow_each_other_are_damage(
@@ -289,9 +289,9 @@ def test_another_format_is_refused_by_name() -> None:
     header = r.Header(1, 0, 0, 0, 512, b"mark", 5)
     assert r.Header.decode(header.encode()) == header
     newer = header.encode()[:8] + b"\x02" + header.encode()[9:60]
-    with pytest.raises(ValueError, match="format 2, this release reads 1"):
+    with pytest.raises(ValueError, match="format 2, but this version of tenure reads format 1"):
         r.Header.decode(newer + zlib.crc32(newer).to_bytes(4, "little"))
     with pytest.raises(ValueError, match="not a journal segment"):
         r.Header.decode(b"#!/bin/sh" + bytes(100))
-    with pytest.raises(ValueError, match="cut short"):
+    with pytest.raises(ValueError, match="truncated"):
         r.Header.decode(header.encode()[:-1])

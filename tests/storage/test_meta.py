@@ -53,7 +53,7 @@ def test_impossible_contents_under_a_good_checksum_are_damage() -> None:
     two = struct.pack("<I", 0) * 2
     not_text = struct.pack("<I", 1) + b"\xff" + two
     for body in (b"", numbers[:-1], numbers, numbers + two, numbers + texts + two[:4], numbers + not_text, whole):
-        with pytest.raises(StorageDamaged, match="not what any release wrote") as caught:
+        with pytest.raises(StorageDamaged, match="the body cannot be decoded") as caught:
             decode(sealed(body))
         assert caught.value.file == NAME
 
@@ -90,7 +90,7 @@ def test_what_it_gave_and_took_is_not_shared() -> None:
 def test_a_term_cannot_go_back() -> None:
     meta = Meta(None, PersistentState())
     meta.save(term=3)
-    with pytest.raises(ValueError, match="cannot go back"):
+    with pytest.raises(ValueError, match="cannot decrease"):
         meta.save(term=2)
     assert meta.term == 3
 

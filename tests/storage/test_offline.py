@@ -137,5 +137,5 @@ def test_what_is_damaged_is_not_read() -> None:
 
 @pytest.mark.parametrize("drive", [SimDisk(random.Random(1)), left(False)])
 def test_a_directory_of_no_member_has_nothing_to_recover(drive: SimDisk) -> None:
-    with pytest.raises(UsageError, match="of no node that has belonged"):
+    with pytest.raises(UsageError, match="does not belong to a node that has joined"):
         read(drive)

@@ -208,7 +208,7 @@ def test_an_old_copy_of_the_meta_file_is_damage() -> None:
     storage.journal.add(b"", 4, 2)
     storage.close()
     drive.set_file("meta", old)
-    with pytest.raises(StorageDamaged, match="an old copy"):
+    with pytest.raises(StorageDamaged, match="an outdated copy"):
         opened(drive)
 
 
@@ -266,7 +266,7 @@ def test_what_a_power_cut_takes_is_said_at_the_start(durability: Durability, cap
     _, storage = opened(SimDisk(), durability)
     said = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert said == (
-        ["storage.durability durability=process survives a killed process, not a power cut"]
+        ["storage.durability durability=process data survives a process crash, but not a power failure"]
         if durability == "process"
         else []
     )

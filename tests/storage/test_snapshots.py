@@ -73,7 +73,7 @@ def test_a_header_that_promises_blocks_of_no_bytes_is_damage() -> None:
     name = snapshot_name(5)
     data = drive.files()[name]
     header = data[:12] + bytes(4) + data[16:40]
-    with pytest.raises(StorageDamaged, match="blocks have no bytes") as caught:
+    with pytest.raises(StorageDamaged, match="the block size is 0") as caught:
         decode(name, header + struct.pack("<I", zlib.crc32(header)) + data[44:])
     assert (caught.value.file, caught.value.offset) == (name, 12)
 

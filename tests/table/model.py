@@ -168,8 +168,8 @@ class Model(RecordRules, CandidateRules):
         return len(occupants) < min([max_leaders] + [occupant.max_leaders for occupant in occupants])
 
     def held(self, name: bytes) -> list[Any]:
-        leaver = min(self.occupants(name), key=lambda lease: (self.ends(lease), lease.slot))
-        return [HELD, leaver.node_id, self.remaining(leaver), leaver.token, leaver.slot]
+        first_to_end = min(self.occupants(name), key=lambda lease: (self.ends(lease), lease.slot))
+        return [HELD, first_to_end.node_id, self.remaining(first_to_end), first_to_end.token, first_to_end.slot]
 
     # Granting
 

@@ -67,7 +67,7 @@ def next_free(model: Model, name: bytes, max_leaders: int, now_ms: int) -> int:
     return min(map(model.ends, occupants))
 
 
-def leaver(model: Model, name: bytes, now_ms: int) -> tuple[Any, ...] | None:
+def first_to_end(model: Model, name: bytes, now_ms: int) -> tuple[Any, ...] | None:
     return min(rows(model, name, now_ms), key=lambda row: (row[4], row[1]), default=None)
 
 

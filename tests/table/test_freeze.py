@@ -47,7 +47,7 @@ def test_it_is_the_snapshot_of_its_moment() -> None:
 def test_its_slices_come_once_and_in_order(size: int) -> None:
     table = filled(100)
     content = table.freeze()()
-    with pytest.raises(ValueError, match="from the beginning"):
+    with pytest.raises(ValueError, match="sequentially from the start"):
         content[size:]
     assert b"".join(content[at : at + size] for at in range(0, len(content), size)) == table.snapshot()
     for unreadable in (content, table.freeze()):
@@ -113,7 +113,7 @@ def test_writing_it_leaves_the_interpreter_to_others() -> None:
 
 
 def test_it_is_not_copied_or_pickled() -> None:
-    with pytest.raises(TypeError, match="not pickled or copied"):
+    with pytest.raises(TypeError, match="cannot be pickled or copied"):
         copy.copy(FrozenTable())
 
 

@@ -1,40 +1,42 @@
-# ACQUIRE, ACQUIRE_ALL and ELECT. Included by _table.pyx.
+# The ACQUIRE, ACQUIRE_ALL and ELECT operations. Included by _table.pyx.
 
 
 cdef struct Survey:
-    # The occupants of one name at one time, seen by one acquisition.
-    uint32_t mine        # its own live lease
+    # A summary of the leases on one name at a given time, computed for one acquisition.
+    uint32_t mine  # the live lease with this acquisition's id, or 0
     uint32_t occupants
-    uint32_t leftovers   # expired and not swept
-    uint64_t places      # the smallest max_leaders among the occupants and the caller
-    uint32_t leaver      # the occupant that leaves first; of equals, the one with the smaller slot
-    int64_t leaves_at
+    uint32_t expired  # the number of expired leases that have not been swept
+    uint64_t places  # the smallest max_leaders among the occupants and the request
+    uint32_t first_to_end  # the occupant that ends first; the lowest slot on a tie
+    int64_t first_end
 
 
-cdef void survey(const Table *t, uint32_t first, const uint8_t *id, uint64_t max_leaders, int64_t now, Survey *s) noexcept nogil:
-    """Survey the chain of occupants that starts with ``first`` (0: none)."""
+cdef void survey(
+    const Table *t, uint32_t first, const uint8_t *id, uint64_t max_leaders, int64_t now, Survey *s
+) noexcept nogil:
+    """Summarize the chain of leases that starts at ``first``, which is 0 for an empty chain."""
     cdef uint32_t ref = first
     cdef const Lease *l
     cdef int64_t end
     s.mine = 0
     s.occupants = 0
-    s.leftovers = 0
+    s.expired = 0
     s.places = max_leaders
-    s.leaver = 0
-    s.leaves_at = INT64_MAX
+    s.first_to_end = 0
+    s.first_end = INT64_MAX
     while ref:
         l = lease_at(&t.arena, ref)
         end = ends_at(t, l)
         if end > now:
             s.occupants += 1
             s.places = min(s.places, <uint64_t>terms_at(&t.arena, l.terms).max_leaders)
-            if end < s.leaves_at:
-                s.leaves_at = end
-                s.leaver = ref
+            if end < s.first_end:
+                s.first_end = end
+                s.first_to_end = ref
             if id != NULL and not l.flags & FLAG_DEAD and memcmp(l.id, id, ID_BYTES) == 0:
                 s.mine = ref
         else:
-            s.leftovers += 1
+            s.expired += 1
         ref = l.sibling
 
 
@@ -43,11 +45,8 @@ cdef inline void survey_name(const Table *t, const Text *name, const Operation *
     survey(t, slot.ref if slot != NULL else 0, o.acq_id.at, o.max_leaders, t.time_ms, s)
 
 
-cdef void expire_leftovers(Table *t, const Text *name) noexcept nogil:
-    """Expire the ended leases of this name in the order of slots, before the name is granted (I7).
-
-    Cost: one walk along its occupants, however many of them are over.
-    """
+cdef void remove_expired(Table *t, const Text *name) noexcept nogil:
+    """Remove the expired leases on a name in slot order, in one pass, before the name is granted (invariant I7)."""
     cdef Slot *slot = find_name(t, name)
     cdef uint32_t *link
     cdef Lease *l
@@ -58,20 +57,20 @@ cdef void expire_leftovers(Table *t, const Text *name) noexcept nogil:
         l = lease_at(&t.arena, link[0])
         if ends_at(t, l) <= t.time_ms:
             emit_end(t, l)
-            take_out(t, link)
+            unlink_lease(t, link)
         else:
             link = &l.sibling
     if slot.ref == 0:
         index_erase(&t.names, slot)
 
 
-cdef int lacks_room(Table *t, uint32_t more, uint64_t text_bytes) noexcept nogil:
-    """Make room for ``more`` leases, if necessary by expiring ended ones. Returns the limit that is reached; 0: none."""
+cdef int check_lease_limits(Table *t, uint32_t more, uint64_t text_bytes) noexcept nogil:
+    """Make room for ``more`` leases, removing expired ones if needed. Returns the exceeded limit's code, or 0."""
     cdef uint32_t ref
     if TOKEN_MAX - t.next_token + 1 < more:
         return LIMIT_TOKEN_MAX
     while t.lease_count + more > t.limits.leases_max or t.text_bytes + text_bytes > t.limits.text_max:
-        ref = next_to_end(t, t.time_ms, ALL_LOOKS)
+        ref = next_to_end(t, t.time_ms, UNLIMITED_STEPS)
         if ref == 0:
             return LIMIT_LEASES_MAX if t.lease_count + more > t.limits.leases_max else LIMIT_LEASES_TEXT_MAX_BYTES
         expire(t, ref)
@@ -79,18 +78,18 @@ cdef int lacks_room(Table *t, uint32_t more, uint64_t text_bytes) noexcept nogil
 
 
 cdef uint32_t new_lease(Table *t, const Operation *o, const Text *name) noexcept nogil:
-    """A lease with the request's terms, and room for it in all indexes; 0: no memory, nothing changed."""
+    """Allocate a lease for a request and reserve its index entries. Returns 0 if out of memory."""
     cdef uint32_t terms
     cdef uint32_t ref
     cdef Lease *l
     if not index_reserve(&t.names) or not reserve_places(t, 1):
         return 0
-    terms = take_terms(t, o)
+    terms = retain_terms(t, o)
     if terms == 0:
         return 0
-    ref = take_block(&t.arena, sizeof(Lease) + name.size)
+    ref = alloc_block(&t.arena, sizeof(Lease) + name.size)
     if ref == 0:
-        give_terms(t, terms)
+        release_terms(t, terms)
         return 0
     l = lease_at(&t.arena, ref)
     memcpy(l.id, o.acq_id.at, ID_BYTES)
@@ -101,7 +100,7 @@ cdef uint32_t new_lease(Table *t, const Operation *o, const Text *name) noexcept
 
 
 cdef void take_slot(Table *t, uint32_t ref, const Text *name) noexcept nogil:
-    """Give a new lease the lowest free slot, and put it into the chain of occupants, which is in the order of slots."""
+    """Assign the lowest free slot to a new lease, and insert it into the name's chain, which is sorted by slot."""
     cdef Lease *l = lease_at(&t.arena, ref)
     cdef Slot *head = find_name(t, name)
     cdef uint32_t *link
@@ -124,7 +123,7 @@ cdef inline void note_lease_time(Table *t, uint64_t lease_ms) noexcept nogil:
 
 
 cdef uint32_t grant(Table *t, const Operation *o, const Text *name, uint32_t session) noexcept nogil:
-    """Grant a name that has a free slot (I1), with the next token (I2). 0: no memory, nothing changed."""
+    """Grant a free slot (invariant I1) with the next fencing token (I2). Returns the lease, or 0 if out of memory."""
     cdef uint32_t ref = new_lease(t, o, name)
     cdef Lease *l
     if ref == 0:
@@ -139,7 +138,7 @@ cdef uint32_t grant(Table *t, const Operation *o, const Text *name, uint32_t ses
     t.lease_count += 1
     t.text_bytes += text_bytes_of(&t.arena, l)
     take_slot(t, ref, name)
-    enlist(t, &t.listing, ref)
+    add_to_listing(t, &t.listing, ref)
     if session:
         join_session(t, ref, session)
     else:
@@ -152,22 +151,25 @@ cdef uint32_t grant(Table *t, const Operation *o, const Text *name, uint32_t ses
 
 
 cdef inline void renew(Table *t, Session *s) noexcept nogil:
-    """Cost: constant, however many leases the session has."""
+    """Renew a session. This takes constant time, regardless of how many leases the session has."""
     cdef int64_t deadline = t.time_ms + s.lease_ms
     if deadline > s.deadline:
         s.deadline = deadline
 
 
 cdef bint may_be_granted_now(Table *t, const Operation *o, uint32_t *session) noexcept nogil:
-    """Whether the caller's session is live and the table grants at all. If not, replies. Sets ``session``; 0: none requested."""
+    """Check that the request's session is live and that no grace period is in effect, and reply if not.
+
+    Sets ``session`` to the session's reference, or to 0 if the request has none.
+    """
     session[0] = 0
     if o.session:
         session[0] = find_session(t, o.session)
         if session[0] == 0:
-            answer(t, SESSION_ENDED)
+            reply(t, SESSION_ENDED)
             return False
     if t.time_ms < t.grants_from:
-        answer_number(t, NOT_YET, <uint64_t>(t.grants_from - t.time_ms))
+        reply_number(t, NOT_YET, <uint64_t>(t.grants_from - t.time_ms))
         return False
     return True
 
@@ -179,20 +181,20 @@ cdef void acquire(Table *t, const Operation *o) noexcept nogil:
     cdef int limit
     survey_name(t, &o.name, o, &found)
     if found.mine:
-        answer_grant(t, lease_at(&t.arena, found.mine))  # I5
+        reply_grant(t, lease_at(&t.arena, found.mine))  # A retry gets the same lease (invariant I5).
         return
     if not may_be_granted_now(t, o, &session):
         return
     if found.occupants >= found.places:
-        answer_held(t, found.leaver, found.leaves_at, -1)
+        reply_held(t, found.first_to_end, found.first_end, -1)
         return
     if o.code == ELECT and not may_claim(t, o):
         return
-    if found.leftovers:
-        expire_leftovers(t, &o.name)
-    limit = lacks_room(t, 1, <uint64_t>o.name.size + o.node_id.size + o.metadata.size)
+    if found.expired:
+        remove_expired(t, &o.name)
+    limit = check_lease_limits(t, 1, <uint64_t>o.name.size + o.node_id.size + o.metadata.size)
     if limit:
-        answer_number(t, LIMIT, limit)
+        reply_number(t, LIMIT, limit)
         return
     ref = grant(t, o, &o.name, session)
     if ref == 0:
@@ -200,21 +202,26 @@ cdef void acquire(Table *t, const Operation *o) noexcept nogil:
         return
     if session:
         renew(t, session_at(&t.arena, session))
-    answer_grant(t, lease_at(&t.arena, ref))
+    reply_grant(t, lease_at(&t.arena, ref))
 
 
-cdef bint obtain_missing(Table *t, const Operation *o, uint32_t *refs, uint32_t missing, uint32_t session) noexcept nogil:
-    """Grant the names whose ``refs`` are 0; all have a free slot. False: a limit is reached, or no memory."""
+cdef bint grant_missing(
+    Table *t, const Operation *o, uint32_t *refs, uint32_t missing, uint32_t session
+) noexcept nogil:
+    """Grant the names whose ``refs`` are 0, which must all have a free slot.
+
+    Returns False if a limit is exceeded or memory runs out.
+    """
     cdef uint64_t text_bytes = missing * (<uint64_t>o.node_id.size + o.metadata.size)
     cdef uint32_t i
     cdef int limit
     for i in range(o.names.count):
         if refs[i] == 0:
-            expire_leftovers(t, &o.names.at[i])
+            remove_expired(t, &o.names.at[i])
             text_bytes += o.names.at[i].size
-    limit = lacks_room(t, missing, text_bytes)
+    limit = check_lease_limits(t, missing, text_bytes)
     if limit:
-        answer_number(t, LIMIT, limit)
+        reply_number(t, LIMIT, limit)
         return False
     for i in range(o.names.count):
         if refs[i] == 0:
@@ -243,8 +250,8 @@ cdef void acquire_all(Table *t, const Operation *o) noexcept nogil:
             return
         for i in range(o.names.count):
             if refs[i] == 0 and found[i].occupants >= found[i].places:
-                answer_held(t, found[i].leaver, found[i].leaves_at, i)
+                reply_held(t, found[i].first_to_end, found[i].first_end, i)
                 return
-        if not obtain_missing(t, o, refs, missing, session):
+        if not grant_missing(t, o, refs, missing, session):
             return
-    answer_grants(t, refs, o.names.count)
+    reply_grants(t, refs, o.names.count)

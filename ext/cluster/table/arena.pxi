@@ -1,17 +1,18 @@
-# Blocks of memory, named by 32-bit references. Included by _table.pyx.
+# An allocator for small blocks, which are addressed by 32-bit references. Included by _table.pyx.
 #
-# Memory comes in chunks that never move, so pointers stay valid and growing copies nothing. A block is a whole number of 8-byte units. Above
-# UNITS_EXACT there are only four sizes between a power of two and the next, so a freed block fits many later ones. The table returns memory
-# to the system only when it is dropped: a table that once held many leases will probably hold many again.
+# Memory is allocated in chunks that never move, so pointers stay valid and growing needs no copying. Block sizes are
+# multiples of 8-byte units. Above UNITS_EXACT there are only four size classes per power of two, which makes freed
+# blocks easier to reuse. Memory is only returned to the system when the table is destroyed, because a table that held
+# many leases will probably do so again.
 
 
 cdef enum:
     UNIT_BYTES = 8
     CHUNK_BITS = 18
     CHUNK_UNITS = 1 << CHUNK_BITS  # 2 MiB, one huge page
-    CHUNKS_MAX = 1 << 13           # 16 GiB: a reference has 31 bits, the heap uses the last one
+    CHUNKS_MAX = 1 << 13  # 16 GiB, because references have 31 bits and the heap uses the top bit
     BLOCK_UNITS_MAX = METADATA_MAX_BYTES // UNIT_BYTES
-    UNITS_EXACT = 16               # a lease with a name of 64 bytes: most are not larger
+    UNITS_EXACT = 16  # enough for a lease with a 64-byte name, which covers most leases
 
 
 cdef extern from *:
@@ -25,7 +26,7 @@ cdef extern from *:
             madvise((void *)start, end - start, MADV_HUGEPAGE);
     #endif
     }
-    /* Not malloc, which would keep the chunks of every snapshot. */
+    /* Use mmap, because malloc would retain the freed chunks of every snapshot. */
     static uint8_t *map_chunk(size_t size, int huge) {
         void *at = mmap(NULL, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANON, -1, 0);
         if (at == MAP_FAILED)
@@ -45,7 +46,7 @@ cdef struct Arena:
     uint32_t chunk_count
     uint32_t chunk_room
     uint32_t used                        # units of the last chunk that are in use
-    uint32_t spare[BLOCK_UNITS_MAX + 1]  # by size in units: the first freed block; its first bytes name the next one
+    uint32_t spare[BLOCK_UNITS_MAX + 1]  # head of the free list for each size; a free block holds the next reference
 
 
 cdef inline void *block(const Arena *a, uint32_t ref) noexcept nogil:
@@ -53,7 +54,7 @@ cdef inline void *block(const Arena *a, uint32_t ref) noexcept nogil:
 
 
 cdef inline uint32_t units_of(size_t size) noexcept nogil:
-    """The units of a block for ``size`` bytes, at most a quarter more than necessary."""
+    """Return the size class for ``size`` bytes, in units. It is at most 25% larger than needed."""
     cdef uint32_t units = <uint32_t>((size + UNIT_BYTES - 1) // UNIT_BYTES)
     cdef uint32_t step = UNITS_EXACT // 4
     if units <= UNITS_EXACT:
@@ -79,13 +80,13 @@ cdef bint add_chunk(Arena *a) noexcept nogil:
     if a.chunks[a.chunk_count] == NULL:
         return False
     a.chunk_count += 1
-    # Reference 0 means none, so the very first unit is never used.
+    # Skip the first unit, because reference 0 means null.
     a.used = 1 if a.chunk_count == 1 else 0
     return True
 
 
-cdef inline uint32_t take_block(Arena *a, size_t size) noexcept nogil:
-    """A block of at least ``size`` bytes (at most METADATA_MAX_BYTES), not cleared; 0: no memory."""
+cdef inline uint32_t alloc_block(Arena *a, size_t size) noexcept nogil:
+    """Allocate an uninitialized block of ``size`` bytes, at most METADATA_MAX_BYTES. Returns 0 if out of memory."""
     cdef uint32_t units = units_of(size)
     cdef uint32_t ref = a.spare[units]
     if ref:
@@ -99,7 +100,7 @@ cdef inline uint32_t take_block(Arena *a, size_t size) noexcept nogil:
     return ref
 
 
-cdef inline void give_block(Arena *a, uint32_t ref, size_t size) noexcept nogil:
+cdef inline void free_block(Arena *a, uint32_t ref, size_t size) noexcept nogil:
     cdef uint32_t units = units_of(size)
     (<uint32_t *>block(a, ref))[0] = a.spare[units]
     a.spare[units] = ref

@@ -1,6 +1,6 @@
-# A growing buffer, and the msgpack values written into it, each in its shortest form. Included by _table.pyx.
+# A growable buffer, and functions that append msgpack values in their shortest encoding. Included by _table.pyx.
 #
-# ``make_room`` is called once for a whole reply, event or record. The ``put`` functions then write unchecked.
+# The ``put`` functions do not check the capacity, so call ``make_room`` first for the whole reply, event or record.
 
 
 cdef enum:
@@ -14,7 +14,7 @@ cdef struct Buffer:
 
 
 cdef inline bint make_room(Buffer *b, size_t more) noexcept nogil:
-    """Make room for ``more`` bytes. False: no memory."""
+    """Reserve space for ``more`` bytes. Returns False if out of memory."""
     if b.room - b.size >= more:
         return True
     return grow_buffer(b, more)
@@ -47,7 +47,7 @@ cdef inline void drop_buffer(Buffer *b) noexcept nogil:
 
 
 cdef inline void copy_short(uint8_t *to, const uint8_t *at, uint32_t size) noexcept nogil:
-    """Copy a short text in overlapping words. For such sizes memcpy takes several times as long."""
+    """Copy a short string using overlapping word-sized moves, which is several times faster than calling memcpy."""
     if size >= 8:
         memcpy(to + size - 8, at + size - 8, 8)
         while size > 8:
@@ -74,12 +74,12 @@ cdef inline void put_big(Buffer *b, uint64_t value, int width) noexcept nogil:
 
 
 cdef inline void put_uint(Buffer *b, uint64_t value) noexcept nogil:
-    """At most 9 bytes."""
+    """Append an unsigned integer, using at most 9 bytes."""
     b.size = write_uint(b.data + b.size, value) - b.data
 
 
 cdef inline void put_list(Buffer *b, uint32_t count) noexcept nogil:
-    """The head of an array; at most 5 bytes."""
+    """Append an array header, using at most 5 bytes."""
     if count < 16:
         put_byte(b, 0x90 | <uint8_t>count)
     elif count <= 0xffff:
@@ -91,7 +91,7 @@ cdef inline void put_list(Buffer *b, uint32_t count) noexcept nogil:
 
 
 cdef inline void put_text(Buffer *b, const uint8_t *at, uint32_t size) noexcept nogil:
-    """A byte string of at most 65,535 bytes; at most 3 bytes more than it has."""
+    """Append a byte string of at most 65,535 bytes, with a header of at most 3 bytes."""
     if size <= 0xff:
         put_byte(b, 0xc4)
         put_byte(b, <uint8_t>size)
@@ -104,7 +104,7 @@ cdef inline void put_text(Buffer *b, const uint8_t *at, uint32_t size) noexcept 
 
 
 cdef inline void put_value(Buffer *b, const uint8_t *at, uint32_t size) noexcept nogil:
-    """A byte string of any size; at most 5 bytes more than it has."""
+    """Append a byte string of any size, with a header of at most 5 bytes."""
     if size <= 0xffff:
         put_text(b, at, size)
         return

@@ -1,11 +1,13 @@
-# Candidates, who may claim a name, and their counters. Included by _table.pyx.
+# Candidates for strategic elections, their claims and their statistics. Included by _table.pyx.
 #
-# A roster has the candidates of one name, in the order of registration. A candidate whose deadline has passed does not count, and a roster
-# without candidates does not exist. The revision comes from the token counter and changes with every change but a refresh. Candidates that
-# expire do not change it: their number can only fall, so revision and number together identify one state of the roster.
+# A roster lists the candidates for one name in order of registration. Expired candidates are ignored, and an empty
+# roster is removed. The roster's revision comes from the token counter, and is updated on every change except a refresh
+# or an expiry. Expiry can only reduce the number of candidates, so the revision and that number together identify a
+# state of the roster.
 #
-# A strategy elects the winner elsewhere, from a view of the roster. The table checks in the same step as the grant that the view is still true
-# and that it is the claimant's turn. So two views never make two holders, and a winner that never claims delays the next one by a known time.
+# Each client runs the election strategy on its own view of the roster. When a client claims the name, the table checks
+# atomically that the view is still current and that it is the client's turn. Different views therefore cannot produce
+# two holders, and a winner that never claims the name only delays the runner-up by a fixed time.
 
 
 cdef enum:
@@ -13,26 +15,26 @@ cdef enum:
 
 
 cdef struct Candidate:
-    uint64_t number          # of its registration, from the token counter
+    uint64_t number  # registration number, from the token counter
     int64_t deadline
-    int64_t registered       # when
-    int64_t last_start       # its last grant, or NEVER
-    int64_t last_completion  # its last release after the action ran, or NEVER
+    int64_t registered  # time of registration
+    int64_t last_start  # time of its last grant, or NEVER
+    int64_t last_completion  # time of its last release after running the action, or NEVER
     uint64_t successes
     uint64_t failures
-    uint32_t next            # the next to register
-    uint32_t info            # reference of its info; 0: none
+    uint32_t next  # the next candidate in order of registration
+    uint32_t info  # reference to its info, or 0
     uint16_t info_size
     uint8_t node_size
     uint8_t text[1]          # the node id
 
 
 cdef struct Roster:
-    uint64_t revision        # first, as in ``sorted_blocks``
-    uint64_t last_token      # of the last grant since the roster exists; 0: none
-    int64_t open_since       # the first claim after the last grant, or NEVER
+    uint64_t revision  # must be the first field, for ``sorted_blocks``
+    uint64_t last_token  # token of the last grant since the roster was created, or 0
+    int64_t open_since  # time of the first claim after the last grant, or NEVER
     uint32_t first
-    uint32_t count           # expired ones included
+    uint32_t count  # includes expired candidates
     uint8_t name_size
     uint8_t text[1]          # the name
 
@@ -82,12 +84,12 @@ cdef bint is_rostered(const Arena *a, uint32_t ref, const void *key) noexcept no
 
 
 cdef inline Slot *find_roster(const Table *t, const Text *name) noexcept nogil:
-    """The slot of a name's roster; its hash is set. NULL: there is none."""
+    """Return the index slot of a name's roster, or NULL. The name's hash must be set."""
     return index_find(&t.rosters, name.hash, &t.arena, is_rostered, name) if t.roster_count else NULL
 
 
 cdef uint32_t find_candidate(const Table *t, const Roster *s, const Text *node_id) noexcept nogil:
-    """The live candidate with this node id; 0: there is none."""
+    """Return the live candidate with this node id, or 0."""
     cdef uint32_t ref = s.first
     cdef const Candidate *c
     cdef Text node
@@ -101,7 +103,7 @@ cdef uint32_t find_candidate(const Table *t, const Roster *s, const Text *node_i
 
 
 cdef uint32_t count_candidates(const Table *t, const Roster *s, int64_t now) noexcept nogil:
-    """The number of live candidates at ``now``."""
+    """Return the number of live candidates at ``now``."""
     cdef uint32_t ref = s.first
     cdef uint32_t count = 0
     while ref:
@@ -120,19 +122,19 @@ cdef void free_candidate(Table *t, uint32_t ref) noexcept nogil:
     t.candidate_count -= 1
     t.candidate_bytes -= <uint64_t>c.node_size + c.info_size
     if c.info:
-        give_block(&t.arena, c.info, c.info_size)
-    give_block(&t.arena, ref, candidate_size(c.node_size))
+        free_block(&t.arena, c.info, c.info_size)
+    free_block(&t.arena, ref, candidate_size(c.node_size))
 
 
-cdef bint prune(Table *t, Slot *slot, uint32_t leaver) noexcept nogil:
-    """Remove a candidate (0: none) and all expired ones from a roster. False: the roster was empty and is gone."""
+cdef bint prune(Table *t, Slot *slot, uint32_t removed) noexcept nogil:
+    """Remove all expired candidates, and ``removed`` unless it is 0. Returns False if that deleted the roster."""
     cdef uint32_t roster = slot.ref
     cdef Roster *s = roster_at(&t.arena, roster)
     cdef uint32_t *link = &s.first
     cdef uint32_t ref
     while link[0]:
         ref = link[0]
-        if ref == leaver or candidate_at(&t.arena, ref).deadline <= t.time_ms:
+        if ref == removed or candidate_at(&t.arena, ref).deadline <= t.time_ms:
             link[0] = candidate_at(&t.arena, ref).next
             s.count -= 1
             free_candidate(t, ref)
@@ -143,19 +145,19 @@ cdef bint prune(Table *t, Slot *slot, uint32_t leaver) noexcept nogil:
     index_erase(&t.rosters, slot)
     t.roster_count -= 1
     t.candidate_bytes -= s.name_size
-    give_block(&t.arena, roster, roster_size(s.name_size))
+    free_block(&t.arena, roster, roster_size(s.name_size))
     return False
 
 
 cdef void prune_all(Table *t) noexcept nogil:
-    """Prune every roster. Costs nothing while no candidate can have expired."""
+    """Prune every roster. Returns immediately if no candidate can have expired yet."""
     cdef size_t slots = index_slots(&t.rosters)
     cdef size_t i
     cdef uint32_t ref
     if t.candidates_end > t.time_ms:
         return
     for i in range(slots):
-        # Another roster may have moved into the slot of one that is gone.
+        # Check the slot again after a deletion, because another roster may have moved into it.
         while index_slot(&t.rosters, i).ref and not prune(t, index_slot(&t.rosters, i), 0):
             pass
     t.candidates_end = INT64_MAX
@@ -173,12 +175,12 @@ cdef inline void note_candidate_end(Table *t, int64_t deadline) noexcept nogil:
 
 
 cdef uint32_t add_roster(Table *t, const Text *name) noexcept nogil:
-    """A new roster for a name whose hash is set; 0: no memory, nothing changed."""
+    """Create a roster for a name whose hash is set. Returns 0 and changes nothing if out of memory."""
     cdef uint32_t ref
     cdef Roster *s
     if not index_reserve(&t.rosters):
         return 0
-    ref = take_block(&t.arena, roster_size(name.size))
+    ref = alloc_block(&t.arena, roster_size(name.size))
     if ref == 0:
         return 0
     s = roster_at(&t.arena, ref)
@@ -194,15 +196,15 @@ cdef uint32_t add_roster(Table *t, const Text *name) noexcept nogil:
 
 
 cdef bint set_info(Table *t, Candidate *c, const Text *info) noexcept nogil:
-    """Replace a candidate's info. False: no memory, nothing changed."""
+    """Replace a candidate's info. Returns False and changes nothing if out of memory."""
     cdef uint32_t ref = 0
     if info.size:
-        ref = take_block(&t.arena, info.size)
+        ref = alloc_block(&t.arena, info.size)
         if ref == 0:
             return False
         memcpy(block(&t.arena, ref), info.at, info.size)
     if c.info:
-        give_block(&t.arena, c.info, c.info_size)
+        free_block(&t.arena, c.info, c.info_size)
     t.candidate_bytes += info.size
     t.candidate_bytes -= c.info_size
     c.info = ref
@@ -213,11 +215,11 @@ cdef bint set_info(Table *t, Candidate *c, const Text *info) noexcept nogil:
 cdef uint32_t add_candidate(
     Table *t, uint32_t roster, uint32_t after, const Text *node_id, const Text *info, int64_t deadline
 ) noexcept nogil:
-    """Append a candidate without a number to a roster; 0: no memory, nothing changed.
+    """Append a candidate to a roster without assigning its number. Returns 0 and changes nothing if out of memory.
 
-    The search for the end starts at ``after``; 0: at the first candidate.
+    The search for the end of the roster starts at ``after``, or at the first candidate if that is 0.
     """
-    cdef uint32_t ref = take_block(&t.arena, candidate_size(node_id.size))
+    cdef uint32_t ref = alloc_block(&t.arena, candidate_size(node_id.size))
     cdef Candidate *c
     cdef uint32_t *link = &candidate_at(&t.arena, after).next if after else &roster_at(&t.arena, roster).first
     if ref == 0:
@@ -226,7 +228,7 @@ cdef uint32_t add_candidate(
     c.info = 0
     c.info_size = 0
     if not set_info(t, c, info):
-        give_block(&t.arena, ref, candidate_size(node_id.size))
+        free_block(&t.arena, ref, candidate_size(node_id.size))
         return 0
     c.number = 0
     c.deadline = deadline
@@ -246,13 +248,18 @@ cdef uint32_t add_candidate(
     return ref
 
 
-cdef int lacks_candidate_room(Table *t, const Roster *s, uint32_t more, uint64_t bytes, uint64_t freed) noexcept nogil:
-    """The limit that ``more`` candidates on this roster (NULL: a new one) would exceed; 0: none. Expired ones do not count."""
+cdef int check_candidate_limits(
+    Table *t, const Roster *s, uint32_t more, uint64_t bytes, uint64_t freed
+) noexcept nogil:
+    """Return the code of the limit that ``more`` candidates would exceed, or 0. ``s`` is NULL for a new roster."""
     if t.next_token > TOKEN_MAX:
         return LIMIT_TOKEN_MAX
     if s != NULL and s.count + more > CANDIDATES_PER_NAME_MAX:
         return LIMIT_CANDIDATES_PER_NAME_MAX
-    if t.candidate_count + more > t.limits.candidates_max or t.candidate_bytes + bytes - freed > t.limits.candidates_bytes_max:
+    if (
+        t.candidate_count + more > t.limits.candidates_max
+        or t.candidate_bytes + bytes - freed > t.limits.candidates_bytes_max
+    ):
         prune_all(t)
     if t.candidate_count + more > t.limits.candidates_max:
         return LIMIT_CANDIDATES_MAX
@@ -266,12 +273,12 @@ cdef inline void prolong_candidate(Table *t, Candidate *c, uint64_t ttl_ms) noex
 
 
 cdef void register_new(Table *t, const Operation *o, uint32_t roster) noexcept nogil:
-    """Register a new candidate. ``roster`` 0: the name has none yet."""
+    """Register a new candidate. ``roster`` is 0 if the name has no roster yet."""
     cdef uint64_t bytes = <uint64_t>o.candidate.size + o.info.size + (0 if roster else o.name.size)
-    cdef int limit = lacks_candidate_room(t, roster_at(&t.arena, roster) if roster else NULL, 1, bytes, 0)
+    cdef int limit = check_candidate_limits(t, roster_at(&t.arena, roster) if roster else NULL, 1, bytes, 0)
     cdef uint32_t ref
     if limit:
-        answer_number(t, LIMIT, limit)
+        reply_number(t, LIMIT, limit)
         return
     if roster == 0:
         roster = add_roster(t, &o.name)
@@ -282,9 +289,9 @@ cdef void register_new(Table *t, const Operation *o, uint32_t roster) noexcept n
     candidate_at(&t.arena, ref).number = take_number(t)
     roster_at(&t.arena, roster).revision = candidate_at(&t.arena, ref).number
     if o.code == CANDIDATE_ADD:
-        answer_numbers(t, OK, roster_at(&t.arena, roster).revision, 1)
+        reply_numbers(t, OK, roster_at(&t.arena, roster).revision, 1)
         return
-    answer_number(t, OK, roster_at(&t.arena, roster).revision)
+    reply_number(t, OK, roster_at(&t.arena, roster).revision)
 
 
 cdef void candidate_register(Table *t, const Operation *o) noexcept nogil:
@@ -304,28 +311,28 @@ cdef void candidate_register(Table *t, const Operation *o) noexcept nogil:
     if ref == 0:
         register_new(t, o, roster)
         return
-    # It exists: its counters, its place and the time of its registration stay.
+    # The candidate already exists, and keeps its counters, position and registration time.
     c = candidate_at(&t.arena, ref)
     info = candidate_info(&t.arena, c)
     if o.code == CANDIDATE_ADD:
-        # The same info: asked again after a lost reply.
-        answer_numbers(t, OK, roster_at(&t.arena, roster).revision, same_text(&info, &o.info))
+        # Identical info means that this is a retry after a lost reply, so report success.
+        reply_numbers(t, OK, roster_at(&t.arena, roster).revision, same_text(&info, &o.info))
         return
     if not same_text(&info, &o.info):
-        limit = lacks_candidate_room(t, roster_at(&t.arena, roster), 0, o.info.size, info.size)
+        limit = check_candidate_limits(t, roster_at(&t.arena, roster), 0, o.info.size, info.size)
         if limit:
-            answer_number(t, LIMIT, limit)
+            reply_number(t, LIMIT, limit)
             return
         if not set_info(t, c, &o.info):
             t.no_memory = True
             return
         roster_at(&t.arena, roster).revision = take_number(t)
     prolong_candidate(t, c, o.ttl_ms)
-    answer_number(t, OK, roster_at(&t.arena, roster).revision)
+    reply_number(t, OK, roster_at(&t.arena, roster).revision)
 
 
 cdef Roster *refresh(Table *t, const Text *name, const Operation *o) noexcept nogil:
-    """Prolong the registration of the operation's candidate for one name. Return its roster, or NULL if it is not registered."""
+    """Extend the candidate's registration for one name. Returns the roster, or NULL if it is not registered."""
     cdef Slot *slot = find_roster(t, name)
     cdef Roster *s = roster_at(&t.arena, slot.ref) if slot != NULL else NULL
     cdef uint32_t ref = find_candidate(t, s, &o.candidate) if s != NULL else 0
@@ -338,13 +345,13 @@ cdef Roster *refresh(Table *t, const Text *name, const Operation *o) noexcept no
 cdef void candidate_refresh(Table *t, const Operation *o) noexcept nogil:
     cdef const Roster *s = refresh(t, &o.name, o)
     if s == NULL:
-        answer(t, NOT_HELD)
+        reply(t, NOT_HELD)
     else:
-        answer_number(t, OK, s.revision)
+        reply_number(t, OK, s.revision)
 
 
 cdef void candidate_refresh_all(Table *t, const Operation *o) noexcept nogil:
-    """The answer lists the positions of the names for which the candidate is not registered."""
+    """Refresh a candidate for several names, and reply with the positions of those where it is not registered."""
     cdef uint32_t lapsed[ACQUIRE_ALL_MAX_NAMES]
     cdef uint32_t count = 0
     cdef uint32_t i
@@ -352,7 +359,7 @@ cdef void candidate_refresh_all(Table *t, const Operation *o) noexcept nogil:
         if refresh(t, &o.names.at[i], o) == NULL:
             lapsed[count] = i
             count += 1
-    if begin_answer(t, SHORT_ANSWER_BYTES_MAX + count, 2, OK):
+    if begin_reply(t, SHORT_REPLY_BYTES_MAX + count, 2, OK):
         put_list(&t.replies, count)
         for i in range(count):
             put_uint(&t.replies, lapsed[i])
@@ -362,7 +369,7 @@ cdef void candidate_unregister(Table *t, const Operation *o) noexcept nogil:
     cdef Slot *slot
     cdef uint32_t roster
     cdef uint32_t ref
-    answer(t, OK)
+    reply(t, OK)
     slot = find_roster(t, &o.name)
     if slot == NULL:
         return
@@ -373,28 +380,28 @@ cdef void candidate_unregister(Table *t, const Operation *o) noexcept nogil:
 
 
 cdef bint may_claim(Table *t, const Operation *o) noexcept nogil:
-    """Whether the claimant may have a free name. If not, replies. The first claim opens the election."""
+    """Check that a candidate may claim a free name, and reply if not. The first claim opens the election."""
     cdef Slot *slot = find_roster(t, &o.name)
     cdef Roster *s
     cdef int64_t turn
     if slot == NULL or find_candidate(t, roster_at(&t.arena, slot.ref), &o.node_id) == 0:
-        answer(t, NOT_HELD)
+        reply(t, NOT_HELD)
         return False
     s = roster_at(&t.arena, slot.ref)
     if s.open_since == NEVER:
         s.open_since = t.time_ms
     if o.revision != s.revision or o.count != count_candidates(t, s, t.time_ms):
-        answer_number(t, VERSION_DIFFERS, s.revision)
+        reply_number(t, VERSION_DIFFERS, s.revision)
         return False
     turn = s.open_since + <int64_t>(o.place * o.claim_ms)
     if turn > t.time_ms:
-        answer_number(t, NOT_YOUR_TURN, <uint64_t>(turn - t.time_ms))
+        reply_number(t, NOT_YOUR_TURN, <uint64_t>(turn - t.time_ms))
         return False
     return True
 
 
 cdef void note_start(Table *t, const Lease *l, const Text *name) noexcept nogil:
-    """A name was granted: close its election, and note the start of the candidate with this node id."""
+    """After a grant, close the name's election and record the start time of the holder's candidate."""
     cdef Slot *slot = find_roster(t, name)
     cdef Roster *s
     cdef Text node = node_of(&t.arena, l)
@@ -410,7 +417,7 @@ cdef void note_start(Table *t, const Lease *l, const Text *name) noexcept nogil:
 
 
 cdef void count_outcome(Table *t, const Lease *l, const Text *name, uint64_t outcome) noexcept nogil:
-    """Count the first release of a lease, unless its candidate registered after the grant."""
+    """Record the outcome of a released lease for its candidate, unless that registered after the grant."""
     cdef Slot *slot = find_roster(t, name)
     cdef Text node = node_of(&t.arena, l)
     cdef uint32_t ref

@@ -1,8 +1,8 @@
-# An indexed heap of references, smallest key first; of equal keys, smallest ``order_of`` first. Included by _table.pyx.
+# An indexed 4-ary min-heap of references, ordered by key and then by ``order_of``. Included by _table.pyx.
 #
-# Keys are lower bounds: an extended lease keeps its place, and its key is raised only at the top. Each record knows its position, so it can
-# leave from anywhere. Entries are in pages that never move. Four children per entry mean half the levels of a binary heap, and the keys of
-# all four fit in one cache line.
+# Keys are lower bounds. Extending a lease does not move it, and its key is only corrected when it reaches the top. Each
+# item stores its position, so it can be removed from anywhere in the heap. Entries live in pages that never move. Four
+# children per node halve the depth of a binary heap, and all four keys fit in one cache line.
 
 
 cdef enum:
@@ -40,7 +40,7 @@ cdef inline bint comes_before(const Arena *arena, const Entry *a, const Entry *b
 
 
 cdef bint heap_reserve(Heap *h, uint32_t count) noexcept nogil:
-    """Make room for ``count`` entries, so that pushing them cannot fail. False: no memory."""
+    """Reserve space for ``count`` entries, so that pushing them cannot fail. Returns False if out of memory."""
     cdef uint32_t room
     cdef void *grown
     while h.page_count < (count + PAGE_ENTRIES - 1) >> PAGE_BITS:
@@ -96,7 +96,7 @@ cdef void sift_down(Heap *h, const Arena *arena, uint32_t hole, const Entry *ent
 
 
 cdef inline void heap_push(Heap *h, const Arena *arena, int64_t key, uint32_t ref) noexcept nogil:
-    """Add an entry, after ``heap_reserve``."""
+    """Add an entry. Space must have been reserved with ``heap_reserve``."""
     cdef Entry entry
     entry.key = key
     entry.ref = ref
@@ -117,7 +117,7 @@ cdef void heap_remove(Heap *h, const Arena *arena, uint32_t position) noexcept n
 
 
 cdef inline void raise_top(Heap *h, const Arena *arena, int64_t key) noexcept nogil:
-    """Give the top entry a later place, after its key or its order has risen."""
+    """Move the top entry down after its key or its order has increased."""
     cdef Entry top = entry_at(h, 0)[0]
     top.key = key
     sift_down(h, arena, 0, &top)

@@ -1,17 +1,18 @@
-# A hash index from keys to references: open addressing, linear probing, growth in small steps. Included by _table.pyx.
+# A hash index from keys to references, with linear probing and incremental resizing. Included by _table.pyx.
 #
-# A slot has 32 bits of the key's hash, so it can move without a look at the record. While the index grows, each change moves some old slots to
-# the new ones: no single operation pays for all. They move in order, so the new memory is first touched page by page. If new keys went there
-# at once, ten thousand of them would touch as many pages, which takes the system 30 ms.
+# Each slot stores 32 bits of the key's hash, so it can be moved without reading the key. During a resize, each
+# insertion migrates a few old slots, so that no single operation pays for all of them. Slots migrate in order, which
+# touches the new memory one page at a time. Inserting new keys directly into the new array could touch ten thousand
+# fresh pages in one batch, which takes 30 ms.
 #
-# A key's place comes from the upper bits of its hash. So keys can be visited in the order of their hashes, in steps, while the index changes
-# and grows between them: a key that is there all the time is visited exactly once. The order depends on the seed.
+# A key's position comes from the upper bits of its hash, so keys can be iterated incrementally in hash order while the
+# index changes and grows. A key that exists throughout is visited exactly once. The order depends on the seed.
 
 
 cdef enum:
     SLOTS_MIN = 64
-    FULL_NUMERATOR = 13   # of 16: beyond it runs get long
-    MOVES_PER_CHANGE = 16 # old slots get at most a sixteenth more keys before all have moved
+    FULL_NUMERATOR = 13  # maximum load, in sixteenths; probe sequences get long above this
+    MOVES_PER_CHANGE = 16  # the old array gains at most 1/16 more keys before the migration ends
 
 cdef extern from *:
     """
@@ -20,7 +21,7 @@ cdef extern from *:
         unsigned __int128 product = (unsigned __int128)a * b;
         return (uint64_t)product ^ (uint64_t)(product >> 64);
     }
-    /* Without the empty instruction, GCC takes a function that only prefetches for one without effect, and drops its calls. */
+    /* Without the empty asm, GCC treats a function that only prefetches as having no effect, and drops its calls. */
     static inline void prefetch(const void *at) {
         __builtin_prefetch(at);
         __asm__ volatile("");
@@ -37,7 +38,7 @@ cdef inline uint64_t word_at(const uint8_t *at) noexcept nogil:
 
 
 cdef inline uint64_t short_word(const uint8_t *at, uint32_t size) noexcept nogil:
-    """The last 0 to 7 bytes of a key as one number. The caller mixes in the size, so different ends differ."""
+    """Pack the last 0 to 7 bytes of a key into an integer. The caller mixes in the size to avoid collisions."""
     cdef uint32_t first
     cdef uint32_t last
     if size >= 4:
@@ -50,7 +51,7 @@ cdef inline uint64_t short_word(const uint8_t *at, uint32_t size) noexcept nogil
 
 
 cdef inline uint32_t hash_text(uint64_t seed, const uint8_t *at, uint32_t size) noexcept nogil:
-    """Folded products, as in wyhash. Without the seed nobody can choose names that collide."""
+    """Hash a key with folded multiplication, as in wyhash. The secret seed prevents hash-flooding attacks."""
     cdef uint64_t state = seed ^ (<uint64_t>size * <uint64_t>0x9e3779b97f4a7c15)
     while size >= 16:
         state = fold_product(word_at(at) ^ <uint64_t>0xa0761d6478bd642f ^ seed, word_at(at + 8) ^ state)
@@ -68,21 +69,21 @@ cdef inline uint32_t hash_text(uint64_t seed, const uint8_t *at, uint32_t size) 
 
 cdef struct Slot:
     uint32_t hash
-    uint32_t ref  # 0: empty
+    uint32_t ref  # 0 if the slot is empty
 
 
 cdef struct Slots:
     Slot *at
-    uint32_t mask  # number of slots - 1; a power of two of them
+    uint32_t mask  # number of slots (a power of two) minus 1
     uint32_t used
-    uint8_t shift  # the upper bits of a hash that are left say where its run begins
+    uint8_t shift  # hash >> shift is the first slot to probe
 
 
 cdef struct Index:
     Slots now
-    Slots old        # at is NULL unless the index is growing
-    uint32_t cursor  # the next old slot to move
-    uint32_t ahead   # old slots not yet passed
+    Slots old  # old.at is NULL unless a resize is in progress
+    uint32_t cursor  # the next old slot to migrate
+    uint32_t ahead  # the number of old slots still to migrate
 
 
 ctypedef bint (*Match)(const Arena *arena, uint32_t ref, const void *key) noexcept nogil
@@ -92,7 +93,9 @@ cdef inline uint32_t home_of(const Slots *slots, uint32_t hash) noexcept nogil:
     return hash >> slots.shift
 
 
-cdef inline Slot *probe(const Slots *slots, uint32_t hash, const Arena *arena, Match match, const void *key) noexcept nogil:
+cdef inline Slot *probe(
+    const Slots *slots, uint32_t hash, const Arena *arena, Match match, const void *key
+) noexcept nogil:
     cdef uint32_t i = home_of(slots, hash)
     while slots.at[i].ref:
         if slots.at[i].hash == hash and match(arena, slots.at[i].ref, key):
@@ -102,33 +105,35 @@ cdef inline Slot *probe(const Slots *slots, uint32_t hash, const Arena *arena, M
 
 
 cdef inline Slots *slots_for(Index *x, uint32_t hash) noexcept nogil:
-    """The slots in which a key with this hash belongs: the old ones until its run has moved."""
+    """Return the slot array for this hash, which is the old one until the key's cluster has been migrated."""
     if x.old.at != NULL and ((home_of(&x.old, hash) - x.cursor) & x.old.mask) < x.ahead:
         return &x.old
     return &x.now
 
 
 cdef inline uint32_t first_unmoved(const Index *x, uint32_t i) noexcept nogil:
-    """The first old slot from this one on that may have keys; beyond the last one: there is none."""
+    """Return the first old slot at or after ``i`` that has not been migrated, or the slot count if there is none."""
     if ((i - x.cursor) & x.old.mask) < x.ahead:
         return i
     return x.cursor if x.cursor > i else x.old.mask + 1
 
 
-cdef inline Slot *index_find(const Index *x, uint32_t hash, const Arena *arena, Match match, const void *key) noexcept nogil:
-    """The key's slot, valid until the index changes; NULL: not found."""
+cdef inline Slot *index_find(
+    const Index *x, uint32_t hash, const Arena *arena, Match match, const void *key
+) noexcept nogil:
+    """Return the key's slot, or NULL if it is not found. The pointer is valid until the index changes."""
     return probe(slots_for(<Index *>x, hash), hash, arena, match, key) if x.now.at != NULL else NULL
 
 
 cdef inline void index_prefetch(const Index *x, uint32_t hash) noexcept nogil:
-    """Load a key's slot into the cache."""
+    """Prefetch a key's slot into the CPU cache."""
     cdef const Slots *slots = slots_for(<Index *>x, hash)
     if slots.at != NULL:
         prefetch(&slots.at[home_of(slots, hash)])
 
 
 cdef inline uint32_t index_guess(const Index *x, uint32_t hash) noexcept nogil:
-    """The key's probable record, judged by its hash alone; 0: no guess."""
+    """Return the key's probable reference, comparing only hashes, or 0 if no hash matches."""
     cdef const Slots *slots = slots_for(<Index *>x, hash)
     if slots.at == NULL:
         return 0
@@ -148,10 +153,10 @@ cdef inline void put_slot(Slots *slots, uint32_t hash, uint32_t ref) noexcept no
 
 
 cdef void move_slots(Index *x) noexcept nogil:
-    """Move some old slots. Runs move whole: a lookup stops at an empty slot, so a run must never be cut."""
+    """Migrate a few old slots. A cluster of occupied slots is never split, because lookups stop at an empty slot."""
     cdef uint32_t budget = MOVES_PER_CHANGE
     cdef Slot *slot
-    # The last run may have grown beyond the slot at which the move began.
+    # The last cluster may have grown past the slot where the migration started.
     while (x.ahead and budget) or x.old.at[x.cursor].ref:
         slot = &x.old.at[x.cursor]
         if slot.ref:
@@ -168,7 +173,7 @@ cdef void move_slots(Index *x) noexcept nogil:
 
 
 cdef bint make_slots(Slots *slots, uint32_t count) noexcept nogil:
-    """A power of two of empty slots. They are not touched: the system provides zeroed memory page by page. False: no memory."""
+    """Allocate ``count`` empty slots, a power of two, without touching their pages. Returns False if out of memory."""
     cdef Slot *fresh = <Slot *>calloc(count, sizeof(Slot))
     if fresh == NULL:
         return False
@@ -184,15 +189,15 @@ cdef bint make_slots(Slots *slots, uint32_t count) noexcept nogil:
 
 
 cdef bint grow_index(Index *x) noexcept nogil:
-    """Start to move to twice the slots."""
+    """Start migrating to an array with twice as many slots."""
     cdef Slots fresh
     if not make_slots(&fresh, (x.now.mask + 1) * 2 if x.now.at != NULL else SLOTS_MIN):
         return False
     x.old = x.now
     x.now = fresh
     if x.old.at != NULL:
-        # Start at an empty slot, between two runs. The run before it moves last and may grow beyond it meanwhile. So the first slots move
-        # at once: each later change moves more slots than a run can gain.
+        # Start at an empty slot between two clusters. The preceding cluster migrates last and may grow into this area,
+        # so migrate the first slots immediately. Each later insertion migrates more slots than a cluster can gain.
         x.cursor = 0
         while x.old.at[x.cursor].ref:
             x.cursor += 1
@@ -202,7 +207,7 @@ cdef bint grow_index(Index *x) noexcept nogil:
 
 
 cdef bint index_presize(Index *x, size_t keys) noexcept nogil:
-    """Whether an index that was never used could be given room for so many keys at once."""
+    """Allocate an unused index with space for this many keys. Returns False if out of memory."""
     cdef size_t count = SLOTS_MIN
     while (count >> 4) * FULL_NUMERATOR < keys:
         count *= 2
@@ -210,24 +215,24 @@ cdef bint index_presize(Index *x, size_t keys) noexcept nogil:
 
 
 cdef inline bint index_reserve(Index *x) noexcept nogil:
-    """Make room for one more key. False: no memory."""
+    """Reserve space for one more key. Returns False if out of memory."""
     if x.old.at != NULL:
         move_slots(x)
     if x.now.at != NULL and x.now.used + 1 <= ((x.now.mask + 1) >> 4) * FULL_NUMERATOR:
         return True
-    # Earlier changes have always finished the last growth before this one; the loop makes sure.
+    # The previous migration should always have finished by now, so this loop is only a safeguard.
     while x.old.at != NULL:
         move_slots(x)
     return grow_index(x)
 
 
 cdef inline void index_put(Index *x, uint32_t hash, uint32_t ref) noexcept nogil:
-    """Add a new key, after ``index_reserve``."""
+    """Add a new key. Space must have been reserved with ``index_reserve``."""
     put_slot(slots_for(x, hash), hash, ref)
 
 
 cdef inline void index_erase(Index *x, Slot *slot) noexcept nogil:
-    """Empty a slot and close the gap, so that lookups still find later keys of the run."""
+    """Empty a slot and shift later keys back into the gap, so that lookups still find them."""
     cdef Slots *slots = &x.now
     if x.old.at != NULL and x.old.at <= slot <= x.old.at + x.old.mask:
         slots = &x.old
@@ -247,7 +252,7 @@ cdef inline void index_erase(Index *x, Slot *slot) noexcept nogil:
 
 
 cdef inline Slot *index_slot(const Index *x, size_t i) noexcept nogil:
-    """The i-th of ``index_slots`` slots, old ones last; may be empty."""
+    """Return slot ``i``, which may be empty. The current array is numbered first, then the old one."""
     cdef size_t now = <size_t>x.now.mask + 1 if x.now.at != NULL else 0
     return &x.now.at[i] if i < now else &x.old.at[i - now]
 

@@ -1,17 +1,19 @@
-# Leases and sessions: how they are linked, end, and expire. Included by _table.pyx.
+# The data structures for leases and sessions, and their expiry. Included by _table.pyx.
 #
-# A lease is in the list of its session, or in the heap of deadlines if it has none. A live session is in the heap of sessions. An ended one is
-# in the heap of deadlines until all its leases have expired. A session's list is in the order of tokens: leases join at its end.
+# A lease is either in its session's list, which is ordered by token, or in the deadline heap if it has no session. A
+# live session is in the session heap. An ended session stays in the deadline heap until all of its leases have expired.
 #
-# Before a lease changes or goes, ``keep`` writes it into the snapshots that are being made.
+# A lease frees its slot at ``ends_at``, the later of its own deadline and its session's. It counts as expired from then
+# on, even if it has not been swept yet. A *dead* lease was released before its minimum lease time, and occupies its
+# slot until then.
 #
-# A lease has a ``deadline`` of its own. ``ends_at`` is the later of that and the session's deadline: then it frees its slot. Whatever ends at
-# or before the table's time is over, even if it was not swept yet.
+# ``copy_on_write`` must be called before a lease is changed or removed, so that snapshots in progress get its old
+# state.
 
 
 cdef extern from *:
     """
-    /* Marks the reference of a session where leases and sessions stand together. */
+    /* Marks a reference as a session in heaps that can hold both leases and sessions. */
     static const uint32_t SESSION_BIT = (uint32_t)1 << 31;
     """
     const uint32_t SESSION_BIT
@@ -19,28 +21,28 @@ cdef extern from *:
 
 cdef struct Lease:
     uint64_t token
-    int64_t deadline        # if dead: when it frees its slot
-    int64_t granted         # when
-    uint8_t id[ID_BYTES]    # of the acquisition
-    uint32_t terms          # reference
-    uint32_t session        # reference; 0: none
-    uint32_t before         # in its session's list; without a session: its position in the heap of deadlines
-    uint32_t after          # in its session's list
-    uint32_t sibling        # the next occupant of the same name, by slot
+    int64_t deadline  # for a dead lease, the time at which it frees its slot
+    int64_t granted  # time of the grant
+    uint8_t id[ID_BYTES]  # the acquisition id
+    uint32_t terms  # reference to its Terms
+    uint32_t session  # reference to its Session, or 0
+    uint32_t before  # previous lease in the session, or the position in the deadline heap if it has none
+    uint32_t after  # next lease in the session
+    uint32_t sibling  # next lease on the same name, in slot order
     uint16_t slot
     uint8_t flags
     uint8_t name_size       # the name follows the structure
 
 
 cdef struct Session:
-    uint64_t id         # first, as in ``sorted_blocks``
+    uint64_t id  # must be the first field, for ``sorted_blocks``
     int64_t deadline
-    uint64_t order      # among equal deadlines: its id; if ended, the smallest token of its leases
-    uint64_t revoked    # leases that an operator ended
+    uint64_t order  # tiebreaker in the heap: its id, or the smallest token of its leases once it has ended
+    uint64_t revoked  # the number of its leases that an operator revoked
     uint32_t lease_ms
     uint32_t first
     uint32_t last
-    uint32_t position   # in the heap of sessions; if ended: of deadlines
+    uint32_t position  # position in the session heap, or in the deadline heap once it has ended
     uint8_t owner_size
     uint8_t text[1]     # the id of the client that opened it
 
@@ -54,7 +56,7 @@ cdef inline Session *session_at(const Arena *a, uint32_t ref) noexcept nogil:
 
 
 cdef inline void set_position(const Arena *a, uint32_t ref, uint32_t position) noexcept nogil:
-    """Store a record's position in its heap."""
+    """Store a lease's or session's position in its heap."""
     if ref & SESSION_BIT:
         session_at(a, ref ^ SESSION_BIT).position = position
     else:
@@ -62,7 +64,7 @@ cdef inline void set_position(const Arena *a, uint32_t ref, uint32_t position) n
 
 
 cdef inline uint64_t order_of(const Arena *a, uint32_t ref) noexcept nogil:
-    """Of two records with the same key in a heap, the one with the smaller order comes first."""
+    """Return the tiebreaker for heap entries with equal keys. The smaller value comes first."""
     return session_at(a, ref ^ SESSION_BIT).order if ref & SESSION_BIT else lease_at(a, ref).token
 
 
@@ -122,7 +124,7 @@ cdef inline void hash_name(const Table *t, Text *name) noexcept nogil:
 
 
 cdef inline Slot *find_name(const Table *t, const Text *name) noexcept nogil:
-    """The slot of a name whose hash is set; NULL: it has no occupant."""
+    """Return the index slot of a name, or NULL if it has no leases. The name's hash must be set."""
     return index_find(&t.names, name.hash, &t.arena, is_named, name)
 
 
@@ -131,7 +133,7 @@ cdef inline uint32_t hash_session(const Table *t, uint64_t id) noexcept nogil:
 
 
 cdef inline uint32_t find_session(const Table *t, uint64_t id) noexcept nogil:
-    """The live session with this id; 0: there is none."""
+    """Return the live session with this id, or 0."""
     if id == 0 or t.session_count == 0:
         return 0
     cdef Slot *slot = index_find(&t.sessions, hash_session(t, id), &t.arena, is_session, &id)
@@ -150,7 +152,7 @@ cdef inline int64_t ends_at(const Table *t, const Lease *l) noexcept nogil:
 
 cdef enum:
     EVENT_BYTES_MAX = 1 + 1 + 2 + NAME_MAX_BYTES + 3 + 9 + 2 + NODE_ID_MAX_BYTES + 3
-    ALL_LOOKS = 0x7fffffff
+    UNLIMITED_STEPS = 0x7fffffff
 
 
 cdef inline void emit(Table *t, int kind, const Lease *l, int reason) noexcept nogil:
@@ -193,7 +195,7 @@ cdef inline void join_session(Table *t, uint32_t ref, uint32_t session) noexcept
 cdef inline void detach(Table *t, uint32_t ref) noexcept nogil:
     """Remove a lease from its session's list or the heap of deadlines."""
     cdef Lease *l = lease_at(&t.arena, ref)
-    keep(t, ref)
+    copy_on_write(t, ref)
     if l.session == 0:
         heap_remove(&t.deadlines, &t.arena, l.before)
         return
@@ -210,22 +212,22 @@ cdef inline void detach(Table *t, uint32_t ref) noexcept nogil:
 
 
 cdef inline void add_deadline(Table *t, uint32_t ref) noexcept nogil:
-    """Put a detached lease into the heap of deadlines, which has room for all leases."""
+    """Add a detached lease to the deadline heap, which always has space reserved for all leases."""
     cdef Lease *l = lease_at(&t.arena, ref)
     heap_push(&t.deadlines, &t.arena, l.deadline, ref)
 
 
 cdef inline void free_lease(Table *t, uint32_t ref) noexcept nogil:
     cdef Lease *l = lease_at(&t.arena, ref)
-    unlist(t, &t.listing, ref)
+    remove_from_listing(t, &t.listing, ref)
     t.lease_count -= 1
     t.text_bytes -= text_bytes_of(&t.arena, l)
-    give_terms(t, l.terms)
-    give_block(&t.arena, ref, sizeof(Lease) + l.name_size)
+    release_terms(t, l.terms)
+    free_block(&t.arena, ref, sizeof(Lease) + l.name_size)
 
 
-cdef inline void take_out(Table *t, uint32_t *link) noexcept nogil:
-    """Remove the lease behind a link of its name's chain from everything but the index of names."""
+cdef inline void unlink_lease(Table *t, uint32_t *link) noexcept nogil:
+    """Unlink and free the lease that ``link`` points to. The caller must update the name index."""
     cdef uint32_t ref = link[0]
     detach(t, ref)
     link[0] = lease_at(&t.arena, ref).sibling
@@ -233,22 +235,22 @@ cdef inline void take_out(Table *t, uint32_t *link) noexcept nogil:
 
 
 cdef inline void remove_lease(Table *t, Slot *slot, uint32_t ref) noexcept nogil:
-    """Remove a lease from everything. ``slot`` is its name's, and becomes empty with the last occupant."""
+    """Remove and free a lease. ``slot`` is the index slot of its name, which is erased with the last lease."""
     cdef uint32_t *link = &slot.ref
     while link[0] != ref:
         link = &lease_at(&t.arena, link[0]).sibling
-    take_out(t, link)
+    unlink_lease(t, link)
     if slot.ref == 0:
         index_erase(&t.names, slot)
 
 
 cdef inline void emit_end(Table *t, const Lease *l) noexcept nogil:
-    """Report that a lease has expired, or that a dead one has freed its slot."""
+    """Emit the event for a lease that expired, or for a dead lease that freed its slot."""
     emit(t, EVENT_VACATED if l.flags & FLAG_DEAD else EVENT_EXPIRED, l, 0)
 
 
 cdef inline void expire(Table *t, uint32_t ref) noexcept nogil:
-    """Remove a lease that is over and report it. Cost: linear in the occupants before it."""
+    """Remove an expired lease and emit its event. The time is linear in the number of leases on the name."""
     cdef Lease *l = lease_at(&t.arena, ref)
     cdef Text name = name_of(l)
     hash_name(t, &name)
@@ -257,19 +259,19 @@ cdef inline void expire(Table *t, uint32_t ref) noexcept nogil:
 
 
 cdef inline void free_session(Table *t, uint32_t ref) noexcept nogil:
-    give_block(&t.arena, ref, session_bytes(session_at(&t.arena, ref).owner_size))
+    free_block(&t.arena, ref, session_bytes(session_at(&t.arena, ref).owner_size))
     t.session_records -= 1
 
 
-cdef bint tighten_session_ends(Table *t, int64_t until, uint32_t looks) noexcept nogil:
-    """Whether a session is over at ``until``. Then the one that ends first is at the top of its heap.
+cdef bint tighten_session_ends(Table *t, int64_t until, uint32_t steps) noexcept nogil:
+    """Return whether any session ends at or before ``until``, and if so, bring the earliest to the top of the heap.
 
-    For ``looks`` see ``next_to_end``.
+    At most ``steps`` heap entries are examined, as in ``next_to_end``.
     """
     cdef Entry top
     cdef Session *s
-    while t.session_ends.size and looks:
-        looks -= 1
+    while t.session_ends.size and steps:
+        steps -= 1
         top = entry_at(&t.session_ends, 0)[0]
         if top.key > until:
             return False
@@ -281,11 +283,11 @@ cdef bint tighten_session_ends(Table *t, int64_t until, uint32_t looks) noexcept
 
 
 cdef void end_sessions(Table *t, int64_t until) noexcept nogil:
-    """End every session that is over at ``until``. Its record stays until its leases have expired."""
+    """End all sessions that expire at or before ``until``. Each stays allocated until its leases have expired."""
     cdef uint32_t ref
     cdef uint64_t id
     cdef Session *s
-    while tighten_session_ends(t, until, ALL_LOOKS):
+    while tighten_session_ends(t, until, UNLIMITED_STEPS):
         ref = entry_at(&t.session_ends, 0).ref ^ SESSION_BIT
         s = session_at(&t.arena, ref)
         id = s.id
@@ -299,8 +301,11 @@ cdef void end_sessions(Table *t, int64_t until) noexcept nogil:
             free_session(t, ref)
 
 
-cdef uint32_t first_of_ended(Table *t, uint32_t ref) noexcept nogil:
-    """The next lease to expire of the ended session at the top of the heap; 0: the top has changed, look again."""
+cdef uint32_t next_of_ended_session(Table *t, uint32_t ref) noexcept nogil:
+    """Return the next lease to expire from the ended session at the top of the heap.
+
+    Returns 0 if the top of the heap changed, in which case the caller must check again.
+    """
     cdef Session *s = session_at(&t.arena, ref)
     cdef uint32_t first = s.first
     cdef Lease *l
@@ -320,21 +325,22 @@ cdef uint32_t first_of_ended(Table *t, uint32_t ref) noexcept nogil:
     return first
 
 
-cdef uint32_t next_to_end(Table *t, int64_t until, uint32_t looks) noexcept nogil:
-    """The first lease by (end, token) that ends at or before ``until`` and has no live session; 0: there is none.
+cdef uint32_t next_to_end(Table *t, int64_t until, uint32_t steps) noexcept nogil:
+    """Return the first lease without a live session, by end time and token, that ends at or before ``until``.
 
-    Also 0 if ``looks`` entries of the heap were not enough. Changes of the table need ALL_LOOKS, so that they never depend on earlier reads.
+    Returns 0 if there is none, or if it was not found within ``steps`` heap entries. Code that modifies the table must
+    pass ``UNLIMITED_STEPS``, so that the result does not depend on earlier reads.
     """
     cdef Entry top
     cdef Lease *l
     cdef uint32_t ref
-    while t.deadlines.size and looks:
-        looks -= 1
+    while t.deadlines.size and steps:
+        steps -= 1
         top = entry_at(&t.deadlines, 0)[0]
         if top.key > until:
             return 0
         if top.ref & SESSION_BIT:
-            ref = first_of_ended(t, top.ref ^ SESSION_BIT)
+            ref = next_of_ended_session(t, top.ref ^ SESSION_BIT)
             if ref:
                 return ref
             continue
@@ -346,12 +352,12 @@ cdef uint32_t next_to_end(Table *t, int64_t until, uint32_t looks) noexcept nogi
 
 
 cdef void sweep(Table *t) noexcept nogil:
-    """Expire leases in the order of (end, token), up to the limit for one batch (I7)."""
+    """Expire leases in order of end time and token, up to the limit for one batch (invariant I7)."""
     cdef uint32_t left_over = t.limits.sweep_max
     cdef uint32_t ref
     end_sessions(t, t.time_ms)
     while left_over:
-        ref = next_to_end(t, t.time_ms, ALL_LOOKS)
+        ref = next_to_end(t, t.time_ms, UNLIMITED_STEPS)
         if ref == 0:
             return
         expire(t, ref)
@@ -359,5 +365,5 @@ cdef void sweep(Table *t) noexcept nogil:
 
 
 cdef inline bint reserve_places(Table *t, uint32_t more) noexcept nogil:
-    """Make room in the heap of deadlines for all leases and sessions and ``more``. False: no memory."""
+    """Reserve deadline heap entries for all leases and sessions, plus ``more``. Returns False if out of memory."""
     return heap_reserve(&t.deadlines, t.lease_count + t.session_records + more)

@@ -1,17 +1,18 @@
-# The leases in the order of name and slot, and the records in the order of their keys, for listings. Included by _table.pyx.
+# Sorted listings of leases (by name and slot) and records (by key). Included by _table.pyx.
 #
-# Keeping this order would cost each grant more than the grant itself. So it exists only on a node that is asked for listings. The first pages
-# build it in steps, grants and ends keep it right, and it goes a minute after the last page. The order of records stays: it costs only
-# when a key comes or goes. Neither is a part of the state: to drop it is always safe.
+# Keeping leases sorted would more than double the cost of a grant, so a node only does it when clients request
+# listings. The first page requests build the listing incrementally. It is then kept up to date, and dropped a minute
+# after the last request. The record listing is kept permanently, because it only needs updating when a key is added or
+# removed. Listings are not part of the replicated state, so dropping one is always safe.
 #
-# It is a sorted list of short, sorted lists of references, as in Python's sortedcontainers. No leaf is empty.
+# A listing is a sorted list of short, nonempty, sorted lists of references, as in Python's sortedcontainers.
 
 
 cdef enum:
     LEAF_REFS = 254
-    SORT_LOOKS = 250  # among millions, each takes 3 to 20 µs
+    SORT_STEPS = 250  # with millions of entries, each takes 3 to 20 µs to insert
     LISTING_KEPT_MS = 60000
-    LEAF_MEAN_MIN = 8  # leaves never merge: with fewer entries in each, the order is built again
+    LEAF_MEAN_MIN = 8  # leaves are never merged, so the listing is rebuilt if their mean size falls below this
 
 
 cdef struct Leaf:
@@ -32,14 +33,19 @@ cdef inline int64_t slot_in(const Table *t, const Listing *x, uint32_t ref) noex
     return 0 if x == &t.record_listing else lease_at(&t.arena, ref).slot
 
 
-cdef inline bint is_after(const Table *t, const Listing *x, uint32_t ref, const Text *name, int64_t slot) noexcept nogil:
+cdef inline bint is_after(
+    const Table *t, const Listing *x, uint32_t ref, const Text *name, int64_t slot
+) noexcept nogil:
     cdef Text own = text_in(t, x, ref)
     cdef int order = compare_text(&own, name)
     return order > 0 or (order == 0 and slot_in(t, x, ref) > slot)
 
 
 cdef Place place_after(const Table *t, const Listing *x, const Text *name, int64_t slot) noexcept nogil:
-    """The place right behind the last entry that is not after this name and slot, in that entry's leaf. (0, 0) if there is no such entry."""
+    """Return the position just after the last entry at or before this name and slot, or (0, 0) if there is none.
+
+    The position is in the same leaf as that entry.
+    """
     cdef Place p = Place(0, 0)
     cdef uint32_t end = x.leaf_count
     cdef uint32_t middle
@@ -68,7 +74,7 @@ cdef bint is_listed(const Table *t, const Listing *x, uint32_t ref, Place *behin
 
 
 cdef bint add_leaf(Listing *x, uint32_t at) noexcept nogil:
-    """A new leaf, with the second half of the full one before it, if there is one. False: no memory."""
+    """Insert a leaf, moving the second half of the preceding full leaf into it. Returns False if out of memory."""
     cdef void *grown = realloc(x.leaves, (x.leaf_count + 1) * sizeof(Leaf *))
     if grown == NULL:
         return False
@@ -85,8 +91,8 @@ cdef bint add_leaf(Listing *x, uint32_t at) noexcept nogil:
     return True
 
 
-cdef void enlist(Table *t, Listing *x, uint32_t ref) noexcept nogil:
-    """Put a lease or a record into its order, if that is kept and does not have it. Without memory the order is dropped."""
+cdef void add_to_listing(Table *t, Listing *x, uint32_t ref) noexcept nogil:
+    """Add a lease or record to an active listing, unless it is already there. Drops the listing if out of memory."""
     cdef Place p
     if x.until == 0 or is_listed(t, x, ref, &p):
         return
@@ -101,8 +107,8 @@ cdef void enlist(Table *t, Listing *x, uint32_t ref) noexcept nogil:
     leaf.size += 1
 
 
-cdef void unlist(Table *t, Listing *x, uint32_t ref) noexcept nogil:
-    """Call this before a lease or a record is freed."""
+cdef void remove_from_listing(Table *t, Listing *x, uint32_t ref) noexcept nogil:
+    """Remove a lease or record from a listing. Must be called before it is freed."""
     cdef Place p
     if x.until == 0 or not is_listed(t, x, ref, &p):
         return
@@ -134,20 +140,20 @@ cdef inline void drop_stale_listings(Table *t) noexcept nogil:
 
 
 cdef int sort_some(Table *t, Listing *x) except -1:
-    """Put the next SORT_LOOKS entries of their index into the order, and the other leases of the last one's name."""
+    """Add the next ``SORT_STEPS`` entries of the index to the listing, always including all leases of a name."""
     cdef bint records = x == &t.record_listing
     cdef Text name = Text(&x.last_name[0], x.last_size, x.last_hash)
-    cdef uint32_t looks = 0
+    cdef uint32_t steps = 0
     cdef uint32_t ref
-    while looks <= SORT_LOOKS and not x.whole:
+    while steps <= SORT_STEPS and not x.whole:
         ref = next_name(&t.keys, &t.arena, key_at, &name) if records else next_name(&t.names, &t.arena, name_at, &name)
         x.whole = ref == 0
         while ref:
-            enlist(t, x, ref)
+            add_to_listing(t, x, ref)
             if x.until == 0:
-                raise MemoryError("no memory to sort a listing; the table is unchanged")
+                raise MemoryError("out of memory while sorting a listing; the table is unchanged")
             ref = 0 if records else lease_at(&t.arena, ref).sibling
-            looks += 1
+            steps += 1
     memmove(x.last_name, name.at, name.size)
     x.last_size = name.size
     x.last_hash = name.hash
@@ -157,7 +163,7 @@ cdef int sort_some(Table *t, Listing *x) except -1:
 cdef tuple lease_page(Table *t, const Text *prefix, Text name, int64_t slot, int64_t limit, int64_t now):
     """See ``LeaseTable.scan``."""
     cdef Listing *x = &t.listing
-    cdef uint32_t looks = PAGE_LOOKS
+    cdef uint32_t steps = PAGE_SCAN_STEPS
     cdef uint32_t ref
     cdef const Lease *l
     cdef list rows = []
@@ -174,12 +180,12 @@ cdef tuple lease_page(Table *t, const Text *prefix, Text name, int64_t slot, int
         l = lease_at(&t.arena, ref)
         if l.name_size < prefix.size or memcmp(lease_text(l), prefix.at, prefix.size) != 0:
             break
-        if looks == 0 or (len(rows) == limit and ends_at(t, l) > now):
+        if steps == 0 or (len(rows) == limit and ends_at(t, l) > now):
             return rows, (bytes_of(&name), slot)
         if ends_at(t, l) > now:
             rows.append(row_of(t, ref, now))
         name, slot = name_of(l), l.slot
-        looks -= 1
+        steps -= 1
         p.at += 1
     return rows, None
 

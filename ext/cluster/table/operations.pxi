@@ -1,11 +1,15 @@
-# All operations on leases and sessions but grants, and operations on the group. Included by _table.pyx.
+# Lease and session operations other than grants, and operations on the whole group. Included by _table.pyx.
 #
-# RESTORE makes a saved state the start of another raft group. Since the state was saved, its names may have passed to holders that it does not
-# know and that still run. So all its leases end, and nothing is granted until the longest lease time ever used has passed.
+# RESTORE turns a saved state into the initial state of a new Raft group. After the state was saved, its names may have
+# been granted to holders that are still running. RESTORE therefore ends all leases and starts a grace period, as long
+# as the longest lease time ever used, in which nothing is granted.
 
 
 cdef Slot *find_holder(const Table *t, const Operation *o, uint32_t *holder) noexcept nogil:
-    """Find the occupant with this id and token, even a dead one (I4). Sets ``holder`` (0: none), returns the name's slot."""
+    """Set ``holder`` to the unexpired lease with this id and token (invariant I4), or to 0.
+
+    Dead leases are included. Returns the index slot of the name.
+    """
     cdef Slot *slot = find_name(t, &o.name)
     cdef uint32_t ref = slot.ref if slot != NULL else 0
     cdef const Lease *l
@@ -25,24 +29,27 @@ cdef void extend_or_check(Table *t, const Operation *o) noexcept nogil:
     cdef int64_t deadline
     find_holder(t, o, &ref)
     if ref == 0 or lease_at(&t.arena, ref).flags & FLAG_DEAD:
-        answer(t, NOT_HELD)
+        reply(t, NOT_HELD)
         return
     l = lease_at(&t.arena, ref)
     if l.flags & FLAG_REVOKED:
-        answer_number(t, REVOKED, <uint64_t>(ends_at(t, l) - t.time_ms))
+        reply_number(t, REVOKED, <uint64_t>(ends_at(t, l) - t.time_ms))
         return
     if o.code == EXTEND:
         deadline = t.time_ms + <int64_t>o.lease_ms
         if deadline > l.deadline:
-            keep(t, ref)
+            copy_on_write(t, ref)
             l.deadline = deadline
             emit(t, EVENT_EXTENDED, l, 0)
         note_lease_time(t, o.lease_ms)
-    answer_number(t, OK, <uint64_t>(ends_at(t, l) - t.time_ms))
+    reply_number(t, OK, <uint64_t>(ends_at(t, l) - t.time_ms))
 
 
 cdef void hand_over(Table *t, const Operation *o) noexcept nogil:
-    """Give a live lease to another acquisition id, with its token and outside of any session. Asked again, it changes nothing (I5)."""
+    """Transfer a live lease to a new acquisition id, keeping its token and detaching it from its session.
+
+    Retrying the operation has no further effect (invariant I5).
+    """
     cdef Slot *slot = find_name(t, &o.name)
     cdef Survey found
     cdef uint32_t ref
@@ -51,16 +58,16 @@ cdef void hand_over(Table *t, const Operation *o) noexcept nogil:
     survey(t, slot.ref if slot != NULL else 0, o.new_id.at, MAX_LEADERS_MAX, t.time_ms, &found)
     ref = found.mine
     if ref and lease_at(&t.arena, ref).token != o.token:
-        answer_number(t, INVALID, 4)
+        reply_number(t, INVALID, 4)
         return
     if ref == 0:
         find_holder(t, o, &ref)
     if ref == 0 or lease_at(&t.arena, ref).flags & FLAG_DEAD:
-        answer(t, NOT_HELD)
+        reply(t, NOT_HELD)
         return
     l = lease_at(&t.arena, ref)
     if l.flags & FLAG_REVOKED:
-        answer_number(t, REVOKED, <uint64_t>(ends_at(t, l) - t.time_ms))
+        reply_number(t, REVOKED, <uint64_t>(ends_at(t, l) - t.time_ms))
         return
     if found.mine == 0:
         end = later(ends_at(t, l), t.time_ms + <int64_t>o.lease_ms)
@@ -69,7 +76,7 @@ cdef void hand_over(Table *t, const Operation *o) noexcept nogil:
         l.deadline = end
         add_deadline(t, ref)
         note_lease_time(t, o.lease_ms)
-    answer_number(t, OK, <uint64_t>(ends_at(t, l) - t.time_ms))
+    reply_number(t, OK, <uint64_t>(ends_at(t, l) - t.time_ms))
 
 
 cdef void release(Table *t, const Operation *o) noexcept nogil:
@@ -78,9 +85,9 @@ cdef void release(Table *t, const Operation *o) noexcept nogil:
     cdef Lease *l
     cdef int64_t occupied_until
     if ref == 0:
-        answer(t, NOT_HELD)
+        reply(t, NOT_HELD)
         return
-    answer(t, OK)
+    reply(t, OK)
     l = lease_at(&t.arena, ref)
     if l.flags & FLAG_DEAD:
         return
@@ -91,7 +98,7 @@ cdef void release(Table *t, const Operation *o) noexcept nogil:
     if o.outcome == OUTCOME_NOT_STARTED or l.flags & FLAG_REVOKED or occupied_until <= t.time_ms:
         remove_lease(t, slot, ref)
         return
-    # It ends earlier now, so its key in the heap would be too high.
+    # Reinsert the lease, because it may now end earlier than its key in the heap.
     detach(t, ref)
     l.flags |= FLAG_DEAD
     l.deadline = occupied_until
@@ -105,13 +112,13 @@ cdef void abandon(Table *t, const Operation *o) noexcept nogil:
     if found.mine:
         emit(t, EVENT_ABANDONED, lease_at(&t.arena, found.mine), 0)
         remove_lease(t, slot, found.mine)
-    answer(t, OK)
+    reply(t, OK)
 
 
 cdef void mark_revoked(Table *t, uint32_t ref) noexcept nogil:
-    """It keeps its present end, whatever its session does."""
+    """Revoke a lease. It keeps its current end time and is no longer renewed with its session."""
     cdef Lease *l = lease_at(&t.arena, ref)
-    keep(t, ref)
+    copy_on_write(t, ref)
     l.flags |= FLAG_REVOKED
     if l.session:
         session_at(&t.arena, l.session).revoked += 1
@@ -122,7 +129,7 @@ cdef void mark_revoked(Table *t, uint32_t ref) noexcept nogil:
 
 
 cdef void free_by_force(Table *t, const Text *name, uint32_t ref) noexcept nogil:
-    """A holder that receives no push learns of it by its session's counter."""
+    """Remove a lease immediately. A holder that misses the notification sees its session's revoked count increase."""
     cdef const Lease *l = lease_at(&t.arena, ref)
     if l.session:
         session_at(&t.arena, l.session).revoked += 1
@@ -147,27 +154,30 @@ cdef void revoke(Table *t, const Operation *o) noexcept nogil:
                 mark_revoked(t, ref)
                 count += 1
         ref = following
-    answer_number(t, OK, count)
+    reply_number(t, OK, count)
 
 
 cdef void session_renew(Table *t, const Operation *o) noexcept nogil:
     cdef uint32_t ref = find_session(t, o.session)
     cdef Session *s
     if ref == 0:
-        answer(t, SESSION_ENDED)
+        reply(t, SESSION_ENDED)
         return
     s = session_at(&t.arena, ref)
     renew(t, s)
-    answer_numbers(t, OK, <uint64_t>(s.deadline - t.time_ms), s.revoked)
+    reply_numbers(t, OK, <uint64_t>(s.deadline - t.time_ms), s.revoked)
 
 
 cdef uint32_t add_session(Table *t, uint64_t id, int64_t deadline, uint64_t lease_ms, const Text *owner) noexcept nogil:
-    """A new live session; 0: no memory, nothing changed."""
+    """Create a live session. Returns 0 and changes nothing if out of memory."""
     cdef uint32_t ref
     cdef Session *s
-    if not index_reserve(&t.sessions) or not reserve_places(t, 1) or not heap_reserve(&t.session_ends, t.session_ends.size + 1):
+    if (
+        not index_reserve(&t.sessions) or not reserve_places(t, 1)
+        or not heap_reserve(&t.session_ends, t.session_ends.size + 1)
+    ):
         return 0
-    ref = take_block(&t.arena, session_bytes(owner.size))
+    ref = alloc_block(&t.arena, session_bytes(owner.size))
     if ref == 0:
         return 0
     s = session_at(&t.arena, ref)
@@ -189,16 +199,16 @@ cdef uint32_t add_session(Table *t, uint64_t id, int64_t deadline, uint64_t leas
 
 cdef void session_open(Table *t, const Operation *o) noexcept nogil:
     if t.session_count >= t.limits.sessions_max:
-        answer_number(t, LIMIT, LIMIT_SESSIONS_MAX)
+        reply_number(t, LIMIT, LIMIT_SESSIONS_MAX)
         return
     if t.next_token > TOKEN_MAX:
-        answer_number(t, LIMIT, LIMIT_TOKEN_MAX)
+        reply_number(t, LIMIT, LIMIT_TOKEN_MAX)
         return
     if add_session(t, t.next_token, t.time_ms + <int64_t>o.lease_ms, o.lease_ms, &o.owner) == 0:
         t.no_memory = True
         return
     note_lease_time(t, o.lease_ms)
-    answer_numbers(t, OK, t.next_token, o.lease_ms)
+    reply_numbers(t, OK, t.next_token, o.lease_ms)
     t.next_token += 1
 
 
@@ -211,22 +221,22 @@ cdef void init_cluster(Table *t, const Operation *o) noexcept nogil:
             t.next_token = floor
         if floor > t.next_event:
             t.next_event = floor
-        wait_again(t)
-    answer_cluster(t)
+        restart_grace_period(t)
+    reply_cluster(t)
 
 
 cdef void raise_level(Table *t, const Operation *o) noexcept nogil:
     if o.level > t.level:
         t.level = <uint8_t>o.level
-    answer_number(t, OK, t.level)
+    reply_number(t, OK, t.level)
 
 
-cdef inline void operate(Table *t, const Operation *o) noexcept nogil:
+cdef inline void apply_operation(Table *t, const Operation *o) noexcept nogil:
     """Apply one operation and reply."""
     cdef int bad = bad_argument(o)
     cdef int operation = o.code
     if bad:
-        answer_number(t, INVALID, bad)
+        reply_number(t, INVALID, bad)
     elif operation == ACQUIRE or operation == ELECT:
         acquire(t, o)
     elif operation == EXTEND or operation == CHECK:
@@ -264,22 +274,22 @@ cdef inline void operate(Table *t, const Operation *o) noexcept nogil:
     elif operation == CANDIDATE_UNREGISTER:
         candidate_unregister(t, o)
     elif operation == TICK:
-        answer(t, OK)
-    else:  # EPOCH is valid only alone in its batch.
-        answer_number(t, INVALID, 0)
+        reply(t, OK)
+    else:  # EPOCH is only valid as the sole operation of a batch.
+        reply_number(t, INVALID, 0)
 
 
-cdef inline void wait_for_holders(Table *t) noexcept nogil:
-    """Grant nothing while a holder that this state does not know may still run."""
+cdef inline void start_grace_period(Table *t) noexcept nogil:
+    """Start a grace period without grants, because holders that this state does not know may still be running."""
     cdef int64_t until = t.time_ms + <int64_t>t.longest_ms
     if until > t.grants_from:
         t.grants_from = until
 
 
-cdef inline void wait_again(Table *t) noexcept nogil:
-    """A restored group starts: the wait counts from now, since its nodes may have been idle until now."""
+cdef inline void restart_grace_period(Table *t) noexcept nogil:
+    """Restart the grace period when a restored group forms, because its nodes may have been idle until now."""
     if t.grants_from:
-        wait_for_holders(t)
+        start_grace_period(t)
 
 
 cdef void end_early(Table *t, uint32_t ref) noexcept nogil:
@@ -294,14 +304,14 @@ cdef void end_early(Table *t, uint32_t ref) noexcept nogil:
 
 
 cdef void end_for_restore(Table *t, const Operation *o) noexcept nogil:
-    """End every session and lease, and forget the cluster id. Never applied from a log."""
+    """End every session and lease, and clear the cluster id. This is only applied offline, never from the log."""
     cdef uint32_t ref
     end_sessions(t, INT64_MAX)
-    ref = next_to_end(t, INT64_MAX, ALL_LOOKS)
+    ref = next_to_end(t, INT64_MAX, UNLIMITED_STEPS)
     while ref:
         end_early(t, ref)
-        ref = next_to_end(t, INT64_MAX, ALL_LOOKS)
+        ref = next_to_end(t, INT64_MAX, UNLIMITED_STEPS)
     t.formed = False
     note_lease_time(t, o.longest_ms)
-    wait_for_holders(t)
-    answer_number(t, OK, <uint64_t>(t.grants_from - t.time_ms))
+    start_grace_period(t)
+    reply_number(t, OK, <uint64_t>(t.grants_from - t.time_ms))

@@ -1,11 +1,12 @@
-# Reads that change nothing. Included by _table.pyx.
+# Read-only queries. Included by _table.pyx.
 #
-# ``now`` is the later of the table's time and the stamp that a batch would get now. It decides whether a lease is live.
+# The ``now`` argument determines which leases are live. It is the later of the table's time and the timestamp that a
+# new batch would get.
 
 
 cdef enum:
-    END_LOOKS = 1000
-    PAGE_LOOKS = 10000
+    END_SCAN_STEPS = 1000
+    PAGE_SCAN_STEPS = 10000
 
 
 cdef inline int64_t later(int64_t a, int64_t b) noexcept nogil:
@@ -13,7 +14,7 @@ cdef inline int64_t later(int64_t a, int64_t b) noexcept nogil:
 
 
 cdef size_t memory_of(const Table *t) noexcept nogil:
-    """Bytes taken from the system for records, indexes, heaps and buffers."""
+    """Return the bytes allocated for leases, records, indexes, heaps and buffers."""
     return (
         sizeof(Table) + <size_t>t.arena.chunk_count * CHUNK_UNITS * UNIT_BYTES
         + (index_slots(&t.names) + index_slots(&t.sessions) + index_slots(&t.keys) + index_slots(&t.writes)
@@ -25,31 +26,31 @@ cdef size_t memory_of(const Table *t) noexcept nogil:
 
 
 cdef int64_t earliest_end(Table *t) noexcept nogil:
-    """When the next lease or session ends, or an earlier time; -1: there is none.
+    """Return a lower bound on the time at which the next lease or session ends, or -1 if there is none.
 
-    Puts exact keys at the tops of the heaps, which nobody sees, but looks at no more than END_LOOKS of each: whatever was extended has one
-    to raise.
+    This corrects the stale keys of extended leases at the top of the heaps, which has no visible effect on the state.
+    It examines at most ``END_SCAN_STEPS`` entries per heap.
     """
     cdef int64_t end = -1
-    cdef uint32_t ref = next_to_end(t, INT64_MAX, END_LOOKS)
+    cdef uint32_t ref = next_to_end(t, INT64_MAX, END_SCAN_STEPS)
     if ref:
         end = ends_at(t, lease_at(&t.arena, ref))
     elif t.deadlines.size:
         end = entry_at(&t.deadlines, 0).key
-    tighten_session_ends(t, INT64_MAX if end < 0 else end, END_LOOKS)
+    tighten_session_ends(t, INT64_MAX if end < 0 else end, END_SCAN_STEPS)
     if t.session_ends.size and (end < 0 or entry_at(&t.session_ends, 0).key < end):
         end = entry_at(&t.session_ends, 0).key
     return end
 
 
-cdef int64_t next_chance(const Table *t, const Text *name, int64_t max_leaders, int64_t now) noexcept nogil:
-    """0: the name would be granted at ``now``. Otherwise the earliest time at which that may change."""
+cdef int64_t next_grant_time(const Table *t, const Text *name, int64_t max_leaders, int64_t now) noexcept nogil:
+    """Return 0 if the name could be granted at ``now``, otherwise the earliest time at which that may change."""
     cdef Survey found
     cdef Slot *slot = find_name(t, name)
     if now < t.grants_from:
         return t.grants_from
     survey(t, slot.ref if slot != NULL else 0, NULL, <uint64_t>later(max_leaders, 1), now, &found)
-    return found.leaves_at if found.occupants >= found.places else 0
+    return found.first_end if found.occupants >= found.places else 0
 
 
 cdef inline bytes bytes_of(const Text *text):
@@ -63,8 +64,8 @@ cdef tuple row_of(const Table *t, uint32_t ref, int64_t now):
     cdef Text node = node_of(&t.arena, l)
     cdef Text metadata = metadata_of(&t.arena, l)
     return (
-        bytes_of(&name), l.slot, l.token, bytes_of(&node), ends_at(t, l) - now, now - l.granted, terms.lease_ms, terms.max_leaders,
-        session_id_of(t, l, now), l.flags, bytes_of(&metadata),
+        bytes_of(&name), l.slot, l.token, bytes_of(&node), ends_at(t, l) - now, now - l.granted,
+        terms.lease_ms, terms.max_leaders, session_id_of(t, l, now), l.flags, bytes_of(&metadata),
     )
 
 
@@ -75,7 +76,7 @@ cdef tuple fields_of(const Record *record):
 
 
 cdef tuple record_of(const Table *t, const Text *key):
-    """``(name, version, token, value)`` of a key whose hash is set; None: there is no such record."""
+    """Return a record as ``(name, version, token, value)``, or None. The key's hash must be set."""
     cdef Slot *slot = find_key(t, key)
     return None if slot == NULL else fields_of(record_at(&t.arena, slot.ref))
 
@@ -98,7 +99,7 @@ cdef inline int compare_text(const Text *a, const Text *b) noexcept nogil:
     return -1 if a.size < b.size else (1 if a.size > b.size else 0)
 
 
-# The name or key of a block. Walks through an index go by it.
+# Returns the name or key stored in a block. Used to iterate over an index.
 ctypedef Text (*TextAt)(const Arena *a, uint32_t ref) noexcept nogil
 
 
@@ -111,7 +112,7 @@ cdef Text key_at(const Arena *a, uint32_t ref) noexcept nogil:
 
 
 cdef inline int compare_names(const Arena *a, TextAt text_at, const Slot *slot, const Text *name) noexcept nogil:
-    """Compare the name in a slot with one whose hash is set, in the order of walks: by hash, then by name."""
+    """Compare a slot's name with ``name``, whose hash must be set, in iteration order: by hash, then by name."""
     cdef Text found
     if slot.hash != name.hash:
         return 1 if slot.hash > name.hash else -1
@@ -119,8 +120,13 @@ cdef inline int compare_names(const Arena *a, TextAt text_at, const Slot *slot, 
     return compare_text(&found, name)
 
 
-cdef const Slot *next_in(const Index *x, const Slots *slots, const Arena *a, TextAt text_at, const Text *after) noexcept nogil:
-    """The slot of the first name after this one; if that is empty and its hash 0, of all names. NULL: there is none. Cost: a run of slots."""
+cdef const Slot *next_in(
+    const Index *x, const Slots *slots, const Arena *a, TextAt text_at, const Text *after
+) noexcept nogil:
+    """Return the slot of the next name after ``after`` in iteration order, or NULL if there is none.
+
+    An empty name with a hash of 0 starts the iteration. A call usually scans one cluster of occupied slots.
+    """
     cdef const Slot *found = NULL
     cdef const Slot *slot
     cdef Text name
@@ -130,7 +136,7 @@ cdef const Slot *next_in(const Index *x, const Slots *slots, const Arena *a, Tex
     while True:
         slot = &slots.at[i & slots.mask]
         if slot.ref == 0:
-            # The last run may continue at the first slot.
+            # The last cluster may wrap around to the first slot.
             if found != NULL or i >= slots.mask:
                 return found
             if slots == &x.old:
@@ -138,7 +144,7 @@ cdef const Slot *next_in(const Index *x, const Slots *slots, const Arena *a, Tex
                 if i > slots.mask:
                     return NULL
                 continue
-        # A name from the end of the slots may stand at their beginning: its turn comes later.
+        # Skip names that wrapped around from the end of the array, because they come later in the order.
         elif home_of(slots, slot.hash) <= i and (after.size == 0 or compare_names(a, text_at, slot, after) > 0):
             if found != NULL:
                 name = text_at(a, found.ref)
@@ -149,7 +155,7 @@ cdef const Slot *next_in(const Index *x, const Slots *slots, const Arena *a, Tex
 
 
 cdef uint32_t next_name(const Index *x, const Arena *a, TextAt text_at, Text *name) noexcept nogil:
-    """Move on to the next name or key of an index. Returns the reference that stands there; 0: this was the last."""
+    """Advance ``name`` to the next name or key in an index, and return its reference, or 0 at the end."""
     cdef const Slot *found = next_in(x, &x.now, a, text_at, name)
     cdef const Slot *other = next_in(x, &x.old, a, text_at, name)
     cdef Text of_other
@@ -167,12 +173,12 @@ cdef uint32_t next_name(const Index *x, const Arena *a, TextAt text_at, Text *na
 
 cdef tuple client_page(const Table *t, const uint8_t *key, Text *name):
     """See ``LeaseTable.leases_of_client``."""
-    cdef uint32_t looks = PAGE_LOOKS
+    cdef uint32_t steps = PAGE_SCAN_STEPS
     cdef uint32_t ref
     cdef const Lease *l
     cdef list found = []
-    while looks:
-        looks -= 1
+    while steps:
+        steps -= 1
         ref = next_name(&t.names, &t.arena, name_at, name)
         if ref == 0:
             return found, None
@@ -185,7 +191,7 @@ cdef tuple client_page(const Table *t, const uint8_t *key, Text *name):
 
 
 cdef tuple roster_of(const Table *t, const Text *name, int64_t now):
-    """``(revision, last_token, [(node_id, info, registered, last_start, last_completion, successes, failures), …])`` at ``now``."""
+    """See ``LeaseTable.candidates``."""
     cdef Slot *slot = find_roster(t, name)
     cdef const Roster *s
     cdef const Candidate *c

@@ -1,20 +1,21 @@
-# Records, the writes that are remembered, RECORD_PUT and RECORD_DELETE. Included by _table.pyx.
+# Records, write deduplication, and the RECORD_PUT and RECORD_DELETE operations. Included by _table.pyx.
 #
-# I10: a write under a lease binds the record to that lease's name. From then on only a live token of that name writes it. A write is remembered
-# by its id, so that a repeated one is not applied again. ``forgotten`` is the version of the newest write that is no longer remembered. Versions
-# come from the token counter, so none ever comes back.
+# A write under a lease binds the record to that lease's name, and from then on it can only be written with a live token
+# for that name (invariant I10). Recent write ids are remembered, so that a retried write is not applied twice.
+# ``forgotten`` is the version of the newest write that is no longer remembered. Versions come from the token counter,
+# so they are never reused.
 
 
 cdef struct Content:
     uint32_t value_size
     uint8_t key_size
-    uint8_t name_size    # 0: bound to no name
-    uint8_t text[1]      # the key, the name, the value
+    uint8_t name_size  # 0 if the record is not bound to a lease name
+    uint8_t text[1]  # the key, the name and the value, concatenated
 
 
 cdef struct Record:
-    uint64_t version     # first, as in ``sorted_blocks``
-    uint64_t token       # of the writer's lease; 0: none
+    uint64_t version  # must be the first field, for ``sorted_blocks``
+    uint64_t token  # the token of the writer's lease, or 0
     Content *content
 
 
@@ -68,7 +69,7 @@ cdef inline Text value_of(const Content *c) noexcept nogil:
 
 
 cdef Content *new_content(const Text *key, const Text *name, const Text *value) noexcept nogil:
-    """NULL: no memory."""
+    """Allocate a record's content. Returns NULL if out of memory."""
     cdef Content *c = <Content *>malloc(content_head() + key.size + name.size + value.size)
     cdef uint8_t *text
     if c == NULL:
@@ -94,7 +95,7 @@ cdef bint is_write(const Arena *a, uint32_t ref, const void *key) noexcept nogil
 
 
 cdef inline Slot *find_key(const Table *t, const Text *key) noexcept nogil:
-    """The slot of a key whose hash is set; NULL: there is no such record."""
+    """Return the index slot of a record, or NULL. The key's hash must be set."""
     return index_find(&t.keys, key.hash, &t.arena, is_keyed, key)
 
 
@@ -103,7 +104,7 @@ cdef inline uint32_t hash_id(const Table *t, const uint8_t *id) noexcept nogil:
 
 
 cdef inline uint32_t find_write(const Table *t, const uint8_t *id) noexcept nogil:
-    """The remembered write with this id; 0: there is none."""
+    """Return the remembered write with this id, or 0."""
     cdef Slot *slot
     if t.write_count == 0:
         return 0
@@ -120,16 +121,16 @@ cdef void forget_oldest(Table *t) noexcept nogil:
     if t.oldest_write == 0:
         t.newest_write = 0
     t.write_count -= 1
-    give_block(&t.arena, ref, sizeof(Write))
+    free_block(&t.arena, ref, sizeof(Write))
 
 
 cdef bint remember(Table *t, const uint8_t *id, uint64_t version, uint64_t token) noexcept nogil:
-    """Remember the newest write, and forget the oldest if there are too many. False: no memory."""
+    """Remember a write, and forget the oldest one if the limit is exceeded. Returns False if out of memory."""
     cdef uint32_t ref
     cdef Write *w
     if not index_reserve(&t.writes):
         return False
-    ref = take_block(&t.arena, sizeof(Write))
+    ref = alloc_block(&t.arena, sizeof(Write))
     if ref == 0:
         return False
     w = write_at(&t.arena, ref)
@@ -150,12 +151,12 @@ cdef bint remember(Table *t, const uint8_t *id, uint64_t version, uint64_t token
 
 
 cdef bint add_record(Table *t, const Text *key, Content *content, uint64_t version, uint64_t token) noexcept nogil:
-    """Add a record under a new key whose hash is set. It takes over the content. False: no memory, nothing changed."""
+    """Add a record for a new key whose hash is set, taking ownership of ``content``. Returns False if out of memory."""
     cdef uint32_t ref
     cdef Record *record
     if not index_reserve(&t.keys):
         return False
-    ref = take_block(&t.arena, sizeof(Record))
+    ref = alloc_block(&t.arena, sizeof(Record))
     if ref == 0:
         return False
     record = record_at(&t.arena, ref)
@@ -163,7 +164,7 @@ cdef bint add_record(Table *t, const Text *key, Content *content, uint64_t versi
     record.token = token
     record.content = content
     index_put(&t.keys, key.hash, ref)
-    enlist(t, &t.record_listing, ref)
+    add_to_listing(t, &t.record_listing, ref)
     t.record_count += 1
     t.record_bytes += content_bytes(content)
     return True
@@ -172,10 +173,10 @@ cdef bint add_record(Table *t, const Text *key, Content *content, uint64_t versi
 cdef void remove_record(Table *t, Slot *slot) noexcept nogil:
     cdef uint32_t ref = slot.ref
     cdef Content *content = record_at(&t.arena, ref).content
-    # First, so that no lookup finds a record without its content.
+    # Erase the index entry first, so that no lookup can find a record without its content.
     index_erase(&t.keys, slot)
-    unlist(t, &t.record_listing, ref)
-    give_block(&t.arena, ref, sizeof(Record))
+    remove_from_listing(t, &t.record_listing, ref)
+    free_block(&t.arena, ref, sizeof(Record))
     t.record_count -= 1
     t.record_bytes -= content_bytes(content)
     free(content)
@@ -191,7 +192,7 @@ cdef void drop_contents(const Table *t) noexcept nogil:
 
 
 cdef bint is_live_token(const Table *t, const Text *given, uint64_t token) noexcept nogil:
-    """Whether a live lease of this name has this token. A revoked lease is live until it ends."""
+    """Return whether a live lease on this name has this token. A revoked lease counts as live until it ends."""
     cdef Text name = given[0]
     cdef Slot *slot
     cdef uint32_t ref
@@ -208,19 +209,19 @@ cdef bint is_live_token(const Table *t, const Text *given, uint64_t token) noexc
 
 
 cdef inline bint is_fenced(const Table *t, const Operation *o, const Text *bound) noexcept nogil:
-    """Whether the writer must not write a record bound to this name; empty: not bound."""
+    """Return whether fencing rejects this write to a record bound to ``bound``, which is empty if it is unbound."""
     if bound.size and not same_text(bound, &o.lease_name):
         return True
     return o.lease_name.size and not is_live_token(t, &o.lease_name, o.lease_token)
 
 
-cdef void answer_fenced(Table *t, const Text *bound) noexcept nogil:
-    if begin_answer(t, SHORT_ANSWER_BYTES_MAX + NAME_MAX_BYTES, 2, FENCED):
+cdef void reply_fenced(Table *t, const Text *bound) noexcept nogil:
+    if begin_reply(t, SHORT_REPLY_BYTES_MAX + NAME_MAX_BYTES, 2, FENCED):
         put_text(&t.replies, bound.at, bound.size)
 
 
 cdef bint may_write(Table *t, const Operation *o, const Slot *slot) noexcept nogil:
-    """Whether to apply a write to the record in ``slot`` (NULL: a new record). If not, replies."""
+    """Check whether to apply a write, and reply if not. ``slot`` is NULL if the record does not exist."""
     cdef uint32_t known = find_write(t, o.write_id.at)
     cdef Record *record = record_at(&t.arena, slot.ref) if slot != NULL else NULL
     cdef Text bound
@@ -231,23 +232,24 @@ cdef bint may_write(Table *t, const Operation *o, const Slot *slot) noexcept nog
         bound = bound_name_of(record.content)
         version = record.version
     if known:
-        answer_numbers(t, OK, write_at(&t.arena, known).version, write_at(&t.arena, known).token)
+        reply_numbers(t, OK, write_at(&t.arena, known).version, write_at(&t.arena, known).token)
         return False
-    # Repeated: if it was applied before, its version is above ``known``, and may be forgotten.
+    # This is a retry. If an earlier attempt was applied, its version is above ``o.known`` and may already have been
+    # forgotten, so the outcome cannot be determined.
     if o.has_known and o.known < t.forgotten:
-        answer(t, FORGOTTEN)
+        reply(t, FORGOTTEN)
         return False
     if is_fenced(t, o, &bound):
-        answer_fenced(t, &bound)
+        reply_fenced(t, &bound)
         return False
     if o.has_expected and o.expected != version:
-        answer_number(t, VERSION_DIFFERS, version)
+        reply_number(t, VERSION_DIFFERS, version)
         return False
     return True
 
 
-cdef int lacks_record_room(const Table *t, const Operation *o, const Record *record) noexcept nogil:
-    """The limit that the write would exceed; 0: none."""
+cdef int check_record_limits(const Table *t, const Operation *o, const Record *record) noexcept nogil:
+    """Return the code of the limit that the write would exceed, or 0."""
     cdef uint64_t size = <uint64_t>o.key.size + o.lease_name.size + o.value.size
     cdef uint64_t freed = content_bytes(record.content) if record != NULL else 0
     if t.next_token > TOKEN_MAX:
@@ -258,7 +260,7 @@ cdef int lacks_record_room(const Table *t, const Operation *o, const Record *rec
 
 
 cdef inline uint64_t take_version(Table *t, const Operation *o) noexcept nogil:
-    """Remember this write, and return its version; 0: no memory, nothing changed."""
+    """Assign the next version to a write and remember it. Returns 0 and changes nothing if out of memory."""
     cdef uint64_t version = t.next_token
     if not remember(t, o.write_id.at, version, o.lease_token):
         return 0
@@ -266,8 +268,13 @@ cdef inline uint64_t take_version(Table *t, const Operation *o) noexcept nogil:
     return version
 
 
-cdef bint set_record(Table *t, const Text *key, Slot *slot, Content *content, uint64_t version, uint64_t token) noexcept nogil:
-    """Write a record, a new one if ``slot`` is NULL. It takes over the content. False: no memory, nothing changed."""
+cdef bint set_record(
+    Table *t, const Text *key, Slot *slot, Content *content, uint64_t version, uint64_t token
+) noexcept nogil:
+    """Update a record, or create it if ``slot`` is NULL. Takes ownership of ``content``.
+
+    Returns False and changes nothing if out of memory.
+    """
     cdef Record *record
     if slot == NULL:
         return add_record(t, key, content, version, token)
@@ -291,9 +298,9 @@ cdef void record_put(Table *t, const Operation *o) noexcept nogil:
     slot = find_key(t, &key)
     if not may_write(t, o, slot):
         return
-    limit = lacks_record_room(t, o, record_at(&t.arena, slot.ref) if slot != NULL else NULL)
+    limit = check_record_limits(t, o, record_at(&t.arena, slot.ref) if slot != NULL else NULL)
     if limit:
-        answer_number(t, LIMIT, limit)
+        reply_number(t, LIMIT, limit)
         return
     content = new_content(&key, &o.lease_name, &o.value)
     version = take_version(t, o) if content != NULL else 0
@@ -302,7 +309,7 @@ cdef void record_put(Table *t, const Operation *o) noexcept nogil:
             free(content)
         t.no_memory = True
         return
-    answer_numbers(t, OK, version, o.lease_token)
+    reply_numbers(t, OK, version, o.lease_token)
 
 
 cdef void record_delete(Table *t, const Operation *o) noexcept nogil:
@@ -314,14 +321,14 @@ cdef void record_delete(Table *t, const Operation *o) noexcept nogil:
     if not may_write(t, o, slot):
         return
     if slot == NULL:
-        answer_numbers(t, OK, 0, 0)
+        reply_numbers(t, OK, 0, 0)
         return
     if t.next_token > TOKEN_MAX:
-        answer_number(t, LIMIT, LIMIT_TOKEN_MAX)
+        reply_number(t, LIMIT, LIMIT_TOKEN_MAX)
         return
     version = take_version(t, o)
     if version == 0:
         t.no_memory = True
         return
     remove_record(t, slot)
-    answer_numbers(t, OK, version, o.lease_token)
+    reply_numbers(t, OK, version, o.lease_token)

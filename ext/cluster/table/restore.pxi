@@ -1,18 +1,20 @@
-# The state out of a snapshot's bytes. Included by _table.pyx.
+# Loads the state from a snapshot. Included by _table.pyx.
 #
-# The bytes are not trusted: whatever ``write_snapshot`` cannot have written is refused. So a restored table keeps every invariant, and no sum of
-# times can overflow. The new state is built beside the old one.
+# The data is untrusted, so anything that snapshot.pxi could not have written is rejected. This guarantees that a
+# restored table satisfies every invariant and that time arithmetic cannot overflow. The new state is built separately
+# from the old one.
 #
-# The occupants of a name are sorted by merging chains. That needs no memory, so it cannot fail, and no order of the bytes makes it slow.
+# The leases on each name are sorted with a linked-list merge sort, which allocates no memory and has no slow worst
+# case.
 
 
-cdef struct Loading:
+cdef struct SnapshotLoader:
     Table *table
     Cursor cursor
     bint no_memory
     uint64_t last_session
     uint64_t last_token
-    uint64_t last_version   # of the present list
+    uint64_t last_version  # within the list that is being loaded
 
 
 cdef struct StoredLease:
@@ -22,14 +24,14 @@ cdef struct StoredLease:
     uint64_t deadline
     uint64_t session
     uint64_t flags
-    Operation terms     # as an ACQUIRE would have them
+    Operation terms  # the lease's parameters, in the form of an ACQUIRE
 
 
 cdef inline bint read_limited(Cursor *c, uint64_t *value, uint64_t largest) noexcept nogil:
     return read_uint(c, value) and value[0] <= largest
 
 
-cdef bint read_head(Loading *g) noexcept nogil:
+cdef bint read_head(SnapshotLoader *g) noexcept nogil:
     cdef Table *t = g.table
     cdef Cursor *c = &g.cursor
     cdef uint32_t elements
@@ -62,7 +64,7 @@ cdef bint read_head(Loading *g) noexcept nogil:
     return True
 
 
-cdef bint load_session(Loading *g) noexcept nogil:
+cdef bint load_session(SnapshotLoader *g) noexcept nogil:
     cdef Table *t = g.table
     cdef Cursor *c = &g.cursor
     cdef uint32_t elements
@@ -74,11 +76,13 @@ cdef bint load_session(Loading *g) noexcept nogil:
     cdef Text node_id
     if not (read_list(c, &elements) and elements == SESSION_ELEMENTS and read_uint(c, &id) and read_uint(c, &deadline)):
         return False
-    if not (read_limited(c, &lease_ms, t.longest_ms) and read_limited(c, &revoked, TOKEN_MAX) and read_text(c, &node_id)):
+    if not (
+        read_limited(c, &lease_ms, t.longest_ms) and read_limited(c, &revoked, TOKEN_MAX) and read_text(c, &node_id)
+    ):
         return False
     if id <= g.last_session or id >= t.next_token or lease_ms < LEASE_MIN_MS or node_id.size > NODE_ID_MAX_BYTES:
         return False
-    # Only live sessions are stored, and none ends later than if it was renewed now.
+    # Only live sessions are stored, and no deadline can be later than a renewal at this time would make it.
     if deadline <= <uint64_t>t.time_ms or deadline > <uint64_t>t.time_ms + lease_ms:
         return False
     ref = add_session(t, id, <int64_t>deadline, lease_ms, &node_id)
@@ -99,12 +103,13 @@ cdef bint read_stored_lease(Cursor *c, StoredLease *l) noexcept nogil:
         and read_text(c, &o.acq_id) and read_text(c, &o.name) and read_uint(c, &l.slot) and read_uint(c, &l.token)
         and read_uint(c, &l.granted) and read_uint(c, &l.deadline)
         and read_uint(c, &o.lease_ms) and read_uint(c, &o.min_ms) and read_uint(c, &o.max_leaders)
-        and read_uint(c, &l.session) and read_uint(c, &l.flags) and read_text(c, &o.node_id) and read_text(c, &o.metadata)
+        and read_uint(c, &l.session) and read_uint(c, &l.flags) and read_text(c, &o.node_id)
+        and read_text(c, &o.metadata)
     )
 
 
-cdef bint has_possible_times(const Table *t, const StoredLease *l) noexcept nogil:
-    """Whether a lease can have these times and flags at the table's time."""
+cdef bint has_valid_times(const Table *t, const StoredLease *l) noexcept nogil:
+    """Return whether a stored lease's times and flags are valid at the table's time."""
     cdef uint64_t time_ms = <uint64_t>t.time_ms
     if l.granted > time_ms or l.flags > FLAG_DEAD or l.terms.lease_ms > t.longest_ms:
         return False
@@ -116,7 +121,7 @@ cdef bint has_possible_times(const Table *t, const StoredLease *l) noexcept nogi
 
 
 cdef void join_chain(Table *t, uint32_t ref, const Text *name) noexcept nogil:
-    """Add a stored lease to its name's occupants. ``order_chains`` sorts them later."""
+    """Add a loaded lease to its name's chain. ``order_chains`` sorts the chains afterward."""
     cdef Slot *head = find_name(t, name)
     lease_at(&t.arena, ref).sibling = 0
     if head == NULL:
@@ -126,7 +131,7 @@ cdef void join_chain(Table *t, uint32_t ref, const Text *name) noexcept nogil:
     head.ref = ref
 
 
-cdef bint load_lease(Loading *g) noexcept nogil:
+cdef bint load_lease(SnapshotLoader *g) noexcept nogil:
     cdef Table *t = g.table
     cdef StoredLease stored
     cdef Operation *o = &stored.terms
@@ -137,7 +142,7 @@ cdef bint load_lease(Loading *g) noexcept nogil:
         return False
     if stored.token <= g.last_token or stored.token >= t.next_token or find_session(t, stored.token):
         return False
-    if stored.slot >= o.max_leaders or not has_possible_times(t, &stored):
+    if stored.slot >= o.max_leaders or not has_valid_times(t, &stored):
         return False
     if stored.session:
         session = find_session(t, stored.session)
@@ -166,15 +171,15 @@ cdef bint load_lease(Loading *g) noexcept nogil:
     return True
 
 
-cdef bint is_possible_write(Loading *g, uint64_t version, uint64_t token) noexcept nogil:
-    """Versions rise within a list, and a lease's token is older than its writes."""
+cdef bint is_valid_write(SnapshotLoader *g, uint64_t version, uint64_t token) noexcept nogil:
+    """Check that versions increase within a list, and that a write's token is lower than its version."""
     if version <= g.last_version or version >= g.table.next_token or token >= version:
         return False
     g.last_version = version
     return True
 
 
-cdef bint load_record(Loading *g) noexcept nogil:
+cdef bint load_record(SnapshotLoader *g) noexcept nogil:
     cdef Table *t = g.table
     cdef Cursor *c = &g.cursor
     cdef uint32_t elements
@@ -190,7 +195,7 @@ cdef bint load_record(Loading *g) noexcept nogil:
         return False
     if not is_name(&key) or (name.size and not is_name(&name)) or (token == 0) != (name.size == 0):
         return False
-    if value.size > RECORD_VALUE_MAX_BYTES or not is_possible_write(g, version, token):
+    if value.size > RECORD_VALUE_MAX_BYTES or not is_valid_write(g, version, token):
         return False
     hash_name(t, &key)
     if find_key(t, &key) != NULL:
@@ -204,7 +209,7 @@ cdef bint load_record(Loading *g) noexcept nogil:
     return True
 
 
-cdef bint load_records(Loading *g) noexcept nogil:
+cdef bint load_records(SnapshotLoader *g) noexcept nogil:
     cdef Table *t = g.table
     cdef uint32_t count
     cdef uint32_t i
@@ -219,7 +224,7 @@ cdef bint load_records(Loading *g) noexcept nogil:
     return t.record_bytes <= t.limits.records_bytes_max
 
 
-cdef bint load_writes(Loading *g) noexcept nogil:
+cdef bint load_writes(SnapshotLoader *g) noexcept nogil:
     cdef Table *t = g.table
     cdef Cursor *c = &g.cursor
     cdef uint32_t count
@@ -228,14 +233,14 @@ cdef bint load_writes(Loading *g) noexcept nogil:
     cdef Text id
     cdef uint64_t version
     cdef uint64_t token
-    # Writes are forgotten only when there are too many.
+    # Writes are only forgotten when the list is full.
     if not read_list(c, &count) or count > t.limits.writes_max or (t.forgotten and count < t.limits.writes_max):
         return False
     g.last_version = t.forgotten
     for i in range(count):
         if not (read_list(c, &elements) and elements == WRITE_ELEMENTS and read_text(c, &id) and id.size == ID_BYTES):
             return False
-        if not (read_uint(c, &version) and read_uint(c, &token) and is_possible_write(g, version, token)):
+        if not (read_uint(c, &version) and read_uint(c, &token) and is_valid_write(g, version, token)):
             return False
         if find_write(t, id.at):
             return False
@@ -245,33 +250,33 @@ cdef bint load_writes(Loading *g) noexcept nogil:
     return True
 
 
-cdef bint are_occupants(const Table *t, Slot *head) noexcept nogil:
-    """Sort a name's occupants by slot. False: two share a slot, two live ones share an id, or there are too many (I1)."""
+cdef bint sort_and_check_chain(const Table *t, Slot *head) noexcept nogil:
+    """Sort a name's leases by slot. Returns False for duplicate slots or live ids, or too many holders (I1)."""
     cdef Survey found
     head.ref = sorted_chain(&t.arena, head.ref, compare_ids)
-    if has_twin_ids(t, head.ref):
+    if has_duplicate_ids(t, head.ref):
         return False
     head.ref = sorted_chain(&t.arena, head.ref, compare_slots)
-    if has_twin_slots(t, head.ref):
+    if has_duplicate_slots(t, head.ref):
         return False
-    # No more than the smallest max_leaders among them. Ended ones do not count.
+    # The number of unexpired leases must not exceed the smallest max_leaders among them.
     survey(t, head.ref, NULL, MAX_LEADERS_MAX, t.time_ms, &found)
     return found.occupants <= found.places
 
 
 cdef bint order_chains(const Table *t) noexcept nogil:
-    """Sort and check the occupants of every name. Cost: n log n."""
+    """Sort and validate the leases of every name, in O(n log n) time."""
     cdef size_t i
     cdef Slot *head
     for i in range(index_slots(&t.names)):
         head = index_slot(&t.names, i)
-        if head.ref and lease_at(&t.arena, head.ref).sibling and not are_occupants(t, head):
+        if head.ref and lease_at(&t.arena, head.ref).sibling and not sort_and_check_chain(t, head):
             return False
     return True
 
 
-cdef bint load_snapshot(Loading *g) noexcept nogil:
-    """Fill a fresh table. False: ``no_memory`` is set, or this is not a snapshot."""
+cdef bint load_snapshot(SnapshotLoader *g) noexcept nogil:
+    """Load a snapshot into an empty table. Returns False if it is invalid, or if out of memory (see ``no_memory``)."""
     cdef Table *t = g.table
     cdef uint32_t count
     cdef uint32_t i
@@ -280,7 +285,7 @@ cdef bint load_snapshot(Loading *g) noexcept nogil:
     for i in range(count):
         if not load_session(g):
             return False
-    # No more than the remaining bytes can hold.
+    # Reject a count that the remaining bytes cannot hold, before allocating memory for it.
     if not read_list(&g.cursor, &count) or count > t.limits.leases_max or count > left(&g.cursor) // LEASE_ELEMENTS:
         return False
     g.no_memory = not index_presize(&t.names, count)
@@ -295,7 +300,7 @@ cdef bint load_snapshot(Loading *g) noexcept nogil:
 
 
 cdef enum:
-    RUNS_MAX = 32      # 1 << 32 leases: more than there are references
+    RUNS_MAX = 32  # enough for 1 << 32 leases, which exceeds the number of references
     PLACES_MAX = 2048  # twice CANDIDATES_PER_NAME_MAX, a power of two
 
 
@@ -328,7 +333,7 @@ cdef uint32_t merged(const Arena *arena, uint32_t a, uint32_t b, Compare compare
 
 
 cdef uint32_t sorted_chain(const Arena *arena, uint32_t first, Compare compare) noexcept nogil:
-    cdef uint32_t runs[RUNS_MAX]  # at i: 1 << i leases, sorted; 0: none
+    cdef uint32_t runs[RUNS_MAX]  # runs[i] is a sorted run of 1 << i leases, or 0
     cdef uint32_t run
     cdef uint32_t i
     memset(runs, 0, sizeof(runs))
@@ -348,8 +353,8 @@ cdef uint32_t sorted_chain(const Arena *arena, uint32_t first, Compare compare) 
     return run
 
 
-cdef bint has_twin_slots(const Table *t, uint32_t first) noexcept nogil:
-    """Whether a slot occurs twice in a chain sorted by slot."""
+cdef bint has_duplicate_slots(const Table *t, uint32_t first) noexcept nogil:
+    """Return whether a slot occurs twice in a chain sorted by slot."""
     cdef const Lease *l = lease_at(&t.arena, first)
     while l.sibling:
         if lease_at(&t.arena, l.sibling).slot == l.slot:
@@ -358,8 +363,8 @@ cdef bint has_twin_slots(const Table *t, uint32_t first) noexcept nogil:
     return False
 
 
-cdef bint has_twin_ids(const Table *t, uint32_t first) noexcept nogil:
-    """Whether two live leases share an id in a chain sorted by id."""
+cdef bint has_duplicate_ids(const Table *t, uint32_t first) noexcept nogil:
+    """Return whether two live leases have the same id in a chain sorted by id."""
     cdef const Lease *living = NULL
     cdef const Lease *l
     cdef uint32_t ref = first
@@ -373,8 +378,8 @@ cdef bint has_twin_ids(const Table *t, uint32_t first) noexcept nogil:
     return False
 
 
-cdef bint read_moment(Cursor *c, int64_t *at, int64_t earliest, int64_t latest) noexcept nogil:
-    """A time within limits, or nil."""
+cdef bint read_optional_time(Cursor *c, int64_t *at, int64_t earliest, int64_t latest) noexcept nogil:
+    """Read a time between ``earliest`` and ``latest``, or nil, which is stored as NEVER."""
     cdef uint64_t value
     if read_nil(c):
         at[0] = NEVER
@@ -385,8 +390,8 @@ cdef bint read_moment(Cursor *c, int64_t *at, int64_t earliest, int64_t latest) 
     return True
 
 
-cdef bint load_candidate(Loading *g, uint32_t roster, uint32_t *last) noexcept nogil:
-    """``last``: the candidate before this one, or 0. Afterwards this one."""
+cdef bint load_candidate(SnapshotLoader *g, uint32_t roster, uint32_t *last) noexcept nogil:
+    """Load a candidate. ``last`` holds the previous candidate or 0, and is updated to the new one."""
     cdef Table *t = g.table
     cdef Cursor *c = &g.cursor
     cdef Candidate read
@@ -398,18 +403,30 @@ cdef bint load_candidate(Loading *g, uint32_t roster, uint32_t *last) noexcept n
     cdef uint64_t before = candidate_at(&t.arena, last[0]).number if last[0] else 0
     cdef uint32_t elements
     cdef uint32_t ref
-    if not (read_list(c, &elements) and elements == CANDIDATE_ELEMENTS and read_text(c, &node_id) and read_uint(c, &read.number)):
+    if not (
+        read_list(c, &elements) and elements == CANDIDATE_ELEMENTS and read_text(c, &node_id)
+        and read_uint(c, &read.number)
+    ):
         return False
-    if not (read_limited(c, &deadline, <uint64_t>t.time_ms + LEASE_MAX_MS) and read_limited(c, &registered, <uint64_t>t.time_ms)):
+    if not (
+        read_limited(c, &deadline, <uint64_t>t.time_ms + LEASE_MAX_MS)
+        and read_limited(c, &registered, <uint64_t>t.time_ms)
+    ):
         return False
     read.registered = <int64_t>registered
-    if not read_moment(c, &read.last_start, read.registered, t.time_ms):
+    if not read_optional_time(c, &read.last_start, read.registered, t.time_ms):
         return False
-    if not read_moment(c, &read.last_completion, read.registered, t.time_ms):
+    if not read_optional_time(c, &read.last_completion, read.registered, t.time_ms):
         return False
-    if not (read_limited(c, &read.successes, TOKEN_MAX) and read_limited(c, &read.failures, TOKEN_MAX) and read_text(c, &info)):
+    if not (
+        read_limited(c, &read.successes, TOKEN_MAX) and read_limited(c, &read.failures, TOKEN_MAX)
+        and read_text(c, &info)
+    ):
         return False
-    if read.number <= before or read.number > roster_at(&t.arena, roster).revision or deadline < registered + LEASE_MIN_MS:
+    if (
+        read.number <= before or read.number > roster_at(&t.arena, roster).revision
+        or deadline < registered + LEASE_MIN_MS
+    ):
         return False
     if node_id.size < 1 or node_id.size > NODE_ID_MAX_BYTES or info.size > CANDIDATE_INFO_MAX_BYTES:
         return False
@@ -428,9 +445,9 @@ cdef bint load_candidate(Loading *g, uint32_t roster, uint32_t *last) noexcept n
     return True
 
 
-cdef bint has_twin_nodes(const Table *t, const Roster *s) noexcept nogil:
-    """Whether a node id occurs twice on a roster. Cost: linear."""
-    cdef uint32_t places[PLACES_MAX]    # candidates by the hash of their node ids; 0: empty
+cdef bint has_duplicate_nodes(const Table *t, const Roster *s) noexcept nogil:
+    """Return whether a node id occurs twice in a roster, in linear time."""
+    cdef uint32_t places[PLACES_MAX]  # hash table of candidates by node id; 0 is an empty slot
     cdef uint32_t mask = 1
     cdef uint32_t ref = s.first
     cdef uint32_t place
@@ -453,7 +470,7 @@ cdef bint has_twin_nodes(const Table *t, const Roster *s) noexcept nogil:
     return False
 
 
-cdef bint load_roster(Loading *g) noexcept nogil:
+cdef bint load_roster(SnapshotLoader *g) noexcept nogil:
     cdef Table *t = g.table
     cdef Cursor *c = &g.cursor
     cdef uint32_t elements
@@ -467,7 +484,10 @@ cdef bint load_roster(Loading *g) noexcept nogil:
     cdef int64_t open_since
     if not (read_list(c, &elements) and elements == ROSTER_ELEMENTS and read_text(c, &name) and is_name(&name)):
         return False
-    if not (read_uint(c, &revision) and read_limited(c, &last_token, revision) and read_moment(c, &open_since, 0, t.time_ms)):
+    if not (
+        read_uint(c, &revision) and read_limited(c, &last_token, revision)
+        and read_optional_time(c, &open_since, 0, t.time_ms)
+    ):
         return False
     if revision <= g.last_version or revision >= t.next_token:
         return False
@@ -486,10 +506,10 @@ cdef bint load_roster(Loading *g) noexcept nogil:
     for i in range(count):
         if not load_candidate(g, roster, &last):
             return False
-    return not has_twin_nodes(t, roster_at(&t.arena, roster))
+    return not has_duplicate_nodes(t, roster_at(&t.arena, roster))
 
 
-cdef bint load_rosters(Loading *g) noexcept nogil:
+cdef bint load_rosters(SnapshotLoader *g) noexcept nogil:
     cdef Table *t = g.table
     cdef uint32_t count
     cdef uint32_t i

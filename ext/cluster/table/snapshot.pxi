@@ -1,20 +1,24 @@
-# The state as canonical bytes (I6), written in steps while the table changes. Included by _table.pyx.
+# Serializes the state in canonical form (invariant I6), incrementally, while the table keeps changing. Included by
+# _table.pyx.
 #
-# A snapshot is one msgpack array, with every value in its shortest form:
+# A snapshot is one msgpack array, with every value in its shortest encoding:
 #
 #     [b"tenure table", level, epoch, time_ms, next_token, cluster_id, grants_from, longest_ms,
 #      [[session, deadline, lease_ms, revoked_count, owner], …] by id,
-#      [[acq_id, name, slot, token, granted, deadline, lease_ms, min_ms, max_leaders, session, flags, node_id, metadata], …] by token,
+#      [[acq_id, name, slot, token, granted, deadline, lease_ms, min_ms, max_leaders, session, flags, node_id,
+#        metadata], …] by token,
 #      forgotten,
 #      [[key, name, version, token, value], …] by version,
 #      [[write_id, version, token], …] by version,
 #      [[name, revision, last_token, open_since or nil,
-#        [[node_id, number, deadline, registered, last_start or nil, last_completion or nil, successes, failures, info], …] by number],
+#        [[node_id, number, deadline, registered, last_start or nil, last_completion or nil, successes, failures,
+#          info], …] by number],
 #       …] by revision,
 #      next_event]
 #
-# ``cluster_id`` is empty until INIT. Ended sessions are left out: their leases are written without a session, with the end that they have.
-# Leases that are over but not swept are included, since their expiry must still be reported.
+# ``cluster_id`` is empty before INIT. Ended sessions are omitted, and their leases are written without a session and
+# with their effective end time. Expired leases that have not been swept are included, because their expiry events must
+# still be emitted.
 
 
 cdef enum:
@@ -24,17 +28,17 @@ cdef enum:
     RECORD_ELEMENTS = 5
     WRITE_ELEMENTS = 3
     SNAPSHOT_HEAD_BYTES_MAX = 128
-    SESSION_BYTES_MAX = 1 + 4 * 9 + 2              # besides the node id
-    LEASE_BYTES_MAX = 1 + 18 + 8 * 9 + 1 + 3 * 3  # besides name, node id and metadata
-    RECORD_BYTES_MAX = 1 + 2 + 2 + 2 * 9 + 5       # besides key, name and value
+    SESSION_BYTES_MAX = 1 + 4 * 9 + 2  # excluding the owner id
+    LEASE_BYTES_MAX = 1 + 18 + 8 * 9 + 1 + 3 * 3  # excluding the name, node id and metadata
+    RECORD_BYTES_MAX = 1 + 2 + 2 + 2 * 9 + 5  # excluding the key, name and value
     WRITE_BYTES_MAX = 1 + 18 + 2 * 9
     ROSTER_ELEMENTS = 5
     CANDIDATE_ELEMENTS = 9
-    ROSTER_BYTES_MAX = 1 + 2 + 3 * 9 + 5           # besides the name
-    CANDIDATE_BYTES_MAX = 1 + 2 + 7 * 9 + 3        # besides node id and info
+    ROSTER_BYTES_MAX = 1 + 2 + 3 * 9 + 5  # excluding the name
+    CANDIDATE_BYTES_MAX = 1 + 2 + 7 * 9 + 3  # excluding the node id and info
     MAGIC_BYTES = 12
     DIGIT_BITS = 11
-    DIGITS = 5  # 55 bits: a token has 53
+    DIGITS = 5  # 5 digits of 11 bits cover a 53-bit token
 
 cdef extern from "unistd.h" nogil:
     int usleep(unsigned int us)
@@ -48,7 +52,7 @@ cdef packed struct Numbered:
 
 
 cdef void sort_by_digit(const Numbered *given, Numbered *sorted, size_t count, int shift) noexcept nogil:
-    """A stable sort by one digit."""
+    """Do one pass of the radix sort: a stable sort by the digit at ``shift``."""
     cdef size_t starts[1 << DIGIT_BITS]
     cdef size_t total = 0
     cdef size_t here
@@ -67,9 +71,9 @@ cdef void sort_by_digit(const Numbered *given, Numbered *sorted, size_t count, i
 
 
 cdef Numbered *sort_by_number(Numbered *given, size_t count) noexcept nogil:
-    """Radix sort, ascending: its time depends on the size only.
+    """Sort in ascending order with a radix sort, whose running time is linear for any input.
 
-    Takes over ``given``. NULL: no memory.
+    Takes ownership of ``given``. Returns the sorted array, or NULL if out of memory.
     """
     cdef Numbered *other = <Numbered *>malloc((count + 1) * sizeof(Numbered))
     cdef Numbered *swapped
@@ -92,7 +96,7 @@ cdef Numbered *sort_by_number(Numbered *given, size_t count) noexcept nogil:
 
 
 cdef Numbered *sorted_blocks(const Arena *arena, const Index *index, uint32_t count) noexcept nogil:
-    """All ``count`` sessions, records or rosters of an index, by the number that is the first field of each."""
+    """Return all ``count`` sessions, records or rosters in an index, sorted by their first field."""
     cdef Numbered *all = <Numbered *>malloc((<size_t>count + 1) * sizeof(Numbered))
     cdef size_t i
     cdef uint32_t ref
@@ -131,7 +135,7 @@ cdef void write_session(const Table *t, Buffer *b, uint32_t ref) noexcept nogil:
 
 
 cdef inline uint64_t session_id_of(const Table *t, const Lease *l, int64_t now) noexcept nogil:
-    """The id of a lease's session while that is live; else 0."""
+    """Return the id of a lease's session, or 0 if it has no live session."""
     cdef const Session *s
     if l.session == 0:
         return 0
@@ -140,7 +144,7 @@ cdef inline uint64_t session_id_of(const Table *t, const Lease *l, int64_t now) 
 
 
 cdef void write_lease(const Table *t, Buffer *b, uint32_t ref, int64_t now) noexcept nogil:
-    """``now``: the table's time, or an earlier one since which the lease has not changed."""
+    """Serialize a lease as of ``now``. The lease must not have changed since that time."""
     cdef const Lease *l = lease_at(&t.arena, ref)
     cdef uint64_t session = session_id_of(t, l, now)
     cdef const Terms *terms = terms_at(&t.arena, l.terms)
@@ -188,8 +192,8 @@ cdef void write_writes(const Table *t, Buffer *b) noexcept nogil:
         ref = w.newer
 
 
-cdef inline void put_moment(Buffer *b, int64_t at) noexcept nogil:
-    """A time, or nil."""
+cdef inline void put_optional_time(Buffer *b, int64_t at) noexcept nogil:
+    """Append a time, or nil for NEVER."""
     if at == NEVER:
         put_byte(b, 0xc0)
     else:
@@ -204,8 +208,8 @@ cdef void write_candidate(const Table *t, Buffer *b, const Candidate *c) noexcep
     put_uint(b, c.number)
     put_uint(b, <uint64_t>c.deadline)
     put_uint(b, <uint64_t>c.registered)
-    put_moment(b, c.last_start)
-    put_moment(b, c.last_completion)
+    put_optional_time(b, c.last_start)
+    put_optional_time(b, c.last_completion)
     put_uint(b, c.successes)
     put_uint(b, c.failures)
     put_text(b, info.at, info.size)
@@ -218,7 +222,7 @@ cdef void write_roster(const Table *t, Buffer *b, uint32_t ref) noexcept nogil:
     put_text(b, name.at, name.size)
     put_uint(b, s.revision)
     put_uint(b, s.last_token)
-    put_moment(b, s.open_since)
+    put_optional_time(b, s.open_since)
     put_list(b, s.count)
     ref = s.first
     while ref:
@@ -226,30 +230,30 @@ cdef void write_roster(const Table *t, Buffer *b, uint32_t ref) noexcept nogil:
         ref = candidate_at(&t.arena, ref).next
 
 
-cdef struct Saving:
-    # A snapshot that is being made. What is not a lease was written when it began. Leases follow in steps, as they were then: ``keep`` writes
-    # those that are about to change.
-    Saving *next
-    Saving **link         # from the table or the one before; NULL: the table is not needed any more
-    int64_t time_ms       # of the beginning, as the next two
+cdef struct SnapshotWriter:
+    # A snapshot in progress. Everything except the leases is serialized when it starts. Leases follow incrementally,
+    # and ``copy_on_write`` serializes any lease just before it changes (copy-on-write).
+    SnapshotWriter *next
+    SnapshotWriter **link  # the list pointer that points here; NULL once all leases are serialized
+    int64_t time_ms  # this and the next two fields are from when the snapshot started
     uint64_t next_token
     uint32_t lease_count
-    uint64_t reached      # the leases of names with smaller hashes are written
-    uint8_t *written      # a bit for each lease, by its reference
-    Buffer before         # the bytes before the leases
+    uint64_t reached  # leases whose name hash is below this have been serialized
+    uint8_t *written  # bitmap of serialized leases, indexed by reference
+    Buffer before  # the serialized data that precedes the leases
     Buffer after
-    Arena rows            # the leases, each after its size
-    Numbered *order       # of the rows, by token
+    Arena rows  # the serialized leases, each prefixed with its size
+    Numbered *order  # the rows, to be sorted by token
     uint32_t count
     size_t size
     bint no_memory
     uint32_t rows_read
-    const uint8_t *unread # the rest of the part that is being read
+    const uint8_t *unread  # the remainder of the part that is being read
     size_t unread_size
 
 
 cdef enum:
-    BIT_UNITS_BITS = 3     # a lease takes more than 8 units, so each has a bit of its own
+    BIT_UNITS_BITS = 3  # a lease is larger than 8 units, so ref >> 3 is unique per lease
     SLOTS_PER_STEP = 32
     LEASES_PER_SLICE = 2048
     SLOTS_AHEAD = 16
@@ -261,9 +265,10 @@ cdef uint64_t ALL_HASHES = <uint64_t>1 << 32
 
 
 cdef bint write_blocks(
-    const Table *t, Buffer *b, const Index *index, uint32_t count, void (*write)(const Table *t, Buffer *b, uint32_t ref) noexcept nogil
+    const Table *t, Buffer *b, const Index *index, uint32_t count,
+    void (*write)(const Table *t, Buffer *b, uint32_t ref) noexcept nogil
 ) noexcept nogil:
-    """All sessions, records or rosters as a list, by their numbers. False: no memory."""
+    """Serialize all sessions, records or rosters as a sorted array. Returns False if out of memory."""
     cdef Numbered *all = sorted_blocks(&t.arena, index, count)
     cdef uint32_t i
     if all == NULL:
@@ -275,9 +280,11 @@ cdef bint write_blocks(
     return True
 
 
-cdef bint write_others(const Table *t, Saving *s) noexcept nogil:
-    """Write everything but the leases. False: no memory."""
-    if not make_room(&s.before, SNAPSHOT_HEAD_BYTES_MAX + <size_t>t.session_count * (SESSION_BYTES_MAX + NODE_ID_MAX_BYTES)):
+cdef bint write_all_but_leases(const Table *t, SnapshotWriter *s) noexcept nogil:
+    """Serialize everything except the leases. Returns False if out of memory."""
+    if not make_room(
+        &s.before, SNAPSHOT_HEAD_BYTES_MAX + <size_t>t.session_count * (SESSION_BYTES_MAX + NODE_ID_MAX_BYTES)
+    ):
         return False
     if not make_room(
         &s.after, SNAPSHOT_HEAD_BYTES_MAX + <size_t>t.record_count * RECORD_BYTES_MAX + t.record_bytes
@@ -299,25 +306,28 @@ cdef bint write_others(const Table *t, Saving *s) noexcept nogil:
     return True
 
 
-cdef bint begin_saving(Table *t, Saving *s) noexcept nogil:
-    """Begin a snapshot of this moment in zeroed memory. False: no memory. ``drop_saving`` frees it in any case."""
+cdef bint begin_snapshot(Table *t, SnapshotWriter *s) noexcept nogil:
+    """Start a snapshot in the zeroed struct ``s``. Returns False if out of memory.
+
+    ``drop_snapshot`` must be called afterward, even on failure.
+    """
     s.time_ms = t.time_ms
     s.next_token = t.next_token
     s.lease_count = t.lease_count
     s.written = <uint8_t *>calloc(((<size_t>t.arena.chunk_count << CHUNK_BITS) >> (BIT_UNITS_BITS + 3)) + 1, 1)
     s.order = <Numbered *>malloc((<size_t>t.lease_count + 1) * sizeof(Numbered))
-    if s.written == NULL or s.order == NULL or not write_others(t, s):
+    if s.written == NULL or s.order == NULL or not write_all_but_leases(t, s):
         return False
-    s.next = t.savings
-    s.link = &t.savings
+    s.next = t.writers
+    s.link = &t.writers
     if s.next != NULL:
         s.next.link = &s.next
-    t.savings = s
+    t.writers = s
     return True
 
 
-cdef void end_saving(Saving *s) noexcept nogil:
-    """The table is not needed any more."""
+cdef void detach_snapshot(SnapshotWriter *s) noexcept nogil:
+    """Detach a snapshot from the table, which it no longer needs to read."""
     if s.link != NULL:
         s.link[0] = s.next
         if s.next != NULL:
@@ -325,8 +335,8 @@ cdef void end_saving(Saving *s) noexcept nogil:
         s.link = NULL
 
 
-cdef void drop_saving(Saving *s) noexcept nogil:
-    end_saving(s)
+cdef void drop_snapshot(SnapshotWriter *s) noexcept nogil:
+    detach_snapshot(s)
     free(s.written)
     free(s.order)
     drop_buffer(&s.before)
@@ -336,8 +346,8 @@ cdef void drop_saving(Saving *s) noexcept nogil:
     s.order = NULL
 
 
-cdef void write_row(const Table *t, Saving *s, uint32_t ref) noexcept nogil:
-    """Write a lease, unless it is written or was granted later."""
+cdef void write_row(const Table *t, SnapshotWriter *s, uint32_t ref) noexcept nogil:
+    """Serialize a lease, unless it was already serialized or was granted after the snapshot started."""
     cdef const Lease *l = lease_at(&t.arena, ref)
     cdef uint32_t bit = ref >> BIT_UNITS_BITS
     cdef size_t room = sizeof(uint32_t) + LEASE_BYTES_MAX + <size_t>text_bytes_of(&t.arena, l)
@@ -361,16 +371,16 @@ cdef void write_row(const Table *t, Saving *s, uint32_t ref) noexcept nogil:
     s.size += b.size - sizeof(uint32_t)
 
 
-cdef inline void keep(Table *t, uint32_t ref) noexcept nogil:
-    """Call this before a lease changes or goes."""
-    cdef Saving *s = t.savings
+cdef inline void copy_on_write(Table *t, uint32_t ref) noexcept nogil:
+    """Copy a lease into all snapshots in progress. Must be called before the lease is changed or removed."""
+    cdef SnapshotWriter *s = t.writers
     while s != NULL:
         write_row(t, s, ref)
         s = s.next
 
 
-cdef void write_names(const Table *t, Saving *s, const Slots *slots, uint64_t end) noexcept nogil:
-    """Write the leases of the names in these slots whose hashes are at least ``reached`` and below ``end``."""
+cdef void write_names(const Table *t, SnapshotWriter *s, const Slots *slots, uint64_t end) noexcept nogil:
+    """Serialize the leases in these slots whose name hash is at least ``reached`` and less than ``end``."""
     cdef uint32_t i
     cdef uint32_t least
     cdef uint32_t ref
@@ -393,8 +403,8 @@ cdef void write_names(const Table *t, Saving *s, const Slots *slots, uint64_t en
             least -= 1
 
 
-cdef void write_slice(const Table *t, Saving *s, uint32_t leases) noexcept nogil:
-    """Write about so many more leases, and forget the table after the last. Cost: some 150 ns for each."""
+cdef void write_slice(const Table *t, SnapshotWriter *s, uint32_t leases) noexcept nogil:
+    """Serialize about ``leases`` more leases, at roughly 150 ns each, and detach the snapshot after the last one."""
     cdef uint32_t until = s.count + leases
     cdef uint64_t end
     while s.link != NULL and s.count < until:
@@ -405,13 +415,13 @@ cdef void write_slice(const Table *t, Saving *s, uint32_t leases) noexcept nogil
         write_names(t, s, &t.names.old, end)
         s.reached = end
         if end == ALL_HASHES or s.no_memory:
-            end_saving(s)
+            detach_snapshot(s)
 
 
-cdef void finish_savings(Table *t) noexcept nogil:
-    """Before the table gets another content."""
-    while t.savings != NULL:
-        write_slice(t, t.savings, LEASES_MAX)
+cdef void finish_snapshots(Table *t) noexcept nogil:
+    """Finish all snapshots in progress. Must be called before the table's contents are replaced."""
+    while t.writers != NULL:
+        write_slice(t, t.writers, LEASES_MAX)
 
 
 cdef inline uint8_t *append(uint8_t *to, const void *data, size_t size) noexcept nogil:
@@ -419,8 +429,8 @@ cdef inline uint8_t *append(uint8_t *to, const void *data, size_t size) noexcept
     return to + size
 
 
-cdef void next_part(Saving *s) noexcept nogil:
-    """Go on with the next row by token, or with what follows the rows."""
+cdef void next_part(SnapshotWriter *s) noexcept nogil:
+    """Advance to the next lease in token order, or to the data that follows the leases."""
     cdef const uint8_t *row
     if s.rows_read == s.count:
         s.unread, s.unread_size = s.after.data, s.after.size
@@ -434,8 +444,8 @@ cdef void next_part(Saving *s) noexcept nogil:
     s.rows_read += 1
 
 
-cdef void read_on(Saving *s, uint8_t *to, size_t size) noexcept nogil:
-    """Copy the next bytes of the snapshot, which has so many left."""
+cdef void read_snapshot_bytes(SnapshotWriter *s, uint8_t *to, size_t size) noexcept nogil:
+    """Copy the next ``size`` bytes of the snapshot. At least that many must remain."""
     while size > s.unread_size:
         to = append(to, s.unread, s.unread_size)
         size -= s.unread_size
@@ -446,7 +456,7 @@ cdef void read_on(Saving *s, uint8_t *to, size_t size) noexcept nogil:
 
 
 cdef bytes large_bytes(size_t size):
-    """New bytes, to be filled. To free 100 MB in ordinary pages takes 12 ms, under the interpreter's lock."""
+    """Allocate uninitialized bytes, in huge pages if large. Freeing 100 MB of normal pages holds the GIL for 12 ms."""
     cdef bytes data = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>size)
     if size >= HUGE_BYTES:
         use_huge_pages(PyBytes_AS_STRING(data), size)
@@ -454,7 +464,7 @@ cdef bytes large_bytes(size_t size):
 
 
 def join_large(list parts not None):
-    """Like ``b"".join(parts)``, for results of many megabytes: neither this nor freeing them makes other threads wait."""
+    """Like ``b"".join(parts)``, for results of many megabytes. It releases the GIL while copying."""
     cdef bytes part
     cdef size_t size = 0
     cdef uint8_t *to
@@ -474,31 +484,32 @@ def join_large(list parts not None):
 @cython.final
 @cython.no_gc
 cdef class FrozenTable:
-    """The state of a ``LeaseTable`` at one moment, made by its ``freeze``. Call it once for the snapshot, on any thread."""
+    """A point-in-time view of a ``LeaseTable``, created by ``freeze``. Call it once, in any thread, to serialize it."""
 
-    cdef Saving saving
-    cdef LeaseTable table   # keeps it alive
+    cdef SnapshotWriter writer
+    cdef LeaseTable table  # keeps the table alive
     cdef Py_ssize_t size
-    cdef Py_ssize_t position  # of the next byte; -1: it cannot be read now
+    cdef Py_ssize_t position  # offset of the next byte to read, or -1 if reading is not possible now
 
     def __cinit__(self):
-        memset(&self.saving, 0, sizeof(Saving))
+        memset(&self.writer, 0, sizeof(SnapshotWriter))
         self.position = -1
 
     def __dealloc__(self):
-        drop_saving(&self.saving)
+        drop_snapshot(&self.writer)
 
     def __reduce__(self):
-        raise TypeError("a FrozenTable is not pickled or copied: call it for its bytes")
+        raise TypeError("a FrozenTable cannot be pickled or copied; call it to get the snapshot")
 
     def __call__(self):
-        """The snapshot of the moment of ``freeze``, as a ``ports.Content``. Raises MemoryError, and ValueError the second time.
+        """Serialize the frozen state, and return it as a ``ports.Content``.
 
-        It reads the table in slices, under the interpreter's lock, which the table's own thread gets in between. The rest needs no lock.
+        The table is read in slices while holding the GIL, which is released in between so that the table's own thread
+        can run. Raises MemoryError if out of memory, and ValueError if called twice.
         """
-        cdef Saving *s = &self.saving
+        cdef SnapshotWriter *s = &self.writer
         if s.order == NULL or self.size:
-            raise ValueError("a frozen table gives its snapshot only once")
+            raise ValueError("a frozen table can be serialized only once")
         while s.link != NULL:
             write_slice(&self.table.table, s, LEASES_PER_SLICE)
             if s.link != NULL:
@@ -509,9 +520,9 @@ cdef class FrozenTable:
                 s.order = sort_by_number(s.order, s.count)
                 s.no_memory = s.order == NULL
         if s.no_memory:
-            raise MemoryError("no memory for a snapshot; the table is unchanged")
+            raise MemoryError("out of memory while creating a snapshot; the table is unchanged")
         if s.count != s.lease_count:
-            raise AssertionError(f"a snapshot of {s.lease_count} leases has {s.count}")
+            raise AssertionError(f"the snapshot has {s.count} leases, expected {s.lease_count}")
         s.unread, s.unread_size = s.before.data, s.before.size
         self.size, self.position = s.before.size + s.size + s.after.size, 0
         return self
@@ -520,17 +531,20 @@ cdef class FrozenTable:
         return self.size
 
     def __getitem__(self, slice part not None):
-        """The next bytes of the snapshot. The last ones free its memory. Raises ValueError for any others."""
+        """Return the next slice of the snapshot, and free its memory after the last one.
+
+        Raises ValueError unless the slice starts where the previous one ended.
+        """
         cdef Py_ssize_t start, stop
         start, stop, step = part.indices(self.size)
         if start != self.position or stop < start or step != 1:
-            raise ValueError("a frozen table gives its snapshot only once, from the beginning to the end")
+            raise ValueError("a frozen table can be read only once, sequentially from the start")
         data = large_bytes(stop - start)
         cdef uint8_t *to = <uint8_t *>PyBytes_AS_STRING(data)
         self.position = -1
         with nogil:
-            read_on(&self.saving, to, stop - start)
+            read_snapshot_bytes(&self.writer, to, stop - start)
             if stop == self.size:
-                drop_saving(&self.saving)
+                drop_snapshot(&self.writer)
         self.position = stop
         return data

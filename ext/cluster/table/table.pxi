@@ -1,4 +1,4 @@
-# The table, and its limits. Included by _table.pyx.
+# The table's main struct and its limits. Included by _table.pyx.
 
 
 cdef enum:
@@ -17,16 +17,16 @@ cdef struct Limits:
     uint64_t candidates_bytes_max
 
 
-cdef struct Saving
+cdef struct SnapshotWriter
 cdef struct Leaf
 
 
 cdef struct Listing:
     # See listing.pxi.
-    int64_t until       # when it is dropped; 0: it is not kept
+    int64_t until  # when the listing is dropped; 0 if it is inactive
     Leaf **leaves
     uint32_t leaf_count
-    bint whole          # if not, it has been through its index as far as the last name or key
+    bint whole  # true once fully built; until then, last_name is the position reached in the index
     uint32_t last_hash
     uint32_t last_size
     uint8_t last_name[NAME_MAX_BYTES]
@@ -37,30 +37,30 @@ cdef struct Table:
     uint64_t epoch
     uint64_t next_token
     uint64_t next_event     # number of the next event
-    int64_t grants_from     # nothing is granted before this time
+    int64_t grants_from  # no leases are granted before this time
     uint32_t longest_ms     # the longest lease time ever used
     uint8_t level
     bint formed             # whether cluster_id is set
     uint8_t cluster_id[ID_BYTES]
-    uint32_t lease_count    # live, dead, and expired but not swept
-    uint64_t text_bytes     # of their names, node ids and metadata
+    uint32_t lease_count  # includes dead leases, and expired ones that have not been swept
+    uint64_t text_bytes  # total size of the leases' names, node ids and metadata
     uint32_t session_count  # live sessions
-    uint32_t session_records # these, and ended ones that still have leases
+    uint32_t session_records  # live sessions, plus ended ones that still have leases
     uint32_t record_count
-    uint64_t record_bytes   # of keys, bound names and values
+    uint64_t record_bytes  # total size of the keys, bound names and values
     uint32_t write_count    # remembered writes
     uint32_t oldest_write
     uint32_t newest_write
     uint64_t forgotten      # version of the newest write that is no longer remembered
     uint32_t roster_count
     uint32_t candidate_count
-    uint64_t candidate_bytes  # of their names, node ids and infos
+    uint64_t candidate_bytes  # total size of the names, node ids and info values
     int64_t candidates_end    # no candidate expires before this time
     uint64_t seed
     Limits limits
     Arena arena
     uint32_t cached_terms[TERMS_CACHED]
-    Index names             # name -> its occupant with the smallest slot
+    Index names  # name -> its lease with the lowest slot
     Index sessions          # id of a live session -> the session
     Index keys              # key -> its record
     Index writes            # id of a remembered write -> the write
@@ -71,8 +71,8 @@ cdef struct Table:
     Listing record_listing
     Buffer replies
     Buffer events
-    Saving *savings         # snapshots that are being made
-    bint no_memory          # this batch is incomplete: ``apply`` raises
+    SnapshotWriter *writers  # linked list of snapshots in progress
+    bint no_memory  # memory ran out during this batch, so ``apply`` raises MemoryError
 
 
 cdef void init_table(Table *t, uint64_t seed, const Limits *limits) noexcept nogil:
