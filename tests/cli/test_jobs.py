@@ -1,4 +1,4 @@
-"""``tenure jobs`` shows and steers the work of other processes."""
+"""Tests for ``tenure jobs``, which inspects and controls the jobs of other processes."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Command = Callable[..., Any]
 
 @pytest.fixture
 def jobs(tenure_group: NodeGroup, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Command:
-    """Runs the command in this process, and returns what it has printed."""
+    """Return a function that runs a ``tenure jobs`` command in this process and returns its output."""
     monkeypatch.setattr(main, "configure_logging", lambda *args: None)
 
     def command(line: str, status: int = 0, connect: str = tenure_group.endpoints) -> Any:
@@ -61,7 +61,7 @@ def test_schedule_is_paused_run_and_resumed(tenure_coordinator: tenure.Coordinat
     assert "cli-report" not in tenure_coordinator.jobs.names()
 
 
-def test_person_finds_and_answers_what_a_job_has_left(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
+def test_operator_lists_and_resolves_in_doubt_runs(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
     results: list[object] = []
     job = tenure.job(tenure_coordinator, "cli-bill", each=pages([1, 2, 3]), max_attempts=1)(
         lambda run, item: run.step("mail", lambda key: 1 / 0)
@@ -79,7 +79,7 @@ def test_person_finds_and_answers_what_a_job_has_left(tenure_coordinator: tenure
     jobs('resolve cli-bill night:1 --done --result "sent"')
     assert tenure_coordinator.node_id in jobs("resolve cli-bill night:2 --not-done")
     assert jobs("cancel cli-bill night:3 --json") == {"cancelled": ["night:3"], "errors": {}}
-    assert "The run is cancelled, so it will not call again" in jobs("show cli-bill night:3")
+    assert "The run is cancelled, so the call will not be repeated" in jobs("show cli-bill night:3")
     with tenure.job(tenure_coordinator, "cli-bill", each=pages([1, 2, 3]))(
         lambda run, item: results.append(run.step("mail", lambda key: "again"))
     ):
@@ -88,25 +88,27 @@ def test_person_finds_and_answers_what_a_job_has_left(tenure_coordinator: tenure
     jobs("list cli-bill")
 
 
-def test_run_that_a_rollback_has_left_needs_a_person(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
+def test_run_from_newer_version_needs_operator_after_rollback(
+    tenure_coordinator: tenure.Coordinator, jobs: Command
+) -> None:
     tenure.job(tenure_coordinator, "cli-rollback", version=2)(print).submit("a")
     with tenure.job(tenure_coordinator, "cli-rollback")(lambda run: None):
-        eventually(lambda: "it needs 2" in jobs("list cli-rollback", 1), 20)
+        eventually(lambda: "version 2 is required" in jobs("list cli-rollback", 1), 20)
         assert jobs("retry cli-rollback a --version 1 --json") == {"retried": ["a"], "errors": {}}
         eventually(lambda: tenure_coordinator.jobs.run("cli-rollback", "a").state == "done", 20)
         jobs("list cli-rollback")
     assert jobs("pause cli-rollback --below 2").startswith("cli-rollback is paused below version 2\n")
 
 
-def test_all_failed_runs_are_retried_at_once(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
+def test_retry_failed_retries_all_failed_runs(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
     job = tenure.job(tenure_coordinator, "cli-failed", each=pages([1, 2]), max_attempts=1)(lambda run, item: 1 / 0)
     job.run("night")
-    assert "either their ids, --failed" in jobs("retry cli-failed", 2)
+    assert "either run ids or --failed" in jobs("retry cli-failed", 2)
     assert jobs("retry cli-failed --failed") == "night:1 will be retried\nnight:2 will be retried\n"
     assert [run.state for run in tenure_coordinator.jobs.runs("cli-failed")] == ["ready", "ready"]
 
 
-def test_failed_run_whose_call_has_an_unknown_outcome_is_resolved(
+def test_failed_run_with_unknown_step_outcome_can_be_resolved(
     tenure_coordinator: tenure.Coordinator, jobs: Command
 ) -> None:
     job = tenure.job(tenure_coordinator, "cli-unknown", max_attempts=1)(
@@ -116,7 +118,7 @@ def test_failed_run_whose_call_has_an_unknown_outcome_is_resolved(
     run = jobs("show cli-unknown a --json")
     assert (run["attempts"], run["doubt"]["step"]) == (1, "charge")
     assert run["doubt"]["key"] in jobs("show cli-unknown a")
-    assert jobs("resolve cli-unknown a --done") == "a: step charge is done\n"
+    assert jobs("resolve cli-unknown a --done") == "a: step charge is marked as done\n"
     assert job.run("a").state == "done"
 
 
@@ -132,7 +134,7 @@ def test_possible_duplicates_are_listed_until_dismissed(tenure_coordinator: tenu
     jobs("list cli-duplicate")
 
 
-def test_run_in_a_declared_copy_waits_until_it_is_cleared(tmp_path: Path, jobs: Command) -> None:
+def test_run_in_restored_copy_is_suspect_until_cleared(tmp_path: Path, jobs: Command) -> None:
     url = f"sqlite:///{tmp_path}/copy.db"
     assert "must include a time zone" in jobs("declare-restore --since 2026-01-01T02:00", 2, url)
     assert "ISO 8601" in jobs("declare-restore --since yesterday", 2, url)
@@ -161,18 +163,18 @@ def test_run_refuses_to_repeat_the_items_of_a_half_finished_loop(tmp_path: Path,
         assert coordinator.jobs.state("billing").requested
 
 
-def test_all_doubts_about_one_step_are_resolved(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
+def test_resolve_all_applies_only_to_given_step(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
     job = tenure.job(tenure_coordinator, "cli-doubts", max_attempts=1)(
         lambda run, step: run.step(step, lambda key: 1 / 0)
     )
     assert {job.run(id, step).state for id, step in (("a", "mail"), ("b", "charge"), ("c", "mail"))} == {"in_doubt"}
-    assert "either their ids, --all" in jobs("resolve cli-doubts --done", 2)
+    assert "either run ids or --all" in jobs("resolve cli-doubts --done", 2)
     assert "not in doubt about step 'mail'" in jobs("resolve cli-doubts b --step mail --done", 2)
     assert jobs("resolve cli-doubts --all --step mail --done --json") == {"resolved": ["a", "c"], "errors": {}}
     assert [job.run(id, "unused").state for id in "abc"] == ["done", "in_doubt", "done"]
 
 
-def test_command_continues_after_a_run_that_refuses_it(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
+def test_cancel_continues_after_error_for_one_run(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
     job = tenure.job(tenure_coordinator, "cli-partly")(lambda run: None)
     job.run("a")
     job.submit("b")
@@ -189,7 +191,7 @@ def test_run_is_submitted_for_later_and_started_early(tenure_coordinator: tenure
     got: list[object] = []
     job = tenure.job(tenure_coordinator, "cli-later")(lambda run, *args: got.append(args))
     job.run("first")
-    assert "is not JSON" in jobs("submit cli-later a ada", 2)
+    assert "is not valid JSON" in jobs("submit cli-later a ada", 2)
     assert "must be a duration" in jobs("submit cli-later a --delay soon", 2)
     assert "a was submitted; it is scheduled for 20" in jobs('submit cli-later a 17 "ada" --delay 3d')
     assert jobs("submit cli-later a --json")["submitted"] is False

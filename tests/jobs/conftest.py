@@ -12,7 +12,7 @@ from tests.contract.support_backend import plain
 
 @pytest.fixture(params=["local", "plain", "memory", pytest.param("sqlite", marks=pytest.mark.long)])
 def coordinator(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tenure.Coordinator]:
-    """The Raft client, a backend without any optional feature, and two stores."""
+    """Provide each kind of backend: the Raft client, a minimal backend without optional features, and two stores."""
     targets = {"local": "local", "memory": f"memory://{uuid4().hex}", "sqlite": f"sqlite:///{tmp_path}/leases.db"}
     with plain() if request.param == "plain" else tenure.connect(targets[request.param]) as opened:
         yield opened

@@ -1,4 +1,7 @@
-"""``program_billing ENDPOINTS DIRECTORY``: bills the tenants that are files in ``tenants/``, until TERM. Effects are lines in files."""
+"""A worker program that bills each tenant listed in ``DIRECTORY/tenants/`` until it receives SIGTERM.
+
+Usage: ``program_billing ENDPOINTS DIRECTORY``. Each side effect appends a line to a file.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ directory = Path(sys.argv[2])
 
 
 def tenants(run: Run, after: str | None) -> list[str]:
-    """The loop waits for more tenants until it has passed ``zz``, the last one."""
+    """Return the next page of tenants, waiting for more to appear until the final tenant ``zz`` has been processed."""
     while not (
         page := sorted(path.name for path in (directory / "tenants").glob(f"{run.id}-*") if path.name > (after or ""))[
             :5

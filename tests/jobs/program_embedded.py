@@ -1,4 +1,7 @@
-"""``program_embedded ADDRESS PEERS DIRECTORY``: a worker that is also a Raft node. Its step runs until the file ``finish`` exists."""
+"""A worker program that is also a Raft node. Its step blocks until the file ``DIRECTORY/finish`` exists.
+
+Usage: ``program_embedded ADDRESS PEERS DIRECTORY``.
+"""
 
 from __future__ import annotations
 

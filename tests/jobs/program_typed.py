@@ -1,6 +1,6 @@
-"""Input for type checkers, which is never run. Each line with ``type: ignore`` must be an error, and no other line may be one.
+"""Sample code for type checkers, which is never executed. Exactly the lines with ``type: ignore`` must be errors.
 
-The project's mypy run checks that, because it reports unused comments. ``test_job_typing.py`` does the same with pyright.
+mypy verifies this because it reports unused ignore comments. ``test_job_typing.py`` does the same with pyright.
 """
 
 # mypy: allow-untyped-defs

@@ -1,4 +1,4 @@
-"""Three processes of ``program_embedded``, which form a Raft group."""
+"""Starts and stops three ``program_embedded`` processes, which form a Raft group."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ class Group:
         return "".join(path.read_text() for path in self.directory.glob("*.log"))
 
     def stop_during_step(self, busy: int, gap_s: float) -> list[int]:
-        """Send TERM to all, ``gap_s`` apart and to the busy process last. End its step ``STEP_S`` later. Return the exit statuses."""
+        """Send SIGTERM to all processes, ``gap_s`` apart and to the busy one last, and return their exit statuses.
+
+        The busy process's step is allowed to finish ``STEP_S`` seconds later.
+        """
         for process in sorted(self.processes, key=lambda process: process.pid == busy):
             process.terminate()
             time.sleep(gap_s)

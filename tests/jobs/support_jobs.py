@@ -1,4 +1,4 @@
-"""Helpers for the tests of jobs."""
+"""Helpers for the job tests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tenure.jobs import Doubt, Job, RunState
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.records import StoredRun
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.storage.access import Access
+from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.sweep import sweep
 from tenure.testing import FakeCoordinator
 
@@ -33,7 +33,7 @@ def kill(*_: object) -> Any:
 
 
 class Service:
-    """Counts its effects. If it knows keys, it has one effect for each key."""
+    """A fake external service that counts its side effects. With ``knows_keys``, it deduplicates by idempotency key."""
 
     def __init__(self, *, knows_keys: bool = False) -> None:
         self.effects: Counter[object] = Counter()
@@ -48,7 +48,7 @@ class Service:
 
 
 class Charges(Service):
-    """A step's ``do`` that charges one customer."""
+    """A step function that charges one customer."""
 
     def __call__(self, key: str) -> str:
         return self.charge("ada", key)
@@ -58,13 +58,16 @@ class Charges(Service):
 
 
 def crash(job: Job, id: str = "a") -> None:
-    """Make an attempt that must end with ``kill``."""
+    """Make one attempt, and assert that it is interrupted by ``kill``."""
     with pytest.raises(Killed):
         job.run(id)
 
 
 def frozen(fake: FakeCoordinator, meanwhile: Callable[[], object], then: Callable[[str], Any]) -> Callable[[str], Any]:
-    """A call in ``job.run("a")`` that freezes after the last check of the lease, and loses it, while ``meanwhile`` happens."""
+    """Return a step function that simulates a worker freezing inside ``job.run("a")``, after its last lease check.
+
+    The worker loses its lease, ``meanwhile`` is called, and then ``then`` makes the actual call.
+    """
 
     def do(key: str) -> Any:
         assert fake.lose("job/job/a") == 1
@@ -96,35 +99,35 @@ def states(coordinator: tenure.Coordinator, name: str = "job") -> dict[str, str]
 def stepping(
     coordinator: tenure.Coordinator, do: Callable[[str], Any], step: str = "charge", version: int = 1, **terms: Any
 ) -> Job:
-    """One process's copy of a job with one step."""
+    """Define a job with a single step. Each call simulates a separate process's copy of the job."""
     return tenure.job(coordinator, "job", version=version, **QUICK)(lambda run: run.step(step, do, **terms))
 
 
 def before_write(
     monkeypatch: pytest.MonkeyPatch, when: Callable[[str, bytes], bool], act: Callable[[], object], times: int = 1
 ) -> None:
-    """Call ``act`` before the next writes for which ``when(key, value)`` is true. The value of a deletion is empty."""
-    real, left = Access._write, [times]
+    """Call ``act`` before the next ``times`` writes that match ``when(key, value)``. Deletions have an empty value."""
+    real, left = BackendAccess._write, [times]
 
-    async def interrupted(self: Access, write: Write) -> Any:
+    async def interrupted(self: BackendAccess, write: Write) -> Any:
         if left[0] and when(write.key.decode(), write.value or b""):
             left[0] -= 1
             act()
         return await real(self, write)
 
-    monkeypatch.setattr(Access, "_write", interrupted)
+    monkeypatch.setattr(BackendAccess, "_write", interrupted)
 
 
 def record_writes(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Returns a list to which the key of every further write or deletion is appended."""
+    """Return a list that collects the key of every subsequent write or deletion."""
     keys: list[str] = []
-    real = Access._write
+    real = BackendAccess._write
 
-    async def recorded(self: Access, write: Write) -> Any:
+    async def recorded(self: BackendAccess, write: Write) -> Any:
         keys.append(write.key.decode())
         return await real(self, write)
 
-    monkeypatch.setattr(Access, "_write", recorded)
+    monkeypatch.setattr(BackendAccess, "_write", recorded)
     return keys
 
 
@@ -133,12 +136,12 @@ def stored_keys(coordinator: tenure.Coordinator, *prefixes: str) -> list[str]:
 
 
 def entries(coordinator: tenure.Coordinator) -> list[str]:
-    """The keys of all queue entries, including those of runs that are due later or parked."""
+    """Return the keys of all queue entries, including those of delayed runs and runs waiting for an operator."""
     return stored_keys(coordinator, "job/queue/", "job/later/", "job/parked/")
 
 
 def stored(coordinator: tenure.Coordinator, id: str = "a") -> StoredRun:
-    """The record of a run, with everything that ``RunState`` does not show."""
+    """Return a run's stored record, which includes the fields that ``RunState`` does not expose."""
     run = without_loop(JobStorage(coordinator).peek("job", id))
     assert run is not None
     return run

@@ -1,4 +1,4 @@
-"""An application with every kind of job, for the tests in which a server crashes or is restored."""
+"""A sample application with every kind of job, for tests in which a server crashes or is restored."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ITEMS = (1, 2)
 
 
 def until(condition: Callable[[], object], what: str) -> None:
-    """Wait for a condition. While the server is down, or its grace period lasts, the condition does not hold."""
+    """Wait for a condition, treating errors during an outage or grace period as the condition being false."""
 
     def holds() -> object:
         with contextlib.suppress(tenure.Unavailable, tenure.Indeterminate):
@@ -37,15 +37,15 @@ def until(condition: Callable[[], object], what: str) -> None:
 
 
 class Shop:
-    """The jobs, and the services that count their calls. It outlives any coordinator.
+    """The sample application's jobs and the fake services that count their calls. It outlives any coordinator.
 
     Args:
-        no_key: the ``key_ttl`` of the steps whose service knows no keys. A store that may lose writes refuses 0, so tests pass a
-            lifetime that expires immediately, which has the same effect after a loss.
+        no_key: the ``key_ttl`` for steps whose service does not support idempotency keys. A store that may lose writes
+            rejects 0, so those tests pass a tiny value, which has the same effect after a loss.
 
     Attributes:
-        calls: by job, run and step or item.
-        times: what the schedule has run for.
+        calls: the number of calls by job, run id and step or item.
+        times: the scheduled times for which the schedule has run.
     """
 
     coordinator: tenure.Coordinator
@@ -80,7 +80,7 @@ class Shop:
 
     @contextlib.contextmanager
     def working(self, target: Any) -> Iterator[None]:
-        """One worker process."""
+        """Run one worker with all the jobs during the block."""
         timing: dict[str, Any] = {"every": EVERY_S, "catch_up": "all"}
         options: dict[str, dict[str, Any]] = {name: {} for name in PLAIN} | {"accepting": {"accept_lost_writes": True}}
         options |= {name: {"each": pages(ITEMS)} for name in LOOPS} | dict.fromkeys(SCHEDULED, timing)
@@ -94,7 +94,7 @@ class Shop:
             until(lambda: len(self.coordinator.jobs.names()) == len(options) + 1, "the jobs are registered")
             yield
 
-    # Making work.
+    # Creating work.
 
     def submit(self, id: str, names: tuple[str, ...] = PLAIN + LOOPS) -> None:
         self._submitted.append(id)
@@ -102,7 +102,7 @@ class Shop:
             until(lambda name=name: self._jobs[name].submit(id) or True, "the run is submitted")  # type: ignore[misc]  # a lambda's default
 
     def open_runs(self) -> None:
-        """Leave runs open: ``half`` after its first step, and ``new`` before it. They wait until ``resume``."""
+        """Leave two runs unfinished until ``resume``: ``half`` after its first step, and ``new`` before it."""
         self._halfway = True
         self.submit("half", PLAIN)
         until(lambda: all(self.calls[name, "half", "first"] for name in PLAIN), "the first steps are done")
@@ -123,7 +123,7 @@ class Shop:
         until(lambda: not self.runs(), "all runs have finished")
 
     def await_next_time(self) -> None:
-        """Wait until the schedule and the scheduled jobs have run for a time that is still ahead now."""
+        """Wait until the schedule and the scheduled jobs have run for a scheduled time later than now."""
         now = time.time()
 
         def newest(name: str) -> float:
@@ -133,18 +133,19 @@ class Shop:
         until(lambda: self.times and self.times[-1].timestamp() > now, "the schedule runs")
         until(lambda: all(newest(name) > now for name in SCHEDULED), "the scheduled jobs run")
 
-    # Looking.
+    # Inspecting the results.
 
     def runs(self) -> list[RunState]:
         return list(self.coordinator.jobs.runs())
 
     def stuck(self) -> list[RunState]:
-        """Wait until the workers have done all that they can, and return the runs that need an operator."""
+        """Wait until the workers can make no more progress, and return the runs that need an operator."""
         self.await_next_time()
         found: list[RunState] = []
 
         def settled() -> bool:
-            # A listing is not a snapshot. If a loop splits off its last item and finishes during one, only the next one has that item.
+            # List twice, because a listing is not a snapshot and can miss an item that a loop splits off just before it
+            # finishes.
             for _ in range(2):
                 found[:] = self.runs()
                 if any(run.state not in ("failed", "in_doubt") for run in found):
@@ -155,7 +156,7 @@ class Shop:
         return found
 
     def repeated(self) -> set[str]:
-        """The jobs that have repeated a call."""
+        """Return the names of the jobs that have repeated a call."""
         return {job for (job, _, _), count in list(self.calls.items()) if count > 1}
 
     def was_called(self, key: str) -> bool:
@@ -165,7 +166,7 @@ class Shop:
         return {each.reason for each in self.coordinator.jobs.state("schedule").skipped}
 
     def check_finished(self) -> None:
-        """All work is done, no service has acted twice unless its job accepts that, and a new run needs no operator."""
+        """Assert that all work is done without unsafe duplicates, and that a new run completes without an operator."""
         self.submit("later")
         assert self.stuck() == []
         until(lambda: not self.coordinator.jobs.problems(), "there are no problems")
@@ -180,7 +181,7 @@ class Shop:
             assert not _missing(sorted(datetime.fromisoformat(id.replace("Z", "+00:00")) for id in ids)), name
 
     def check_schedule(self, interrupted: int) -> None:
-        """No time has run twice, and each has run or is recorded as skipped, except for so many whose attempt was interrupted."""
+        """Assert that each scheduled time ran once or was skipped, apart from up to ``interrupted`` runs."""
         times = list(self.times)
         skipped = self.coordinator.jobs.state("schedule").skipped
         assert times == sorted(set(times))

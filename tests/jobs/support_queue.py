@@ -20,7 +20,7 @@ from tenure.cluster.protocol.codes import Op
 from tenure.jobs import states
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.records import Owner
-from tenure.jobs.storage.access import Access
+from tenure.jobs.storage.access import BackendAccess
 from tenure.stores.runner import StoreLoop
 from tenure.testing import NodeGroup, eventually
 from tests.stores.support_servers import Postgres, Redis
@@ -42,7 +42,7 @@ class Counts:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.sent: list[str] = []
         self.rows = self.watches = self.pings = 0
-        finished, pages = StoreLoop.finished, Access._raw_pages
+        finished, pages = StoreLoop.finished, BackendAccess._raw_pages
 
         def count_store(loop: StoreLoop, jobs: list[Any], answers: list[Any]) -> None:
             self.sent += [
@@ -62,17 +62,17 @@ class Counts:
                 self.sent.append(f"{Op(code).name} {keys[0] if keys else ''}")
             return pack(frame)
 
-        async def count_rows(access: Access, prefix: str) -> Any:
+        async def count_rows(access: BackendAccess, prefix: str) -> Any:
             async for page, last in pages(access, prefix):
                 self.rows += len(page)
                 yield page, last
 
         monkeypatch.setattr(StoreLoop, "finished", count_store)
         monkeypatch.setattr(connection, "pack", count_raft)
-        monkeypatch.setattr(Access, "_raw_pages", count_rows)
+        monkeypatch.setattr(BackendAccess, "_raw_pages", count_rows)
 
     def during(self, seconds: float) -> list[str]:
-        """The requests within this span of real time."""
+        """Wait for ``seconds`` of real time, and return the requests sent in the meantime."""
         before = len(self.sent)
         threading.Event().wait(seconds)
         return self.sent[before:]
@@ -84,13 +84,13 @@ def kinds(requests: list[str]) -> Counter[str]:
 
 @contextlib.contextmanager
 def backend(kind: str, folder: Any) -> Iterator[Callable[[], str]]:
-    """Runs a server, and gives a function that returns the target of an empty namespace. A Raft group has only one."""
+    """Start a server, and yield a function that returns the target of a new namespace. A Raft group has only one."""
     if kind == "raft":
         with NodeGroup(folder, size=1) as group:
             yield lambda: group.endpoints
     else:
         server = Postgres() if kind == "postgresql" else Redis()
-        # Fifty workers need two connections each. Otherwise the budgets are for the default settings.
+        # Fifty workers need two connections each. Apart from that, the budgets are measured with default settings.
         server.command += ["-c", "max_connections=300", "-c", "fsync=on"] * (kind == "postgresql")
         with server.running():
             yield lambda: f"{server.url}?grace=0&namespace=n{next(_namespaces)}"
@@ -98,7 +98,7 @@ def backend(kind: str, folder: Any) -> Iterator[Callable[[], str]]:
 
 @contextlib.contextmanager
 def workers(target: str, count: int, make: Callable[[tenure.Coordinator], list[Any]]) -> Iterator[tenure.Coordinator]:
-    """Starts jobs on so many coordinators, each of which stands for a process. Gives a further one, which is no worker."""
+    """Start the jobs on ``count`` coordinators, one per simulated process, and yield an extra client coordinator."""
     with contextlib.ExitStack() as stack:
         client, jobs = stack.enter_context(tenure.connect(target)), []
         for _ in range(count):
@@ -110,7 +110,7 @@ def workers(target: str, count: int, make: Callable[[tenure.Coordinator], list[A
 
 
 def add_idle_runs(coordinator: tenure.Coordinator, name: str, numbers: range) -> None:
-    """Store runs that are failed, due tomorrow or done, in equal parts, without executing them."""
+    """Store equal numbers of failed, postponed and completed runs without executing them."""
     job = definition_of(tenure.aio.job(coordinator, name)(lambda run: asyncio.sleep(0)))
     remaining = iter(numbers)
 

@@ -1,4 +1,4 @@
-"""Helpers for the tests of schedules."""
+"""Helpers for the schedule tests."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ from tenure.testing import FakeCoordinator
 from tests.support import eventually
 
 PERIOD = 20
-"""Seconds between two scheduled times. It is short, because simulated time is not free while a lease is held."""
+"""The schedule interval in seconds. It is short because advancing the fake clock is slow while a lease is held."""
 PATIENCE_S = 20.0
 NEVER = "0 0 29 2 *"
-"""A cron expression whose next time does not come during a test."""
+"""A cron expression that never fires during a test."""
 
 FORMS = pytest.mark.parametrize("form", ["blocking", "asyncio"])
 KINDS = pytest.mark.parametrize("kind", ["schedule", "job"])
 
 
 class Timeline:
-    """Moves a fake coordinator's clock to one second after a scheduled time, and numbers the times from there.
+    """Advances a fake coordinator's clock to one second after a scheduled time, and numbers the times from there.
 
     Attributes:
-        ran: the numbers of the times that ``note`` was called for.
+        ran: the numbers of the scheduled times passed to ``note``.
     """
 
     def __init__(self, fake: FakeCoordinator, every: int = PERIOD) -> None:
@@ -49,7 +49,7 @@ class Timeline:
         self.ran.append(self.number(due))
 
     def periodic(self, kind: str = "schedule", function: Callable[[Any], object] | None = None, **options: Any) -> Job:
-        """A schedule or a scheduled job with the name ``job``. It calls ``function``, or else ``note``, with each time."""
+        """Define a schedule or scheduled job that calls ``function`` (default ``note``) with each due time."""
         return periodic(self.fake, kind, function or self.note, every=self.every, **options)
 
     def skipped(self) -> list[tuple[float, float, str]]:
@@ -64,7 +64,7 @@ def periodic(coordinator: tenure.Coordinator, kind: str, function: Callable[[Any
 
 
 def advance_until(fake: FakeCoordinator, condition: Callable[[], object], step_s: float = 0.01) -> None:
-    """Move the clock in small steps, so that a started job's threads can keep up with it."""
+    """Advance the clock until ``condition`` holds, in steps small enough for the job's threads to keep up."""
 
     def holds() -> object:
         if not (result := condition()):
@@ -75,7 +75,7 @@ def advance_until(fake: FakeCoordinator, condition: Callable[[], object], step_s
 
 
 def outcomes(coordinator: tenure.Coordinator, name: str = "job") -> list[str]:
-    """The outcomes of a job's recent scheduled runs, oldest first."""
+    """Return the outcomes of a job's recent scheduled runs, oldest first."""
     return [run.outcome for run in reversed(coordinator.jobs.state(name).runs)]
 
 
@@ -85,7 +85,7 @@ def problem_ids(coordinator: tenure.Coordinator) -> list[str]:
 
 @contextlib.contextmanager
 def in_event_loop(job: Any) -> Iterator[None]:
-    """Serve an asyncio job on another thread during the block."""
+    """Run an asyncio job in an event loop on another thread during the block."""
     started, stop = threading.Event(), threading.Event()
 
     async def main() -> None:
@@ -105,7 +105,7 @@ def in_event_loop(job: Any) -> Iterator[None]:
 def serving(
     form: str, coordinator: tenure.Coordinator, function: Callable[[datetime], object], **options: Any
 ) -> contextlib.AbstractContextManager[object]:
-    """Serve a schedule with the name ``job`` during the block. The asyncio form calls ``function`` in a thread."""
+    """Run a schedule named ``job`` during the block. The asyncio variant calls ``function`` in a thread."""
     if form == "blocking":
         return periodic(coordinator, "schedule", function, **options)
 

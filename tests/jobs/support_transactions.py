@@ -1,4 +1,4 @@
-"""The user's side of a transaction, written with each library that ``connection=`` accepts."""
+"""Application-side transaction code for each database library that ``connection=`` supports."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def awaited(value: Any) -> Any:
 
 
 class Shop:
-    """An empty table ``credits``, in a schema or a file of its own."""
+    """A test database with an empty ``credits`` table, in its own PostgreSQL schema or SQLite file."""
 
     def __init__(self, kind: str, postgres: Callable[[], str], folder: Path) -> None:
         self.awaits, self._kind = kind.startswith("async-"), kind.removeprefix("async-")
@@ -54,7 +54,7 @@ class Shop:
             self.query(f"DROP SCHEMA {self._schema} CASCADE")
 
     def query(self, sql: str) -> list[Any]:
-        """Run a statement on a connection of its own."""
+        """Execute a statement on a separate connection, and return the first column of its result."""
         if self._path is None:
             connection = pytest.importorskip("psycopg").connect(self.url, autocommit=True)
         else:
@@ -71,7 +71,7 @@ class Shop:
         return asyncio.run(steps) if self.awaits else without_loop(steps)
 
     def job(self, coordinator: tenure.Coordinator, function: Callable[..., Any], **options: Any) -> Any:
-        """A job named ``job`` for ``async def function(run, db)``, in the form that suits the connection."""
+        """Define a job from ``async def function(run, db)``, blocking or async to match the connection."""
 
         async def call(run: Any, *_: object) -> None:
             async with self.connect() as db:
@@ -101,7 +101,7 @@ class Shop:
         await self.execute(db, "BEGIN" if explicit else "SELECT 1")
 
     async def end(self, db: Any, verb: str) -> None:
-        """``verb`` is commit or rollback."""
+        """End the transaction. ``verb`` is ``"commit"`` or ``"rollback"``."""
         explicit = self._kind == "asyncpg" or self._kind.endswith("autocommit")
         await (self.execute(db, verb) if explicit else awaited(getattr(db, verb)()))
 

@@ -1,4 +1,4 @@
-"""One command for many runs."""
+"""Tests for applying one operator command to many runs."""
 
 from __future__ import annotations
 
@@ -9,18 +9,22 @@ import pytest
 
 import tenure
 from tenure.core.runtime.steps import without_loop
-from tenure.jobs.bulk import UNANSWERED_MAX, for_runs
+from tenure.jobs.bulk import CONSECUTIVE_OUTAGES_MAX, for_runs
 from tenure.jobs.records import JobHistory
 from tenure.jobs.storage import JobStorage
 from tenure.testing import FakeCoordinator
 
 pytestmark = pytest.mark.fast
 
-IDS = [str(number) for number in range(3 * UNANSWERED_MAX)]
+IDS = [str(number) for number in range(3 * CONSECUTIVE_OUTAGES_MAX)]
 
 
-@pytest.mark.parametrize(("error", "asked"), [(tenure.UsageError, len(IDS)), (tenure.Unavailable, UNANSWERED_MAX)])
-def test_only_an_outage_stops_the_command(tenure_fake: FakeCoordinator, error: type[Exception], asked: int) -> None:
+@pytest.mark.parametrize(
+    ("error", "asked"), [(tenure.UsageError, len(IDS)), (tenure.Unavailable, CONSECUTIVE_OUTAGES_MAX)]
+)
+def test_bulk_command_stops_early_only_on_outage(
+    tenure_fake: FakeCoordinator, error: type[Exception], asked: int
+) -> None:
     counts: list[int] = []
 
     async def command(id: str) -> None:
@@ -30,7 +34,7 @@ def test_only_an_outage_stops_the_command(tenure_fake: FakeCoordinator, error: t
     assert (list(errors), counts[-1]) == (IDS, asked)
 
 
-def test_concurrent_cancellations_do_not_compete_for_the_history(
+def test_concurrent_cancellations_do_not_conflict_on_history(
     tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job, ids = tenure.job(tenure_local, "bulk-cancel")(lambda run: None), IDS[:20]

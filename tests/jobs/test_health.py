@@ -1,4 +1,4 @@
-"""``coordinator.jobs.problems()``: each kind of problem appears, keeps its id, and clears."""
+"""Tests that each kind of problem appears in ``coordinator.jobs.problems()``, keeps its id, and clears again."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ pytestmark = pytest.mark.fast
 
 
 def ids_after(coordinator: tenure.Coordinator, seconds: float) -> list[str]:
-    """The ids of the problems if nothing changes for this long."""
+    """Return the ids of the problems that would be reported if nothing changed for ``seconds``."""
     storage = JobStorage(coordinator)
     return [each.id for each in health.problems(without_loop(read_status(storage)), storage.now() + seconds)]
 
 
-def lasting(fake: FakeCoordinator, advance: Callable[[float], object], id: str) -> str:
-    """Check that this is the only problem, and that its id and its start stay the same. Returns its message."""
-    # Stored times are rounded to milliseconds, perhaps upwards.
+def stable_problem(fake: FakeCoordinator, advance: Callable[[float], object], id: str) -> str:
+    """Assert that this is the only problem and that its id and start time are stable, and return its message."""
+    # Stored times are rounded to milliseconds, so they can be slightly in the future.
     advance(0.001)
     (before,) = fake.jobs.problems()
     advance(7)
@@ -44,7 +44,7 @@ def lasting(fake: FakeCoordinator, advance: Callable[[float], object], id: str) 
 
 @contextlib.contextmanager
 def hanging(make: Callable[[Callable[[Any], None]], Any]) -> Iterator[tuple[Any, list[Any]]]:
-    """Serve a job whose function hangs until the end of the block. Yields the job, and the calls that have begun."""
+    """Start a job whose function hangs until the block ends. Yield the job and the list of started calls."""
     began, proceed = list[Any](), threading.Event()
 
     def hang(argument: Any) -> None:
@@ -59,7 +59,7 @@ def hanging(make: Callable[[Callable[[Any], None]], Any]) -> Iterator[tuple[Any,
 
 
 @KINDS
-def test_work_that_is_being_done_or_paused_is_no_problem(tenure_fake: FakeCoordinator, kind: str) -> None:
+def test_healthy_or_paused_job_has_no_problems(tenure_fake: FakeCoordinator, kind: str) -> None:
     assert problem_ids(tenure_fake) == []
     with JobDriver(Timeline(tenure_fake).periodic(kind)) as driver:
         for command in (tenure_fake.jobs.run_now, tenure_fake.jobs.pause, tenure_fake.jobs.resume):
@@ -82,7 +82,7 @@ def test_failed_run_is_a_problem_even_if_later_runs_succeed(tenure_fake: FakeCoo
             driver.run("b")
             driver.run("c")
 
-        message = lasting(tenure_fake, more_runs, "job:failed")
+        message = stable_problem(tenure_fake, more_runs, "job:failed")
         assert message == "2 runs have failed, such as a: ZeroDivisionError: division by zero"
         for id in "ab":
             assert problem_ids(tenure_fake) == ["job:failed"]
@@ -96,13 +96,13 @@ def test_failed_item_is_a_problem_although_its_loop_is_done(tenure_fake: FakeCoo
     job = tenure.job(tenure_fake, "job", each=pages([0, 1]), max_attempts=1)(lambda run, item: 1 / item)
     with JobDriver(job, raise_errors=False) as driver:
         assert driver.run("a").state == "done"
-        assert "Run a:0 has failed" in lasting(tenure_fake, driver.advance, "job:failed")
+        assert "Run a:0 has failed" in stable_problem(tenure_fake, driver.advance, "job:failed")
 
 
 def test_run_in_doubt_is_a_problem_until_it_is_resolved(tenure_fake: FakeCoordinator) -> None:
     with JobDriver(stepping(tenure_fake, str), Crash("after")) as driver:
         driver.run("a")
-        assert "'charge' may or may not have happened" in lasting(tenure_fake, driver.advance, "job:in_doubt")
+        assert "'charge' may or may not have happened" in stable_problem(tenure_fake, driver.advance, "job:in_doubt")
         tenure_fake.jobs.resolve("job", "a", done=True)
         driver.advance(0)
         assert problem_ids(tenure_fake) == []
@@ -117,7 +117,7 @@ def test_retrying_becomes_a_problem_after_a_minute(tenure_fake: FakeCoordinator)
         driver.advance(RETRYING_S - 1)
         assert problem_ids(tenure_fake) == []
         driver.advance(2)
-        assert "Run a keeps failing: ZeroDivisionError" in lasting(tenure_fake, driver.advance, "job:retrying")
+        assert "Run a keeps failing: ZeroDivisionError" in stable_problem(tenure_fake, driver.advance, "job:retrying")
         divisor[0] = 1
         driver.advance(20)
         assert problem_ids(tenure_fake) == []
@@ -128,14 +128,14 @@ def test_possible_duplicate_is_a_problem_until_it_is_dismissed(tenure_fake: Fake
     with JobDriver(stepping(tenure_fake, str)) as driver:
         call = Duplicate("job", "a", "charge", "key", Intent(1, "frozen", storage.now()), storage.now())
         without_loop(storage.add_duplicate(call))
-        assert "may have happened twice" in lasting(tenure_fake, driver.advance, "job:duplicate")
+        assert "may have happened twice" in stable_problem(tenure_fake, driver.advance, "job:duplicate")
         assert tenure_fake.jobs.dismiss_duplicates("job") == 1
         assert problem_ids(tenure_fake) == []
 
 
 @pytest.mark.parametrize("key", ["job/about/job", "job/control/job", "job/history/job", "job/queue/job/1.0.a"])
 @pytest.mark.parametrize("value", [b"mine", b'{"format":1}', b'{"format":99}'])
-def test_unreadable_record_is_a_problem_and_hides_no_other(
+def test_unreadable_record_is_reported_alongside_other_problems(
     tenure_fake: FakeCoordinator, key: str, value: bytes
 ) -> None:
     tenure.job(tenure_fake, "other")(print).submit("a")
@@ -145,21 +145,21 @@ def test_unreadable_record_is_a_problem_and_hides_no_other(
     assert problem_ids(tenure_fake) == ["other:no_worker"]
 
 
-# Work that is not being done.
+# Work that is not being executed.
 
 
 @KINDS
 @pytest.mark.parametrize(
     "times", [{"every": 1}, {"every": 300 * DAY}, {"cron": NEVER, "timezone": "Asia/Seoul"}], ids=str
 )
-def test_schedule_without_a_worker_is_a_problem_before_its_next_time(
+def test_schedule_without_worker_is_reported_before_it_is_due(
     tenure_fake: FakeCoordinator, kind: str, times: dict[str, Any]
 ) -> None:
     job = periodic(tenure_fake, kind, str, **times)
     with JobDriver(job):
         assert problem_ids(tenure_fake) == []
     tenure_fake.clock.advance(0)
-    assert "No worker has this job" in lasting(tenure_fake, tenure_fake.clock.advance, "job:no_worker")
+    assert "No worker has this job" in stable_problem(tenure_fake, tenure_fake.clock.advance, "job:no_worker")
     with JobDriver(job) as driver:
         driver.advance(0)
         assert problem_ids(tenure_fake) == []
@@ -171,7 +171,8 @@ def test_job_without_a_worker_is_a_problem_only_while_it_has_runs(tenure_fake: F
     assert problem_ids(tenure_fake) == []
     job.submit("b")
     assert (
-        lasting(tenure_fake, tenure_fake.clock.advance, "job:no_worker") == "Run b is waiting. No worker has this job."
+        stable_problem(tenure_fake, tenure_fake.clock.advance, "job:no_worker")
+        == "Run b is waiting. No worker has this job."
     )
     tenure_fake.jobs.pause("job")
     assert ids_after(tenure_fake, DAY) == []
@@ -182,12 +183,14 @@ def test_job_without_a_worker_is_a_problem_only_while_it_has_runs(tenure_fake: F
 
 
 @pytest.mark.parametrize("cause", ["newer run", "pause below"])
-def test_workers_with_too_low_a_version_do_not_count(tenure_fake: FakeCoordinator, cause: str) -> None:
+def test_workers_with_too_low_a_version_are_ignored(tenure_fake: FakeCoordinator, cause: str) -> None:
     with JobDriver(stepping(tenure_fake, str, version=1)) as driver:
         if cause == "pause below":
             tenure_fake.jobs.pause("job", below=2)
         stepping(tenure_fake, str, version=2 if cause == "newer run" else 1).submit("a")
-        assert "has version 1, and it needs 2" in lasting(tenure_fake, driver.advance, "job:no_worker")
+        assert "has version 1, but version 2 is required" in stable_problem(
+            tenure_fake, driver.advance, "job:no_worker"
+        )
         with JobDriver(stepping(tenure_fake, str, version=2)) as newer:
             newer.advance(0)
             assert (problem_ids(tenure_fake), states(tenure_fake)) == ([], {})
@@ -199,7 +202,7 @@ def test_work_that_a_live_worker_does_not_start_is_overdue(tenure_fake: FakeCoor
     timing = {"submitted run": {}, "scheduled time": {"every": PERIOD}, "request": {"cron": NEVER}}[work]
     job = tenure.job(tenure_fake, "job", **timing)(str)  # type: ignore[arg-type]  # the options differ in type
     with JobDriver(job) as driver:
-        # The driver keeps its lease, but does nothing while only the clock moves.
+        # While only the clock is advanced, the driver keeps its lease but executes nothing.
         tenure_fake.clock.advance(times.every - 1)
         if work == "submitted run":
             job.submit("a")
@@ -208,13 +211,13 @@ def test_work_that_a_live_worker_does_not_start_is_overdue(tenure_fake: FakeCoor
         tenure_fake.clock.advance(LATE_S - 1)
         assert problem_ids(tenure_fake) == []
         tenure_fake.clock.advance(2)
-        assert "start" in lasting(tenure_fake, tenure_fake.clock.advance, "job:overdue")
+        assert "start" in stable_problem(tenure_fake, tenure_fake.clock.advance, "job:overdue")
         driver.advance(0)
         assert problem_ids(tenure_fake) == []
 
 
 @pytest.mark.parametrize("catch_up", ["latest", "all", "none"])
-def test_schedule_whose_name_is_held_elsewhere_is_a_problem(tenure_fake: FakeCoordinator, catch_up: str) -> None:
+def test_schedule_whose_lease_is_held_elsewhere_is_a_problem(tenure_fake: FakeCoordinator, catch_up: str) -> None:
     times = Timeline(tenure_fake)
     with JobDriver(times.periodic(catch_up=catch_up)) as driver:
         held = tenure_fake.acquire("job", lease_time=3600)
@@ -228,7 +231,7 @@ def test_schedule_whose_name_is_held_elsewhere_is_a_problem(tenure_fake: FakeCoo
         assert (times.ran[-1], problem_ids(tenure_fake)) == (5, [])
 
 
-def test_jitter_is_not_late(tenure_fake: FakeCoordinator) -> None:
+def test_jitter_is_not_reported_as_overdue(tenure_fake: FakeCoordinator) -> None:
     with JobDriver(Timeline(tenure_fake).periodic(jitter=600)):
         assert ids_after(tenure_fake, PERIOD + 600 + LATE_S - 2) == []
         assert ids_after(tenure_fake, PERIOD + 600 + LATE_S) == ["job:overdue"]
@@ -236,7 +239,7 @@ def test_jitter_is_not_late(tenure_fake: FakeCoordinator) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 19, 20, RECORDS_READ + 2])
-def test_any_number_of_hung_runs_takes_too_long(tenure_local: tenure.Coordinator, count: int) -> None:
+def test_hung_runs_are_reported_as_too_long(tenure_local: tenure.Coordinator, count: int) -> None:
     with hanging(tenure.job(tenure_local, "job", concurrency=count)) as (job, began):
         for number in range(count):
             job.submit(str(number))
@@ -260,7 +263,7 @@ def test_runs_behind_a_hung_run_are_overdue(tenure_local: tenure.Coordinator) ->
     [({"cron": NEVER}, ["job:too_long"]), ({"every": 1}, ["job:overdue", "job:too_long"])],
     ids=str,
 )
-def test_hung_scheduled_run_is_judged_by_the_earlier_runs(
+def test_hung_scheduled_run_is_compared_with_earlier_runs(
     tenure_local: tenure.Coordinator, kind: str, times: dict[str, Any], expected: list[str]
 ) -> None:
     ran: list[datetime] = []
@@ -274,7 +277,7 @@ def test_hung_scheduled_run_is_judged_by_the_earlier_runs(
         assert ids_after(tenure_local, LONG_LEAST_S + 1) == expected
 
 
-def test_long_loop_that_makes_progress_is_no_problem(tenure_fake: FakeCoordinator) -> None:
+def test_long_loop_with_progress_is_healthy(tenure_fake: FakeCoordinator) -> None:
     seen: list[str] = []
 
     @tenure.job(tenure_fake, "job", each=pages(range(4)))
@@ -288,7 +291,7 @@ def test_long_loop_that_makes_progress_is_no_problem(tenure_fake: FakeCoordinato
     assert seen == []
 
 
-def test_waiting_for_the_run_that_has_a_resource_is_no_problem(tenure_local: tenure.Coordinator) -> None:
+def test_waiting_for_shared_resource_is_healthy(tenure_local: tenure.Coordinator) -> None:
     with (
         hanging(tenure.job(tenure_local, "first", resources=["invoices"])) as (first, began),
         tenure.job(tenure_local, "second", resources=["invoices"])(print) as second,
@@ -301,7 +304,7 @@ def test_waiting_for_the_run_that_has_a_resource_is_no_problem(tenure_local: ten
         assert ids_after(tenure_local, 2 * LONG_WITHOUT_HISTORY_S) == ["first:too_long"]
 
 
-def test_backlog_is_a_problem_only_when_it_stands_still_or_takes_very_long(tenure_fake: FakeCoordinator) -> None:
+def test_backlog_is_reported_only_when_stalled_or_very_old(tenure_fake: FakeCoordinator) -> None:
     job = stepping(tenure_fake, str)
     with JobDriver(job):
         job.submit("last")

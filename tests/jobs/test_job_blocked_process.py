@@ -1,4 +1,4 @@
-"""A C call holds the GIL for longer than ``lease_time``, so its process cannot renew its lease."""
+"""Tests a worker that cannot renew its lease because a C call holds the GIL for longer than ``lease_time``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.shows("K40")]
 
-# A function of PyDLL keeps the GIL. This one blocks until the test writes to the process's standard input.
+# Functions called through PyDLL hold the GIL. This one blocks until the test writes to the worker's standard input.
 WORKER = """
 import ctypes, logging, sys, tenure
 
@@ -37,7 +37,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return str(request.getfixturevalue("tenure_group").endpoints)
 
 
-def test_log_and_error_name_the_cause_and_the_remedy(url: str, tmp_path: Path) -> None:
+def test_log_and_error_mention_gil_and_lease_time(url: str, tmp_path: Path) -> None:
     log = tmp_path / "log"
     command = [sys.executable, "-c", WORKER, url, str(log)]
     with (
@@ -59,4 +59,4 @@ def test_log_and_error_name_the_cause_and_the_remedy(url: str, tmp_path: Path) -
         (line,) = [each for each in log.read_text().splitlines() if "job.interrupted" in each]
         for text in (line, str(coordinator.jobs.run("render", "a").error)):
             assert "GIL" in text, log.read_text()
-            assert "raise lease_time" in text
+            assert "increase lease_time" in text

@@ -1,4 +1,4 @@
-"""What happens to the scheduled times that a job or a schedule has missed."""
+"""Tests for how jobs and schedules handle missed runs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.fast
     ],
 )
 @pytest.mark.parametrize("cause", ["no worker", "long run"])
-def test_missed_times_run_or_are_recorded_as_skipped(
+def test_missed_runs_are_executed_or_recorded_as_skipped(
     tenure_fake: FakeCoordinator,
     cause: str,
     kind: str,
@@ -57,7 +57,7 @@ def test_missed_times_run_or_are_recorded_as_skipped(
 
 
 @KINDS
-def test_times_before_the_first_start_are_not_caught_up(tenure_fake: FakeCoordinator, kind: str) -> None:
+def test_no_catch_up_before_first_start(tenure_fake: FakeCoordinator, kind: str) -> None:
     times = Timeline(tenure_fake)
     with JobDriver(times.periodic(kind, catch_up="all")) as driver:
         driver.advance(PERIOD)
@@ -79,7 +79,7 @@ def test_customers_are_charged_once_after_a_week_of_downtime(tenure_fake: FakeCo
     assert (service.effects, times.skipped()) == ({1: 1, 2: 1, 3: 1}, [(1, 6, "missed")])
 
 
-def test_times_do_not_pile_up_while_another_job_holds_the_resource(tenure_fake: FakeCoordinator) -> None:
+def test_scheduled_runs_do_not_pile_up_while_resource_is_held(tenure_fake: FakeCoordinator) -> None:
     times = Timeline(tenure_fake, every=10)
     other = tenure_fake.acquire("invoices", lease_time=3600)
     assert other is not None
@@ -89,7 +89,7 @@ def test_times_do_not_pile_up_while_another_job_holds_the_resource(tenure_fake: 
             tenure_fake.clock.advance(10)
         assert (times.ran, tenure_fake.jobs.state("job").open) == ([], ())
         other.release()
-        # The worker may be pausing between two attempts to acquire the resource.
+        # The worker may be backing off between two attempts to acquire the resource.
         advance_until(tenure_fake, lambda: times.ran)
     assert (times.ran, times.skipped()) == ([5], [(1, 4, "missed")])
 
@@ -105,7 +105,7 @@ def test_long_backlog_runs_in_order_with_one_open_run_at_a_time(tenure_fake: Fak
     with JobDriver(times.periodic("job", catch_up="all")):
         pass
     tenure_fake.clock.advance(40 * PERIOD)
-    # The clock stands still, so this fails if the worker sleeps between two runs.
+    # The fake clock does not advance, so this fails if the worker sleeps between two runs.
     with times.periodic("job", work, catch_up="all"):
         eventually(lambda: len(times.ran) == 40, PATIENCE_S)
     assert (times.ran, most_open) == (list(range(1, 41)), {1})
@@ -123,7 +123,7 @@ def test_only_the_newest_ranges_of_skipped_times_are_kept(tenure_fake: FakeCoord
 
 @KINDS
 @pytest.mark.parametrize(("missed_a_time", "ran"), [(False, [1, 2.25]), (True, [1.25, 2.25])])
-def test_changed_schedule_runs_again_in_the_same_period_only_if_a_time_was_missed(
+def test_changed_schedule_reruns_in_same_period_only_after_missed_run(
     tenure_fake: FakeCoordinator, kind: str, missed_a_time: bool, ran: list[float]
 ) -> None:
     times = Timeline(tenure_fake, every=3600)

@@ -1,4 +1,4 @@
-"""Claims: a run has one owner at a time, a former owner changes nothing, and no claim outlives its attempt."""
+"""Tests for claims: a run has one owner at a time, a former owner cannot change it, and claims end with the attempt."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tenure.core.runtime.steps import without_loop
 from tenure.errors import VersionConflictError
 from tenure.jobs import Run
 from tenure.jobs.storage import JobStorage, access
-from tenure.jobs.storage.access import Access
+from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.worker import dispatcher
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import (
@@ -62,7 +62,7 @@ def test_frozen_worker_cannot_end_a_run_that_it_has_lost(tenure_fake: FakeCoordi
 
 
 @pytest.mark.parametrize("ending", [str, lambda key: 1 / 0], ids=["returns", "raises"])
-def test_frozen_worker_does_not_bring_back_a_deleted_run(tenure_fake: FakeCoordinator, ending: Any) -> None:
+def test_frozen_worker_does_not_recreate_deleted_run(tenure_fake: FakeCoordinator, ending: Any) -> None:
     successor = tenure.job(tenure_fake, "job", retention=100)(lambda run: None)
 
     def meanwhile() -> None:
@@ -75,7 +75,7 @@ def test_frozen_worker_does_not_bring_back_a_deleted_run(tenure_fake: FakeCoordi
 
 
 @pytest.mark.parametrize("id_is_reused", [False, True])
-def test_frozen_worker_does_not_bring_back_a_deleted_item(
+def test_frozen_worker_does_not_recreate_deleted_item(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, id_is_reused: bool
 ) -> None:
     items, charges = [1], Charges()
@@ -99,7 +99,7 @@ def test_frozen_worker_does_not_bring_back_a_deleted_item(
 
 
 @pytest.mark.slow
-def test_frozen_worker_does_not_bring_back_a_deleted_scheduled_run(
+def test_frozen_worker_does_not_recreate_deleted_scheduled_run(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ids: list[str] = []
@@ -119,7 +119,7 @@ def test_frozen_worker_does_not_bring_back_a_deleted_scheduled_run(
     assert (states(tenure_fake), entries(tenure_fake)) == ({}, [])
 
 
-def test_worker_that_is_overtaken_before_its_claim_does_not_call_the_function(
+def test_worker_that_loses_claim_race_does_not_call_function(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     attempts: list[int] = []
@@ -141,7 +141,7 @@ def test_entry_of_a_slow_submitter_survives_a_worker_and_a_sweep(
         assert stored(tenure_fake, id).state == "done"
 
 
-def test_sweep_writes_a_missing_entry_again(tenure_fake: FakeCoordinator) -> None:
+def test_sweep_recreates_missing_queue_entry(tenure_fake: FakeCoordinator) -> None:
     job = stepping(tenure_fake, str)
     job.submit("a")
     tenure_fake.records.delete(*entries(tenure_fake))
@@ -150,16 +150,19 @@ def test_sweep_writes_a_missing_entry_again(tenure_fake: FakeCoordinator) -> Non
     assert stored(tenure_fake).state == "done"
 
 
-# Claims that nobody executes.
+# Claims that no worker is executing.
 
 
-def lose_answer(
+def lose_response(
     monkeypatch: pytest.MonkeyPatch, containing: bytes, *, applied: bool, then: Callable[[], object] = print
 ) -> list[Write]:
-    """The next such write of the run gets no answer, and is not repeated. Returns a list that will hold it."""
-    real, lost = Access._write, list[Write]()
+    """Drop the response to the next matching write of the run, with retries disabled.
 
-    async def write(storage: Access, write: Write) -> Any:
+    Returns a list to which that write will be appended.
+    """
+    real, lost = BackendAccess._write, list[Write]()
+
+    async def write(storage: BackendAccess, write: Write) -> Any:
         if lost or write.key != RUN.encode() or containing not in (write.value or b""):
             return await real(storage, write)
         if applied:
@@ -169,7 +172,7 @@ def lose_answer(
         raise tenure.Indeterminate("no answer")
 
     monkeypatch.setattr(access, "RETRY_PAUSES_S", ())
-    monkeypatch.setattr(Access, "_write", write)
+    monkeypatch.setattr(BackendAccess, "_write", write)
     return lost
 
 
@@ -182,8 +185,8 @@ def arrive(coordinator: tenure.Coordinator, write: Write) -> None:
 def test_worker_clears_a_claim_that_it_does_not_execute(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, write: bytes, applied: bool
 ) -> None:
-    # The pause keeps this worker from simply claiming the run again.
-    lost = lose_answer(monkeypatch, write, applied=applied, then=lambda: coordinator.jobs.pause("job"))
+    # Pausing the job prevents this worker from simply claiming the run again.
+    lost = lose_response(monkeypatch, write, applied=applied, then=lambda: coordinator.jobs.pause("job"))
     charges = Charges()
     with stepping(coordinator, charges) as job:
         job.submit("a")
@@ -196,12 +199,12 @@ def test_worker_clears_a_claim_that_it_does_not_execute(
 
 
 @pytest.mark.parametrize("takeover", [False, True])
-def test_claim_without_an_answer_cannot_land_after_the_worker_has_given_it_up(
+def test_unconfirmed_claim_cannot_apply_after_being_abandoned(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, takeover: bool
 ) -> None:
     job = stepping(coordinator, str)
     crash(tenure.job(coordinator, "job")(kill)) if takeover else job.submit("a")
-    lost = lose_answer(monkeypatch, b'"owner"', applied=False, then=lambda: coordinator.jobs.pause("job"))
+    lost = lose_response(monkeypatch, b'"owner"', applied=False, then=lambda: coordinator.jobs.pause("job"))
     with job:
         eventually(lambda: lost and stored(coordinator).revision != lost[0].expected_version, 20)
         with pytest.raises(VersionConflictError):
@@ -210,32 +213,32 @@ def test_claim_without_an_answer_cannot_land_after_the_worker_has_given_it_up(
         eventually(lambda: stored(coordinator).state == "done", 20)
 
 
-def test_claim_that_lands_while_the_worker_gives_it_up_is_cleared(
+def test_claim_applied_while_being_abandoned_is_cleared(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = stepping(coordinator, str)
     job.submit("a")
-    lost = lose_answer(monkeypatch, b'"owner"', applied=False, then=lambda: coordinator.jobs.pause("job"))
-    real, landed = Access._write, list[object]()
+    lost = lose_response(monkeypatch, b'"owner"', applied=False, then=lambda: coordinator.jobs.pause("job"))
+    real, landed = BackendAccess._write, list[object]()
 
-    async def overtaken(storage: Access, write: Write) -> Any:
+    async def overtaken(storage: BackendAccess, write: Write) -> Any:
         if lost and not landed and write.key == lost[0].key:
             landed.append(await real(storage, lost[0]))
         return await real(storage, write)
 
-    monkeypatch.setattr(Access, "_write", overtaken)
+    monkeypatch.setattr(BackendAccess, "_write", overtaken)
     with job:
         eventually(lambda: landed and stored(coordinator).owner is None, 20)
         coordinator.jobs.resume("job")
         eventually(lambda: stored(coordinator).state == "done", 20)
 
 
-def test_claim_that_lands_after_its_lease_has_ended_is_taken_over(
+def test_claim_applied_after_lease_ended_is_taken_over(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = stepping(tenure_fake, str)
     job.submit("a")
-    lost = lose_answer(monkeypatch, b'"owner"', applied=False)
+    lost = lose_response(monkeypatch, b'"owner"', applied=False)
     with pytest.raises(tenure.Indeterminate), JobDriver(job) as driver:
         driver.advance(0)
     tenure_fake.clock.advance(0)
@@ -244,15 +247,15 @@ def test_claim_that_lands_after_its_lease_has_ended_is_taken_over(
     assert stored(tenure_fake).state == "done"
 
 
-def test_write_whose_answer_was_lost_is_recognized_and_costs_no_attempt(
+def test_write_with_lost_response_is_recognized_without_using_an_attempt(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lost = lose_answer(monkeypatch, b'"intents"', applied=True)
+    lost = lose_response(monkeypatch, b'"intents"', applied=True)
     monkeypatch.setattr(access, "RETRY_PAUSES_S", (0.0,))
     assert (stepping(coordinator, str).run("a").state, len(lost)) == ("done", 1)
 
 
-def test_worker_that_loses_its_lease_takes_a_new_name_and_finishes_its_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_rejoins_and_finishes_run_after_losing_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher, "POLL_S", DAY)
     inside, proceed, charges = threading.Event(), threading.Event(), Charges()
     with FakeCoordinator(real_time=True) as fake:
@@ -269,7 +272,7 @@ def test_worker_that_loses_its_lease_takes_a_new_name_and_finishes_its_run(monke
                 assert inside.wait(20)
                 (old,) = worker_names(fake)
                 assert fake.lose(old) == 1
-                # The record of the old name is removed, too.
+                # The worker record for the old lease is removed too.
                 eventually(lambda: [old.endswith(key[-16:]) for key in stored_keys(fake, "job/worker/")] == [False], 20)
                 assert old not in worker_names(fake)
                 assert stored(fake).current.attempts == 1
@@ -283,7 +286,7 @@ def test_worker_that_loses_its_lease_takes_a_new_name_and_finishes_its_run(monke
 
 
 @pytest.mark.parametrize("holder", ["a worker", "job.run"])
-def test_run_does_not_enter_a_run_that_another_thread_holds(coordinator: tenure.Coordinator, holder: str) -> None:
+def test_job_run_skips_run_held_by_another_thread(coordinator: tenure.Coordinator, holder: str) -> None:
     tokens, proceed = list[int](), threading.Event()
 
     @tenure.job(coordinator, "job")
@@ -305,12 +308,12 @@ def test_run_does_not_enter_a_run_that_another_thread_holds(coordinator: tenure.
     assert len(tokens) == 1
 
 
-def test_worker_does_not_enter_a_run_that_a_live_caller_holds(tenure_fake: FakeCoordinator) -> None:
+def test_worker_skips_run_held_by_job_run(tenure_fake: FakeCoordinator) -> None:
     driver = JobDriver(stepping(tenure_fake, kill))
     assert tenure.job(tenure_fake, "job")(lambda run: driver.advance(0)).run("a").state == "done"
 
 
-def test_slow_operator_cancels_a_loop_that_always_writes_first(
+def test_cancel_succeeds_when_loop_wins_every_write_conflict(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     items: list[int] = []
@@ -330,5 +333,5 @@ def test_slow_operator_cancels_a_loop_that_always_writes_first(
         coordinator.jobs.cancel("job", "a")
         count = len(items)
     assert (stored(coordinator).state, len(items), entries(coordinator)) == ("cancelled", count, [])
-    # The request is withdrawn, so it cannot cancel a later run with this id.
+    # The cancellation request must be removed, so that it cannot affect a later run with the same id.
     assert b"cancelling" not in coordinator.records.get("job/control/job").value  # type: ignore[union-attr]  # it was written

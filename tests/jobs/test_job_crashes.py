@@ -1,4 +1,4 @@
-"""A crash, or a lost answer, before and after every write and every call of a job."""
+"""Injects a crash or a lost response before and after every write and every step call of a job."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tenure.jobs import Job, Run, sweep
 from tenure.jobs.attempt import supervisor
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.storage.access import Access
+from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.storage.job_storage import PENDING_S
 from tenure.jobs.worker import dispatcher
 from tenure.jobs.worker.inline import InlineWorker
@@ -30,12 +30,12 @@ from tests.support import eventually
 
 KINDS = ("idempotent", "has a lookup", "neither")
 LOOP = [1, 2, 3]
-# Only the fake clock can use up this timeout.
+# This timeout is only ever reached by advancing the fake clock.
 TIMEOUT_S = 1000
 LONG = [pytest.mark.long, pytest.mark.timeout(1200)]
 
 
-def no_answer() -> BaseException:
+def lost_response() -> BaseException:
     return tenure.Indeterminate("no answer")
 
 
@@ -44,7 +44,7 @@ def memory() -> tenure.Coordinator:
 
 
 class Faults:
-    """Counts the places that a job passes, and fails at the chosen ones."""
+    """Counts the injection points that a job passes, and raises an error at the chosen ones."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.chosen: tuple[int, ...] = ()
@@ -53,13 +53,13 @@ class Faults:
         self._counting = True
         self._lock = threading.Lock()
         self._killed: list[BaseException] | None = None
-        real = Access._write
+        real = BackendAccess._write
 
-        async def write(storage: Access, write: Write) -> Any:
+        async def write(storage: BackendAccess, write: Write) -> Any:
             with self.around():
                 return await real(storage, write)
 
-        monkeypatch.setattr(Access, "_write", write)
+        monkeypatch.setattr(BackendAccess, "_write", write)
 
     @contextlib.contextmanager
     def around(self) -> Iterator[None]:
@@ -67,7 +67,7 @@ class Faults:
         try:
             yield
         except Exception:
-            # The answer can also get lost if it is a refusal.
+            # An error response can be lost too.
             self._pass()
             raise
         self._pass()
@@ -82,7 +82,7 @@ class Faults:
 
     @contextlib.contextmanager
     def one_process(self) -> Iterator[None]:
-        """A kill in this block stops all threads of the job at their next place. The block ends when they have."""
+        """Make a simulated kill stop all of the job's threads at their next injection point, and wait for them."""
         others, self._killed = set(threading.enumerate()), []
         try:
             yield
@@ -105,7 +105,7 @@ class Faults:
                     raise error
 
     def each(self, count: int, chosen: tuple[int, ...] = ()) -> Iterator[tuple[int, ...]]:
-        """Every choice of ``count`` places. A later place lies in the recovery from the earlier one."""
+        """Yield every combination of ``count`` injection points, including points reached during recovery."""
         for place in itertools.count(max(chosen, default=0) + 1):
             self.chosen, self.passed = (*chosen, place), 0
             yield self.chosen
@@ -125,9 +125,10 @@ def survived() -> contextlib.suppress:
 
 
 class Billing:
-    """A job, its service, and an operator who resolves each doubt truthfully.
+    """A billing job, its payment service, and an operator who resolves each in-doubt step correctly.
 
-    With a ``timeout``, the first call for customer 1 hangs before its effect, and that for customer 3 after it, until ``hang_ends``.
+    With a ``timeout``, the first call for customer 1 hangs before taking effect, and the first call for customer 3
+    hangs afterwards, until ``hang_ends`` is set.
     """
 
     def __init__(
@@ -155,7 +156,7 @@ class Billing:
     def _charge(self, who: int, key: str) -> str:
         with self.faults.around():
             if who in self._refuses:
-                # So every loop splits an item off, or waits.
+                # Reject one call, so that every loop either splits off an item or waits.
                 self._refuses.remove(who)
                 raise tenure.NotDone(retry_after=self._retry_after)
             self._hang(who, "before")
@@ -178,11 +179,11 @@ class Billing:
         self._results.add(run.step("charge", lambda key: self._charge(who, key), **self._terms))
 
     def stored_runs(self) -> list[dict[str, Any]]:
-        """This does not depend on the queue, as ``coordinator.jobs.runs`` does."""
+        """Read the run records directly, because ``coordinator.jobs.runs`` would depend on the queue being correct."""
         return [json.loads(record.value) for _, record in self.coordinator.records.list("job/run/")]
 
     def submit(self, delay: float | None = None) -> None:
-        """A submitter repeats a call that has failed. Here it does so only if the run does not exist, to leave the rest to the queue."""
+        """Retry the submission only until the run's record exists, so that recovery relies on the queue."""
         while not self.stored_runs():
             with survived():
                 self.job.submit("night", delay=delay)
@@ -224,7 +225,7 @@ class Billing:
         assert self._kind != "idempotent" or not self._doubts, chosen
 
 
-# The ways in which a run is executed, and recovered after a fault.
+# The different ways to execute a run and recover it after a fault.
 
 
 def by_calls_of_run(billing: Billing) -> None:
@@ -236,7 +237,7 @@ def by_calls_of_run(billing: Billing) -> None:
 
 
 def by_calls_of_run_with_threads(billing: Billing) -> None:
-    """A call that hangs returns only after its attempt has ended. The threads interleave differently each time."""
+    """Execute with ``job.run`` on threads. A hung call returns only after its attempt has ended."""
 
     def work() -> None:
         for id in [run["id"] for run in billing.stored_runs()] or ["night"]:
@@ -251,7 +252,7 @@ def by_calls_of_run_with_threads(billing: Billing) -> None:
 
 
 def by_fresh_workers(billing: Billing) -> None:
-    """The workers know no id, so they find the runs through the queue or the schedule alone."""
+    """Execute with new workers, which can only find the runs through the queue or the schedule."""
     fake = billing.coordinator
     assert isinstance(fake, FakeCoordinator)
 
@@ -328,16 +329,18 @@ def count_cases(
     return cases
 
 
-@pytest.mark.parametrize("error", [Killed, no_answer])
+@pytest.mark.parametrize("error", [Killed, lost_response])
 @pytest.mark.parametrize("backend", [plain, *(pytest.param(each, marks=LONG) for each in (memory, tenure.local))])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.shows("K1")
-def test_fault_anywhere_in_a_loop_charges_everybody_once(faults: Faults, error: Any, backend: Any, kind: str) -> None:
+def test_fault_anywhere_in_a_loop_charges_each_customer_once(
+    faults: Faults, error: Any, backend: Any, kind: str
+) -> None:
     faults.error = error
     assert count_cases(backend, faults, by_calls_of_run, kind, LOOP) > 45
 
 
-@pytest.mark.parametrize("error", [Killed, no_answer])
+@pytest.mark.parametrize("error", [Killed, lost_response])
 @pytest.mark.parametrize("way", [by_submit_and_fresh_workers, pytest.param(by_run_and_then_fresh_workers, marks=LONG)])
 @pytest.mark.parametrize("kind", [*(pytest.param(kind, marks=LONG) for kind in KINDS[:2]), "neither"])
 @pytest.mark.shows("K1")
@@ -361,11 +364,11 @@ def test_started_worker_finishes_after_a_crash_anywhere(faults: Faults, backend:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("backend", [memory, tenure.local])
 @pytest.mark.parametrize("kind", KINDS)
-def test_started_worker_survives_a_lost_answer_anywhere(
+def test_started_worker_survives_lost_response_anywhere(
     faults: Faults, monkeypatch: pytest.MonkeyPatch, backend: Any, kind: str
 ) -> None:
     monkeypatch.setattr(dispatcher, "POLL_S", 0.1)
-    faults.error = no_answer
+    faults.error = lost_response
     assert count_cases(backend, faults, by_a_started_worker, kind, LOOP, lease_time=3) > 45
 
 
@@ -378,7 +381,7 @@ def test_second_crash_anywhere_in_the_recovery_charges_once(faults: Faults) -> N
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(("backend", "way"), [(plain, by_calls_of_run), (FakeCoordinator, by_submit_and_fresh_workers)])
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_pair_of_crashes_in_a_loop_charges_everybody_once(
+def test_every_pair_of_crashes_in_a_loop_charges_each_customer_once(
     faults: Faults, backend: Any, way: Any, kind: str
 ) -> None:
     assert count_cases(backend, faults, way, kind, LOOP, 2) > 1000
@@ -386,15 +389,15 @@ def test_every_pair_of_crashes_in_a_loop_charges_everybody_once(
 
 QUICK_AND_LONG = [
     (Killed, "neither"),
-    pytest.param(no_answer, "neither", marks=LONG),
-    *(pytest.param(error, kind, marks=LONG) for error in (Killed, no_answer) for kind in KINDS[:2]),
+    pytest.param(lost_response, "neither", marks=LONG),
+    *(pytest.param(error, kind, marks=LONG) for error in (Killed, lost_response) for kind in KINDS[:2]),
 ]
 
 
 @pytest.mark.parametrize(("error", "kind"), QUICK_AND_LONG)
 @pytest.mark.parametrize("retry_after", [None, pytest.param(0.0, marks=LONG)])
 @pytest.mark.shows("K35")
-def test_fault_anywhere_among_concurrent_items_charges_everybody_once(
+def test_fault_anywhere_among_concurrent_items_charges_each_customer_once(
     faults: Faults, error: Any, kind: str, retry_after: float | None
 ) -> None:
     faults.error, people = error, [1, 2, 3, 4]
@@ -404,14 +407,14 @@ def test_fault_anywhere_among_concurrent_items_charges_everybody_once(
 
 @pytest.mark.long
 @pytest.mark.timeout(1200)
-def test_every_pair_of_crashes_among_concurrent_items_charges_everybody_once(faults: Faults) -> None:
+def test_every_pair_of_crashes_among_concurrent_items_charges_each_customer_once(faults: Faults) -> None:
     assert count_cases(plain, faults, by_calls_of_run_with_threads, "neither", LOOP, 2, item_concurrency=3) > 400
 
 
 @pytest.mark.parametrize(("error", "kind"), QUICK_AND_LONG)
 @pytest.mark.parametrize(("people", "width"), [([1], 1), *(pytest.param(LOOP, width, marks=LONG) for width in (1, 3))])
 @pytest.mark.shows("K34")
-def test_fault_anywhere_around_a_timeout_charges_everybody_once(
+def test_fault_anywhere_around_a_timeout_charges_each_customer_once(
     faults: Faults, monkeypatch: pytest.MonkeyPatch, error: Any, kind: str, people: list[int], width: int
 ) -> None:
     monkeypatch.setattr(supervisor, "WAIT_MAX_S", 0.002)
@@ -430,12 +433,12 @@ def by_the_schedule(billing: Billing) -> None:
     assert isinstance(billing.coordinator, FakeCoordinator)
     with billing.faults.suspended(), JobDriver(billing.job):
         pass
-    # No worker is running when the job's very first time comes.
+    # No worker is running when the job is first due.
     billing.coordinator.clock.advance(DAY)
     by_fresh_workers(billing)
 
 
-@pytest.mark.parametrize("error", [Killed, no_answer])
-def test_fault_anywhere_around_a_scheduled_time_neither_loses_nor_repeats_it(faults: Faults, error: Any) -> None:
+@pytest.mark.parametrize("error", [Killed, lost_response])
+def test_fault_anywhere_neither_loses_nor_repeats_scheduled_run(faults: Faults, error: Any) -> None:
     faults.error = error
     assert count_cases(FakeCoordinator, faults, by_the_schedule, "idempotent", [1], every=DAY) > 20

@@ -1,4 +1,4 @@
-"""Runs that are submitted for a later time, or by name."""
+"""Tests for delayed runs, and for submitting a run by job name."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_retry_starts_a_delayed_run_and_cancel_ends_it(tenure_local: tenure.Coor
 @pytest.mark.parametrize(
     ("delay", "copy", "state"), [(200, False, "done"), (50, False, "in_doubt"), (200, True, "failed")]
 )
-def test_restore_concerns_only_delayed_runs_that_were_due_but_a_copy_concerns_all(
+def test_restore_affects_only_due_delayed_runs_but_copy_affects_all(
     tenure_fake: FakeCoordinator, delay: int, copy: bool, state: str
 ) -> None:
     job = stepping(tenure_fake, str)
@@ -103,13 +103,13 @@ def test_submitter_whose_clock_is_ahead_does_not_make_a_run_start_early(
     ],
     ids=["naive", "number", "too far", "negative", "both"],
 )
-def test_bad_time_is_refused(tenure_local: tenure.Coordinator, options: dict[str, Any]) -> None:
+def test_invalid_at_or_delay_is_rejected(tenure_local: tenure.Coordinator, options: dict[str, Any]) -> None:
     with pytest.raises(tenure.UsageError):
         tenure.job(tenure_local, "job")(print).submit("a", **options)
     assert not states(tenure_local)
 
 
-def test_submit_by_name_needs_no_code_of_the_job(coordinator: tenure.Coordinator) -> None:
+def test_submit_by_name_works_without_job_code(coordinator: tenure.Coordinator) -> None:
     seen: list[object] = []
 
     @tenure.job(coordinator, "job", version=3, each=pages([1]))

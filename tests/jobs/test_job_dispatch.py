@@ -1,4 +1,4 @@
-"""Which run a worker takes next, and what it does when other workers come and go."""
+"""Tests for the order in which a worker picks runs, and how it reacts when other workers join or leave."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tenure.jobs import executor
 from tenure.jobs.executor import Disposition, work_on
 from tenure.jobs.records import Entry, Resolution, StoredRun
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.storage.access import Access
+from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.worker import dispatcher, served
 from tenure.jobs.worker.finder import Finder
 from tenure.testing import FakeCoordinator, JobDriver, eventually
@@ -36,7 +36,9 @@ def test_due_retry_goes_before_runs_that_were_submitted_after_it() -> None:
 
     finder = Finder(lambda run: 0, lambda run, owner: False, None)
     listing = finder.begin_listing(100)
-    finder.sift(listing, [entry("early", 10), entry("retry", 20, state="waiting", wake_at=20), entry("late", 30)])
+    finder.add_entries(
+        listing, [entry("early", 10), entry("retry", 20, state="waiting", wake_at=20), entry("late", 30)]
+    )
     finder.end_listing(listing, 100, complete=True)
     assert [run.slot for run in iter(lambda: finder.take(100), None)] == ["early", "retry", "late"]
 
@@ -60,12 +62,12 @@ def test_backlog_of_one_job_does_not_hide_the_runs_of_many_others(tenure_local: 
 
 @pytest.mark.usefixtures("no_polls")
 @pytest.mark.parametrize("old_cron", ["@daily", None])
-def test_schedule_of_a_release_that_has_stopped_leaves_the_list(tmp_path: Any, old_cron: str | None) -> None:
+def test_stopped_release_schedule_is_replaced_in_job_list(tmp_path: Any, old_cron: str | None) -> None:
     url = f"memory://{tmp_path.name}"
     with tenure.connect(url) as first, tenure.connect(url) as second, tenure.job(first, "job", cron="@yearly")(print):
         eventually(lambda: first.jobs.state("job").workers, 20)
         expected = first.jobs.state("job").next_run
-        # The old release has another job, so its worker outlives this one, as it does while it drains.
+        # A second job keeps the old release's worker alive after this job closes, as happens during a drain.
         with tenure.job(second, "other")(print):
             with tenure.job(second, "job", cron=old_cron)(print):
                 eventually(lambda: len(first.jobs.state("job").workers) == 2, 20)
@@ -74,10 +76,10 @@ def test_schedule_of_a_release_that_has_stopped_leaves_the_list(tmp_path: Any, o
             eventually(lambda: first.jobs.state("job").next_run == expected, 20)
 
 
-def test_entry_survives_a_repeated_write_whose_run_was_claimed_meanwhile(
+def test_queue_entry_survives_retried_write_after_run_was_claimed(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real, entered, may_end = Access._write, threading.Event(), threading.Event()
+    real, entered, may_end = BackendAccess._write, threading.Event(), threading.Event()
 
     def function(run: Any) -> None:
         if run.attempt == 1:
@@ -87,7 +89,7 @@ def test_entry_survives_a_repeated_write_whose_run_was_claimed_meanwhile(
 
     job = tenure.job(tenure_fake, "job", backoff=(0, 0))(function)
 
-    async def write(self: Access, write: Write) -> Any:
+    async def write(self: BackendAccess, write: Write) -> Any:
         written = await real(self, write)
         if write.key.startswith(b"job/run/") and b'"state":"waiting"' in (write.value or b"") and not entered.is_set():
             thread.start()
@@ -95,7 +97,7 @@ def test_entry_survives_a_repeated_write_whose_run_was_claimed_meanwhile(
             raise tenure.Indeterminate("no answer")
         return written
 
-    monkeypatch.setattr(Access, "_write", write)
+    monkeypatch.setattr(BackendAccess, "_write", write)
     with JobDriver(job) as successor:
         thread = threading.Thread(target=successor.advance, args=(0,))
         try:
@@ -106,7 +108,7 @@ def test_entry_survives_a_repeated_write_whose_run_was_claimed_meanwhile(
             thread.join()
 
 
-def test_item_that_is_split_off_finds_the_result_that_its_worker_has_just_reported(
+def test_split_off_item_picks_up_result_reported_concurrently(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = tenure.job(tenure_fake, "job", each=pages([1]))(lambda run, item: run.step("mail", kill))
@@ -145,7 +147,7 @@ def test_queued_runs_of_several_workers_do_not_starve_the_schedule(tmp_path: Any
             eventually(lambda: len(scheduled) >= 10, 30)
 
 
-def test_schedule_does_not_starve_a_queued_run_while_another_job_keeps_taking_their_resource(
+def test_schedule_does_not_starve_queued_run_with_contended_resource(
     tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real, ticks, done = work_on, list[object](), threading.Event()
@@ -177,7 +179,7 @@ def test_run_that_has_lost_its_worker_three_times_waits_for_its_backoff(tenure_f
 
 
 @pytest.mark.parametrize("store", ["local", "memory"])
-def test_job_with_two_busy_resources_gets_its_turn_and_closes_while_it_waits(
+def test_job_acquires_two_busy_resources_and_can_close_while_waiting(
     tmp_path: Any, store: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(executor, "LEASE_WAIT_S", 0.01)

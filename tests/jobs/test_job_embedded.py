@@ -1,4 +1,4 @@
-"""Jobs whose workers are themselves the Raft nodes."""
+"""Tests for jobs whose workers are also the Raft nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``retry_on``, ``NonRetryableError``, ``retry_after``, ``on_error``, and how long a failure stays visible."""
+"""Tests for ``retry_on``, ``NonRetryableError``, ``retry_after``, ``on_error`` and the retention of failures."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_only_exceptions_in_retry_on_prove_that_nothing_happened(
         (ValueError(), 5, True),
     ],
 )
-def test_refusal_is_logged_without_a_traceback_while_it_will_be_retried(
+def test_rejected_call_is_logged_without_traceback_if_retried(
     tenure_local: tenure.Coordinator,
     caplog: pytest.LogCaptureFixture,
     error: Exception,
@@ -93,7 +93,7 @@ def test_run_is_not_retried_before_retry_after(tenure_fake: FakeCoordinator) -> 
         (None, None),
     ],
 )
-def test_retry_after_takes_what_a_header_can_hold(given: Any, seconds: float | None) -> None:
+def test_retry_after_accepts_http_header_values(given: Any, seconds: float | None) -> None:
     assert tenure.NotDone(retry_after=given).retry_after == seconds
 
 
@@ -112,7 +112,7 @@ def test_on_error_is_called_after_each_failed_attempt_even_if_it_raises(
     assert caplog.text.count("job.on_error_failed") == 2
 
 
-def test_on_error_names_the_item_of_an_asyncio_loop(tenure_local: tenure.Coordinator) -> None:
+def test_on_error_receives_item_of_asyncio_loop(tenure_local: tenure.Coordinator) -> None:
     seen: list[object] = []
 
     async def on_error(run: AsyncRun, exception: BaseException) -> None:
@@ -125,7 +125,7 @@ def test_on_error_names_the_item_of_an_asyncio_loop(tenure_local: tenure.Coordin
     assert (asyncio.run(job.run("a")).state, seen) == ("done", [(0, ZeroDivisionError)])
 
 
-def test_on_error_hears_of_a_run_that_fails_because_its_worker_died(tenure_local: tenure.Coordinator) -> None:
+def test_on_error_is_called_when_run_fails_after_worker_death(tenure_local: tenure.Coordinator) -> None:
     seen: list[str] = []
     job = tenure.job(tenure_local, "job", max_attempts=1, on_error=lambda run, error: seen.append(str(error)))(kill)
     crash(job)
@@ -155,7 +155,7 @@ def test_failure_of_a_schedule_is_kept_for_the_retention(tenure_fake: FakeCoordi
     assert without_loop(JobStorage(tenure_fake).peek("job", id)) is None
 
 
-def test_traceback_of_a_step_begins_in_the_function_that_runs_it(tenure_local: tenure.Coordinator) -> None:
+def test_step_traceback_starts_in_job_function(tenure_local: tenure.Coordinator) -> None:
     async def send(key: str) -> None:
         raise OSError
 

@@ -1,4 +1,4 @@
-"""What can go wrong around a step: freezes, expired keys, other versions, late resolutions and full records."""
+"""Tests for faults around a step: frozen workers, expired keys, version changes, late resolutions and full records."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_frozen_worker_resolves_the_doubt_that_a_lookup_could_not(tenure_fake: F
 
 
 @pytest.mark.shows("K2")
-def test_worker_frozen_for_longer_than_repeat_after_lists_its_duplicate(tenure_fake: FakeCoordinator) -> None:
+def test_worker_frozen_past_repeat_after_reports_duplicate(tenure_fake: FakeCoordinator) -> None:
     charges = Charges()
     successor = JobDriver(stepping(tenure_fake, charges, lookup=charges.by_key.get, repeat_after=60))
 
@@ -80,7 +80,7 @@ def test_worker_that_loses_its_lease_before_the_call_reports_that_it_did_not_cal
 
 
 @pytest.mark.parametrize("times_out", [True, False])
-def test_call_that_was_resolved_as_not_done_is_listed_unless_it_certainly_had_no_effect(
+def test_call_resolved_as_not_done_is_reported_as_duplicate_unless_rejected(
     tenure_fake: FakeCoordinator, times_out: bool
 ) -> None:
     charges = Charges()
@@ -111,7 +111,7 @@ def test_call_is_repeated_only_while_its_key_is_valid(tenure_fake: FakeCoordinat
     charges = Charges(knows_keys=True)
     crash(stepping(tenure_fake, charges.and_dies, key_ttl=100))
     tenure_fake.clock.advance(outage)
-    # A longer key_ttl in a later release does not apply to the key that was sent.
+    # A longer key_ttl in a later release does not apply to a key that was already sent.
     assert stepping(tenure_fake, charges, key_ttl=DAY).run("a").state == state
 
 
@@ -138,7 +138,7 @@ def test_key_ttl_counts_from_the_first_call_through_all_backoffs(tenure_fake: Fa
 
 @pytest.mark.parametrize("repeated", [True, False])
 @pytest.mark.shows("K3")
-def test_worker_frozen_past_its_key_lists_a_duplicate_if_another_has_called(
+def test_worker_frozen_past_key_ttl_reports_duplicate_if_call_was_repeated(
     tenure_fake: FakeCoordinator, repeated: bool
 ) -> None:
     charges = Charges()
@@ -161,7 +161,7 @@ def test_long_errors_of_many_attempts_leave_a_small_record(tenure_local: tenure.
     assert len(tenure_local.records.get("job/run/job/a").value) < 8000  # type: ignore[union-attr]  # the run is open
 
 
-def test_attempts_that_end_with_a_valid_key_fail_the_run_and_leave_a_small_record(
+def test_exhausted_attempts_with_valid_key_fail_run_and_keep_record_small(
     coordinator: tenure.Coordinator,
 ) -> None:
     job = stepping(coordinator, lambda key: 1 / 0, key_ttl=math.inf)
@@ -175,7 +175,7 @@ def test_attempts_that_end_with_a_valid_key_fail_the_run_and_leave_a_small_recor
 
 
 @pytest.mark.shows("K12")
-def test_new_key_gets_past_an_error_that_the_service_remembers(coordinator: tenure.Coordinator) -> None:
+def test_new_key_bypasses_error_cached_by_service(coordinator: tenure.Coordinator) -> None:
     keys: list[str] = []
 
     def do(key: str) -> None:
@@ -196,7 +196,7 @@ def test_new_key_gets_past_an_error_that_the_service_remembers(coordinator: tenu
 @pytest.mark.shows("K4")
 @pytest.mark.parametrize(("has_step", "kills"), [(False, 3), (True, 4)])
 def test_item_that_kills_its_process_fails_alone(coordinator: tenure.Coordinator, has_step: bool, kills: int) -> None:
-    """An item is recorded by its first step. So after an item with a step, the first kill is not counted against the next one."""
+    """An item is saved by its first step, so with steps, the first crash is attributed to the previous item."""
     done: list[int] = []
 
     @tenure.job(coordinator, "job", each=pages([1, 2, 3]), **QUICK, max_attempts=3)
@@ -212,7 +212,7 @@ def test_item_that_kills_its_process_fails_alone(coordinator: tenure.Coordinator
 
 
 @pytest.mark.shows("K7")
-def test_begun_item_is_finished_although_it_has_left_the_list(tenure_fake: FakeCoordinator) -> None:
+def test_started_item_finishes_after_each_stops_returning_it(tenure_fake: FakeCoordinator) -> None:
     tenants, mailed = [1, 2, 3], []
 
     def bill(run: Run, tenant: int) -> None:
@@ -286,9 +286,7 @@ def test_renamed_step_fails_the_run_instead_of_charging_again(coordinator: tenur
 
 @pytest.mark.parametrize("instead", [lambda run: None, lambda run: run.step("pay", kill)])
 @pytest.mark.shows("K9")
-def test_open_call_that_the_function_no_longer_reaches_is_in_doubt(
-    coordinator: tenure.Coordinator, instead: Any
-) -> None:
+def test_unresolved_step_that_is_no_longer_reached_is_in_doubt(coordinator: tenure.Coordinator, instead: Any) -> None:
     crash(stepping(coordinator, kill, key_ttl=DAY))
     tenure.job(coordinator, "job")(instead).run("a")
     assert doubt_of(coordinator).step == "charge"
@@ -306,7 +304,7 @@ def test_rollback_leaves_runs_of_the_higher_version_waiting(coordinator: tenure.
     assert charges.effects == {"ada": 2}
 
 
-def test_rollback_also_hands_back_an_item_that_was_being_split_off(
+def test_retry_with_version_also_reassigns_item_being_split_off(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     each = pages([1])
@@ -331,7 +329,7 @@ def test_pause_below_drains_only_the_old_version_and_can_be_undone(coordinator: 
 
 
 @pytest.mark.shows("K11")
-def test_first_resolution_stands_and_an_overruled_worker_lists_its_duplicate(
+def test_first_resolution_wins_and_late_worker_reports_duplicate(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     charges = Charges()
@@ -340,7 +338,7 @@ def test_first_resolution_stands_and_an_overruled_worker_lists_its_duplicate(
 
     def meanwhile() -> None:
         successor.run("a")
-        # Another operator is faster.
+        # Another operator resolves the call first.
         before_write(monkeypatch, lambda key, _: key.startswith("job/resolution/"), lambda: resolve(done=False))
         with pytest.raises(VersionConflictError, match="not done, by the operator"):
             resolve(done=True)
@@ -358,7 +356,7 @@ def test_result_that_a_worker_reports_first_overrules_the_operator(
 ) -> None:
     charges = Charges()
     successor = stepping(tenure_fake, charges)
-    # The worker dies after its report, so the operator still sees a run in doubt.
+    # The worker dies right after reporting its result, so the operator still sees the run as in doubt.
     before_write(monkeypatch, lambda key, _: key.startswith("job/queue/") and bool(charges.effects), kill)
     crash(stepping(tenure_fake, frozen(tenure_fake, lambda: successor.run("a"), charges)))
     with pytest.raises(VersionConflictError, match="done, by the worker"):
@@ -382,8 +380,8 @@ def test_result_that_is_reported_during_the_last_lookup_prevents_the_repeat(
 
 
 @pytest.mark.shows("K11")
-def test_stale_resolution_does_not_settle_a_later_call(coordinator: tenure.Coordinator) -> None:
-    """On a backend where each key counts its own versions, an item's own run must not reuse the tokens of its loop."""
+def test_stale_resolution_does_not_resolve_later_call(coordinator: tenure.Coordinator) -> None:
+    """A split-off item must not reuse its loop's tokens, even on a backend that counts versions per key."""
     job = tenure.job(coordinator, "job", each=pages([1]), **QUICK)(
         lambda run, item: run.step("charge", lambda key: 1 / 0)
     )
@@ -399,7 +397,7 @@ def test_stale_resolution_does_not_settle_a_later_call(coordinator: tenure.Coord
         assert job.run("a:1").state == "waiting"
 
 
-def test_not_done_settles_only_the_call_that_raised_it(tenure_fake: FakeCoordinator) -> None:
+def test_not_done_resolves_only_the_call_that_raised_it(tenure_fake: FakeCoordinator) -> None:
     def refused(key: str) -> None:
         raise tenure.NotDone
 
@@ -410,7 +408,7 @@ def test_not_done_settles_only_the_call_that_raised_it(tenure_fake: FakeCoordina
     assert stepping(tenure_fake, kill, key_ttl=100).run("a").state == "in_doubt"
 
 
-def test_lookup_that_finds_it_later_ends_the_doubt(tenure_fake: FakeCoordinator) -> None:
+def test_later_successful_lookup_resolves_doubt(tenure_fake: FakeCoordinator) -> None:
     found: dict[str, str] = {}
     with JobDriver(stepping(tenure_fake, lambda key: None, lookup=found.get), Crash("after")) as driver:
         driver.run("a")
@@ -443,7 +441,7 @@ def test_step_without_keys_is_retried_while_a_durable_store_may_lose_writes(monk
 def test_worker_that_starts_while_a_durable_store_may_lose_writes_retries_too(monkeypatch: pytest.MonkeyPatch) -> None:
     with FakeCoordinator() as coordinator:
         JobDriver(stepping(coordinator, str), raise_errors=False).__exit__(None, None, None)
-        # A new process knows only what the store has.
+        # Simulate a new process, which only knows what is in the store.
         JobStorage(coordinator).shared.was_durable = False
         monkeypatch.setattr(coordinator._backend, "promises", replace(coordinator.promises, records="may_lose_writes"))
         with JobDriver(
@@ -471,7 +469,7 @@ def test_id_is_forgotten_after_its_retention_unless_an_open_run_needs_it(tenure_
     assert left <= {"about", "history", "notify", "swept", "worker"}
 
 
-def test_run_of_a_later_release_is_left_alone(tenure_fake: FakeCoordinator) -> None:
+def test_run_written_by_newer_release_is_ignored(tenure_fake: FakeCoordinator) -> None:
     job = stepping(tenure_fake, str)
     job.submit("b")
     later = tenure_fake.records.put("job/run/job/b", b'{"format":3}')
@@ -481,7 +479,7 @@ def test_run_of_a_later_release_is_left_alone(tenure_fake: FakeCoordinator) -> N
     assert [problem.kind for problem in tenure_fake.jobs.problems()] == ["unreadable"]
 
 
-def test_delayed_run_of_a_later_release_does_not_keep_the_others_out_of_the_queue(tenure_fake: FakeCoordinator) -> None:
+def test_delayed_run_of_newer_release_does_not_block_promotion(tenure_fake: FakeCoordinator) -> None:
     job = tenure.job(tenure_fake, "job", backoff=(1000, 1000))(lambda run: 1 / 0)
     assert [job.run(id).state for id in "ab"] == ["waiting"] * 2
     tenure_fake.records.put("job/run/job/a", b'{"format":3}')

@@ -1,4 +1,4 @@
-"""``fence(connection, run.lease)`` on a real PostgreSQL server."""
+"""Tests ``fence(connection, run.lease)`` against a real PostgreSQL server."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_fence_works_in_each_attempt_and_fails_once_the_claim_has_ended(url: str
 
 @contextlib.contextmanager
 def stuck_worker(url: str, *ids: str) -> Iterator[dict[str, tenure.Lease]]:
-    """A worker that has claimed these runs, does nothing more during the block, and takes no other run."""
+    """Provide a worker that claims these runs and then hangs until the block ends, without taking any others."""
     began: queue.SimpleQueue[tuple[str, tenure.Lease]] = queue.SimpleQueue()
     proceed = threading.Event()
     with tenure.connect(url) as coordinator:
@@ -74,8 +74,8 @@ def stuck_worker(url: str, *ids: str) -> Iterator[dict[str, tenure.Lease]]:
                 proceed.set()
 
 
-def test_fenced_transaction_delays_the_takeover_of_its_own_run_alone(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    # Otherwise the successor soon terminates the transaction.
+def test_fenced_transaction_delays_takeover_of_only_its_own_run(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Raise the limit so that the new worker does not terminate the transaction during the test.
     monkeypatch.setattr("tenure.stores.rules.leases.REVOKED_TRANSACTION_S", 60.0)
     with stuck_worker(url, "a", "b") as leases, tenure.connect(url) as other, psycopg.connect(url) as transaction:
         fence(transaction, leases["a"])

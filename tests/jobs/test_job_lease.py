@@ -1,4 +1,4 @@
-"""What a job's function sees of its attempt: ``run.attempt``, ``run.token``, its idempotency keys and ``run.lease``."""
+"""Tests for ``run.attempt``, ``run.token``, ``run.lease`` and idempotency keys, as seen by a job's function."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_item_counts_its_own_attempts_and_its_tokens_rise_above_those_of_its_loo
     assert is_rising(tokens)
 
 
-# Open runs depend on these keys across releases, so never change the expected values.
+# Unfinished runs rely on these keys being stable across releases, so never change the expected values.
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_idempotency_key_is_unchanged(tenure_fake: FakeCoordinator, id: str, ite
     @tenure.job(tenure_fake, "billing", each=None if item is None else pages([item]))
     def job(run: Run, *_: object) -> None:
         if run.attempt == 1:
-            # So an item reaches its step in its own run.
+            # Fail the first attempt, so that a loop item reaches the step only after being split off.
             raise OSError
         run.step(step, keys.append)
 
@@ -114,7 +114,7 @@ def test_new_idempotency_key_is_unchanged(tenure_local: tenure.Coordinator) -> N
 
 
 def test_id_of_a_scheduled_run_is_unchanged(tenure_fake: FakeCoordinator) -> None:
-    """Its idempotency keys are derived from it."""
+    """The id must be stable because the run's idempotency keys are derived from it."""
     runs: list[Any] = []
     with JobDriver(tenure.job(tenure_fake, "job", every=DAY)(lambda run: runs.append((run.id, run.due)))) as driver:
         driver.advance(DAY)
@@ -127,7 +127,7 @@ def test_id_of_a_scheduled_run_is_unchanged(tenure_fake: FakeCoordinator) -> Non
 
 @contextlib.contextmanager
 def in_progress(coordinator: tenure.Coordinator, *ids: str) -> Iterator[dict[str, tenure.Lease]]:
-    """A started worker is executing these runs during the block. Afterwards they must all finish."""
+    """Keep a started worker executing these runs during the block, and assert that they all finish afterwards."""
     began: queue.SimpleQueue[tuple[str, tenure.Lease]] = queue.SimpleQueue()
     proceed = threading.Event()
 
@@ -178,7 +178,7 @@ def test_release_ends_only_its_own_claim(coordinator: tenure.Coordinator) -> Non
     assert stored(coordinator, "b").token == leases["b"].token
 
 
-def test_cancel_ends_the_lease_of_that_run_alone(coordinator: tenure.Coordinator) -> None:
+def test_cancel_ends_only_that_runs_lease(coordinator: tenure.Coordinator) -> None:
     with in_progress(coordinator, "a", "b") as leases:
         coordinator.jobs.cancel("job", "a")
         assert leases["a"].lost.wait(20)
@@ -186,13 +186,13 @@ def test_cancel_ends_the_lease_of_that_run_alone(coordinator: tenure.Coordinator
         leases["b"].verify()
 
 
-def test_verify_asks_the_store_whether_the_run_is_still_claimed(coordinator: tenure.Coordinator) -> None:
+def test_verify_checks_claim_with_backend(coordinator: tenure.Coordinator) -> None:
     leases: list[tenure.Lease] = []
 
     @tenure.job(coordinator, "job")
     def job(run: Run) -> None:
         coordinator.jobs.cancel("job", "a")
-        # The caller of ``run`` gets no notifications.
+        # ``job.run`` receives no notifications, so the local check still passes.
         run.lease.check()
         with pytest.raises(tenure.LeaseLostError):
             run.lease.verify()
@@ -270,7 +270,7 @@ def test_lease_of_an_asyncio_job(coordinator: tenure.Coordinator) -> None:
         assert tenure.assert_leader() is tenure.current_lease() is run.lease
         await run.lease.verify()
         await coordinator.aio.records.put("progress", b"%d" % run.attempt, lease=run.lease)
-        await asyncio.to_thread(run.lease.for_threads().verify)
+        await asyncio.to_thread(run.lease._for_threads().verify)
         if run.attempt == 1:
             assert await run.lease.release()
         leases.append(run.lease)

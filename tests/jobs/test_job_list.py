@@ -1,4 +1,4 @@
-"""One list of all periodic work: jobs, schedules, and the entries of Celery beat and APScheduler."""
+"""Tests that jobs, schedules, Celery beat entries and APScheduler jobs all appear in one job list."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ KINDS = {"job": a_job, "schedule": a_schedule, "celery": celery, "apscheduler": 
 
 @pytest.fixture(autouse=True)
 def _polls_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_listing, "LOOK_S", 0.02)
+    monkeypatch.setattr(_listing, "POLL_S", 0.02)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -114,7 +114,7 @@ def test_work_is_listed_when_it_starts_and_runs_once_for_each_request(
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_pause_skips_times_until_resume(
+def test_pause_skips_scheduled_runs_until_resume(
     tenure_local: tenure.Coordinator, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     jobs, runs = tenure_local.jobs, list[None]()
@@ -127,7 +127,7 @@ def test_pause_skips_times_until_resume(
     with KINDS[kind](tenure_local, 0.1, lambda: runs.append(None), monkeypatch) as name:
         eventually(lambda: runs, 20)
         jobs.pause(name)
-        # One run may have been beginning.
+        # A run may have been starting just as the job was paused.
         count = times_pass()
         assert times_pass() == count
         jobs.resume(name)
@@ -142,7 +142,7 @@ def test_last_error_is_shown(tenure_local: tenure.Coordinator, kind: str, monkey
         assert tenure_local.jobs.state(name).error == "ZeroDivisionError: division by zero"
 
 
-def test_asyncio_scheduler_follows_a_request_on_its_loop_and_forgets_a_removed_job(
+def test_asyncio_scheduler_handles_run_now_and_unregisters_removed_job(
     tenure_local: tenure.Coordinator,
 ) -> None:
     integration = pytest.importorskip("tenure.integrations.apscheduler", exc_type=ImportError)
@@ -194,7 +194,7 @@ def test_unknown_name_is_refused(
     assert not list(tenure_local.records.list())
 
 
-def test_second_request_does_not_stop_the_first_one_but_a_new_pause_does() -> None:
+def test_requested_run_is_stopped_by_new_pause_but_not_by_second_request() -> None:
     fake = FakeCoordinator()
     commands: list[Any] = [fake.jobs.run_now, fake.jobs.pause, str, str, str, str]
 

@@ -1,4 +1,4 @@
-"""Loops with concurrent items, a rate, or a service that asks them to slow down."""
+"""Tests for loops with concurrent items, an item rate, or a rate-limited external service."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 import tenure
 from tenure.jobs import AsyncRun, Run
-from tenure.jobs.attempt.lanes import TaskLanes
+from tenure.jobs.attempt.pools import TaskCallPool
 from tenure.jobs.definition import ITEM_CONCURRENCY_MAX
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, Service, crash, kill, pages, record_writes, states, stored
@@ -108,17 +108,17 @@ def test_item_that_hangs_is_a_problem_while_the_others_make_progress(tenure_fake
 
 
 def test_items_begin_at_the_rate(tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The loop's clock moves only while it waits for nothing but its rate."""
-    now, began, real = [0.0], list[float](), TaskLanes.wait
+    """The loop's clock is patched to advance only while the loop is waiting for its rate limit."""
+    now, began, real = [0.0], list[float](), TaskCallPool.wait
 
-    async def wait(lanes: TaskLanes, seconds: float) -> None:
-        if lanes._tasks:
-            await real(lanes, seconds)
+    async def wait(pool: TaskCallPool, seconds: float) -> None:
+        if pool._tasks:
+            await real(pool, seconds)
         else:
             now[0] += seconds + 1e-9
 
-    monkeypatch.setattr(TaskLanes, "clock", lambda lanes: now[0])
-    monkeypatch.setattr(TaskLanes, "wait", wait)
+    monkeypatch.setattr(TaskCallPool, "clock", lambda pool: now[0])
+    monkeypatch.setattr(TaskCallPool, "wait", wait)
 
     @tenure.aio.job(tenure_local, "job", each=pages(range(10), 3), item_concurrency=4, item_rate=2)
     async def job(run: AsyncRun, item: int) -> None:
@@ -129,7 +129,7 @@ def test_items_begin_at_the_rate(tenure_local: tenure.Coordinator, monkeypatch: 
 
 
 def test_retry_after_pauses_the_whole_loop_and_splits_nothing_off(tenure_fake: FakeCoordinator) -> None:
-    """The service takes three calls a minute."""
+    """The fake service allows three calls per minute."""
     calls: list[tuple[int, int]] = []
     refusals = Counter[int]()
 
@@ -152,7 +152,7 @@ def test_retry_after_pauses_the_whole_loop_and_splits_nothing_off(tenure_fake: F
     assert (stored(tenure_fake).state, stored(tenure_fake).items_split) == ("done", 0)
 
 
-def test_item_that_is_always_asked_to_wait_does_not_hold_up_the_others(tenure_fake: FakeCoordinator) -> None:
+def test_permanently_rate_limited_item_does_not_block_others(tenure_fake: FakeCoordinator) -> None:
     done: list[int] = []
 
     @tenure.job(tenure_fake, "job", each=pages(range(3)))
@@ -167,7 +167,7 @@ def test_item_that_is_always_asked_to_wait_does_not_hold_up_the_others(tenure_fa
     assert (job.run("a").state, done, list(states(tenure_fake))) == ("done", [1, 2], ["a:0"])
 
 
-def test_loop_with_one_attempt_continues_after_it_was_asked_to_wait(tenure_fake: FakeCoordinator) -> None:
+def test_loop_with_one_attempt_continues_after_retry_after(tenure_fake: FakeCoordinator) -> None:
     @tenure.job(tenure_fake, "job", each=pages(range(3)), max_attempts=1)
     def job(run: Run, item: int) -> None:
         if item == 0:
@@ -178,7 +178,7 @@ def test_loop_with_one_attempt_continues_after_it_was_asked_to_wait(tenure_fake:
     assert (job.run("a").state, states(tenure_fake)) == ("done", {"a:0": "failed"})
 
 
-def test_concurrent_items_that_are_asked_to_wait_all_finish(coordinator: tenure.Coordinator) -> None:
+def test_rate_limited_concurrent_items_all_finish(coordinator: tenure.Coordinator) -> None:
     service, numbers = Service(), itertools.count()
 
     @tenure.job(coordinator, "job", each=pages(range(40), 7), item_concurrency=8, **QUICK)
@@ -215,7 +215,7 @@ def test_bad_option_is_refused(tenure_local: tenure.Coordinator, options: dict[s
         tenure.job(tenure_local, "job", **{"each": pages([]), **options})
 
 
-def test_cancelled_loop_keeps_the_steps_of_the_items_that_it_has_left_half_done(
+def test_cancelled_loop_keeps_steps_of_unfinished_items(
     tenure_local: tenure.Coordinator,
 ) -> None:
     charged, cancelled = threading.Barrier(2), threading.Event()

@@ -1,4 +1,4 @@
-"""Jobs with real processes that are killed and frozen, with an outage, and with and PostgreSQL's row locks."""
+"""Tests jobs with real processes that are killed or frozen, with an outage, and with PostgreSQL row locks."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Workers:
         self.running.append(subprocess.Popen(self._command, env=environ()))
 
     def holder(self, coordinator: tenure.Coordinator) -> subprocess.Popen[bytes]:
-        """The process that works on the run, once it has made some progress."""
+        """Wait for the run to make some progress, and return the process that is executing it."""
         before = len(self.lines("mails"))
         eventually(lambda: len(self.lines("mails")) > before + 2, 30)
         pid = _owner_pid(coordinator, self.directory.name)
@@ -50,7 +50,7 @@ class Workers:
 
 @pytest.fixture
 def place(request: pytest.FixtureRequest) -> Iterator[str]:
-    """Where the leases are kept: in a Raft group, unless the test names a store's server."""
+    """Provide the backend's address: a Raft group by default, or the store server that the test specifies."""
     if (server := getattr(request, "param", None)) is None:
         yield request.getfixturevalue("tenure_group").endpoints
     else:
@@ -77,7 +77,7 @@ def workers(place: str, tmp_path: Path) -> Iterator[Workers]:
     "place", [None, *(pytest.param(each, marks=pytest.mark.long) for each in (Postgres, Redis))], indirect=True
 )
 @pytest.mark.shows("K17")
-def test_kills_a_freeze_and_changing_tenants_repeat_nothing_and_lose_nothing(
+def test_kills_freeze_and_changing_items_neither_repeat_nor_lose_work(
     operator: tenure.Coordinator, workers: Workers
 ) -> None:
     jobs, name = operator.jobs, workers.directory.name
@@ -104,22 +104,20 @@ def test_kills_a_freeze_and_changing_tenants_repeat_nothing_and_lose_nothing(
     eventually(lambda: not states(operator, name), 30)
     once = Counter(path.name for path in (workers.directory / "tenants").iterdir())
     assert Counter(line.split()[0] for line in workers.lines("mails")) == once
-    # The service knows keys: it counts a tenant once for each key.
+    # Charges use idempotency keys, so repeated lines with the same key count as one.
     assert Counter(line.split()[0] for line in set(workers.lines("charges"))) == once
     assert jobs.duplicates(name) == []
 
 
 def _owner_pid(coordinator: tenure.Coordinator, name: str) -> int:
-    """The process that has claimed the run last."""
+    """Return the pid of the process that claimed the run most recently."""
     record = coordinator.records.get(f"job/run/{name}/a")
     assert record is not None
     return int(json.loads(record.value)["node_id"].rpartition(":")[2])
 
 
 @pytest.mark.shows("K16")
-def test_term_ends_a_worker_after_its_current_item_and_leaves_no_doubt(
-    operator: tenure.Coordinator, workers: Workers
-) -> None:
+def test_sigterm_stops_worker_after_current_item(operator: tenure.Coordinator, workers: Workers) -> None:
     name = workers.directory.name
     workers.add(*range(2000))
     workers.start()
@@ -133,7 +131,7 @@ def test_term_ends_a_worker_after_its_current_item_and_leaves_no_doubt(
 
 
 @pytest.mark.shows("K17")
-def test_worker_that_is_cut_off_begins_no_call_and_reports_its_result_later() -> None:
+def test_partitioned_worker_starts_no_call_and_reports_result_later() -> None:
     service, inside, cut_off = Service(), threading.Event(), threading.Event()
 
     def charge(run: Run, item: int, key: str) -> str:

@@ -1,4 +1,4 @@
-"""Rare orders of events between workers, operators and sweeps. Each test guards one check in the engine."""
+"""Tests for race conditions between workers, operators and sweeps. Each test covers one check in the engine."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def refused(key: str) -> None:
     raise tenure.NotDone
 
 
-def test_forgotten_call_stays_unknown_when_all_later_calls_had_no_effect(tenure_fake: FakeCoordinator) -> None:
-    """A step stores only three calls, and the oldest entry then stands for several."""
+def test_merged_intent_stays_unknown_when_later_calls_are_rejected(tenure_fake: FakeCoordinator) -> None:
+    """A step stores at most three intents, so the oldest one can represent several calls."""
 
     def attempt(do: Any) -> str:
         return stepping(tenure_fake, do, key_ttl=100).run("a").state
@@ -57,7 +57,9 @@ def test_later_call_with_a_longer_key_ttl_does_not_prolong_the_key(tenure_fake: 
 
 
 @pytest.mark.parametrize("repeated", [True, False])
-def test_repeated_call_that_outlasts_its_key_is_listed(tenure_fake: FakeCoordinator, repeated: bool) -> None:
+def test_repeated_call_that_outlasts_key_ttl_is_reported_as_duplicate(
+    tenure_fake: FakeCoordinator, repeated: bool
+) -> None:
     if repeated:
         crash(stepping(tenure_fake, kill, key_ttl=10))
     assert stepping(tenure_fake, lambda key: tenure_fake.clock.advance(11), key_ttl=10).run("a").state == "done"
@@ -151,7 +153,7 @@ def test_slow_sweep_does_not_delete_a_new_run_with_an_expired_id(
 def test_run_that_changes_state_during_a_listing_is_listed(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, before: str, listings_before: int
 ) -> None:
-    """Its entry moves between the queue, the delayed runs and the parked runs, which are listed one after the other."""
+    """The run's entry moves between the queued, delayed and parked prefixes, which are listed sequentially."""
     options: dict[str, Any] = {"backoff": (1000, 1000)} if before == "waiting" else {"max_attempts": 1}
     job = tenure.job(tenure_fake, "job", **options)(lambda run: 1 / 0)
     (job.submit if before == "ready" else job.run)("a")
@@ -166,7 +168,7 @@ def test_run_that_changes_state_during_a_listing_is_listed(
     assert list(states(tenure_fake)) == ["a"]
 
 
-def test_slow_submitter_keeps_its_entry_from_a_worker_that_is_about_to_delete_it(
+def test_slow_submitters_entry_survives_concurrent_deletion(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job, storage = tenure.job(tenure_fake, "job")(lambda run: None), JobStorage(tenure_fake)
@@ -190,7 +192,7 @@ def test_slow_submitter_keeps_its_entry_from_a_worker_that_is_about_to_delete_it
     assert states(tenure_fake) == {"a": "ready"}
 
 
-def test_worker_that_stood_still_does_not_delete_the_entry_of_a_run_written_since(tenure_fake: FakeCoordinator) -> None:
+def test_stalled_worker_does_not_delete_entry_of_newly_written_run(tenure_fake: FakeCoordinator) -> None:
     tenure.job(tenure_fake, "job")(lambda run: None).submit("a")
     (entry,), storage = entries(tenure_fake), JobStorage(tenure_fake)
     for _ in range(2):
@@ -199,7 +201,7 @@ def test_worker_that_stood_still_does_not_delete_the_entry_of_a_run_written_sinc
     assert states(tenure_fake) == {"a": "ready"}
 
 
-def test_entry_of_a_submitter_whose_clock_is_behind_is_not_taken_for_an_old_one(
+def test_entry_from_submitter_with_slow_clock_is_not_deleted(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job, worker = tenure.job(tenure_fake, "job")(lambda run: None), JobStorage(tenure_fake)

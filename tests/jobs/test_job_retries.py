@@ -1,4 +1,4 @@
-"""Runs finish without an operator after outages and bad items, and fail clearly when the job has changed its shape."""
+"""Tests that runs recover from outages and bad items on their own, and fail clearly if the job's type changes."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_bad_items_in_a_row_delay_the_good_ones_by_minutes(tenure_fake: FakeCoor
     assert (job.run("a").state, done) == ("done", list(range(bad, 3 * bad)))
 
 
-# A release that changes the shape of a job.
+# A release that changes a job between a plain job, a loop and a schedule.
 
 
 SHAPES: dict[str, Any] = {
@@ -99,9 +99,7 @@ SHAPES: dict[str, Any] = {
 
 
 @pytest.mark.parametrize(("old", "new"), list(itertools.permutations(SHAPES, 2)))
-def test_half_done_run_fails_clearly_when_the_job_changes_its_shape(
-    tenure_fake: FakeCoordinator, old: str, new: str
-) -> None:
+def test_unfinished_run_fails_clearly_when_job_type_changes(tenure_fake: FakeCoordinator, old: str, new: str) -> None:
     calls: list[object] = []
     with JobDriver(SHAPES[old](tenure_fake)(kill)) as driver:
         tenure_fake.jobs.run_now("job")
@@ -125,7 +123,7 @@ def test_split_off_item_fails_clearly_when_the_job_is_no_longer_a_loop(tenure_lo
     assert (state.state, "with each=" in str(state.error)) == ("failed", True)
 
 
-def test_retry_hands_a_run_that_has_not_begun_to_the_new_shape(tenure_local: tenure.Coordinator) -> None:
+def test_retry_converts_unstarted_run_to_new_job_type(tenure_local: tenure.Coordinator) -> None:
     items: list[int] = []
     tenure.job(tenure_local, "job")(kill).submit("a")
     job = tenure.job(tenure_local, "job", each=pages([1, 2]))(lambda run, item: items.append(item))
@@ -134,7 +132,7 @@ def test_retry_hands_a_run_that_has_not_begun_to_the_new_shape(tenure_local: ten
     assert (job.run("a").state, items) == ("done", [1, 2])
 
 
-def test_retry_does_not_hand_a_half_done_loop_to_a_plain_function(tenure_local: tenure.Coordinator) -> None:
+def test_retry_does_not_convert_unfinished_loop_to_plain_job(tenure_local: tenure.Coordinator) -> None:
     crash(tenure.job(tenure_local, "job", each=pages([1, 2]))(lambda run, item: item == 2 and kill()))
     job = tenure.job(tenure_local, "job")(lambda run: None)
     tenure_local.jobs.retry("job", "a")

@@ -1,4 +1,4 @@
-"""The state machine of a run: every event in every state, and the rules for counting attempts."""
+"""Tests for the state machine of a run: every event in every state, and how attempts are counted."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ EVENTS: dict[Event, Callable[[StoredRun], Transition]] = {
     "cancelled": lambda run: states.cancelled(),
 }
 
-# The state and the count of attempts after each event, for a run with two attempts. A dash means that the event is refused.
+# The state and attempt count after each event, starting from two attempts. A dash means that the event is not allowed.
 TABLE = """
 event           scheduled    ready        running      waiting      in_doubt     failed       done  cancelled
 claimed         running/3    running/3    running/3    running/3    in_doubt/3   -            -     -
@@ -94,7 +94,7 @@ def test_failed_run_of_a_schedule_is_finished_and_accepts_only_a_late_success(ev
     assert after(run, "completed_late").state == "done"
 
 
-def test_when_a_run_may_be_claimed() -> None:
+def test_ready_at_in_every_state() -> None:
     assert {state: states.ready_at(run_in(state, wake_at=5.0)) for state in get_args(State)} == {
         "scheduled": 5.0,
         "ready": 0.0,
@@ -106,7 +106,7 @@ def test_when_a_run_may_be_claimed() -> None:
         "cancelled": None,
     }
     assert states.ready_at(run_in("in_doubt")) is None
-    # Its worker may have died during a lookup.
+    # An in-doubt run that has an owner is claimable, because that worker may have died during a lookup.
     assert states.ready_at(run_in("in_doubt", owner=OWNER)) == 0.0
 
 
@@ -132,7 +132,7 @@ def test_last_failed_attempt_leaves_a_doubt_only_if_its_key_has_expired(
     assert (run.state, run.wake_at) == (state, wake_at)
 
 
-def test_backoff_doubles_up_to_its_limit_less_a_random_half() -> None:
+def test_backoff_doubles_up_to_limit_with_jitter() -> None:
     assert [RETRY.delay(failures, 0.0) for failures in (1, 2, 3, 10_000)] == [10, 20, 25, 25]
     assert RETRY.delay(2, 1.0) == 10
 

@@ -1,4 +1,4 @@
-"""Jobs on servers that are full, refuse them, or may lose writes. ``test_lost_writes*.py`` has the crashes and restores."""
+"""Tests jobs on servers that are full, reject logins or may lose writes. See ``test_lost_writes*.py`` for restores."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support import eventually
 
 
 def fill(coordinator: tenure.Coordinator) -> list[str]:
-    """Use up a Raft group's room for records, to the last byte."""
+    """Completely fill a Raft group's record storage, and return the keys that were written."""
     keys: list[str] = []
     for size in (1 << 16, 1 << 12, 1 << 8, 1 << 4, 0):
         with contextlib.suppress(tenure.Unavailable):
@@ -30,7 +30,7 @@ def fill(coordinator: tenure.Coordinator) -> list[str]:
 
 @pytest.mark.shows("K14")
 @pytest.mark.parametrize("when", ["before the intent", "after the call"])
-def test_full_records_delay_a_step_and_leave_no_doubt(when: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_backend_delays_step_without_putting_it_in_doubt(when: str, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[str] = []
     with tenure.local() as coordinator:
         filled: list[str] = []

@@ -1,4 +1,4 @@
-"""Calls that hang: ``timeout`` and ``cancel`` free the job, and the call that was given up can do no harm."""
+"""Tests that ``timeout`` and ``cancel`` unblock a job whose call hangs, and that the abandoned call is harmless."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 
 import tenure
 from tenure.jobs import AsyncRun, Run, definition
-from tenure.jobs.attempt import lanes, supervisor
+from tenure.jobs.attempt import pools, supervisor
 from tenure.jobs.attempt.invocation import Invocation
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.worker.dispatcher import JobDispatcher
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.fast
 
 
 class Hang:
-    """A call that hangs until the test ends it. With a fake coordinator, it uses up the job's timeout of 5 s."""
+    """A call that hangs until the test releases it. ``time_out`` advances the fake clock past a 5-second timeout."""
 
     def __init__(self) -> None:
         self.began, self.over = threading.Event(), threading.Event()
@@ -38,7 +38,7 @@ class Hang:
         return "late"
 
     def time_out(self, fake: FakeCoordinator, work: Any) -> Any:
-        """Call ``work``, and move the clock when the call hangs."""
+        """Call ``work``, and advance the clock once the call has started hanging."""
 
         def move() -> None:
             assert self.began.wait(60)
@@ -143,7 +143,7 @@ def test_timeout_cancels_a_task_and_its_step_is_repeated_with_the_same_key(tenur
 def test_timeout_while_the_intent_is_written_makes_no_call_and_leaves_no_doubt(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lanes, "UNWIND_S", 60)
+    monkeypatch.setattr(pools, "UNWIND_S", 60)
     before_write(monkeypatch, lambda key, value: b"intents" in value, lambda: tenure_fake.clock.advance(6))
     attempts: list[int] = []
 
@@ -159,11 +159,11 @@ def test_timeout_while_the_intent_is_written_makes_no_call_and_leaves_no_doubt(
 
 
 @pytest.mark.parametrize("answers", [False, True])
-def test_overruled_call_is_listed_although_its_task_times_out(
+def test_overruled_call_is_reported_as_duplicate_despite_timeout(
     tenure_fake: FakeCoordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch, answers: bool
 ) -> None:
-    """The timeout strikes during the call, or while its worker is reporting the answer."""
-    monkeypatch.setattr(lanes, "UNWIND_S", 60)
+    """The timeout occurs either during the call or while the worker is reporting its result."""
+    monkeypatch.setattr(pools, "UNWIND_S", 60)
     resolve, timed_out = JobStorage.resolve, asyncio.Event()
 
     async def resolve_slowly(*args: Any) -> Any:
@@ -197,7 +197,7 @@ def test_overruled_call_is_listed_although_its_task_times_out(
     assert [each.step for each in tenure_fake.jobs.duplicates()] == ["mail"]
 
 
-def test_schedule_that_times_out_has_failed_and_its_next_time_runs(coordinator: tenure.Coordinator, hang: Hang) -> None:
+def test_schedule_continues_after_run_times_out(coordinator: tenure.Coordinator, hang: Hang) -> None:
     times: list[datetime] = []
 
     @tenure.scheduled(coordinator, "job", every=0.1, timeout=0.2)
@@ -212,12 +212,14 @@ def test_schedule_that_times_out_has_failed_and_its_next_time_runs(coordinator: 
 
 
 @pytest.mark.parametrize("notified", [True, False])
-def test_cancel_frees_a_job_whose_call_hangs_and_keeps_showing_the_call(
+def test_cancel_unblocks_hung_job_and_keeps_showing_the_call(
     coordinator: tenure.Coordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch, notified: bool
 ) -> None:
     if not notified:
-        heard = JobDispatcher._heard
-        monkeypatch.setattr(JobDispatcher, "_heard", lambda self, text: text.startswith("cancel") or heard(self, text))
+        heard = JobDispatcher._on_message
+        monkeypatch.setattr(
+            JobDispatcher, "_on_message", lambda self, text: text.startswith("cancel") or heard(self, text)
+        )
         monkeypatch.setattr("tenure.jobs.worker.dispatcher.POLL_S", 0.05)
         monkeypatch.setattr(supervisor, "CANCEL_POLL_S", 0.05)
 
@@ -322,7 +324,7 @@ def test_worker_that_shuts_down_logs_the_run_that_it_waits_for(
         hang.over.set()
 
 
-def test_worker_that_shuts_down_during_an_outage_gives_up_its_result(
+def test_shutdown_during_outage_drops_unreported_result(
     tenure_fake: FakeCoordinator, hang: Hang, caplog: pytest.LogCaptureFixture
 ) -> None:
     job = tenure.job(tenure_fake, "job", lease_time=3600)(lambda run: run.step("mail", hang.in_the_service))
@@ -336,12 +338,12 @@ def test_worker_that_shuts_down_during_an_outage_gives_up_its_result(
             advance_until(tenure_fake, lambda: "job.unreported name=job id=a" in caplog.text, 1.0)
 
 
-def test_attempt_without_a_thread_fails_with_that_error_and_backs_off(
+def test_thread_start_failure_fails_attempt_and_backs_off(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job = tenure.job(tenure_fake, "job", timeout=600)(lambda run: None)
     with monkeypatch.context() as patch:
-        patch.setattr("tenure.jobs.attempt.lanes._LaneThread", Mock(side_effect=RuntimeError("can't start new thread")))
+        patch.setattr("tenure.jobs.attempt.pools._PoolThread", Mock(side_effect=RuntimeError("can't start new thread")))
         state = job.run("a")
     assert (state.state, state.error) == ("waiting", "RuntimeError: can't start new thread")
     tenure_fake.clock.advance(1)

@@ -1,9 +1,10 @@
-"""Steps and submissions in the user's transaction, on real databases."""
+"""Tests steps and submissions that run in the application's transaction, against real databases."""
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import re
 import threading
 from collections.abc import Callable, Iterator
 from datetime import datetime, timedelta, timezone
@@ -18,7 +19,7 @@ from tenure.core.runtime.steps import without_loop
 from tenure.jobs import sweep
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.storage.access import Access
+from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.transactions import databases, outbox, step_table
 from tenure.jobs.worker import dispatcher
 from tenure.testing import Crash, FakeCoordinator, JobDriver, eventually, every_crash
@@ -40,7 +41,7 @@ every_kind = kinds(*POSTGRESQL, *SQLITE)
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Callable[[], str]]:
-    """PostgreSQL, which starts when a test first asks for its address."""
+    """Provide a function that returns a PostgreSQL server's address, and starts the server on first use."""
     with contextlib.ExitStack() as stack:
         started: list[str] = []
 
@@ -70,7 +71,7 @@ def fake() -> Iterator[FakeCoordinator]:
 
 @pytest.fixture
 def store(shop: Shop) -> Iterator[tenure.Coordinator]:
-    """A coordinator on the shop's own database."""
+    """Provide a coordinator that uses the application's database as its store."""
     with tenure.connect(f"{shop.url}&grace=0", timeout=PATIENCE_S) as coordinator:
         yield coordinator
 
@@ -98,7 +99,7 @@ def test_step_writes_once_wherever_its_worker_crashes(shop: Shop) -> None:
     with tenure.local() as coordinator:
         for each in every_crash():
             results: list[Any] = []
-            # The rows that an earlier driver has left for the same id must not count.
+            # Rows left by an earlier driver for the same run id must be ignored.
             with JobDriver(crediting(shop, coordinator, results), each) as driver:
                 assert driver.run("a").state == "done"
             places.append(each.happened)
@@ -108,10 +109,10 @@ def test_step_writes_once_wherever_its_worker_crashes(shop: Shop) -> None:
 
 @pytest.mark.parametrize("kind", [pytest.param("psycopg", marks=pytest.mark.long), "sqlite"])
 @pytest.mark.parametrize("error", [Killed, ConnectionError])
-def test_step_writes_once_whichever_statement_is_its_last(
+def test_step_writes_once_when_interrupted_after_any_statement(
     shop: Shop, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, error: type[BaseException]
 ) -> None:
-    """The last of these places is a commit that loses its answer."""
+    """The last injection point simulates a commit whose response is lost."""
     left = [0]
 
     def interrupt(owner: type, name: str) -> None:
@@ -173,7 +174,7 @@ def test_step_that_ends_its_own_transaction_fails_the_run(shop: Shop, fake: Fake
         run = run_once(job)
         assert (run.state, run.attempts, run.doubt) == ("failed", 1, None)
         assert "must not commit or roll back" in run.error
-        assert run.error.endswith("if there is one")
+        assert re.search(r"delete any row of tenure_steps whose step_key is '[0-9a-f-]{36}'$", run.error)
         fake.jobs.retry("job", "a")
     assert len(shop.credits) <= 1
 
@@ -254,7 +255,7 @@ def test_serialization_failure_is_retried_with_fresh_objects(shop: Shop, fake: F
 
 @kinds("psycopg", "psycopg2", "session+psycopg2")
 @pytest.mark.parametrize("frozen", ["in the step", "before the commit", "after the commit"])
-def test_frozen_worker_neither_blocks_its_successor_nor_continues_beside_it(
+def test_frozen_worker_neither_blocks_nor_overlaps_its_successor(
     shop: Shop, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, frozen: str
 ) -> None:
     continued, places, real = [], [frozen], databases.Database.transaction
@@ -345,7 +346,7 @@ def test_id_runs_again_after_its_retention(shop: Shop, fake: FakeCoordinator) ->
 
 
 @kinds("psycopg", "sqlite", "async-asyncpg", "session+psycopg2")
-def test_row_is_deleted_only_a_retention_after_its_run_has_ended(shop: Shop, fake: FakeCoordinator) -> None:
+def test_row_is_deleted_one_retention_period_after_run_ends(shop: Shop, fake: FakeCoordinator) -> None:
     async def function(run: Any, db: Any) -> None:
         await shop.step(run, lambda: shop.credit(db), connection=db)
         if run.id == "open":
@@ -365,7 +366,7 @@ def test_row_is_deleted_only_a_retention_after_its_run_has_ended(shop: Shop, fak
     assert [rows_after(61), rows_after(58), rows_after(3)] == [{"open"}, {"open"}, set()]
 
 
-# Ordinary steps inside a transaction of SQLAlchemy.
+# Steps without ``connection=`` inside a SQLAlchemy transaction.
 
 
 @kinds("session+sqlite", "connection+psycopg", "scoped+psycopg", "async-session+asyncpg", "async-connection+psycopg")
@@ -395,7 +396,7 @@ def test_ordinary_step_is_refused_while_writes_are_uncommitted(shop: Shop, fake:
 
 @pytest.fixture
 def orm(tmp_path: Path) -> Iterator[tuple[Any, Any, Any]]:
-    """An engine, the class ``Session``, and a mapped class."""
+    """Provide an engine, the ``Session`` class and a mapped class."""
     sqlalchemy, module = pytest.importorskip("sqlalchemy"), pytest.importorskip("sqlalchemy.orm")
     base = module.declarative_base()
     columns = {"__tablename__": "invoices", "id": sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)}
@@ -493,16 +494,16 @@ def test_run_is_created_once_wherever_its_mover_crashes(
     shop: Shop, store: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job, left = crediting(shop, store), [0]
-    real = Access._call
+    real = BackendAccess._call
 
-    async def interrupted(self: Access, make: Any) -> Any:
+    async def interrupted(self: BackendAccess, make: Any) -> Any:
         result = await real(self, make)
         left[0] -= 1
         if left[0] == 0:
             raise Killed
         return result
 
-    monkeypatch.setattr(Access, "_call", interrupted)
+    monkeypatch.setattr(BackendAccess, "_call", interrupted)
     for place in itertools.count(1):
         submit(shop, job, str(place))
         left[0] = place
@@ -540,7 +541,7 @@ def test_error_about_a_missing_run_mentions_the_outbox(shop: Shop, store: tenure
             command("other", "a")
 
 
-def test_rows_that_nobody_takes_are_a_problem_and_hold_up_no_others(
+def test_unreadable_outbox_row_is_reported_and_does_not_block_others(
     shop: Shop, store: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outbox, "PAGE", 1)

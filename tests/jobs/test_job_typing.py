@@ -1,4 +1,4 @@
-"""pyright checks ``submit`` and ``run`` against a job's parameters. The project's mypy run checks the same program."""
+"""Tests that pyright checks ``submit`` and ``run`` against a job's parameters. mypy checks the same sample program."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Ids, arguments, items and results of real types, and results that cannot be stored."""
+"""Tests for the supported types of ids, arguments, items and results, and for results that cannot be stored."""
 
 from __future__ import annotations
 
@@ -113,14 +113,14 @@ def test_bad_item_fails_the_run(tenure_local: tenure.Coordinator, items: list[An
 
 
 class Charge(dict[str, str]):
-    """Like the objects of many SDKs, it is a dict whose keys are also attributes."""
+    """A dict whose keys are also attributes, like the response objects of many SDKs."""
 
     def __getattr__(self, name: str) -> str:
         return self[name]
 
 
 class Shop:
-    """A job that charges, is killed once, and then sends a receipt with the charge's id."""
+    """A job that makes a charge, crashes once, and then sends a receipt containing the charge's id."""
 
     def __init__(self, coordinator: tenure.Coordinator, key_ttl: float) -> None:
         self.keys: list[str] = []
@@ -215,4 +215,4 @@ def test_run_that_does_not_use_a_missing_result_finishes(tenure_local: tenure.Co
 )
 def test_any_use_of_a_missing_result_raises(use: Callable[[Any], object]) -> None:
     with pytest.raises(tenure.NonRetryableError, match="could not be stored"):
-        use(MissingResult.for_good("charge"))
+        use(MissingResult.permanent("charge"))

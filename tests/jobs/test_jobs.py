@@ -1,4 +1,4 @@
-"""Jobs in normal operation: submitted and scheduled runs, loops, retries, resources, options and shutdown."""
+"""Tests for jobs in normal operation: submitted and scheduled runs, loops, retries, resources, options and shutdown."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_item_with_one_step_takes_two_writes_of_one_small_record(
     before_write(monkeypatch, note, print)
     job = tenure.job(coordinator, "job", each=pages(range(100), 30))(lambda run, item: run.step("charge", str))
     assert job.run("night").state == "done"
-    # The other three create, claim and finish the run.
+    # The three extra writes create, claim and finish the run.
     assert [key for key, _ in written].count("job/run/job/night") == 2 * 100 + 3
     assert len(written) < 2 * 100 + 10
     assert max(size for _, size in written) < 800
@@ -204,7 +204,7 @@ def test_operator_stops_a_running_loop(coordinator: tenure.Coordinator, verb: st
     assert states(coordinator) == ({"night": "ready"} if verb == "pause" else {})
 
 
-def test_asyncio_job_makes_the_same_decisions(coordinator: tenure.Coordinator) -> None:
+def test_asyncio_job_behaves_like_blocking_job(coordinator: tenure.Coordinator) -> None:
     service, failed = Service(knows_keys=True), set()
 
     async def charge(name: str, item: int, key: str) -> str:
@@ -244,7 +244,8 @@ def test_concurrent_asyncio_steps_fail_the_run(tenure_local: tenure.Coordinator)
         await asyncio.gather(*(run.step(name, lambda key: asyncio.sleep(0)) for name in "ab"))
 
     state = asyncio.run(job.run("a"))
-    assert (state.state, state.error) == ("failed", "step 'b' began during another step: run steps one after the other")
+    assert state.state == "failed"
+    assert state.error == "step 'b' began during another step: steps cannot be nested or run concurrently"
 
 
 async def _coroutine(*_: object) -> None:

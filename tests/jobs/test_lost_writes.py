@@ -1,4 +1,4 @@
-"""What runs do after a restore that an operator has declared. ``test_lost_writes_servers.py`` has the events that tenure notices."""
+"""Tests how runs behave after a declared restore. See ``test_lost_writes_servers.py`` for automatic detection."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def work(job: tenure.jobs.Job, seconds: float = 0) -> None:
 
 
 def finish_and_restore(fake: FakeCoordinator, job: tenure.jobs.Job, after_s: float = 0, **options: Any) -> Backup:
-    """Restore a backup in which the run ``a`` has not begun, although it has finished since."""
+    """Finish the run ``a``, then restore a backup that was taken before it started."""
     job.submit("a")
     backup = Backup(fake)
     work(job)
@@ -107,7 +107,7 @@ def test_steps_without_a_key_wait_for_an_operator(tenure_fake: FakeCoordinator, 
     assert (jobs.run("job", "a").state, service.effects) == ("done", {"first": calls, "second": calls})
 
 
-def test_clearing_the_mark_keeps_the_doubt_about_a_recorded_call(tenure_fake: FakeCoordinator) -> None:
+def test_clear_suspect_keeps_doubt_about_recorded_call(tenure_fake: FakeCoordinator) -> None:
     calls: list[str] = []
     job = stepping(tenure_fake, calls.append)
     with JobDriver(job, Crash("after")) as driver:
@@ -119,7 +119,7 @@ def test_clearing_the_mark_keeps_the_doubt_about_a_recorded_call(tenure_fake: Fa
     assert (only(tenure_fake).state, len(calls)) == ("in_doubt", 1)
 
 
-def test_lookup_settles_a_step_without_an_operator(tenure_fake: FakeCoordinator) -> None:
+def test_lookup_resolves_step_without_operator(tenure_fake: FakeCoordinator) -> None:
     service = Service()
     job = stepping(tenure_fake, lambda key: service.charge("a", key), lookup=service.by_key.get)
     finish_and_restore(tenure_fake, job)
@@ -143,7 +143,7 @@ def test_run_that_is_submitted_after_the_restore_is_not_suspect(tenure_fake: Fak
     assert states(tenure_fake) == {"a": "in_doubt"}
 
 
-def test_second_restore_keeps_the_mark_and_asks_again(tenure_fake: FakeCoordinator) -> None:
+def test_second_restore_keeps_suspect_since_and_puts_step_in_doubt_again(tenure_fake: FakeCoordinator) -> None:
     calls: list[str] = []
     job = stepping(tenure_fake, calls.append)
     first = finish_and_restore(tenure_fake, job)
@@ -156,7 +156,7 @@ def test_second_restore_keeps_the_mark_and_asks_again(tenure_fake: FakeCoordinat
     assert (only(tenure_fake).state, only(tenure_fake).suspect_since, len(calls)) == ("in_doubt", first.taken, 2)
 
 
-def test_without_the_time_of_the_backup_each_run_counts_from_its_last_write(tenure_fake: FakeCoordinator) -> None:
+def test_restore_without_since_uses_each_runs_last_write(tenure_fake: FakeCoordinator) -> None:
     job = stepping(tenure_fake, str, key_ttl=DAY)
     job.submit("old")
     tenure_fake.clock.advance(DAY)
@@ -170,12 +170,12 @@ def test_run_is_shown_as_suspect_before_any_worker_has_seen_it(tenure_fake: Fake
     assert [run.suspect_since for run in tenure_fake.jobs.runs()] == [backup.taken]
 
 
-def test_time_of_the_backup_needs_a_time_zone(tenure_fake: FakeCoordinator) -> None:
+def test_since_requires_time_zone(tenure_fake: FakeCoordinator) -> None:
     with pytest.raises(tenure.UsageError, match="time zone"):
         tenure_fake.jobs.declare_restore(since=datetime(2026, 1, 1))
 
 
-def test_item_that_is_split_off_inherits_the_mark(tenure_fake: FakeCoordinator) -> None:
+def test_split_off_item_inherits_suspect_since(tenure_fake: FakeCoordinator) -> None:
     service, down = Service(knows_keys=True), set[int]()
 
     def charge(item: int, key: str) -> None:
@@ -192,7 +192,7 @@ def test_item_that_is_split_off_inherits_the_mark(tenure_fake: FakeCoordinator) 
     work(job)
     assert (states(tenure_fake), only(tenure_fake).suspect_since) == ({"a:2": "waiting"}, backup.taken)
     down.clear()
-    # By its next attempt, the service has forgotten the key of the call that the restore has erased.
+    # By the next attempt, the idempotency key of the call that the restore erased has expired.
     work(job, 2 * DAY)
     assert (states(tenure_fake), service.effects) == ({"a:2": "in_doubt"}, {1: 1, 2: 1, 3: 1})
 
@@ -220,7 +220,7 @@ def test_scheduled_run_that_the_restore_has_erased_is_suspect(
 
 @pytest.mark.shows("E15")
 @pytest.mark.parametrize("catch_up", ["latest", "all", "none"])
-def test_schedule_skips_the_times_that_may_have_run(tenure_fake: FakeCoordinator, catch_up: str) -> None:
+def test_schedule_skips_runs_that_may_have_executed(tenure_fake: FakeCoordinator, catch_up: str) -> None:
     times = Timeline(tenure_fake)
     job = times.periodic(catch_up=catch_up)
     work(job, PERIOD)
@@ -232,7 +232,7 @@ def test_schedule_skips_the_times_that_may_have_run(tenure_fake: FakeCoordinator
 
 
 @KINDS
-def test_request_from_a_backup_is_not_followed_silently(tenure_fake: FakeCoordinator, kind: str) -> None:
+def test_run_now_request_from_backup_is_not_silently_repeated(tenure_fake: FakeCoordinator, kind: str) -> None:
     ran: list[object] = []
     stepped = tenure.job(tenure_fake, "job", cron=NEVER)(lambda run: run.step("mail", ran.append))
     job = stepped if kind == "job" else periodic(tenure_fake, kind, ran.append, cron=NEVER)

@@ -1,4 +1,4 @@
-"""Jobs on real servers that are maintained, crash, fail over or are restored. See ``docs/jobs/restores.md``."""
+"""Tests jobs on real servers during maintenance, crashes, failovers and restores. See ``docs/jobs/restores.md``."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.system.test_backup import said
 pytestmark = [pytest.mark.shows("K13"), pytest.mark.timeout(240)]
 
 long = pytest.mark.long
-# It is as long as a lease, because a shorter grace period would shorten the leases.
+# The grace period equals the lease time, because a shorter one would also shorten the leases.
 GRACE = "grace=2"
 EXPIRED_KEY_S = 0.001
 
@@ -38,7 +38,7 @@ def server() -> Iterator[DurablePostgres]:
 def through(
     shop: Shop, url: Any, before: Callable[[], object], event: Callable[[], Any], survivor: bool
 ) -> Iterator[None]:
-    """Leave runs open, and cause an event. If the worker does not survive, the event may return another URL for the next one."""
+    """Leave some runs unfinished and trigger ``event``. Without a survivor, it may return a URL for the next worker."""
     with contextlib.ExitStack() as worker:
         worker.enter_context(shop.working(url))
         shop.open_runs()
@@ -63,7 +63,7 @@ def check_all_continue(shop: Shop, url: Any, event: Callable[[], Any], survivor:
 def check_keyed_steps_continue(
     shop: Shop, url: Any, back_up: Callable[[], object], restore: Callable[[], Any], survivor: bool = False
 ) -> None:
-    """All runs finish after ``back_up``, and then ``restore`` erases that."""
+    """Let all runs finish after ``back_up``, then call ``restore`` to erase that progress, and check the recovery."""
 
     def back_up_and_finish() -> None:
         back_up()
@@ -81,7 +81,7 @@ def check_keyed_steps_continue(
 
 
 def settle_doubts(shop: Shop) -> None:
-    """Do what the messages tell an operator to do: check with the service, and then resolve the step or clear the mark."""
+    """Act as the error messages advise: check with the service, then resolve the step or clear the suspect mark."""
     jobs = shop.coordinator.jobs
     while stuck := shop.stuck():
         for run in stuck:
@@ -133,7 +133,7 @@ def test_crash_of_postgresql(server: DurablePostgres, survivor: bool) -> None:
 
 @long
 def test_crash_of_postgresql_while_nothing_is_open_does_not_affect_later_work(server: DurablePostgres) -> None:
-    """Nobody asks the server anything between the crash and the next scheduled times."""
+    """No client contacts the server between the crash and the next few scheduled times."""
     shop, url = Shop(), f"{server.url}?{GRACE}"
     with shop.working(url):
         shop.await_next_time()
@@ -203,7 +203,7 @@ def base_backup(server: DurablePostgres) -> None:
 
 
 def restore_base_backup(server: DurablePostgres, new_timeline: bool = False) -> None:
-    """Without a new timeline, the server recovers as it would from a disk snapshot."""
+    """Restore the base backup. Without ``new_timeline``, the server recovers as it would from a disk snapshot."""
     server.stop()
     shutil.rmtree(data := Path(server.home, "data"))
     Path(server.home, "backup").rename(data)
@@ -252,7 +252,7 @@ def test_open_runs_in_a_restored_dump_wait_for_an_operator(server: DurablePostgr
         assert all(run.state == "failed" and "the store is a copy" in str(run.error) for run in stuck)
         expected = {(name, "half") for name in PLAIN} | {(name, "new") for name in PLAIN + LOOPS}
         assert {(run.job, run.id) for run in stuck if "nightly" not in run.job} == expected
-        # The original is gone, so the work is to continue here. The usual rules for lost writes then apply.
+        # Treat the copy as the new production database. The usual rules for lost writes then apply.
         for run in stuck:
             shop.coordinator.jobs.retry(run.job, run.id)
         settle_doubts(shop)

@@ -1,4 +1,4 @@
-"""What it costs to find work, counted in requests and rows on real servers, and that notifications make commands prompt."""
+"""Tests the number of requests and rows needed to find work on real servers, and that commands need no polling."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tenure.jobs.worker import dispatcher
 from tenure.testing import eventually
 from tests.jobs.support_queue import Counts, add_idle_runs, backend, kinds, workers
 
-# Longer than every poll of a worker but the one for delayed runs.
+# This is longer than all of a worker's poll intervals, except the one for delayed runs.
 WINDOW_S = 20.0
 
 
@@ -35,7 +35,7 @@ def target(targets: Callable[[], str]) -> str:
 
 @pytest.fixture
 def name(request: pytest.FixtureRequest) -> str:
-    """The tests on Raft share one group."""
+    """Provide a unique job name, because the tests on Raft share one group."""
     return str(request.node.originalname[-60:].strip("_")) + str(request.node.callspec.indices.get("count", ""))
 
 
@@ -46,7 +46,7 @@ def counts(monkeypatch: pytest.MonkeyPatch) -> Counts:
 
 @pytest.fixture
 def no_polls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever happens then is the work of a notification."""
+    """Disable polling, so that workers can only react to notifications."""
     for constant in ("POLL_S", "ROSTER_S", "PROMOTE_S"):
         monkeypatch.setattr(dispatcher, constant, 3600.0)
 
@@ -69,7 +69,7 @@ def test_requests_for_one_submitted_run(target: str, name: str, counts: Counts, 
             costs.append(counts.sent[before:])
         eventually(lambda: not list(client.jobs.runs(name)), 20, "all runs are done")
     if count > 1:
-        # What fifty idle workers send anyway is the subject of another test.
+        # Ignore the background traffic of the fifty workers, which another test measures.
         costs = [[each for each in cost if not is_idle_traffic(each)] for cost in costs]
     assert 0 < statistics.median(map(len, costs)) <= limit, [kinds(cost) for cost in costs]
     assert called.empty()
@@ -122,7 +122,7 @@ def test_rows_read_for_a_new_run_do_not_grow_with_failed_delayed_and_finished_ru
     target: str, name: str, counts: Counts, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def rows_for_a_new_run(id: str) -> int:
-        """It is submitted before the worker starts, so the worker has to find it by a listing."""
+        """Submit a run before the worker starts, so that it has to be found by listing, and count the rows read."""
         one_step(client, name, print).submit(id)
         rows: queue.SimpleQueue[int] = queue.SimpleQueue()
         before = counts.rows
@@ -132,7 +132,8 @@ def test_rows_read_for_a_new_run_do_not_grow_with_failed_delayed_and_finished_ru
     if "://" not in target:
         # About 89,000 such runs fill the 64 MiB of a Raft group, and ``submit`` is refused at 70 % of that.
         count = min(count, 50_000)
-        # In a crowded group, a worker also starts to archive finished runs. That reads them all, but is not part of finding a run.
+        # In a nearly full group, a worker also archives finished runs. Disable that, because it reads them all and is
+        # unrelated to finding a run.
         monkeypatch.setattr("tenure.jobs.sweep.CROWDED_AT", 1.0)
     with tenure.connect(target) as client:
         add_idle_runs(client, name, range(100))
@@ -173,7 +174,7 @@ def test_submit_pause_resume_cancel_and_run_now_need_no_poll(target: str, name: 
 
 @pytest.mark.usefixtures("no_polls")
 @pytest.mark.shows("K18")
-def test_idle_worker_takes_the_share_of_a_worker_whose_slots_are_full(target: str, name: str) -> None:
+def test_idle_worker_steals_runs_from_busy_worker(target: str, name: str) -> None:
     may_end, done = threading.Event(), []
 
     def call(id: str) -> None:
@@ -192,9 +193,7 @@ def test_idle_worker_takes_the_share_of_a_worker_whose_slots_are_full(target: st
 
 
 @pytest.mark.usefixtures("no_polls")
-def test_backlog_of_several_pages_is_worked_off_in_order_beside_another_job(
-    targets: Callable[[], str], name: str
-) -> None:
+def test_multi_page_backlog_runs_in_order_without_blocking_other_job(targets: Callable[[], str], name: str) -> None:
     target, done = targets(), []
     with tenure.connect(target) as client:
         job = tenure.job(client, name, concurrency=1)(lambda run: done.append(int(run.id)))
@@ -209,8 +208,8 @@ def test_backlog_of_several_pages_is_worked_off_in_order_beside_another_job(
     assert done == [-1, *range(300)]
 
 
-def test_worker_takes_back_its_own_claim_that_a_loss_of_writes_has_restored(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The worker's lease is still valid, so no other worker would ever touch the run."""
+def test_worker_reclaims_own_claim_restored_by_lost_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The worker's lease is still valid, so no other worker would ever take over the run."""
     monkeypatch.setattr(dispatcher, "POLL_S", 0.05)
     monkeypatch.setattr(dispatcher, "MARK_AFTER_S", 0.0)
     may_return, called = threading.Event(), []

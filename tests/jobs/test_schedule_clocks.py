@@ -1,4 +1,4 @@
-"""One worker's wrong wall clock neither runs a schedule for the wrong times nor deletes the ids of finished runs."""
+"""Tests that a worker with a wrong clock neither runs a schedule at the wrong times nor deletes finished runs early."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def wrong_clock(coordinator: tenure.Coordinator, ahead_s: float) -> Iterator[Non
 @pytest.mark.parametrize("lasts_s", [0, pytest.param(10, marks=pytest.mark.long)])
 @pytest.mark.parametrize("wrong_from", ["the start", "later"])
 @pytest.mark.parametrize("days", [30, -30], ids=["ahead", "behind"])
-def test_wrong_clock_repeats_no_mail_and_bills_no_other_night(
+def test_wrong_clock_causes_no_duplicate_or_mistimed_runs(
     target: Any, days: int, wrong_from: str, lasts_s: float, caplog: pytest.LogCaptureFixture
 ) -> None:
     suffix, began = uuid4().hex[:8], time.time()
@@ -71,7 +71,7 @@ def test_wrong_clock_repeats_no_mail_and_bills_no_other_night(
 
         def sweep_and_tick() -> None:
             without_loop(sweep.sweep(definition_of(mail), JobStorage(coordinator)))
-            # Any command makes the worker look at its schedule and at its clocks.
+            # Any operator command makes the worker check its schedule and its clocks.
             coordinator.jobs.pause(billing.name, below=1)
             coordinator.jobs.resume(billing.name)
 
@@ -97,7 +97,7 @@ def test_wrong_clock_repeats_no_mail_and_bills_no_other_night(
 
 
 def test_cursor_that_is_far_ahead_is_reported_until_the_job_is_reset() -> None:
-    """``tenure.local`` has only one clock, so both of its clocks are wrong here."""
+    """``tenure.local`` uses one clock for both the worker and the server, so both are wrong here."""
     ran: list[datetime] = []
     with tenure.local() as coordinator:
         with wrong_clock(coordinator, DAY), periodic(coordinator, "schedule", ran.append, every=0.1):

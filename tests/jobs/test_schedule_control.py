@@ -1,4 +1,4 @@
-"""Pausing, resuming and requesting scheduled runs, and what operators can read about them."""
+"""Tests for pausing, resuming and requesting scheduled runs, and for their history."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.fast
 
 @KINDS
 @pytest.mark.parametrize("catch_up", ["latest", "all", "none"])
-def test_times_inside_a_pause_are_skipped(tenure_fake: FakeCoordinator, kind: str, catch_up: str) -> None:
+def test_scheduled_runs_during_pause_are_skipped(tenure_fake: FakeCoordinator, kind: str, catch_up: str) -> None:
     times = Timeline(tenure_fake)
     with JobDriver(times.periodic(kind, catch_up=catch_up)) as driver:
         driver.advance(PERIOD)
@@ -46,7 +46,7 @@ def test_times_inside_a_pause_are_skipped(tenure_fake: FakeCoordinator, kind: st
         ("latest", 2 * PERIOD, [4], [(1, 3, "missed"), (5, 6, "paused")]),
     ],
 )
-def test_pause_does_not_drop_the_times_that_were_missed_before_it(
+def test_pause_keeps_earlier_missed_runs(
     tenure_fake: FakeCoordinator,
     kind: str,
     catch_up: str,
@@ -91,7 +91,7 @@ def test_pause_stops_a_run_that_is_being_created(
     assert (times.ran, times.skipped()) == ([1, 3], [(2, 2, "paused")])
 
 
-# Requests.
+# Requests made with ``run_now``.
 
 
 @KINDS
@@ -119,7 +119,7 @@ def test_request_runs_during_a_pause_and_replaces_no_scheduled_time(tenure_fake:
         driver.advance(1)
         assert len(times.ran) == 1
         tenure_fake.jobs.resume("job")
-        # This request is made in the very millisecond of a scheduled time.
+        # Make this request in exactly the same millisecond as a scheduled time.
         tenure_fake.clock.advance(PERIOD - 2)
         tenure_fake.jobs.run_now("job")
         driver.advance(1)
@@ -179,7 +179,7 @@ def test_request_whose_notification_was_lost_is_found_by_a_poll(
         eventually(lambda: ran, PATIENCE_S)
 
 
-# JobHistory.
+# Run history.
 
 
 def test_newest_runs_are_listed_with_their_outcomes() -> None:

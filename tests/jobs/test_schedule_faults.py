@@ -1,4 +1,4 @@
-"""Schedules under kills, lost leases and outages: no time starts twice, and the schedule continues."""
+"""Tests that schedules survive crashes, lost leases and outages without starting any scheduled run twice."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import pytest
 import tenure
 from tenure.core.backend import Write
 from tenure.jobs.states import WORKER_LOST
-from tenure.jobs.storage.access import Access
+from tenure.jobs.storage.access import BackendAccess
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.electors.support_tasks import waiting
 from tests.jobs.support_jobs import Killed, before_write
@@ -41,10 +41,10 @@ pytestmark = pytest.mark.fast
 
 
 def fail_one_write(monkeypatch: pytest.MonkeyPatch, number: int, applied: bool, error: BaseException) -> list[str]:
-    """Raise ``error`` before or after the write with this number. The list that is returned then has its key."""
-    real, numbers, failed = Access._write, itertools.count(), list[str]()
+    """Raise ``error`` before or after the write with index ``number``. The returned list receives that write's key."""
+    real, numbers, failed = BackendAccess._write, itertools.count(), list[str]()
 
-    async def write(self: Access, write: Write) -> Any:
+    async def write(self: BackendAccess, write: Write) -> Any:
         if next(numbers) != number:
             return await real(self, write)
         failed.append(write.key.decode())
@@ -52,7 +52,7 @@ def fail_one_write(monkeypatch: pytest.MonkeyPatch, number: int, applied: bool, 
             await real(self, write)
         raise error
 
-    monkeypatch.setattr(Access, "_write", write)
+    monkeypatch.setattr(BackendAccess, "_write", write)
     return failed
 
 
@@ -60,7 +60,7 @@ def fail_one_write(monkeypatch: pytest.MonkeyPatch, number: int, applied: bool, 
 @pytest.mark.shows("E6")
 @pytest.mark.parametrize("applied", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("fault", ["kill", "no answer"])
-def test_fault_at_any_write_starts_no_time_twice_and_hides_none(fault: str, applied: bool) -> None:
+def test_fault_at_any_write_neither_repeats_nor_hides_scheduled_run(fault: str, applied: bool) -> None:
     error = Killed() if fault == "kill" else tenure.Indeterminate("the write got no answer", "read it")
     for number in itertools.count():
         with FakeCoordinator() as fake, pytest.MonkeyPatch.context() as patch:
@@ -84,7 +84,7 @@ def test_fault_at_any_write_starts_no_time_twice_and_hides_none(fault: str, appl
     assert number > 4
 
 
-def test_run_whose_worker_is_killed_fails_until_the_next_one_succeeds(tenure_fake: FakeCoordinator) -> None:
+def test_killed_run_is_reported_until_next_run_succeeds(tenure_fake: FakeCoordinator) -> None:
     times = Timeline(tenure_fake)
     with JobDriver(times.periodic(), Crash("end")) as driver:
         driver.advance(PERIOD)
@@ -119,11 +119,11 @@ def test_run_of_a_killed_process_is_unknown_until_another_worker_records_its_fai
     assert (run.outcome, run.node_id.rpartition(":")[2], ran) == ("failed", str(victim.pid), [])
 
 
-def test_time_runs_when_the_previous_holder_of_the_name_is_gone(tenure_fake: FakeCoordinator) -> None:
+def test_scheduled_run_starts_after_previous_holders_lease_expires(tenure_fake: FakeCoordinator) -> None:
     times = Timeline(tenure_fake)
     with times.periodic():
         eventually(lambda: tenure_fake.jobs.state("job").workers, PATIENCE_S)
-        # Nobody renews this lease, like that of a dead process.
+        # This lease is never renewed, like the lease of a dead process.
         assert tenure_fake.acquire("job", lease_time=PERIOD + 2, auto_extend=False)
         tenure_fake.clock.advance(PERIOD + 1)
         assert times.ran == []
@@ -177,7 +177,7 @@ def test_coroutine_is_cancelled_when_its_lease_is_lost() -> None:
 
 @FORMS
 @pytest.mark.parametrize("begins", ["before the start", "later"])
-def test_time_during_an_outage_runs_after_it(
+def test_run_due_during_outage_starts_afterwards(
     tenure_fake: FakeCoordinator, form: str, begins: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     times = Timeline(tenure_fake)
@@ -223,7 +223,7 @@ def test_success_after_a_lost_lease_corrects_the_failure(tenure_fake: FakeCoordi
         assert (outcomes(tenure_fake), problem_ids(tenure_fake), times.ran) == (["completed"], [], [])
 
 
-def test_emptied_store_costs_only_the_times_up_to_the_loss_and_that_is_a_problem(tenure_fake: FakeCoordinator) -> None:
+def test_lost_cursor_skips_only_earlier_runs_and_is_reported(tenure_fake: FakeCoordinator) -> None:
     times = Timeline(tenure_fake)
     with JobDriver(times.periodic()) as driver:
         driver.advance(PERIOD)

@@ -1,4 +1,4 @@
-"""The times of a schedule, and which of them run or are skipped. Nothing here does I/O."""
+"""Unit tests for computing scheduled times and deciding which of them run or are skipped."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ def ms(moment: datetime) -> int:
     return round(moment.timestamp() * 1000)
 
 
-def test_times_of_an_interval_are_its_multiples() -> None:
+def test_interval_schedule_is_aligned_to_epoch() -> None:
     ticks = Every(1000)
     assert [ticks.newest(at) for at in (5000, 5001, 5999)] == [5000] * 3
     assert [ticks.after(at) for at in (5000, 5001, 5999)] == [6000] * 3
 
 
-def test_times_of_a_cron_expression() -> None:
+def test_cron_next_and_previous_time() -> None:
     ticks = Cron("30 4 * * *", timezone.utc)
     at = MIDNIGHT_MS + 4 * HOUR_MS + HOUR_MS // 2
     assert [ticks.after(MIDNIGHT_MS + 7), ticks.after(at - 1), ticks.after(at)] == [at, at, at + 24 * HOUR_MS]
@@ -41,13 +41,13 @@ def test_times_of_a_cron_expression() -> None:
 
 
 def first_run(cron: str, zone: object = "UTC") -> str:
-    """The first time after noon on Saturday, 28 March 2026, the day before Europe's clocks change."""
+    """Return the first scheduled time after noon on 28 March 2026, the day before Europe switches to summer time."""
     noon_ms = ms(datetime(2026, 3, 28, 12, tzinfo=timezone.utc))
     return f"{moment(Cron(cron, zone_of(zone)).after(noon_ms), timezone.utc):%Y-%m-%d %H:%M}"
 
 
 @pytest.mark.shows("J23")
-def test_cron_nicknames_mean_what_they_do_in_cron() -> None:
+def test_cron_aliases() -> None:
     found = [first_run(name) for name in ("@hourly", "@daily", "@weekly", "@monthly", "@yearly")]
     assert found == ["2026-03-28 13:00", "2026-03-29 00:00", "2026-03-29 00:00", "2026-04-01 00:00", "2027-01-01 00:00"]
 
@@ -60,7 +60,7 @@ def test_cron_without_five_fields_is_refused(cron: str) -> None:
 
 
 @pytest.mark.shows("J23")
-def test_pytz_zone_follows_the_change_of_the_clocks() -> None:
+def test_pytz_zone_follows_daylight_saving_time() -> None:
     assert first_run("0 9 * * *", pytest.importorskip("pytz").timezone("Europe/Berlin")) == "2026-03-29 07:00"
 
 
@@ -96,7 +96,7 @@ def test_daily_schedule_runs_once_per_local_day_all_year(zone: str, catch_up: st
         # Each run takes 40 minutes, so one of them ends in the repeated hour.
         now_ms += 40 * 60_000
         assert decide(plan, last_ms, now_ms, [], now_ms) == Decision(None, last_ms, [])
-    # Lord Howe's clocks jump from 2:00 to 2:30. The others skip 2:30, so the job runs right after the change.
+    # Lord Howe's clocks jump from 2:00 to 2:30. The other zones skip 2:30, so the job runs right after the change.
     assert moved == ([] if zone == "Australia/Lord_Howe" else [(3, 0)])
 
 
@@ -125,7 +125,7 @@ def test_daily_time_is_caught_up_once_during_the_repeated_hour(catch_up: str) ->
         *((catch_up, last, None, []) for catch_up in ("latest", "all", "none") for last in (15, 17)),
     ],
 )
-def test_decision_of_a_worker_that_starts_after_hour_15(
+def test_catch_up_decision_for_late_worker(
     catch_up: str, last: int, due: int | None, skipped: list[tuple[int, int]]
 ) -> None:
     now_ms = 15 * HOUR_MS + 60_000
@@ -134,7 +134,7 @@ def test_decision_of_a_worker_that_starts_after_hour_15(
     assert decision.skipped == [Skip(first * HOUR_MS, end * HOUR_MS, "missed") for first, end in skipped]
 
 
-def test_worker_without_catch_up_leaves_a_recent_time_to_a_worker_that_was_waiting_for_it() -> None:
+def test_catch_up_none_leaves_recent_time_to_waiting_worker() -> None:
     plan, patience_ms = Plan(3600, None, 60, "none"), 60_000 + MISSED_AFTER_MS
     now_ms = HOUR_MS + patience_ms - 1
     assert decide(plan, 0, now_ms, [], HOUR_MS + 1) == Decision(None, 0, [])
@@ -149,7 +149,7 @@ def test_pauses_include_both_ends_and_a_loss_covers_everything_before_its_end() 
     assert decide(plan, 4000, 9000, gaps, 0) == Decision(8000, 8000, [Skip(5000, 7000, "paused")])
 
 
-# Multiples of half a minute, and their neighbours, because the mistakes are at the ends of a range.
+# Generate multiples of 30 seconds plus or minus 1 ms, because bugs are most likely at the boundaries of a range.
 SPANS = st.builds(lambda halves, off: max(0, halves * 30_000 + off), st.integers(0, 12), st.integers(-1, 1))
 PLANS = st.builds(
     lambda times, jitter, catch_up: Plan(times[0], times[1], jitter, catch_up),
@@ -183,7 +183,7 @@ def test_every_time_up_to_the_cursor_has_run_or_is_in_exactly_one_skipped_range(
                 assert plan.catch_up != "none" or decision.due_ms > waiting_since_ms
                 ran.append(decision.due_ms)
         assert decision == Decision(None, last_ms, [])
-        # The cursor does not stay behind.
+        # The cursor must not fall behind.
         assert plan.after(last_ms) > now_ms - (plan.jitter_ms + MISSED_AFTER_MS if plan.catch_up == "none" else 0)
 
     times = [MIDNIGHT_MS]

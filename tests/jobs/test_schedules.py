@@ -1,4 +1,4 @@
-"""``tenure.scheduled``: its options, its function, and how it starts and stops."""
+"""Tests for ``tenure.scheduled``: its options, how its function is called, and starting and stopping it."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ def test_kind_of_function_decides_between_threads_and_asyncio(tenure_fake: FakeC
 
     decorate = tenure.scheduled(tenure_fake, "job", every=1)
     assert (type(decorate(coroutine)), type(decorate(plain))) == (AsyncJob, Job)
-    with pytest.raises(UsageError, match="does its work when it is called"):
+    with pytest.raises(UsageError, match="needs a regular function, not a generator"):
         decorate(generator)
     with pytest.raises(UsageError, match="plain function"):
         tenure.aio.scheduled(tenure_fake, "job", every=1)(plain)
@@ -104,7 +104,7 @@ def test_schedule_takes_no_submitted_runs(tenure_fake: FakeCoordinator) -> None:
 # The function.
 
 
-def test_function_gets_its_time_in_its_zone_and_holds_the_lease_of_its_name(tenure_fake: FakeCoordinator) -> None:
+def test_function_receives_local_due_time_and_holds_lease(tenure_fake: FakeCoordinator) -> None:
     times, seen = Timeline(tenure_fake), []
 
     def report(due: datetime) -> None:
@@ -120,10 +120,10 @@ def test_function_gets_its_time_in_its_zone_and_holds_the_lease_of_its_name(tenu
 
 @pytest.mark.slow
 @FORMS
-def test_each_time_runs_once_among_several_workers(coordinator: tenure.Coordinator, form: str) -> None:
+def test_each_scheduled_run_executes_once_among_several_workers(coordinator: tenure.Coordinator, form: str) -> None:
     ran: list[datetime] = []
     options: dict[str, Any] = {"every": 0.1, "catch_up": "all"}
-    # Another lease time gives the second one a worker of its own.
+    # A different lease time gives the second schedule its own dispatcher, and so its own worker.
     with serving(form, coordinator, ran.append, **options):
         with serving(form, coordinator, ran.append, lease_time=9, **options):
             eventually(lambda: len(ran) >= 2, PATIENCE_S)
@@ -191,7 +191,7 @@ def test_cancellation_of_an_inner_task_fails_only_that_run(tenure_local: tenure.
 
 @pytest.mark.shows("D7")
 @pytest.mark.parametrize("returns", ["future", "coroutine"])
-def test_work_that_would_continue_after_the_lease_fails_the_run(tenure_fake: FakeCoordinator, returns: str) -> None:
+def test_returning_future_or_coroutine_fails_the_run(tenure_fake: FakeCoordinator, returns: str) -> None:
     future: Future[None] = Future()
 
     async def coroutine(due: datetime) -> None:
@@ -257,7 +257,7 @@ def test_schedule_can_be_started_only_once(tenure_local: tenure.Coordinator) -> 
 
 
 @FORMS
-def test_function_that_closes_its_own_schedule_stops_the_catching_up(tenure_fake: FakeCoordinator, form: str) -> None:
+def test_closing_schedule_from_its_function_stops_catch_up(tenure_fake: FakeCoordinator, form: str) -> None:
     times, returned = Timeline(tenure_fake), threading.Event()
     with JobDriver(times.periodic(catch_up="all")):
         pass
@@ -305,7 +305,7 @@ def test_end_of_the_event_loop_cancels_the_function_and_releases_its_lease(tenur
 
 @pytest.mark.shows("D5")
 def test_schedule_that_is_collected_on_the_io_thread_does_not_block_it(tenure_local: tenure.Coordinator) -> None:
-    """The running function needs that thread in order to finish."""
+    """Blocking would deadlock, because the running function needs the I/O thread in order to finish."""
     running, proceed, collected = threading.Event(), threading.Event(), threading.Event()
 
     def work(due: datetime) -> None:

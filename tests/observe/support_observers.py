@@ -1,4 +1,4 @@
-"""Helpers for the tests that observe jobs."""
+"""Helpers for the job observer tests."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.docs.markdown import examples
 
 
 def run_example(page: str, name: str) -> str:
-    """Return the output of an example. It gets a process of its own, because it changes global settings."""
+    """Run a documentation example and return its output. It runs in a subprocess because it changes global settings."""
     command = [sys.executable, "-c", examples(page)[name]]
     done = subprocess.run(command, env=environ(), capture_output=True, text=True, check=False, timeout=100)
     assert done.returncode == 0, done.stderr
@@ -41,14 +41,14 @@ def observing(*observers: JobObserver) -> Iterator[None]:
 
 
 class Form:
-    """Runs a job that is written once, as a coroutine function, in the blocking or the asyncio form."""
+    """Runs a job written as a coroutine function as either a blocking job or an asyncio job."""
 
     def __init__(self, blocking: bool) -> None:
         self.blocking = blocking
         self.released = threading.Event()
 
     def run(self, coordinator: tenure.Coordinator, function: Any, **options: Any) -> RunState:
-        """Make one attempt of the run "a" of the job "job"."""
+        """Make one attempt of the run with id "a", for a job named "job"."""
         options.setdefault("backoff", (0, 0))
         if self.blocking:
             return tenure.job(coordinator, "job", **options)(lambda *args: without_loop(function(*args))).run("a")
@@ -60,7 +60,7 @@ class Form:
         return await run.step(name, do, **options)
 
     async def hang(self, fake: FakeCoordinator, timeout: float) -> None:
-        """Move the clock beyond the job's timeout, and wait."""
+        """Advance the clock past the job's timeout, then hang."""
         if self.blocking:
             fake.clock.advance(timeout + 1)
             self.released.wait(60)

@@ -1,4 +1,4 @@
-"""The history has a record of every run, in every form, and no sink can harm a run."""
+"""Tests that ``History`` records every run of every elector type, and that a faulty sink cannot affect a run."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Broken(Exception):
     pass
 
 
-class Unsayable(Exception):
+class Unprintable(Exception):
     def __str__(self) -> str:
         raise Broken
 
@@ -44,7 +44,7 @@ def blocking(coordinator: Any, kept: History, action: Callable[[], Any]) -> Any:
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_every_form_records_each_run_once_with_its_ending(form: Form) -> None:
+def test_every_elector_records_each_run_once_with_its_status(form: Form) -> None:
     memory = MemorySink()
     coordinator: Any = StubCoordinator()
     with History(memory, skipped=True) as kept:
@@ -65,7 +65,7 @@ def test_every_form_records_each_run_once_with_its_ending(form: Form) -> None:
     assert (kept.dropped, kept.failed) == (0, 0)
 
 
-def test_a_run_is_there_while_it_runs_and_a_cancelled_one_is_told_as_such() -> None:
+def test_running_and_cancelled_runs_are_recorded() -> None:
     memory = MemorySink()
     coordinator: Any = StubCoordinator()
     with History(memory) as kept:
@@ -78,7 +78,7 @@ def test_a_run_is_there_while_it_runs_and_a_cancelled_one_is_told_as_such() -> N
 
         with pytest.raises(KeyboardInterrupt):
             blocking(coordinator, kept, work)
-        coordinator.born_lost = True
+        coordinator.grant_lost_leases = True
         with pytest.raises(tenure.LeaseLostError):
             blocking(coordinator, kept, work)
         coordinator.held["other"] = coordinator
@@ -90,7 +90,7 @@ def test_a_run_is_there_while_it_runs_and_a_cancelled_one_is_told_as_such() -> N
 
 
 @pytest.mark.parametrize("mode", ["skip", "run_anyway"])
-def test_a_run_without_a_lease_is_no_completed_one(mode: Any) -> None:
+def test_run_without_lease_is_not_recorded_as_completed(mode: Any) -> None:
     memory = MemorySink()
     coordinator: Any = StubCoordinator()
     coordinator.grant = lambda *_: failing(Unavailable("no majority"))
@@ -115,11 +115,11 @@ def test_a_run_without_a_lease_is_no_completed_one(mode: Any) -> None:
 
 
 class BadSink:
-    """Raises, or hangs until the test lets it go on."""
+    """A sink that raises, or that hangs until the test releases it."""
 
     def __init__(self, error: type[BaseException] = Broken, *, hangs: bool = False) -> None:
         self.error = error
-        self.go_on = threading.Event()
+        self.proceed = threading.Event()
         self.begun = threading.Event()
         self.hangs = hangs
         self.taken = 0
@@ -128,7 +128,7 @@ class BadSink:
         self.begun.set()
         if not self.hangs:
             raise self.error("disk full")
-        self.go_on.wait(60)
+        self.proceed.wait(60)
         self.taken += len(records)
 
     def close(self) -> None:
@@ -136,7 +136,7 @@ class BadSink:
 
 
 @pytest.mark.parametrize("error", [Broken, SystemExit])
-def test_a_sink_that_fails_harms_neither_a_run_nor_another_sink(
+def test_failing_sink_does_not_affect_runs_or_other_sinks(
     error: type[BaseException], caplog: pytest.LogCaptureFixture
 ) -> None:
     memory = MemorySink()
@@ -153,7 +153,7 @@ def test_a_sink_that_fails_harms_neither_a_run_nor_another_sink(
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_a_feed_whose_thread_has_died_does_not_say_that_all_is_taken() -> None:
+def test_queue_with_dead_thread_does_not_report_successful_flush() -> None:
     def die(_: object) -> None:
         raise SystemExit
 
@@ -165,7 +165,7 @@ def test_a_feed_whose_thread_has_died_does_not_say_that_all_is_taken() -> None:
     assert not feed.close(0.01)
 
 
-def test_a_sink_that_hangs_harms_no_run_and_its_queue_is_bounded(caplog: pytest.LogCaptureFixture) -> None:
+def test_hanging_sink_does_not_block_runs_and_its_queue_is_bounded(caplog: pytest.LogCaptureFixture) -> None:
     sink, memory = BadSink(hangs=True), MemorySink()
     coordinator: Any = StubCoordinator()
     kept = History(sink, memory)
@@ -177,7 +177,7 @@ def test_a_sink_that_hangs_harms_no_run_and_its_queue_is_bounded(caplog: pytest.
     assert kept._queues[0]._feeds.get().entries.qsize() <= QUEUED_MAX
     assert not kept.flush(limit=0)
     assert not kept.close(limit=0.01)
-    sink.go_on.set()
+    sink.proceed.set()
     assert kept.close(limit=20)
     assert sink.taken >= QUEUED_MAX - BATCH_MAX
     assert [record.getMessage().split()[0] for record in caplog.records if record.name.startswith("tenure")].count(
@@ -185,19 +185,19 @@ def test_a_sink_that_hangs_harms_no_run_and_its_queue_is_bounded(caplog: pytest.
     ) >= 1
 
 
-def test_an_error_that_cannot_be_said_and_a_closed_history_harm_no_run() -> None:
+def test_unprintable_error_and_closed_history_do_not_affect_runs() -> None:
     memory = MemorySink()
     coordinator: Any = StubCoordinator()
-    with History(memory) as kept, pytest.raises(Unsayable):
-        blocking(coordinator, kept, lambda: failing(Unsayable()))
-    assert [run.message for run in memory.runs()] == ["its text could not be made: Broken"]
+    with History(memory) as kept, pytest.raises(Unprintable):
+        blocking(coordinator, kept, lambda: failing(Unprintable()))
+    assert [run.message for run in memory.runs()] == ["str() of the exception raised Broken"]
     assert blocking(coordinator, kept, lambda: 5) == 5
     assert kept.dropped == 2
     assert kept.close()
     assert kept.flush()
 
 
-def test_the_file_keeps_what_came_last_and_can_be_shared(tmp_path: Path) -> None:
+def test_sqlite_sink_keeps_newest_records_and_can_be_shared(tmp_path: Path) -> None:
     path = str(tmp_path / "runs.db")
     coordinator: Any = StubCoordinator()
     for _ in range(2):
@@ -216,12 +216,13 @@ def test_the_file_keeps_what_came_last_and_can_be_shared(tmp_path: Path) -> None
     assert [run.token for run in sink.runs()] == [6, 7, 8, None]
 
 
-def test_the_file_of_an_older_version_gets_the_column_of_reasons(tmp_path: Path) -> None:
+def test_sqlite_sink_adds_reason_column_to_old_table(tmp_path: Path) -> None:
     path = str(tmp_path / "runs.db")
     with contextlib.closing(sqlite3.connect(path)) as connection, connection:
         connection.execute(
-            "CREATE TABLE tenure_runs (run_id TEXT PRIMARY KEY, name TEXT NOT NULL, status TEXT NOT NULL, began_at REAL NOT NULL,"
-            " ended_at REAL, node_id TEXT, slot INTEGER, token INTEGER, error_type TEXT, message TEXT)"
+            "CREATE TABLE tenure_runs (run_id TEXT PRIMARY KEY, name TEXT NOT NULL, status TEXT NOT NULL,"
+            " began_at REAL NOT NULL, ended_at REAL, node_id TEXT, slot INTEGER, token INTEGER, error_type TEXT,"
+            " message TEXT)"
         )
         connection.execute("INSERT INTO tenure_runs VALUES ('old', 'job', 'completed', 1, 2, 'a', 0, 1, NULL, NULL)")
     sink = SQLiteSink(path)
@@ -229,7 +230,7 @@ def test_the_file_of_an_older_version_gets_the_column_of_reasons(tmp_path: Path)
     assert [(run.run_id, run.reason) for run in sink.runs()] == [("old", None), ("new", "unreachable")]
 
 
-def test_a_file_that_cannot_be_used_harms_no_run(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_unusable_sqlite_file_does_not_affect_runs(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "text").write_text("no database at all, " * 100)
     coordinator: Any = StubCoordinator()
     for path in (tmp_path / "text", tmp_path, tmp_path / "missing" / "runs.db"):
@@ -238,7 +239,7 @@ def test_a_file_that_cannot_be_used_harms_no_run(tmp_path: Path, caplog: pytest.
         assert kept.failed == 2
 
 
-def test_the_log_has_a_line_for_each_step(caplog: pytest.LogCaptureFixture) -> None:
+def test_logging_sink_logs_each_status_change(caplog: pytest.LogCaptureFixture) -> None:
     coordinator: Any = StubCoordinator()
     with caplog.at_level(logging.INFO, "tenure.runs"), History(LoggingSink()) as kept:
         blocking(coordinator, kept, lambda: 5)
@@ -254,7 +255,7 @@ def test_the_log_has_a_line_for_each_step(caplog: pytest.LogCaptureFixture) -> N
     assert "error=Broken message='mine'" in caplog.text
 
 
-def test_memory_keeps_the_newest() -> None:
+def test_memory_sink_keeps_newest_records() -> None:
     memory = MemorySink(keep=2)
     memory.write([RunRecord(str(n), "job", "acquired", n) for n in range(4)])
     memory.write([RunRecord("2", "job", "completed", 2, 3)])
@@ -268,13 +269,13 @@ def run(
     return RunRecord(f"{name}{began}{node}", name, status, began, ended, node, slot, token)
 
 
-def test_takeovers_go_by_tokens_and_not_by_clocks() -> None:
+def test_takeovers_are_ordered_by_token() -> None:
     a1, b2, b3 = run("x", 1, "a", 9, 10), run("x", 2, "b", 5, 6), run("x", 3, "b", 7, 8)
     others = [run("y", 4, "a", 1, 2), run("x", 5, "a", 1, 2, slot=1), run("x", None, None, 5, 6, slot=None)]
     assert [(t.before, t.after) for t in takeovers([b3, *others, b2, a1])] == [(a1, b2)]
 
 
-def test_overlaps_are_those_of_one_name_and_slot() -> None:
+def test_overlaps_require_same_name_and_slot() -> None:
     first, inside, after = run("x", 1, "a", 0, 10), run("x", 2, "b", 5, 6), run("x", 3, "b", 10, 11)
     others = [run("y", 4, "a", 5, 6), run("x", 5, "a", 5, 6, slot=1), run("x", 6, "c", -1, None)]
     assert [(o.first, o.second) for o in overlaps([after, inside, *others, first])] == [(first, inside)]
@@ -284,7 +285,7 @@ def test_overlaps_are_those_of_one_name_and_slot() -> None:
     assert overlaps([first, skipped]) == []
 
 
-def test_bad_arguments_are_refused_at_once(tmp_path: Path) -> None:
+def test_invalid_arguments_are_rejected(tmp_path: Path) -> None:
     coordinator: Any = StubCoordinator()
     wrong: list[Callable[[], Any]] = [
         History,
@@ -307,7 +308,7 @@ def test_bad_arguments_are_refused_at_once(tmp_path: Path) -> None:
     assert set(history.__all__) <= set(vars(history))
 
 
-def test_a_tenants_elector_records_stored_names() -> None:
+def test_tenant_elector_records_full_lease_names() -> None:
     memory = MemorySink()
     coordinator: Any = StubCoordinator()
     with History(memory) as kept:
@@ -317,7 +318,7 @@ def test_a_tenants_elector_records_stored_names() -> None:
 
 
 @pytest.mark.slow
-def test_a_sink_that_hangs_does_not_keep_the_interpreter_from_ending() -> None:
+def test_hanging_sink_does_not_block_interpreter_exit() -> None:
     script = """
 import threading, tenure
 from tenure.observe.history import History

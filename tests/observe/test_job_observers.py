@@ -1,4 +1,4 @@
-"""What observers, metrics and log records learn about jobs."""
+"""Tests for the information about jobs that observers, metrics and log records receive."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_schedule_is_observed(tenure_fake: FakeCoordinator) -> None:
     assert metrics.counted("job_attempts", job_name="report", result="done") == 2
 
 
-def test_names_built_from_data_make_a_bounded_number_of_series() -> None:
+def test_dynamic_names_create_bounded_number_of_series() -> None:
     metrics = MemoryMetrics()
     for number in range(STEP_NAMES_MAX + 3):
         metrics.on_call_ended(JobCallResult(JobCall("step", "job", "a", None, 1, f"step-{number}"), "done", 0.0))
@@ -80,7 +80,7 @@ def test_names_built_from_data_make_a_bounded_number_of_series() -> None:
     assert (metrics.counted("job_steps", step=OTHER), metrics.counted("job_attempts", job_name=OTHER)) == (3, 4)
 
 
-def test_kill_and_doubt_are_no_failures_and_a_finished_step_is_reported_once(tenure_local: tenure.Coordinator) -> None:
+def test_crash_and_doubt_are_not_failures_and_done_step_is_reported_once(tenure_local: tenure.Coordinator) -> None:
     job = tenure.job(tenure_local, "job", **QUICK)(lambda run: (run.step("first", str), run.step("second", kill)))
     with observing(seen := Recorder()):
         crash(job)
@@ -106,7 +106,7 @@ def test_observers_and_on_error_get_the_same_failures(tenure_local: tenure.Coord
     assert [(each.call.item, each.state) for each in seen.failures] == [("1", "failed"), ("2", "waiting")]
 
 
-def test_observer_hears_of_a_failure_that_cannot_be_saved(tenure_local: tenure.Coordinator) -> None:
+def test_observer_is_notified_of_failure_that_cannot_be_saved(tenure_local: tenure.Coordinator) -> None:
     def function(run: Any) -> None:
         tenure_local.jobs.cancel("job", "a")
         raise OSError
@@ -167,7 +167,7 @@ def test_broken_observer_affects_neither_the_run_nor_other_observers(
     assert caplog.text.count("job.observer_failed") == 5
 
 
-def test_wrong_observer_is_refused() -> None:
+def test_invalid_observer_is_rejected() -> None:
     class Awaiting(JobObserver):
         async def on_job_failure(self, failure: JobFailure) -> None:  # type: ignore[override]  # the mistake under test
             pass
@@ -178,7 +178,7 @@ def test_wrong_observer_is_refused() -> None:
             add_job_observer(wrong)
 
 
-def test_filter_names_the_run_in_the_users_records(
+def test_log_filter_adds_run_to_application_records(
     tenure_local: tenure.Coordinator, form: Form, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = logging.getLogger("shop")
@@ -205,7 +205,7 @@ def test_filter_names_the_run_in_the_users_records(
     ]
 
 
-def test_own_records_name_the_run_without_the_filter(
+def test_tenure_log_records_identify_run_without_filter(
     tenure_local: tenure.Coordinator, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "tenure.jobs")

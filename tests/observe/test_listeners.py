@@ -1,4 +1,4 @@
-"""Listeners and metrics hear the same of a run in every form, and cannot harm it."""
+"""Tests that listeners and metrics receive the same events from every elector type, and cannot affect a run."""
 
 from __future__ import annotations
 
@@ -31,36 +31,36 @@ class Broken(Exception):
     pass
 
 
-class Notes(ElectionListener):
-    """Records its calls."""
+class RecordingListener(ElectionListener):
+    """A listener that records the events that it receives."""
 
     def __init__(self) -> None:
-        self.told: list[tuple[str, ElectionEvent]] = []
+        self.events: list[tuple[str, ElectionEvent]] = []
 
     def on_elected(self, event: ElectionEvent) -> None:
-        self.told.append(("elected", event))
+        self.events.append(("elected", event))
 
     def on_lost(self, event: ElectionEvent) -> None:
-        self.told.append(("lost", event))
+        self.events.append(("lost", event))
 
     def on_released(self, event: ElectionEvent) -> None:
-        self.told.append(("released", event))
+        self.events.append(("released", event))
 
     def on_skipped(self, event: ElectionEvent) -> None:
-        self.told.append(("skipped", event))
+        self.events.append(("skipped", event))
 
     def on_action_failed(self, event: ElectionEvent) -> None:
-        self.told.append(("failed", event))
+        self.events.append(("failed", event))
 
     def take(self) -> list[tuple[str, str, int | None]]:
         assert flush(20)
-        told, self.told = self.told, []
-        return [(what, event.reason, event.token) for what, event in told]
+        events, self.events = self.events, []
+        return [(what, event.reason, event.token) for what, event in events]
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_every_form_tells_each_run_with_its_ending(form: Form) -> None:
-    notes = Notes()
+def test_every_elector_reports_each_run_with_its_outcome(form: Form) -> None:
+    notes = RecordingListener()
     coordinator: Any = StubCoordinator()
     to: dict[str, Any] = {"listeners": [notes]}
     assert form(coordinator, to, lambda: 5) == 5
@@ -68,8 +68,8 @@ def test_every_form_tells_each_run_with_its_ending(form: Form) -> None:
     error = Broken("mine")
     with pytest.raises(Broken):
         form(coordinator, to, lambda: failing(error))
-    assert notes.told[0][1] == ElectionEvent("job", "", "fake", 0, 2) if flush(20) else None
-    assert notes.told[1][1].error is error
+    assert notes.events[0][1] == ElectionEvent("job", "", "fake", 0, 2) if flush(20) else None
+    assert notes.events[1][1].error is error
     assert notes.take() == [("elected", "", 2), ("failed", "Broken", 2), ("released", "failed", 2)]
     with pytest.raises(tenure.LeaseLostError):
         form(coordinator, to, lambda: coordinator.lose("job"))
@@ -80,7 +80,7 @@ def test_every_form_tells_each_run_with_its_ending(form: Form) -> None:
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_every_form_is_measured(form: Form) -> None:
+def test_every_elector_updates_metrics(form: Form) -> None:
     metrics = MemoryMetrics()
     coordinator: Any = StubCoordinator()
     to: dict[str, Any] = {"metrics": metrics}
@@ -108,12 +108,12 @@ def test_every_form_is_measured(form: Form) -> None:
 
 
 def test_history_and_metrics_are_listeners_that_flush_waits_for() -> None:
-    notes, memory, metrics = Notes(), MemorySink(), MemoryMetrics()
+    notes, memory, metrics = RecordingListener(), MemorySink(), MemoryMetrics()
     coordinator: Any = StubCoordinator()
     with History(memory) as history:
         tenure.LeaderElector(coordinator, listeners=[notes, history, metrics]).run_if_leader("job", int)
         assert flush(20)
-        (record,), (_, event) = memory.runs(), notes.told[-1]
+        (record,), (_, event) = memory.runs(), notes.events[-1]
     assert (record.run_id, record.status, record.began_at, record.ended_at) == (
         event.run_id,
         event.outcome,
@@ -123,8 +123,8 @@ def test_history_and_metrics_are_listeners_that_flush_waits_for() -> None:
     assert metrics.observed("held_seconds") == Observed(1, event.held, event.held)
 
 
-def test_a_loss_is_told_while_the_work_still_runs_and_only_once() -> None:
-    notes = Notes()
+def test_loss_is_reported_once_while_action_is_still_running() -> None:
+    notes = RecordingListener()
     coordinator: Any = StubCoordinator()
 
     def work() -> None:
@@ -138,21 +138,21 @@ def test_a_loss_is_told_while_the_work_still_runs_and_only_once() -> None:
     assert notes.take() == []
 
 
-def test_what_never_began_and_what_was_interrupted_is_told_as_such() -> None:
-    notes = Notes()
+def test_interrupted_and_unstarted_runs_are_reported() -> None:
+    notes = RecordingListener()
     coordinator: Any = StubCoordinator()
     elector = tenure.LeaderElector(coordinator, listeners=[notes])
     with pytest.raises(KeyboardInterrupt):
         elector.run_if_leader("job", lambda: failing(KeyboardInterrupt()))
     assert notes.take() == [("elected", "", 1), ("released", "cancelled", 1)]
-    coordinator.born_lost = True
+    coordinator.grant_lost_leases = True
     with pytest.raises(tenure.LeaseLostError):
         elector.run_if_leader("job", lambda: 5)
     assert notes.take() == [("elected", "", 2), ("lost", "expired", 2)]
 
 
-def test_a_latch_tells_each_time_that_it_leads() -> None:
-    notes, metrics = Notes(), MemoryMetrics()
+def test_latch_reports_each_leadership_period() -> None:
+    notes, metrics = RecordingListener(), MemoryMetrics()
     with tenure.local() as coordinator:
         with tenure.LeaderLatch(coordinator, listeners=[notes], metrics=metrics) as latch:
             latch.start("job")
@@ -165,14 +165,14 @@ def test_a_latch_tells_each_time_that_it_leads() -> None:
                 assert await latch.wait(20)
 
         asyncio.run(main())
-    told = notes.take()
-    assert [(what, reason) for what, reason, _ in told] == [("elected", ""), ("released", "completed")] * 2
+    events = notes.take()
+    assert [(what, reason) for what, reason, _ in events] == [("elected", ""), ("released", "completed")] * 2
     assert metrics.counted("runs", result="completed", name="job") == 2
 
 
 @pytest.mark.parametrize("mode", ["skip", "run_anyway"])
-def test_an_outage_is_a_skip_or_an_unled_run_where_it_was_asked_for(mode: Any) -> None:
-    notes, metrics = Notes(), MemoryMetrics()
+def test_outage_is_reported_according_to_failure_mode(mode: Any) -> None:
+    notes, metrics = RecordingListener(), MemoryMetrics()
     coordinator: Any = StubCoordinator()
     outage = Unavailable("no majority")
     coordinator.grant = lambda *_: failing(outage)
@@ -180,18 +180,18 @@ def test_an_outage_is_a_skip_or_an_unled_run_where_it_was_asked_for(mode: Any) -
     leader_only(elector, "job", failure_mode=mode)(lambda: 5)()
     assert flush(20)
     if mode == "skip":
-        assert notes.told[0][1] == ElectionEvent("job", "unavailable", error=outage)
+        assert notes.events[0][1] == ElectionEvent("job", "unavailable", error=outage)
     assert notes.take() == ([("skipped", "unavailable", None)] if mode == "skip" else [])
     assert metrics.counted("elections", result="unavailable") == 1
     assert metrics.counted("unled") == (mode == "run_anyway")
 
 
-class BadListener(Notes):
-    """Raises, or hangs until the test lets it go on."""
+class BadListener(RecordingListener):
+    """A listener that raises, or that hangs until the test releases it."""
 
     def __init__(self, *, hangs: bool = False) -> None:
         super().__init__()
-        self.go_on = threading.Event()
+        self.proceed = threading.Event()
         self.hangs = hangs
         self.calls = 0
 
@@ -199,7 +199,7 @@ class BadListener(Notes):
         self.calls += 1
         if not self.hangs:
             raise SystemExit("mine")
-        self.go_on.wait(60)
+        self.proceed.wait(60)
 
 
 class BadMetrics(Metrics):
@@ -212,8 +212,8 @@ class BadMetrics(Metrics):
     observe: Any = count
 
 
-def test_a_listener_that_raises_harms_neither_a_run_nor_another_listener(caplog: pytest.LogCaptureFixture) -> None:
-    bad, notes, metrics = BadListener(), Notes(), MemoryMetrics()
+def test_failing_listener_does_not_affect_runs_or_other_listeners(caplog: pytest.LogCaptureFixture) -> None:
+    bad, notes, metrics = BadListener(), RecordingListener(), MemoryMetrics()
     coordinator: Any = StubCoordinator()
     elector = tenure.LeaderElector(coordinator, listeners=[bad, notes], metrics=metrics)
     for _ in range(3):
@@ -226,7 +226,7 @@ def test_a_listener_that_raises_harms_neither_a_run_nor_another_listener(caplog:
 
 
 @pytest.mark.parametrize("error", [Broken, SystemExit])
-def test_metrics_that_raise_harm_no_run(error: type[BaseException], caplog: pytest.LogCaptureFixture) -> None:
+def test_failing_metrics_do_not_affect_runs(error: type[BaseException], caplog: pytest.LogCaptureFixture) -> None:
     coordinator: Any = StubCoordinator()
     elector = tenure.LeaderElector(coordinator, metrics=BadMetrics(error))
     for _ in range(3):
@@ -236,8 +236,8 @@ def test_metrics_that_raise_harm_no_run(error: type[BaseException], caplog: pyte
         assert caplog.text.count(f"listener.failed listener=BadMetrics call={method}") == 3
 
 
-def test_a_listener_that_hangs_delays_no_release_and_its_queue_is_bounded(caplog: pytest.LogCaptureFixture) -> None:
-    bad, notes = BadListener(hangs=True), Notes()
+def test_hanging_listener_does_not_delay_release_and_its_queue_is_bounded(caplog: pytest.LogCaptureFixture) -> None:
+    bad, notes = BadListener(hangs=True), RecordingListener()
     coordinator: Any = StubCoordinator()
     elector = tenure.LeaderElector(coordinator, listeners=[bad, notes])
     with caplog.at_level(logging.WARNING, "tenure.observe.delivery"):
@@ -246,14 +246,14 @@ def test_a_listener_that_hangs_delays_no_release_and_its_queue_is_bounded(caplog
     assert coordinator.held == {}
     assert "listener.full" in caplog.text
     assert not flush(0.01)
-    bad.go_on.set()
+    bad.proceed.set()
     assert flush(20)
     assert bad.calls <= QUEUED_MAX // 2 + 300
-    assert notes.told[-1][0] == "released"
+    assert notes.events[-1][0] == "released"
 
 
-def test_one_listener_of_many_electors_is_called_on_one_thread_in_order() -> None:
-    class Threads(Notes):
+def test_shared_listener_is_called_in_order_on_one_thread() -> None:
+    class Threads(RecordingListener):
         def on_elected(self, event: ElectionEvent) -> None:
             super().on_elected(event)
             threads.add(threading.get_ident())
@@ -268,9 +268,9 @@ def test_one_listener_of_many_electors_is_called_on_one_thread_in_order() -> Non
     assert threading.get_ident() not in threads
 
 
-def test_the_thread_of_a_listener_ends_with_its_last_elector() -> None:
+def test_listener_thread_exits_with_last_elector() -> None:
     before = {thread for thread in threading.enumerate() if thread.name == "tenure-listener"}
-    elector = tenure.LeaderElector(StubCoordinator(), listeners=[Notes()])  # type: ignore[arg-type]
+    elector = tenure.LeaderElector(StubCoordinator(), listeners=[RecordingListener()])  # type: ignore[arg-type]
     elector.run_if_leader("job", lambda: 5)
     (mine,) = {thread for thread in threading.enumerate() if thread.name == "tenure-listener"} - before
     del elector
@@ -280,7 +280,7 @@ def test_the_thread_of_a_listener_ends_with_its_last_elector() -> None:
 
 
 @pytest.mark.slow
-def test_the_end_of_the_interpreter_waits_for_listeners_but_not_for_ever() -> None:
+def test_interpreter_exit_waits_for_listeners_with_timeout() -> None:
     script = """
 import sys, threading, tenure
 class Listener(tenure.observe.ElectionListener):
@@ -298,7 +298,7 @@ with tenure.local() as coordinator:
         assert done.stdout == printed
 
 
-def test_nearly_over_is_counted() -> None:
+def test_lease_expiry_warning_is_counted() -> None:
     metrics = MemoryMetrics()
     with tenure.local() as coordinator:
         options = tenure.ElectionOptions(lease_time=0.1)
@@ -310,20 +310,20 @@ def test_nearly_over_is_counted() -> None:
     assert metrics.counted("lost", reason="expired") == 1
 
 
-def test_bad_arguments_are_refused_at_once() -> None:
+def test_invalid_arguments_are_rejected() -> None:
     class Coroutines(ElectionListener):
         async def on_elected(self, event: ElectionEvent) -> None:  # type: ignore[override]
-            """Nobody would await it."""
+            """This is invalid because listener methods are never awaited."""
 
     class Nothing(ElectionListener):
         on_lost = None  # type: ignore[assignment]
 
     coordinator: Any = StubCoordinator()
     wrong: list[dict[str, Any]] = [
-        {"listeners": Notes()},
+        {"listeners": RecordingListener()},
         {"listeners": 7},
         {"listeners": [7]},
-        {"listeners": [Notes]},
+        {"listeners": [RecordingListener]},
         {"listeners": [Coroutines()]},
         {"listeners": [Nothing()]},
         {"metrics": 7},
@@ -341,8 +341,8 @@ def test_bad_arguments_are_refused_at_once() -> None:
 
 
 @pytest.mark.slow
-def test_a_listener_of_electors_that_are_gone_is_told_in_order_never_twice_at_once_and_waited_for() -> None:
-    class Slow(Notes):
+def test_events_of_collected_electors_are_delivered_in_order_and_flushed() -> None:
+    class Slow(RecordingListener):
         def __init__(self) -> None:
             super().__init__()
             self.at_once = self.most = 0

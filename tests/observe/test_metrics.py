@@ -1,4 +1,4 @@
-"""Metrics count each run once, by its end, and show names only if you ask for them. ``test_listeners.py`` covers every form."""
+"""Tests that metrics count each run once and expose lease names only on request. See also ``test_listeners.py``."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CANCELLED = (asyncio.CancelledError, concurrent.futures.CancelledError)
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.shows("G1")
-def test_who_gives_up_before_the_grant_is_counted_and_timed_as_such(form: Form) -> None:
+def test_cancelled_wait_is_counted_as_given_up(form: Form) -> None:
     metrics = MemoryMetrics()
     coordinator: Any = StubCoordinator()
     coordinator.grant = lambda *_: failing(asyncio.CancelledError())
@@ -39,20 +39,20 @@ def test_who_gives_up_before_the_grant_is_counted_and_timed_as_such(form: Form) 
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.shows("G1")
-def test_a_cancelled_run_is_no_failed_one_and_none_leads_for_ever(form: Form) -> None:
+def test_cancelled_run_is_counted_as_cancelled(form: Form) -> None:
     metrics = MemoryMetrics()
     coordinator: Any = StubCoordinator()
     with pytest.raises(CANCELLED):
         form(coordinator, {"metrics": metrics}, lambda: failing(asyncio.CancelledError()))
     assert flush(20)
     assert metrics.counted("runs", result="cancelled") == metrics.counted("runs") == 1
-    # This difference is the number of present leaders: none.
+    # This difference is the number of current leaders, which must return to zero.
     assert metrics.counted("elections", result="elected") - metrics.counted("runs") == 0
     assert metrics.observed("held_seconds").count == 1
 
 
 @pytest.mark.shows("G2")
-def test_prometheus_shows_what_was_counted_and_no_name() -> None:
+def test_prometheus_exports_counts_without_names_by_default() -> None:
     registry = prometheus_client.CollectorRegistry()
     metrics = PrometheusMetrics(registry)
     coordinator: Any = StubCoordinator()
@@ -74,7 +74,7 @@ def test_prometheus_shows_what_was_counted_and_no_name() -> None:
     [("all", "job/7"), ("hash", "0d0c91d3"), ({"job/7"}, "job/7"), (["job"], "(other names)"), ((), "(other names)")],
 )
 @pytest.mark.shows("G2")
-def test_prometheus_shows_names_as_it_was_asked_to(names: Any, shown: str) -> None:
+def test_prometheus_applies_names_option(names: Any, shown: str) -> None:
     metrics = PrometheusMetrics(prometheus_client.CollectorRegistry(), names=names)
     coordinator: Any = StubCoordinator()
     tenure.LeaderElector(coordinator, metrics=metrics).run_if_leader("job/7", lambda: 5)
@@ -86,14 +86,14 @@ def test_prometheus_shows_names_as_it_was_asked_to(names: Any, shown: str) -> No
 
 
 @pytest.mark.parametrize("names", ["none", True, 7, [7], None])
-def test_other_ways_to_show_names_are_refused(names: Any) -> None:
+def test_invalid_names_option_is_rejected(names: Any) -> None:
     with pytest.raises(UsageError, match="names"):
         PrometheusMetrics(prometheus_client.CollectorRegistry(), names=names)
 
 
 @pytest.mark.parametrize("registry", [5, "tenure", prometheus_client.CollectorRegistry])
-def test_what_is_no_registry_is_refused(registry: Any) -> None:
-    with pytest.raises(UsageError, match="registry is"):
+def test_invalid_registry_is_rejected(registry: Any) -> None:
+    with pytest.raises(UsageError, match="registry must be a CollectorRegistry instance"):
         PrometheusMetrics(registry)
 
 
@@ -142,7 +142,7 @@ def test_latch_callback_that_raises_is_counted_while_the_latch_leads() -> None:
             assert latch.is_leader
 
 
-def test_every_metric_has_its_labels_named() -> None:
+def test_metrics_declare_labels_and_reject_unknown_ones() -> None:
     kinds = {**COUNTERS, **HISTOGRAMS}
     assert all(labels[0] in ("name", "job_name") and says.endswith(".") for labels, says in kinds.values())
     metrics = MemoryMetrics()
@@ -150,7 +150,7 @@ def test_every_metric_has_its_labels_named() -> None:
         metrics.observed("elections")
     with pytest.raises(UsageError, match="elections"):
         metrics.counted("held_seconds")
-    # A misspelt label must not give a silent 0.
+    # A misspelled label must raise instead of silently returning 0.
     with pytest.raises(UsageError, match="no label 'reslt'"):
         metrics.counted("elections", reslt="elected")
     with pytest.raises(UsageError, match="no label 'result'"):

@@ -1,4 +1,4 @@
-"""Work that one process of many does: jobs that are finished despite kills, and functions that run on a schedule."""
+"""Durable jobs, which another worker finishes after a crash, and functions that run on a schedule."""
 
 from tenure.jobs.admin import AsyncJobs, Jobs
 from tenure.jobs.attempt.handles import AsyncRun, Run

@@ -1,4 +1,4 @@
-"""``coordinator.jobs``: what operators see of jobs, and the commands that they can give."""
+"""The ``coordinator.jobs`` API, which operators use to inspect and manage jobs."""
 
 from __future__ import annotations
 
@@ -39,28 +39,35 @@ from tenure.jobs.values import RunId, id_text, pack
 P = ParamSpec("P")
 T = TypeVar("T")
 
-# A job registers a moment after ``start`` has returned.
+# A job is registered shortly after ``start`` returns, so an unknown name is retried after each of these delays.
 REGISTERING_S: Final = (0.02, 0.08, 0.2, 0.7)
-# ``retry`` waits this long for a worker that is only repeating a lookup, or is about to finish.
+# ``retry`` sleeps for these intervals while a worker holds the run, because the worker may be about to release it.
 OWNER_WAIT_S: Final = (0.05, 0.15, 0.3, 0.5, 1.0)
 CANCELLING_KEPT: Final = 100
 
 
 class AsyncJobs:
-    """``Jobs`` for asyncio: await each method."""
+    """The asyncio version of ``Jobs``. Every method is a coroutine."""
 
     def __init__(self, coordinator: Coordinator | AsyncCoordinator) -> None:
         self._storage = JobStorage(coordinator)
 
-    # Looking.
+    # Queries.
 
     async def names(self, prefix: str = "") -> list[str]:
-        """The names of all registered jobs and schedules, sorted. That includes the entries of Celery beat and APScheduler."""
+        """Return the sorted names of all registered jobs and schedules that start with ``prefix``.
+
+        The list includes Celery beat entries and APScheduler jobs.
+        """
         found = await self._storage.read_all(Registration)
         return sorted(about.name for about in found.values() if about.name.startswith(prefix))
 
     async def state(self, name: str) -> JobState:
-        """A job's schedule, its next run, its recent and open runs, and its workers. Raises UsageError if it is not registered."""
+        """Return a job's schedule, next run time, recent and unfinished runs, and workers.
+
+        Raises:
+            UsageError: the job is not registered, or its records cannot be read.
+        """
         await self._registration(name)
         for job in await status.read_status(self._storage, name):
             if job.unreadable is not None:
@@ -69,25 +76,27 @@ class AsyncJobs:
         raise _unknown(name)
 
     async def problems(self) -> list[Problem]:
-        """Everything that needs a person, the most urgent first. An empty list means that all work is being done.
+        """Return all problems that need an operator's attention, most urgent first.
 
-        The dashboard, the metrics, the alerts and the exit status of ``tenure jobs list`` all show this same list.
+        An empty list means that all jobs are healthy. The dashboard, the metrics, the alerts and the exit status of
+        ``tenure jobs list`` are all based on this list.
         """
         jobs = await status.read_status(self._storage)
         return health.problems(jobs, self._storage.now())
 
     async def run(self, name: str, id: RunId) -> RunState:
-        """One run of a job, open or finished. Raises UsageError if there is no such run."""
+        """Return the state of one run, whether or not it has finished. Raises UsageError if it does not exist."""
         found = await status.read_run(self._storage, job_name(name), id_text(id))
         if found is None:
             raise UsageError(f"job {name!r} has no run {id!r}", await self._why_missing(name))
         return found
 
     async def runs(self, name: str | None = None, *, state: State | None = None) -> Iterator[RunState]:
-        """The open runs of one job or of all, oldest first.
+        """Return the open (unfinished) runs of the named job, or of all jobs, oldest first within each job.
 
         Args:
-            state: only runs in this state. With ``"done"`` or ``"cancelled"`` you get the finished runs whose details are still kept.
+            state: return only runs in this state. ``"done"`` and ``"cancelled"`` select the finished runs whose details
+                are still stored.
         """
         if state is not None and state not in get_args(State):
             raise UsageError(f"state must be one of {', '.join(get_args(State))}, got {state!r}", "pass one of these")
@@ -103,18 +112,20 @@ class AsyncJobs:
         return map(status.run_state, runs)
 
     async def failures(self, name: str) -> list[RunFailure]:
-        """The runs of a job that have had a failure within its ``retention``, newest first, also those that succeeded later.
+        """Return the last failed attempt of each run within the job's ``retention``, newest first.
 
-        It reads all runs that the job keeps, so do not poll it. Raises UsageError if the job is not registered.
+        Runs that succeeded on a later attempt are included. This reads every stored run of the job, so avoid calling it
+        frequently. Raises UsageError if the job is not registered.
         """
         await self._registration(name)
         return await status.read_failures(self._storage, name)
 
     async def duplicates(self, name: str | None = None) -> list[Doubt]:
-        """The calls that may have happened twice, oldest first.
+        """Return the step calls that may have taken effect twice, oldest first.
 
-        If you mark a step as not done and the original worker later makes the call, that worker lists it here. A call stays on the list
-        for the job's ``retention``, or until you dismiss it.
+        For example, if you mark a step as not done and the original worker later completes the call, tenure reports it
+        as a possible duplicate. It stays in this list for the job's ``retention``, or until you call
+        ``dismiss_duplicates``.
         """
         found = await self._storage.duplicates("" if name is None else job_name(name))
         return [status.duplicate_call(each) for each in found]
@@ -124,9 +135,10 @@ class AsyncJobs:
     async def submit(
         self, name: str, id: RunId, *args: object, at: datetime | None = None, delay: Seconds | None = None
     ) -> bool:
-        """``Job.submit`` for a service that does not have the job's code. Any version of the job may execute the run.
+        """Submit a run by job name, for services that do not import the job's code.
 
-        Raises UsageError also if no job is registered under this name, which happens when its first worker starts.
+        This works like ``Job.submit``, except that any version of the job may execute the run. It also raises
+        UsageError if the job is not registered. A job is registered when its first worker starts.
         """
         run = new_run(self._storage, job_name(name), id, args, at, delay)
         if (await self._registration(name)).kind != "job":
@@ -144,21 +156,26 @@ class AsyncJobs:
         token: int | None = None,
         step: str | None = None,
     ) -> None:
-        """Record whether an in-doubt step took effect. The run then continues.
+        """Record whether an in-doubt step took effect, so that the run can continue.
 
-        It also works for a failed run whose last call has an unknown outcome. Before you pass ``done=False``, stop the process that
-        ``Doubt.node_id`` names, because it may only be frozen, and still make the call.
+        This also works for a failed run whose last call has an unknown outcome. Before you pass ``done=False``, stop
+        the process identified by ``Doubt.node_id``, because it may only be frozen and could still make the call.
 
         Args:
-            done: True: it happened, and the step returns ``result``. False: the step calls again.
-            new_key: call again with another idempotency key, because the service remembers an error under this one.
-            token: ``Doubt.token`` of the call that you have checked. Pass it, so that your answer cannot settle a later call.
-            step: the name of the step. If a run has failed because a step's result could not be stored, pass that step's name
-                with ``done=True`` and ``result``. You can omit it if the run has no other such step and no doubt.
+            done: True if the call took effect, in which case the step returns ``result``. If False, the step is
+                retried.
+            new_key: retry with a new idempotency key. Use this if the external service has cached an error under the
+                current key.
+            token: the ``Doubt.token`` of the call that you checked. Passing it ensures that you do not accidentally
+                resolve a later call of the same step.
+            step: the name of the step. If the run failed because a step's result could not be stored, supply the result
+                by passing the step's name with ``done=True`` and ``result``. You can omit the name if only one result
+                is missing and the run is not in doubt.
 
         Raises:
             UsageError: the run is not in doubt.
-            VersionConflictError: the doubt is about another call by now, or somebody has given a different answer first.
+            VersionConflictError: the run is now in doubt about a different call, or the call has already been resolved
+                differently.
         """
         if arguments.flag(done, "done") and arguments.flag(new_key, "new_key"):
             raise UsageError("a step that is done needs no new key", "pass done=False, or omit new_key")
@@ -171,38 +188,46 @@ class AsyncJobs:
             missing.result, missing.result_missing, missing.first_sent = stored, False, None
             await storage.apply(run, states.retried(run))
             return
-        # Until a worker has applied a resolution, repeating it is harmless, and contradicting it is reported as such.
+        # The resolution may already be stored but not yet applied by a worker. In that case, repeating it is harmless,
+        # and a contradicting one raises VersionConflictError below.
         undecided = run.state in ("in_doubt", "failed") or await storage.resolutions(run)
         if (call := status.open_call(run)) is None or not undecided:
-            raise UsageError(f"run {id!r} of {name!r} is {run.state}, not in doubt", "look at it again")
+            raise UsageError(
+                f"run {id!r} of {name!r} is {run.state}, not in doubt", "only in-doubt runs can be resolved"
+            )
         if step not in (None, call.step):
-            raise UsageError(f"run {id!r} is in doubt about step {call.step!r}, not {step!r}", "check that step")
+            raise UsageError(
+                f"run {id!r} is in doubt about step {call.step!r}, not {step!r}",
+                f"check whether step {call.step!r} took effect, and resolve that step",
+            )
         if token not in (None, call.token):
             raise VersionConflictError(
-                f"run {id!r} is in doubt about the call with token {call.token}, not {token}", "check that call"
+                f"run {id!r} is in doubt about the call with token {call.token}, not {token}",
+                f"check whether that call took effect, then pass token={call.token}",
             )
         mine = Resolution(done, "operator", max(storage.clocks()), stored, new_key=new_key)
-        stands = await storage.resolve(run, call.key, call.token, mine)
+        effective = await storage.resolve(run, call.key, call.token, mine)
         await storage.wake_if_resolved(name, id)
-        if replace(stands, at=mine.at, by="operator") != mine:
-            answer = "done" if stands.done else "not done"
+        if replace(effective, at=mine.at, by="operator") != mine:
+            answer = "done" if effective.done else "not done"
             raise VersionConflictError(
-                f"run {id!r} has already been resolved as {answer}, by the {stands.by}", "the first resolution stands"
+                f"run {id!r} has already been resolved as {answer}, by the {effective.by}",
+                "a resolution cannot be changed",
             )
 
     async def retry(self, name: str, id: RunId, *, version: int | None = None, clear_suspect: bool = False) -> None:
-        """Let a run continue now, with all its attempts, also if it was submitted for a later time.
+        """Make a run ready immediately and reset its attempt count, even if it was submitted for a later time.
 
-        Steps that are done stay done, and a doubt remains a doubt.
+        Completed steps are not repeated, and a step that is in doubt stays in doubt.
 
         Args:
-            version: hand the run to this version of the job, after a rollback.
-            clear_suspect: you have checked that the writes which the store may have lost hide no call of this run. This clears
-                ``RunState.suspect_since``, so its steps may call again.
+            version: reassign the run to this version of the job, for example after a rollback.
+            clear_suspect: confirm that the run made no calls during the period in which the store may have lost writes.
+                This clears ``RunState.suspect_since``, so the run's steps are allowed to execute.
 
         Raises:
-            UsageError: there is no such open run.
-            Unavailable: a worker is executing it. Nothing was changed.
+            UsageError: the run does not exist or has finished.
+            Unavailable: a worker is executing the run. Nothing was changed.
         """
         storage, id, wanted = self._storage, id_text(id), None if version is None else version_of(version)
         arguments.flag(clear_suspect, "clear_suspect")
@@ -217,10 +242,12 @@ class AsyncJobs:
         raise Unavailable(f"run {id!r} of {name!r} is running", "wait until this attempt has ended, or pause the job")
 
     async def _was_abandoned(self, run: StoredRun) -> bool:
-        """Whether the owner's lease has ended, and the transactions that it may have fenced."""
+        """Return whether the owning worker's lease has ended, along with any transactions fenced by the run's lease."""
         assert run.owner is not None
         if run.single_attempt:
-            raise UsageError(f"a run of the schedule {run.job!r} is never repeated", "use run_now for a new one")
+            raise UsageError(
+                f"{run.job!r} is a schedule, so its runs are never retried", "use run_now to start a new run"
+            )
         storage = self._storage
         if not await has_ended(storage, run.owner):
             return False
@@ -229,12 +256,14 @@ class AsyncJobs:
         return barrier is not None
 
     async def cancel(self, name: str, id: RunId) -> None:
-        """End an open run for good. If it is running, it begins no further step or item, and its lease fails.
+        """Cancel a run permanently. If it is running, it starts no more steps or items and loses its lease.
 
-        A call that has not returned after half a second is given up as at a ``timeout``, so the job's next run can begin beside it.
-        The run keeps showing a step whose outcome is unknown. Items that it has split off are runs of their own, and continue.
+        A call that has not returned after half a second is abandoned, as it would be after a ``timeout``, so it may
+        overlap with the job's next run. The cancelled run still shows any step whose outcome is unknown. Items that
+        were split off from a loop are separate runs and are not cancelled.
 
-        Raises UsageError if there is no such open run.
+        Raises:
+            UsageError: the run does not exist or has already finished.
         """
         storage, id, asked = self._storage, id_text(id), False
         run: StoredRun | None = await self._open_run(name, id, undecided_ok=True)
@@ -244,19 +273,23 @@ class AsyncJobs:
                     await storage.apply(run, states.cancelled())
                 except VersionConflictError:
                     if not asked:
-                        # A busy loop writes its run faster than this process can read and write it, so ask its worker.
+                        # A busy loop updates its run so often that this write could conflict forever, so also ask the
+                        # worker to cancel the run.
                         asked = True
-                        await storage.change_control(name, functools.partial(_ask_to_cancel, id, True))
+                        await storage.change_control(name, functools.partial(_request_cancel, id, True))
                     run = await storage.peek(name, slot(id))
         finally:
             if asked:
-                await storage.change_control(name, functools.partial(_ask_to_cancel, id, False))
+                await storage.change_control(name, functools.partial(_request_cancel, id, False))
         await self._record_history(name)
         if run is not None and run.state != "cancelled":
             raise UsageError(f"run {id!r} of {name!r} is {run.state}", "it finished before it could be cancelled")
 
     async def _record_history(self, name: str) -> None:
-        """Concurrent commands would compete for one record, so the first of them writes the runs of the others too."""
+        """Update the job's history, unless a concurrent command is already doing so.
+
+        Concurrent updates would conflict on the history record, so the first command writes the runs of all of them.
+        """
         recording = self._storage.shared.recording
         if name not in recording:
             recording.add(name)
@@ -267,7 +300,7 @@ class AsyncJobs:
                 recording.discard(name)
 
     async def dismiss_duplicates(self, name: str) -> int:
-        """Clear a job's list of possible duplicates after you have dealt with them. Returns how many there were."""
+        """Clear a job's list of possible duplicate calls, and return how many entries were removed."""
         found = await self._storage.duplicates(job_name(name))
         for each in found:
             await self._storage.delete_duplicate(each)
@@ -276,20 +309,21 @@ class AsyncJobs:
     # Commands for a job.
 
     async def pause(self, name: str, *, below: int | None = None) -> None:
-        """Let no further run begin, in any process. Scheduled times inside the pause are skipped, and submitted runs wait.
+        """Stop all workers from starting new runs of a job.
 
-        A loop stops after its current item, and continues after ``resume``. Any other run that has begun continues.
+        Scheduled runs that fall within the pause are skipped, and submitted runs wait. A loop stops after its current
+        items and continues after ``resume``. Other runs that have already started are allowed to finish.
 
         Args:
             below: pause only the workers whose ``version`` of the job is lower than this.
 
         Raises:
-            UsageError: no job is registered under this name.
+            UsageError: the job is not registered.
         """
         lowest = None if below is None else version_of(below, "below")
         about = await self._registration(name)
         if lowest is not None and about.kind != "job":
-            raise UsageError(f"{name!r} has no versions, because its kind is {about.kind}", "omit below")
+            raise UsageError(f"{name!r} has no versions, because its kind is {about.kind!r}", "omit the below argument")
 
         def change(control: Control) -> None:
             if lowest is not None:
@@ -297,14 +331,18 @@ class AsyncJobs:
             elif not control.request_is_paused:
                 start_ms = max(ms_of(self._storage.now()), control.requested_ms + 1)
                 if control.paused:
-                    # A requested run bypasses the current pause, so it takes a new one to stop that run.
+                    # A run requested with ``run_now`` bypasses the current pause, so a new pause is needed to stop it.
                     control.pauses[-1].end_ms = start_ms
                 control.pauses = [*control.pauses, Pause(start_ms)][-PAUSES_KEPT:]
 
         await self._storage.change_control(name, change)
 
     async def resume(self, name: str) -> None:
-        """End every pause. Times that were missed before the pause are still caught up. Raises as ``pause``."""
+        """Resume a paused job, including a pause set with ``below``.
+
+        Scheduled runs that were missed before the pause are still subject to ``catch_up``. Raises UsageError if the job
+        is not registered.
+        """
         await self._registration(name)
 
         def change(control: Control) -> None:
@@ -315,10 +353,14 @@ class AsyncJobs:
         await self._storage.change_control(name, change)
 
     async def run_now(self, name: str) -> None:
-        """Ask for one more run of a scheduled job, even during a pause, until ``pause`` is called again. It has new idempotency keys.
+        """Request an extra run of a scheduled job, with new idempotency keys.
 
-        If a run is in progress, the new one follows it. If no worker has the job, the first one to start it runs it immediately. Requests
-        that are made before the run begins count as one. Raises as ``pause``, and for a job without a schedule.
+        The run starts even if the job is paused, unless ``pause`` is called again after the request. If another run is
+        in progress, the new one starts after it. If no worker is running the job, the request waits for one. Several
+        requests made before the run starts produce a single run.
+
+        Raises:
+            UsageError: the job is not registered or has no schedule.
         """
         if (await self._registration(name)).times is None:
             raise UsageError(f"job {name!r} has no schedule", "submit a run with an id instead")
@@ -326,16 +368,16 @@ class AsyncJobs:
 
         def change(control: Control) -> None:
             if control.requested_ms <= followed_ms or control.request_is_paused:
-                # The run is named after this time, or the millisecond after it.
+                # The run's id is derived from this timestamp, or from the following millisecond.
                 control.requested_ms = max(ms_of(self._storage.now()), followed_ms + 2, control.paused_since_ms or 0)
 
         await self._storage.change_control(name, change)
 
     async def forget(self, name: str) -> None:
-        """Remove a retired job from the list, with its schedule's position, its history and its pause.
+        """Unregister a job that is no longer used, and delete its schedule position, history and pause state.
 
         Raises:
-            UsageError: the job is not registered, or still has a worker or open runs.
+            UsageError: the job is not registered, or still has workers or unfinished runs.
         """
         job = await self.state(name)
         if job.workers or job.open:
@@ -348,16 +390,21 @@ class AsyncJobs:
     # Commands for the whole store.
 
     async def declare_restore(self, *, since: datetime | None = None, copy: bool = False) -> None:
-        """Tell tenure that its data was restored or copied, in case it cannot notice that. Call this before any worker starts.
+        """Declare that tenure's data was restored from a backup or copied. Call this before starting any worker.
 
-        Every run that is open or due by now is then treated as suspect, as after a loss of writes that tenure has noticed itself.
+        tenure cannot detect every restore by itself. After this call, every run that is currently unfinished or due is
+        marked as suspect, which means that its steps may already have executed without being recorded.
 
         Args:
-            since: when the backup was taken, as an aware ``datetime``. None: each run counts from its own last write.
-            copy: the original is still in use, as when you copy production to staging. Open runs then wait for an operator.
+            since: when the backup was taken, as a timezone-aware ``datetime``. If None, each run is suspect from the
+                time of its last write.
+            copy: True if the original is still in use, for example when you copy production to staging. Unfinished runs
+                then wait for an operator.
         """
         if since is not None and (not isinstance(since, datetime) or since.tzinfo is None):
-            raise UsageError(f"since must be a datetime with a time zone, got {since!r}", "or omit it")
+            raise UsageError(
+                f"since must be a datetime with a time zone, got {since!r}", "set its tzinfo, or omit the argument"
+            )
         await self._storage.declare_loss(0.0 if since is None else since.timestamp(), arguments.flag(copy, "copy"))
 
     async def _registration(self, name: str) -> Registration:
@@ -369,7 +416,10 @@ class AsyncJobs:
         raise _unknown(name)
 
     async def _open_run(self, name: str, id: str, *, undecided_ok: bool = False) -> StoredRun:
-        """``undecided_ok``: do not wait until it is decided whether the store has lost writes."""
+        """Read an unfinished run, or raise UsageError.
+
+        With ``undecided_ok``, this also works while the backend is still determining whether the store lost writes.
+        """
         storage = self._storage
         if undecided_ok:
             run = await storage.peek(job_name(name), slot(id))
@@ -383,13 +433,13 @@ class AsyncJobs:
 
     async def _why_missing(self, name: str, otherwise: str = "its retention has passed") -> str:
         outbox = self._storage.backend.outbox
-        if outbox is not None and name in await self._storage.ask_outbox(outbox.backlog):
-            return "it may still be in the outbox, where submissions of this job are waiting until a worker runs"
+        if outbox is not None and name in await self._storage.call_outbox(outbox.backlog):
+            return "it may still be in the outbox table, where submitted runs wait until a worker picks them up"
         return f"it was never submitted, or {otherwise}"
 
 
 def _step_without_result(run: StoredRun, name: str | None) -> Step | None:
-    """The step of a stopped run whose result an operator is supplying."""
+    """Return the step whose missing result the operator is supplying, or None if there is no such step."""
     if run.owner is not None or run.state == "ready" or (name is None and run.current.open_step() is not None):
         return None
     found = {each: step for each, step in run.current.steps.items() if step.result_missing and name in (None, each)}
@@ -404,7 +454,7 @@ def _unknown(name: str) -> UsageError:
     )
 
 
-def _ask_to_cancel(id: str, wanted: bool, control: Control) -> None:
+def _request_cancel(id: str, wanted: bool, control: Control) -> None:
     control.cancelling = [*(each for each in control.cancelling if each != id), *[id] * wanted][-CANCELLING_KEPT:]
 
 
@@ -417,7 +467,10 @@ def _blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> 
 
 
 class Jobs:
-    """``coordinator.jobs``: the jobs and schedules of all processes. Each method may also raise the errors of ``Records``."""
+    """Inspects and manages the jobs and schedules of all processes. Available as ``coordinator.jobs``.
+
+    In addition to its documented errors, each method can raise the same errors as ``Records``.
+    """
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._shared = AsyncJobs(coordinator)

@@ -1,4 +1,4 @@
-"""One operator command for many runs, as the command line and the dashboard give it."""
+"""Applies an operator command to many runs. Used by the command line and the dashboard."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import Final
 from tenure.core.errors import CoordinationError, Indeterminate, Unavailable
 from tenure.jobs.storage import JobStorage
 
-# After this many runs in a row without an answer, the backend is probably down, and each further run would wait for its timeout.
-UNANSWERED_MAX: Final = 32
+# After this many consecutive outage errors, the remaining runs are skipped so that each does not wait for a timeout.
+CONSECUTIVE_OUTAGES_MAX: Final = 32
 
 
 async def for_runs(
@@ -18,14 +18,19 @@ async def for_runs(
     command: Callable[[str], Awaitable[object]],
     progress: Callable[[int], object] = lambda count: None,
 ) -> dict[str, CoordinationError]:
-    """Give the command for each run, several at a time, and return the errors by id. One run's error does not stop the others."""
+    """Call ``command`` for each run id, several at a time, and return the errors by id.
+
+    An error for one run does not stop the others.
+    """
     errors: dict[str, CoordinationError] = {}
     handled = unanswered = 0
 
     async def one(id: str) -> None:
         nonlocal handled, unanswered
-        if unanswered >= UNANSWERED_MAX:
-            errors[id] = Unavailable("skipped, because the previous runs were unavailable", "repeat the command later")
+        if unanswered >= CONSECUTIVE_OUTAGES_MAX:
+            errors[id] = Unavailable(
+                "skipped, because the backend was unavailable for the previous runs", "repeat the command later"
+            )
             return
         try:
             await command(id)

@@ -1,4 +1,4 @@
-"""What a process does for a job without serving it: submit a run, or make one attempt in the caller's own thread or task."""
+"""Implements ``job.submit`` and ``job.run``, which work in processes that have not started the job."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tenure.jobs import states, status, sweep
 from tenure.jobs.attempt.claim import Claim, owner_of
 from tenure.jobs.codec import NewerFormat, encode
 from tenure.jobs.definition import YEARS_MS, Definition, seconds
-from tenure.jobs.executor import LEASE_WAIT_S, attempt, holding, why_not
+from tenure.jobs.executor import LEASE_WAIT_S, attempt, check_claimable, holding
 from tenure.jobs.records import Owner, Registration, StoredRun
 from tenure.jobs.status import RunState
 from tenure.jobs.storage import ID_MAX_CHARACTERS, JobStorage, run_lease_name, slot
@@ -25,13 +25,13 @@ from tenure.jobs.values import RunId, id_text, pack
 from tenure.observe.jobs import submitter_traceparent
 
 ARGUMENTS_MAX_BYTES: Final = 16_384
-# A caller is not notified, so it polls for a pause this often.
+# ``job.run`` receives no notifications, so it checks for a pause at this interval.
 CONTROLS_AGE_S: Final = 0.5
 HISTORY_S: Final = 2.0
 
 
-class Caller:
-    """The ``Worker`` for one attempt under a lease of its own, which advertises no job. The end of that lease clears the claim."""
+class DirectWorker:
+    """A ``Worker`` that makes attempts directly, without a dispatcher. Releasing its lease clears its claim."""
 
     controls_age_s = CONTROLS_AGE_S
     resource_wait_s = LEASE_WAIT_S
@@ -53,10 +53,13 @@ class Caller:
 def new_run(
     storage: JobStorage, name: str, id: RunId, args: Sequence[object], at: datetime | None, delay: Seconds | None
 ) -> StoredRun:
-    """The record for a submission, which any version of the job may execute. Raises UsageError for a bad argument."""
+    """Build a submitted run that any job version may execute. Raises UsageError for invalid arguments."""
     text = id_text(id)
     if len(text) > ID_MAX_CHARACTERS:
-        raise UsageError(f"the id has {len(text)} characters, and the limit is {ID_MAX_CHARACTERS}", "use a hash of it")
+        raise UsageError(
+            f"the run id has {len(text)} characters, and the limit is {ID_MAX_CHARACTERS}",
+            "use a shorter id, such as a hash of this one",
+        )
     run = StoredRun(text, storage.new_id(), round(storage.earliest(), 6), 1, loop=None, job=name)
     run.args = pack(args, "the list of arguments", ARGUMENTS_MAX_BYTES)
     run.traceparent = submitter_traceparent()
@@ -68,20 +71,22 @@ def new_run(
     due = now + seconds(0 if delay is None else delay, "delay") if at is None else at.timestamp()
     if due > now + YEARS_MS / 1000:
         raise UsageError(f"at={at} is more than ten years ahead", "pass an earlier time")
-    # This process may not know the store's clock yet, so only a worker decides that ``at`` has passed.
+    # This process may not know the server's clock yet, so leave it to a worker to decide whether ``at`` has passed.
     if due > now or at is not None:
         states.delay(run, due)
     return run
 
 
 def not_submittable(name: str) -> UsageError:
-    return UsageError(f"{name!r} is a schedule, which takes no submitted runs", "use coordinator.jobs.run_now")
+    return UsageError(
+        f"{name!r} is a schedule, so runs cannot be submitted to it", "use coordinator.jobs.run_now to run it now"
+    )
 
 
 async def add_run(storage: JobStorage, run: StoredRun) -> bool:
-    """Returns False if the run's id is taken. Raises Unavailable if there is no room for a new run."""
+    """Store a new run. Returns False if its id is already in use, and raises Unavailable if the backend is full."""
     try:
-        await storage.check_room(2 * len(encode(run)))
+        await storage.check_capacity(2 * len(encode(run)))
     except CoordinationError:
         if await status.read_run(storage, run.job, run.id) is None:
             raise
@@ -90,13 +95,14 @@ async def add_run(storage: JobStorage, run: StoredRun) -> bool:
 
 
 class Client:
-    """Any thread or task may use it."""
+    """Submits and directly executes runs of one job. Safe to use from any thread or task."""
 
     def __init__(self, job: Definition) -> None:
         self._job, self._storage = job, job.storage
-        # A coordinator gets another backend when it is reopened, and inside a ``JobDriver``.
+        # A coordinator's backend changes when it is reopened or used in a ``JobDriver``, so registration is per
+        # backend.
         self._registered_on: WeakSet[object] = WeakSet()
-        # Pollers submit the same ids again and again. Then it is cheaper to read first.
+        # Some applications submit the same ids repeatedly. After a duplicate, it is cheaper to read before writing.
         self._expects_duplicates = False
         self._history_at = self._sweep_at = -math.inf
         self._attempts = 0
@@ -111,7 +117,7 @@ class Client:
         run.version, run.loop = job.version, job.each is not None
         if storage.backend not in self._registered_on:
             with contextlib.suppress(NewerFormat):
-                # Only a worker announces a schedule, because only a worker follows it.
+                # Omit the schedule from this registration, because only a worker will actually execute it.
                 if await storage.read(Registration, job.name) is None:
                     await storage.write(
                         job.name,
@@ -142,7 +148,7 @@ class Client:
         return created
 
     async def run(self, id: RunId, args: Sequence[object]) -> RunState:
-        """Submit a run and make one attempt of it, if it is free and due."""
+        """Submit a run and make one attempt, unless it is not due or another worker holds it."""
         job, storage, new = self._job, self._storage, await self._new_run(id, args)
         id = new.id
         await storage.refresh_controls()
@@ -150,20 +156,24 @@ class Client:
             holding(job, [run_lease_name(job.name, id)], 0.0) as own,
             holding(job, job.resources if own else (), 0.0) as resources,
         ):
-            caller = Caller(own[0]) if own and resources is not None else None
+            caller = DirectWorker(own[0]) if own and resources is not None else None
             if caller and not storage.control(job.name).holds_back(job.version):
-                # It is reserved from the start, so that no worker takes it away.
+                # Create the run with this process as its owner, so that no worker claims it first.
                 new.owner = owner_of(caller.lease)
             if not await self._create(new):
                 await storage.wake_if_resolved(job.name, id)
-            if caller and (run := await storage.load(job.name, slot(id))) and not await why_not(job, caller, run):
+            if (
+                caller
+                and (run := await storage.load(job.name, slot(id)))
+                and not await check_claimable(job, caller, run)
+            ):
                 await attempt(job, caller, run, resources or ())
         with contextlib.suppress(CoordinationError):
-            await self._tidy()
+            await self._maintain()
         return await status.read_run(storage, job.name, id) or status.run_state(new)
 
-    async def _tidy(self) -> None:
-        """Do now and then what a worker would do, because a job that only runs in scripts has none."""
+    async def _maintain(self) -> None:
+        """Periodically update the history and delete old records, since a job used only from scripts has no worker."""
         job, storage, now = self._job, self._storage, self._storage.monotonic()
         self._attempts += 1
         if now >= self._history_at:

@@ -1,7 +1,7 @@
-"""Converts job records to JSON and back.
+"""Serializes job records to and from JSON.
 
-A record keeps the fields that it does not know, so a release can add a field without an older worker erasing it. Each kind of record
-has its own format number, which is raised only for changes that an older worker would misread.
+Unknown fields are preserved, so a new release can add a field without older workers erasing it. Each record type has
+its own format number, which is incremented only for changes that an older worker would misinterpret.
 """
 
 from __future__ import annotations
@@ -18,31 +18,31 @@ from typing import Any, ClassVar, Final, Literal, TypeVar
 from tenure.core.errors import UsageError
 from tenure.jobs.values import Item, load_item, tagged
 
-# Development versions wrote format 1, with other keys and fields.
+# Format 1 was written by pre-release versions with different keys and fields, and is not supported.
 OLDEST_FORMAT: Final = 2
 NOT_STORED: Final = {"stored": False}
-"""The metadata of a field that exists only in memory."""
+"""Dataclass field metadata that excludes a field from serialization."""
 _REQUIRED: Final = object()
 
 
 class Unreadable(UsageError):
-    """A record below ``job/`` that this release cannot interpret."""
+    """Raised for a record under ``job/`` that this release cannot decode."""
 
 
 class NewerFormat(Unreadable):
-    """A record that a later release has written."""
+    """Raised for a record that was written by a newer release of tenure."""
 
 
 @dataclass
 class Part:
-    """A JSON object within a record. ``unknown`` holds the fields that a later release has added."""
+    """Base class for JSON objects within a record. ``unknown`` preserves fields added by a newer release."""
 
     unknown: dict[str, Any] | None = field(default=None, kw_only=True, compare=False, metadata=NOT_STORED)
 
 
 @dataclass
 class Stored(Part):
-    """A whole record. ``revision`` is the version at which it was read or last written, or 0 if it does not exist yet."""
+    """Base class for records. ``revision`` is the version last read or written, or 0 if the record is new."""
 
     FORMAT: ClassVar[int] = OLDEST_FORMAT
     revision: int = field(default=0, kw_only=True, compare=False, metadata=NOT_STORED)
@@ -57,7 +57,7 @@ def encode(record: Stored) -> bytes:
 
 
 def size_of(part: Part) -> int:
-    """How many bytes this takes within a record."""
+    """Return the serialized size of ``part`` in bytes."""
     return len(_bytes_of(part))
 
 
@@ -66,7 +66,7 @@ def _bytes_of(value: object) -> bytes:
 
 
 def decode(kind: type[S], key: str, data: bytes, revision: int = 0) -> S:
-    """Raises Unreadable, or NewerFormat for a record of a later release."""
+    """Deserialize a record. Raises Unreadable if it is invalid, or NewerFormat if a newer release wrote it."""
     try:
         found = json.loads(data)
         number = found.pop("format")
@@ -81,13 +81,14 @@ def decode(kind: type[S], key: str, data: bytes, revision: int = 0) -> S:
     if number > kind.FORMAT:
         raise NewerFormat(f"the record {key!r} was written by a later release of tenure", "upgrade this process")
     raise Unreadable(
-        f"the record {key!r} has format {number} of a development version of tenure, which this release cannot read",
+        f"the record {key!r} has format {number}, which was written by a development version of tenure and is not "
+        "supported",
         "finish the open runs with that version, then delete the records whose keys start with job/ or schedule",
     )
 
 
 def _as_json(value: object) -> object:
-    """A loop's item is the only field that can have a type which JSON lacks."""
+    """Convert a value for the JSON encoder. Apart from nested parts, only loop items can have non-JSON types."""
     return _fields_of(value) if isinstance(value, Part) else tagged(value)
 
 
@@ -95,7 +96,7 @@ _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, de
 
 
 def _fields_of(part: Part) -> dict[str, Any]:
-    """The fields that differ from their defaults."""
+    """Return the fields that differ from their defaults, along with any unknown fields."""
     values = vars(part)
     kind: Any = type(part)
     found = {name: values[name] for name, default in _defaults(kind) if values[name] != default}
@@ -127,7 +128,7 @@ def _load_part(kind: Any, found: dict[str, Any]) -> Any:
 
 
 def _loader(hint: Any) -> _Load:
-    """Return a function that converts a JSON value to this type, or raises TypeError."""
+    """Return a function that converts a JSON value to the type ``hint``, and raises TypeError if it does not match."""
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if hint is Any:
         return lambda value: value
@@ -150,7 +151,7 @@ def _loader(hint: Any) -> _Load:
     return functools.partial(_checked, (*options, int) if float in options else options)
 
 
-# Arithmetic on times must be able to convert an integer to a float.
+# Reject numbers that would overflow in time arithmetic, which converts integers to floats.
 _LIMITS: Final[dict[type, float]] = {float: 1e18, int: 1e300}
 
 

@@ -1,4 +1,4 @@
-"""``tenure.job`` and ``tenure.scheduled``: work that is done by whichever process is alive."""
+"""The ``tenure.job`` and ``tenure.scheduled`` decorators, and the job objects that they return."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tenure.jobs.status import RunState
 from tenure.jobs.storage import JobStorage, is_run_lease_of
 from tenure.jobs.values import RunId
 from tenure.jobs.worker.dispatcher import serve
-from tenure.jobs.worker.served import Runner, Served
+from tenure.jobs.worker.served import Runner, ServedJob
 
 AnyCoordinator = Coordinator | AsyncCoordinator
 J = TypeVar("J", bound="_JobBase")
@@ -34,8 +34,8 @@ F = TypeVar("F", bound=Callable[..., object])
 AsyncF = TypeVar("AsyncF", bound=Callable[..., Awaitable[object]])
 IsLoop_co = TypeVar("IsLoop_co", bound=bool, covariant=True)
 
-# After its runs have ended, ``close`` waits this long for the worker to sign off.
-SIGN_OFF_S: Final = 2.0
+# After the last run has ended, ``close`` waits this long for the worker to unregister from the backend.
+UNREGISTER_WAIT_S: Final = 2.0
 
 
 class BlockingJobDecorator(Protocol[IsLoop_co]):
@@ -46,7 +46,7 @@ class BlockingJobDecorator(Protocol[IsLoop_co]):
 
 
 class AsyncJobDecorator(Protocol[IsLoop_co]):
-    # The first overload overlaps the others on purpose: the arguments of a loop are not those of its function.
+    # The overloads overlap on purpose: a loop's function takes an item, so it does not describe ``submit``'s arguments.
     @overload
     def __call__(  # type: ignore[overload-overlap]
         self: AsyncJobDecorator[Literal[True]], function: Callable[..., Awaitable[object]], /
@@ -58,37 +58,49 @@ class AsyncJobDecorator(Protocol[IsLoop_co]):
 @typed_for_loops(LoopSettings, BlockingJobDecorator[Literal[True]])
 @takes(JobSettings)
 def job(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> BlockingJobDecorator[Literal[False]]:
-    """Make the decorated function a job. Each of its runs is finished by one of the processes that have started the job.
+    """Turn the decorated function into a durable job, whose runs are completed even if a worker crashes.
 
-    The function receives ``(run, item)`` with ``each``, and otherwise ``(run, *args)``. It is called again after an error or a kill, so
-    put each effect that must not be repeated into ``run.step``. Durations are seconds or a ``timedelta``.
+    The function is called as ``function(run, *args)``, or as ``function(run, item)`` if the job has ``each``. It is
+    called again from the beginning after an error or a crash, so wrap every side effect that must not be repeated in
+    ``run.step``. All durations are in seconds or a ``timedelta``.
 
     Args:
-        name: 1 to 100 characters of ``A-Z a-z 0-9 _ - : .``, beginning with a letter or digit.
-        every, cron, timezone, catch_up: its schedule, as for ``tenure.scheduled``. Without one, it runs what you ``submit``. The runs
-            of a scheduled job hold the job's name, so two never run concurrently.
-        each: makes a run a loop. ``each(run, after)`` returns the next page of items above ``after``, in ascending order. ``after`` is
-            None at first, and an empty page ends the run. An item is an integer, string, ``UUID``, ``Decimal``, ``date`` or
-            ``datetime``, or a tuple of these. An item that does not finish is split off into its own run.
-        item_concurrency: how many items of a loop run concurrently, up to 128, on threads of the process that has the loop. A kill
-            leaves up to this many doubts for steps without ``key_ttl``.
-        item_rate: how many items of one loop begin per second at most. Items that were split off do not count.
-        timeout: the longest time for one call of the function, which in a loop is one item. The attempt then fails with a
-            ``TimeoutError``. A task is cancelled. A thread cannot be stopped, so it may still be running beside the next attempt and the
-            next holder of a resource, although it can begin no step and its leases fail. That is why there is no default.
-        on_error: called as ``on_error(run, exception)`` after each failed attempt. It cannot run steps, and its own errors are logged.
-        resources: names that each run holds while it works. Jobs that share one never work at the same time, except for a call that
-            was given up after ``timeout`` or ``cancel``.
-        version: raise it when the steps change. A worker leaves a run alone that a higher version has touched.
-        max_attempts: a run fails after this many attempts without progress. A finished step or item is progress.
-        backoff: the first and the longest delay between attempts. It doubles each time, less a random part of up to half.
-        retention: how long the id of a finished run is remembered. After that it can run again. Of scheduled runs, the newest 20 are kept.
-        concurrency: how many runs of the job one process executes concurrently. It is 1 for a job with a schedule or ``resources``.
-        lease_time: how long the runs of a frozen or unreachable worker wait until another takes over. The lease is renewed.
-        accept_lost_writes: allow steps without ``key_ttl`` where the store may lose confirmed writes. They can then happen twice.
+        name: 1 to 100 characters from ``A-Z a-z 0-9 _ - : .``, starting with a letter or digit.
+        every, cron, timezone, catch_up: the job's schedule, as for ``tenure.scheduled``. A job without a schedule
+            only executes runs that you ``submit``. Runs of a scheduled job hold a lease on the job's name, so they
+            never overlap.
+        each: turns each run into a loop over items. ``each(run, after)`` must return the next page of items greater
+            than ``after``, in ascending order. ``after`` is None for the first page, and an empty page ends the run.
+            An item is an integer, string, ``UUID``, ``Decimal``, ``date`` or ``datetime``, or a tuple of these. An
+            item that fails is split off into its own run, and the loop continues.
+        item_concurrency: how many items of a loop are processed concurrently, up to 128. They all run in the process
+            that executes the loop. A crash can leave this many steps in doubt, unless they have ``key_ttl``.
+        item_rate: the maximum number of items that one loop starts per second. Split-off items are not counted.
+        timeout: the time limit for one call of the function, which in a loop means one item. When it is exceeded, the
+            attempt fails with ``TimeoutError``, and an async function is cancelled. A thread cannot be killed, so a
+            blocking function may overlap with the next attempt or the next holder of a resource, although it loses
+            its leases and cannot start another step. For that reason, there is no timeout by default.
+        on_error: a callback that is called as ``on_error(run, exception)`` after each failed attempt. It cannot run
+            steps, and exceptions that it raises are logged.
+        resources: lease names that each run holds while it executes. Jobs that share a resource never run at the same
+            time, except for a call that was abandoned after a timeout or cancellation.
+        version: increase this when you change the job's steps. Workers skip runs that a higher version has submitted
+            or worked on.
+        max_attempts: the run fails after this many attempts without progress. Completing a step or item resets the
+            count.
+        backoff: the initial and maximum delay between attempts. The delay doubles after each failure, and is then
+            reduced by a random jitter of up to 50 %.
+        retention: how long a finished run is kept. After that, the same id can be submitted again. For scheduled runs,
+            the latest 20 are kept.
+        concurrency: how many runs of this job each process executes concurrently. It is always 1 for a job with a
+            schedule or ``resources``.
+        lease_time: how long it takes until another worker takes over the runs of a frozen or unreachable worker. The
+            lease is renewed automatically, so this does not limit the duration of a run.
+        accept_lost_writes: allow steps without ``key_ttl`` on a store that may lose acknowledged writes. Such steps
+            can then execute twice.
 
     Raises:
-        UsageError: a bad argument, or a function of the wrong kind.
+        UsageError: an argument is invalid, or the function is a coroutine function or a generator.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
@@ -107,12 +119,12 @@ def job(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> Blocki
 @typed_for_loops(LoopSettings, AsyncJobDecorator[Literal[True]])
 @takes(JobSettings)
 def job_async(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> AsyncJobDecorator[Literal[False]]:
-    """``tenure.job`` for a coroutine function. ``each``, and a step's ``do`` and ``lookup``, return awaitables."""
+    """The asyncio version of ``tenure.job``. ``each`` and a step's ``do`` and ``lookup`` also return awaitables."""
     return cast("AsyncJobDecorator[Literal[False]]", decorator(AsyncJob, coordinator, name, settings))
 
 
 class ScheduleDecorator(Protocol):
-    # The two overlap, because a coroutine is an object, too.
+    # The overloads overlap because a coroutine is also an ``object``.
     @overload
     def __call__(self, function: Callable[[datetime], Coroutine[Any, Any, object]], /) -> AsyncJob: ...  # type: ignore[overload-overlap]
     @overload
@@ -121,25 +133,29 @@ class ScheduleDecorator(Protocol):
 
 @takes(ScheduleSettings)
 def scheduled(coordinator: AnyCoordinator, name: str, settings: ScheduleSettings) -> ScheduleDecorator:
-    """Call the decorated function on a schedule, each time in one of the processes that have started it.
+    """Call the decorated function on a schedule. Each run executes in only one of the processes that have started it.
 
-    This is a job with a single attempt. No scheduled time starts twice: if the function raises or its process dies, the run has failed,
-    and the next time runs as usual. The function receives the time that it runs for, as a ``datetime`` in ``timezone``, and holds the
-    lease on ``name``. An ``async def`` becomes an ``AsyncJob``, and is cancelled if that lease is lost.
+    A schedule is a job with a single attempt, so the function never runs twice for the same scheduled time. If it
+    raises or its process dies, that run fails and the next one starts as usual. The function receives the scheduled
+    time as a ``datetime`` in ``timezone``, and runs while holding the lease on ``name``. An ``async def`` function
+    produces an ``AsyncJob``, and is cancelled if the lease is lost.
 
     Args:
         name: as for ``tenure.job``.
-        every: seconds or a ``timedelta``, from 0.1 s to 366 days. The times are its multiples since 1970, in UTC.
-        cron: five fields or a name like ``@daily``, in ``timezone``. Pass either ``every`` or ``cron``.
-        timezone: such as ``"Europe/Berlin"``. If daylight saving time skips a time, the function runs right after the change. A daily
-            time that occurs twice runs only the first time.
-        catch_up: what happens to times that were missed, because no worker was running, the store was unavailable, or the previous run
-            took longer. ``"latest"``: one run, for the newest of them. ``"all"``: one for each, oldest first. ``"none"``: no run.
-        jitter: each process waits a random part of this long, up to a day, before it starts a run.
+        every: the interval in seconds or as a ``timedelta``, from 0.1 seconds to 366 days. Runs are aligned to
+            multiples of the interval since the Unix epoch.
+        cron: a five-field cron expression or an alias such as ``@daily``, evaluated in ``timezone``. Pass either
+            ``every`` or ``cron``.
+        timezone: a time zone such as ``"Europe/Berlin"``. If daylight saving time skips the scheduled time, the
+            function runs right after the change. If a daily time occurs twice, it runs only the first time.
+        catch_up: what to do about runs that were missed because no worker was running, the backend was unavailable or
+            the previous run took too long. ``"latest"`` executes only the most recent one, ``"all"`` executes all of
+            them, oldest first, and ``"none"`` skips them.
+        jitter: each process waits for a random time of up to this long before starting a run. At most one day.
         lease_time, timeout, on_error: as for ``tenure.job``.
 
     Raises:
-        UsageError: a bad argument.
+        UsageError: an argument is invalid.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
@@ -147,7 +163,7 @@ def scheduled(coordinator: AnyCoordinator, name: str, settings: ScheduleSettings
     ...     def report(due):
     ...         print("report of", due)
     ...     with report:
-    ...         pass  # The program continues, and the schedule runs beside it.
+    ...         pass  # The schedule runs in the background until the block ends.
     """
     blocking, awaited = decorator(Job, coordinator, name, settings), decorator(AsyncJob, coordinator, name, settings)
 
@@ -161,12 +177,12 @@ def scheduled(coordinator: AnyCoordinator, name: str, settings: ScheduleSettings
 def scheduled_async(
     coordinator: AnyCoordinator, name: str, settings: ScheduleSettings
 ) -> Callable[[Callable[[datetime], Awaitable[object]]], AsyncJob]:
-    """``tenure.scheduled`` for any function that returns an awaitable."""
+    """Like ``tenure.scheduled``, but for any callable that returns an awaitable."""
     return decorator(AsyncJob, coordinator, name, settings)
 
 
 def is_async(function: object) -> bool:
-    """Also for a partial, and for an object with an ``async def __call__``."""
+    """Return whether ``function`` is async, including partials and objects with an ``async def __call__``."""
     return callable(function) and any(map(inspect.iscoroutinefunction, (function, type(function).__call__)))
 
 
@@ -176,7 +192,7 @@ def decorator(
     if not isinstance(coordinator, (Coordinator, AsyncCoordinator)):
         raise UsageError(
             f"the first argument must be a coordinator, got {type(coordinator).__name__}",
-            "pass what tenure.connect returns",
+            "pass the object returned by tenure.connect()",
         )
     blocks = issubclass(kind, Job)
     definition = Definition.of(JobStorage(coordinator.blocking if blocks else coordinator.aio), name, settings)
@@ -184,7 +200,8 @@ def decorator(
     def decorate(function: Callable[..., Any]) -> J:
         if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise UsageError(
-                f"job {name!r} needs a function that does its work when it is called", "for a loop, pass each="
+                f"job {name!r} needs a regular function, not a generator or a non-callable object",
+                "to process a sequence of items, pass each=",
             )
         if blocks and any(map(is_async, (function, definition.each, definition.on_error))):
             raise UsageError(f"job {name!r} was given a coroutine function", "use tenure.aio.job for it")
@@ -201,7 +218,7 @@ def _may_await(function: Callable[..., object]) -> bool:
 
 
 class _Threads:
-    """The ``Runner`` of a blocking job."""
+    """A ``Runner`` that executes a blocking job on a thread pool."""
 
     alive = True
 
@@ -216,12 +233,12 @@ class _Threads:
 
 
 class _Tasks:
-    """The ``Runner`` of an asyncio job. Create it in the event loop."""
+    """A ``Runner`` that executes an asyncio job in tasks. Must be created inside the event loop."""
 
     def __init__(self, job: Definition) -> None:
         self._job, self._loop = job, asyncio.get_running_loop()
         self.tasks: set[asyncio.Task[None]] = set()
-        # Without the leases of whoever has started the job.
+        # Runs inherit the context in which the job was started, but not the leases held there.
         self._context = contextvars.copy_context()
         self._context.run(context.leases.set, ())
 
@@ -256,11 +273,11 @@ class _Tasks:
 
 
 class _JobBase(Generic[F_co]):
-    """What both kinds of jobs share."""
+    """Base class of ``Job`` and ``AsyncJob``."""
 
     def __init__(self, definition: Definition) -> None:
         self._job, self._client = definition, Client(definition)
-        self._served: Served | None = None
+        self._served: ServedJob | None = None
         self._started_in: object = None
 
     @property
@@ -269,27 +286,28 @@ class _JobBase(Generic[F_co]):
 
     @property
     def function(self) -> F_co:
-        """The decorated function itself."""
+        """The original, undecorated function."""
         return cast(F_co, self._job.function)
 
     @property
     def started(self) -> bool:
-        """Whether ``start`` was called."""
+        """Whether ``start`` has been called."""
         return self._started_in is not None
 
     @property
     def closed(self) -> bool:
-        """Whether ``close`` was called, on the job or on its coordinator."""
+        """Whether the job or its coordinator has been closed."""
         return self._job.stopping.is_set() or self._job.storage.coordinator.closed
 
     def _start(self, runner: Runner) -> None:
         job = self._job
         if self.started or job.stopping.is_set():
             raise UsageError(
-                f"job {self.name!r} was started or closed before", "decorate the function again for a new one"
+                f"job {self.name!r} has already been started or closed",
+                "a job can only be started once; apply the decorator again to create a new one",
             )
         job.started_at = job.storage.monotonic()
-        self._served, self._started_in = Served(job, runner), this_process()
+        self._served, self._started_in = ServedJob(job, runner), this_process()
         serve(self._served)
 
     def _stop_new_runs(self) -> None:
@@ -298,22 +316,24 @@ class _JobBase(Generic[F_co]):
             self._served.stop()
 
     def _may_wait(self) -> bool:
-        """``close`` must not wait for the function that calls it, nor for the threads of a parent process."""
+        """Return whether ``close`` may wait. It must not when called from the job itself or in a forked child."""
         inside = any(is_run_lease_of(self.name, lease.name) for lease in context.leases.get())
         return self._started_in is this_process() and not inside
 
     def _renew(self) -> None:
-        """After ``close`` has returned, let the job be started again, as an application does for each of its tests."""
+        """Reset a closed job so that it can be started again, for example between an application's tests."""
         self._job = self._job.copy()
         self._client, self._served, self._started_in = Client(self._job), None, None
 
 
 class Job(_JobBase[F_co]):
-    """What ``tenure.job`` or ``tenure.scheduled`` makes of a function. To execute its runs, use it in a ``with`` block, or pass it to
-    ``tenure.serve``.
+    """A job created by ``tenure.job`` or ``tenure.scheduled``.
 
-    Type checkers compare the arguments of ``submit`` and ``run`` with the function's parameters, except in a loop. The annotation ``Job``
-    accepts any job and any arguments, and ``Job[Callable[[Run, str], object]]`` one that takes a string.
+    To execute its runs in this process, use it as a context manager or pass it to ``tenure.serve``.
+
+    Type checkers validate the arguments of ``submit`` and ``run`` against the function's parameters, except for jobs
+    with ``each``. The plain annotation ``Job`` accepts any job and any arguments, while ``Job[Callable[[Run, str],
+    object]]`` describes a job that takes one string.
     """
 
     _threads: _Threads
@@ -327,53 +347,63 @@ class Job(_JobBase[F_co]):
         delay: Seconds | None = None,
         connection: object = None,
     ) -> bool:
-        """Add a run. One of the processes that have started the job executes it, and this one need not be among them.
+        """Enqueue a run, to be executed by any process that has started the job.
+
+        The current process does not need to have started the job.
 
         Args:
-            id: a string of up to 255 characters, an integer or a ``UUID``. Derive it from your data, so that you can safely submit it
-                again after an error.
-            args: JSON values, ``UUID``, ``Decimal``, ``date`` or ``datetime``, at most 16 KiB together.
-            at, delay: do not start it before this aware ``datetime``, or before this many seconds have passed. Until then its state is
-                ``"scheduled"``.
-            connection: submit in this connection's transaction, so that the run exists only if that commits. tenure's store must be
-                the same PostgreSQL database. The jobs of a Django project follow an open ``atomic`` block without this argument.
+            id: a string of up to 255 characters, an integer or a ``UUID``. Derive it from your data, so that you can
+                safely submit it again after an error.
+            args: the arguments for the job's function. They can be JSON values, ``UUID``, ``Decimal``, ``date`` or
+                ``datetime``, up to 16 KiB in total.
+            at, delay: do not start the run before this timezone-aware ``datetime``, or before this many seconds have
+                passed. Until then, its state is ``"scheduled"``.
+            connection: submit the run in this connection's transaction, so that it is only created if the transaction
+                commits. tenure's store must be the same PostgreSQL database. Jobs declared through the Django
+                integration use the current ``atomic`` block without this argument.
 
         Returns:
-            False if a run with this id is open, or finished within the job's ``retention``. Then nothing has changed. In a
-            transaction that is not known yet, so the result is True, and a duplicate is dropped after the commit.
+            True if the run was submitted. False if a run with this id is unfinished or finished within the job's
+            ``retention``, in which case nothing changes. Inside a transaction, the result is always True, and a
+            duplicate is dropped after the commit.
 
         Raises:
-            UsageError: a bad argument. Nothing was sent.
-            Unavailable: the run was not submitted, because of an outage, or because a Raft group has no room for more.
-            Indeterminate: the run may have been submitted.
+            UsageError: an argument is invalid. The run was not submitted.
+            Unavailable: the backend is unavailable, or the Raft group has no space for more runs. The run was not
+                submitted.
+            Indeterminate: the run may or may not have been submitted.
         """
         return without_loop(self._client.submit(id, args, at, delay, connection))
 
     @typed_run
     def run(self, id: RunId, *args: object) -> RunState:
-        """``submit``, and make one attempt in this thread. Returns the run's state after it, which says whether the function failed.
+        """Submit a run, make one attempt in the current thread, and return the run's state afterwards.
 
-        It makes no attempt if the run is not due, the job is paused, or a worker holds the run or one of the job's resources. With
-        ``timeout`` or ``item_concurrency``, the function runs on other threads while this one waits.
+        Exceptions from the job's function are not raised, so check the returned state. No attempt is made if the run is
+        not due, the job is paused, or a worker holds the run or one of the job's resources. With ``timeout`` or
+        ``item_concurrency``, the function runs on other threads while the current one waits.
         """
         return without_loop(self._client.run(id, args))
 
     def start(self) -> None:
-        """Execute runs on daemon threads, and return immediately. Raises UsageError if the job was started or closed before."""
+        """Start executing runs on daemon threads, and return immediately.
+
+        Raises UsageError if the job has already been started or closed.
+        """
         threads = _Threads(self._job)
         self._start(threads)
         self._threads = threads
 
     def close(self) -> None:
-        """Begin no further run, and wait for those in progress. A loop stops after its current item. Idempotent.
+        """Stop starting new runs, and wait for those in progress. A loop stops after its current items.
 
-        It does not wait if the job's own function calls it.
+        Calling this more than once is safe. When called from the job's own function, it does not wait.
         """
         self._stop_new_runs()
         if self._served is not None and self._may_wait() and not on_io_thread():
             while not self._threads.pool.close(60.0):
                 pass
-            concurrent.futures.wait([self._served.gone], SIGN_OFF_S)
+            concurrent.futures.wait([self._served.gone], UNREGISTER_WAIT_S)
 
     def __enter__(self) -> Job[F_co]:
         self.start()
@@ -384,7 +414,10 @@ class Job(_JobBase[F_co]):
 
 
 class AsyncJob(_JobBase[F_co]):
-    """``Job`` for asyncio, made by ``tenure.aio.job``. Use it in an ``async with`` block, or pass it to ``tenure.aio.serve``."""
+    """The asyncio version of ``Job``, created by ``tenure.aio.job``.
+
+    To execute its runs in this process, use it in an ``async with`` block or pass it to ``tenure.aio.serve``.
+    """
 
     _tasks: _Tasks
 
@@ -406,18 +439,18 @@ class AsyncJob(_JobBase[F_co]):
         return await self._client.run(id, args)
 
     def start(self) -> None:
-        """Execute runs in tasks of the running loop, and return immediately. Raises as ``Job.start``."""
+        """Start executing runs as tasks in the running event loop, and return immediately. See ``Job.start``."""
         tasks = _Tasks(self._job)
         self._start(tasks)
         self._tasks = tasks
 
     async def close(self) -> None:
-        """See ``Job.close``. If you cancel this, the runs in progress continue."""
+        """See ``Job.close``. Cancelling this call does not cancel the runs in progress."""
         self._stop_new_runs()
         if self._served is not None and self._may_wait():
             while self._tasks.tasks:
                 await asyncio.wait(self._tasks.tasks)
-            await asyncio.wait({asyncio.wrap_future(self._served.gone)}, timeout=SIGN_OFF_S)
+            await asyncio.wait({asyncio.wrap_future(self._served.gone)}, timeout=UNREGISTER_WAIT_S)
 
     async def __aenter__(self) -> AsyncJob[F_co]:
         self.start()
@@ -432,5 +465,5 @@ class AsyncJob(_JobBase[F_co]):
 
 
 def definition_of(job: Job | AsyncJob) -> Definition:
-    """For the parts of tenure that work on a copy of a job, or check its options."""
+    """Return a job's internal definition, for tenure modules that need to copy the job or read its options."""
     return job._job

@@ -1,4 +1,4 @@
-"""The options of a job or a schedule, which are declared here and nowhere else, and a job's checked definition."""
+"""Declares the options of jobs and schedules, and validates them into a ``Definition``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tenure.core.arguments import Seconds
 from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import UsageError
 from tenure.core.limits import RENEWED_LEASE_S
-from tenure.core.runtime.forks import ending_children
+from tenure.core.runtime.forks import exit_forked_child
 from tenure.electors.callables import check_returned
 from tenure.jobs.records import Registration, StoredRun
 from tenure.jobs.states import RetryPolicy
@@ -34,13 +34,14 @@ CONCURRENCY_MAX: Final = 1024
 ITEM_CONCURRENCY_MAX: Final = 128
 ITEM_RATES: Final = (0.001, 1_000_000)
 RESOURCES_MAX: Final = 62
-# A process stops serving a job when this many of its calls hang, or twice as many as run concurrently if that is more.
+# A process stops taking runs of a job when this many abandoned calls are still hanging. The limit is raised to twice
+# the job's concurrency if that is higher.
 ABANDONED_MAX: Final = 20
-# A worker that is shutting down keeps trying to save an outcome for this long, because the backend may be gone for good.
-STOPPING_PATIENCE_S: Final = 15.0
+# During shutdown, a worker retries saving an outcome for at most this long, because the backend may never come back.
+SHUTDOWN_RETRY_S: Final = 15.0
 SLOW_DOWN_MAX_S: Final = 1.0
 DEFAULT_ZONE: Final = timezone(timedelta(0), "UTC")
-"""Equal to UTC. A framework recognizes this object, and uses its own time zone instead."""
+"""The default time zone, equal to UTC. Framework integrations replace this exact object with their own time zone."""
 
 NO_RETRY: Final = RetryPolicy(1, 0.0, 0.0)
 REMOVED: Final = {
@@ -68,14 +69,14 @@ class Timing:
 
 @dataclass(frozen=True, kw_only=True)
 class ScheduleSettings(Timing):
-    """See ``tenure.scheduled``."""
+    """The options of ``tenure.scheduled``."""
 
     jitter: Seconds = 0
 
 
 @dataclass(frozen=True, kw_only=True)
 class JobSettings(Timing):
-    """See ``tenure.job``."""
+    """The options of ``tenure.job``."""
 
     each: Callable[[Any, Any], Any] | None = None
     resources: Iterable[str] = ()
@@ -91,7 +92,7 @@ class JobSettings(Timing):
 
 @dataclass(frozen=True, kw_only=True)
 class LoopSettings(JobSettings):
-    """The same with ``each`` required, so that a type checker can recognize a loop."""
+    """Like ``JobSettings`` but with ``each`` required, so that type checkers can recognize a loop."""
 
     each: Callable[[Any, Any], Any] | None = field()
 
@@ -99,7 +100,7 @@ class LoopSettings(JobSettings):
 def takes(
     settings: Callable[P, Options],
 ) -> Callable[[Callable[[First, str, Options], R]], Callable[Concatenate[First, str, P], R]]:
-    """Turn a function of ``(first, name, settings)`` into one that takes the fields of ``settings`` as keyword arguments."""
+    """Wrap a function of ``(first, name, settings)`` so that it takes the fields of ``settings`` as keywords."""
     declared: Any = settings
     known = {each.name for each in fields(declared)}
 
@@ -123,14 +124,14 @@ def takes(
 
 
 class NeverRan(Exception):
-    """A blocking job got an awaitable from the user's function, so the body of that function has not run."""
+    """Raised when user code in a blocking job returns an awaitable, which means that its body never executed."""
 
 
 class AbandonedCalls:
-    """The calls of a job that this process has given up, and that have not returned yet. Any thread may use it.
+    """Tracks a job's calls that were abandoned after a timeout or cancellation but are still running. Thread-safe.
 
     Attributes:
-        changed: called when ``is_full`` has changed.
+        changed: called whenever ``is_full`` changes.
     """
 
     def __init__(self, limit: int = ABANDONED_MAX) -> None:
@@ -164,24 +165,29 @@ class AbandonedCalls:
 
 @dataclass
 class Definition:
-    """A job in one process.
+    """A job's validated options, together with its runtime state in this process.
 
     Attributes:
-        resources: the names that each run holds, sorted. They include the job's own name if it has a schedule.
-        queues: it shares a resource with other jobs, so it waits in line for it.
-        single_attempt: it is a schedule, whose function takes only the time.
-        slow_down_s: how long a loop waits after a service has refused a call without saying for how long.
-        stopping: set when no further run or item may begin.
-        probe: called before and after each step's call, and when the function has returned. ``tenure.testing`` crashes a run here.
-        probe_failure: called with the exception of a failed attempt or of ``on_error``, and whether a retry will follow.
-        around_loop: surrounds all items that one thread handles in an attempt. A framework keeps its connections open in it.
-        is_thread_bound: whether ``job.run`` must call the function in the current thread, as inside a test's transaction.
-        follows_django: ``submit`` follows the transaction that its caller has open in Django.
-        tidy_at: when each step with ``connection=`` next looks for old rows, by the monotonic clock.
-        warned_steps: the steps of which this process has logged that their result cannot be stored.
-        unwritable_since: since when writes have been failing, once ``stopping`` is set.
-        started_at: when this process started the job, by the monotonic clock. None once it has seen the job's cursor.
-        cursor_ms: how far this process last saw the schedule followed. It replaces a cursor that has been lost.
+        resources: the sorted lease names that each run holds. A scheduled job also holds its own name.
+        queues: the job has shared resources, so it joins the wait queue for them.
+        single_attempt: the job was created by ``tenure.scheduled``, so its function only receives the scheduled time.
+        slow_down_s: how long a loop waits after a service rejects a call without specifying a retry delay.
+        stopping: set when no more runs or items may start.
+        probe: a hook called before and after each step's call, and after the function returns. ``tenure.testing`` uses
+            it to inject crashes.
+        probe_failure: a hook called with the exception from a failed attempt or from ``on_error``, and whether the run
+            will be retried.
+        around_loop: returns a context manager that wraps all items processed by one thread in an attempt. Framework
+            integrations use it to keep database connections open.
+        is_thread_bound: returns whether ``job.run`` must call the function in the current thread, for example inside a
+            test's transaction.
+        follows_django: ``submit`` takes part in the current Django transaction.
+        tidy_at: the monotonic time at which each step with ``connection=`` next checks for old rows to delete.
+        warned_steps: the steps for which this process has already warned that the result cannot be stored.
+        unwritable_since: when writes started failing during shutdown.
+        started_at: the monotonic time at which this process started the job. Reset to None once the schedule's cursor
+            has been read.
+        cursor_ms: the last position of the schedule's cursor seen by this process, used to rebuild a lost cursor.
     """
 
     storage: JobStorage
@@ -210,7 +216,7 @@ class Definition:
     around_loop: Callable[[], AbstractContextManager[object]] = nullcontext
     is_thread_bound: Callable[[], bool] = lambda: False
     follows_django: bool = False
-    tidy_at: dict[str, float] = field(default_factory=dict)
+    cleanup_at: dict[str, float] = field(default_factory=dict)
     abandoned: AbandonedCalls = field(default_factory=AbandonedCalls)
     warned_steps: set[str] = field(default_factory=set)
     unwritable_since: float | None = None
@@ -219,14 +225,15 @@ class Definition:
 
     @classmethod
     def of(cls, storage: JobStorage, name: str, given: JobSettings | ScheduleSettings) -> Definition:
-        """Raises UsageError for a bad option."""
+        """Validate the options and create a definition. Raises UsageError if an option is invalid."""
         name, zone = job_name(name), timezone.utc if given.timezone is DEFAULT_ZONE else zone_of(given.timezone)
         common = cls(storage, name, zone, None, arguments.lease_ms(given.lease_time) / 1000, on_error=given.on_error)
         if given.timeout is not None:
             common.timeout = arguments.duration_ms(given.timeout, "timeout", 1, YEARS_MS) / 1000
         if given.on_error is not None and not callable(given.on_error):
             raise UsageError(
-                f"on_error must be a function, got {type(given.on_error).__name__}", "pass a function (run, exception)"
+                f"on_error must be a function, got {type(given.on_error).__name__}",
+                "pass a function that takes (run, exception)",
             )
         if isinstance(given, ScheduleSettings):
             plan = Plan(given.every, given.cron, given.jitter, given.catch_up, zone)
@@ -235,7 +242,7 @@ class Definition:
         if given.each is not None and not callable(given.each):
             raise UsageError(
                 f"each must be a function, got {type(given.each).__name__}",
-                "pass a function (run, after) that returns the next page of items",
+                "pass a function that takes (run, after) and returns the next page of items",
             )
         timed, shared = given.every is not None or given.cron is not None, _resources(given.resources)
         concurrency = _count(given.concurrency, "concurrency", CONCURRENCY_MAX)
@@ -264,7 +271,7 @@ class Definition:
         )
 
     def copy(self, coordinator: Coordinator | AsyncCoordinator | None = None) -> Definition:
-        """The same job before it was started, perhaps on another coordinator."""
+        """Return a copy with fresh runtime state, optionally bound to a different coordinator."""
         storage = self.storage if coordinator is None else JobStorage(coordinator)
         return replace(
             self,
@@ -272,7 +279,7 @@ class Definition:
             stopping=threading.Event(),
             abandoned=AbandonedCalls(self.abandoned.limit),
             warned_steps=set(),
-            tidy_at={},
+            cleanup_at={},
             unwritable_since=None,
             started_at=None,
             cursor_ms=None,
@@ -288,13 +295,13 @@ class Definition:
             found.zone, found.jitter_ms = str(plan.zone), plan.jitter_ms
         return found
 
-    def keeps_trying(self) -> bool:
-        """Whether a write that has failed, and that needs no lease, should be repeated."""
+    def should_retry_write(self) -> bool:
+        """Return whether to retry a failed write that does not need a lease. During shutdown, retries are limited."""
         if not self.stopping.is_set():
             return True
         now = self.storage.monotonic()
         since = self.unwritable_since = self.unwritable_since or now
-        return now - since < STOPPING_PATIENCE_S
+        return now - since < SHUTDOWN_RETRY_S
 
     def new_run(self, id: str) -> StoredRun:
         storage = self.storage
@@ -309,15 +316,16 @@ class Definition:
         )
 
     async def call(self, function: Callable[..., Any], *args: object) -> Any:
-        """Call one of the user's functions, and await its result in an asyncio job."""
+        """Call a user function. In an asyncio job, also await its result."""
         blocks = self.storage.blocks
         try:
-            with ending_children():
+            with exit_forked_child():
                 value = function(*args)
             if not blocks:
                 return await value if isinstance(value, Awaitable) else value
         except asyncio.CancelledError as error:
-            # Python 3.10 cannot tell whose cancellation it is, so there the attempt ends as if by a kill.
+            # Python 3.10 cannot tell whether this task or another one was cancelled, so it always re-raises, and the
+            # attempt is treated as crashed.
             if not blocks and getattr(asyncio.current_task(), "cancelling", lambda: 1)():
                 raise
             raise RuntimeError("the function raised the CancelledError of another task") from error
@@ -359,7 +367,7 @@ def _backoff(value: object) -> tuple[float, float]:
         if first <= longest:
             return first, longest
     raise UsageError(
-        f"backoff must be the first and the longest delay, got {value!r}", "for example, backoff=(1, 3600)"
+        f"backoff must be a pair of the initial and the maximum delay, got {value!r}", "for example, backoff=(1, 3600)"
     )
 
 
@@ -369,6 +377,7 @@ def _resources(value: object) -> set[str]:
     names = {arguments.name(resource, "resource").decode() for resource in value}
     if len(names) > RESOURCES_MAX:
         raise UsageError(
-            f"resources has {len(names)} names, and the limit is {RESOURCES_MAX}", "use fewer, coarser names"
+            f"resources has {len(names)} names, and the limit is {RESOURCES_MAX}",
+            "combine related resources under one name",
         )
     return names

@@ -1,4 +1,4 @@
-"""The exceptions with which a job's function says how its run should continue."""
+"""Exceptions that a job's function can raise to control whether and when its run is retried."""
 
 from __future__ import annotations
 
@@ -12,12 +12,14 @@ RETRY_AFTER_MAX_S: Final = 7 * 24 * 3600.0
 
 
 class NotDone(Exception):
-    """Raise this in a step's ``do`` if the call certainly had no effect, as after a refused connection. The run is retried.
+    """Raise this from a step's ``do`` when the call definitely had no effect, so that it is safe to retry.
+
+    A refused connection is a typical example.
 
     Args:
-        retry_after: do not retry before this long has passed, up to a week. In a loop, all items wait. Pass seconds, a ``timedelta`` or
-            the value of an HTTP ``Retry-After`` header. Anything else is ignored, because an error here would hide that the call had no
-            effect.
+        retry_after: the minimum delay before the retry, up to one week. In a loop, all items wait. Pass seconds, a
+            ``timedelta`` or the value of an HTTP ``Retry-After`` header. Invalid values are ignored, because raising a
+            different error here would put the step in doubt.
     """
 
     retry_after: float | None = None
@@ -30,7 +32,10 @@ class NotDone(Exception):
 
 
 class NonRetryableError(Exception):
-    """Raise this to fail the run immediately, or in a loop only the item. An operator can still retry it."""
+    """Raise this to fail the run without further attempts. In a loop, only the current item fails.
+
+    An operator can still retry the run manually.
+    """
 
 
 def _seconds(value: float | timedelta | str | None) -> float | None:

@@ -1,4 +1,4 @@
-"""One attempt of a run: check that it is free, take its leases, claim it, call the function, and save how that ended."""
+"""Makes one attempt of a run: acquires its leases, claims it, calls the job's function and saves the outcome."""
 
 from __future__ import annotations
 
@@ -26,26 +26,28 @@ from tenure.observe.jobs import log_fields
 
 log = logging.getLogger(__name__)
 
-# How long a worker waits in line for a run's leases before it looks for other work.
+# How long a worker waits for a run's leases before moving on to other work.
 LEASE_WAIT_S: Final = 1.0
-# A run that waits in line for its resources is read again this often, because it may have been cancelled.
+# While a run waits for its resources, it is read again at this interval to detect a cancellation.
 WAITING_POLL_S: Final = 1.0
 PROBE_LEASE_S: Final = 1.0
-# From this many attempts on, a run whose worker has died waits for its backoff. That separates it from a run which kills workers.
+# From this attempt on, a run whose worker died waits for its backoff before being retried. This separates healthy runs
+# from a run that keeps crashing the worker that they share.
 BACK_OFF_AFTER_DEATHS: Final = 3
 BLOCKED: Final = (
-    "this worker's lease was not renewed in time. Unless the backend was unreachable, a call may have blocked the process, "
-    "as C code that holds the GIL does: raise lease_time, or make that call in a subprocess"
+    "this worker's lease was not renewed in time. Unless the backend was unreachable, a call may have blocked the "
+    "process, such as C code that holds the GIL: increase lease_time, or make that call in a subprocess"
 )
-COPIED: Final = "the store is a copy, and this run may be continuing in the original: retry it here, or cancel it"
+COPIED: Final = "the store is a copy, and this run may still be running in the original: retry it here, or cancel it"
 
 
 class Disposition(NamedTuple):
-    """What became of a run that a worker has considered.
+    """The result of a worker's try at claiming a run.
 
     Attributes:
-        kind: ``"attempted"``; ``"taken"``: it has moved on, or belongs to ``owner``; ``"not_now"``: it is not due, is paused or needs
-            another version; ``"blocked"``: the job's resources are held, so that none of its runs can begin.
+        kind: ``"attempted"`` if the worker made an attempt. ``"taken"`` if the run has changed or is held by ``owner``.
+            ``"not_now"`` if it is not due, is paused or needs a newer job version. ``"blocked"`` if the job's resources
+            are held elsewhere, so none of its runs can start.
     """
 
     kind: Literal["attempted", "taken", "not_now", "blocked"]
@@ -53,7 +55,7 @@ class Disposition(NamedTuple):
 
 
 async def has_ended(storage: JobStorage, owner: Owner) -> bool:
-    """Whether a lease has certainly ended. The rules of leases decide that, by granting its name."""
+    """Return whether the owner's lease has definitely ended, which is proven by briefly acquiring the same name."""
     lease = await storage.acquire(owner.name, PROBE_LEASE_S)
     if lease is not None:
         await storage.release(lease)
@@ -64,9 +66,10 @@ async def has_ended(storage: JobStorage, owner: Owner) -> bool:
 async def holding(
     job: Definition, names: Sequence[str], wait_time: float, run: StoredRun | None = None
 ) -> AsyncIterator[list[AnyLease] | None]:
-    """Hold all of these names during the block. It gets None if one of them is taken.
+    """Hold leases on all ``names`` during the block. Yields None if they cannot all be acquired.
 
-    Waiting keeps others from the names that are free, so it ends when the job closes, or when ``run`` is paused or changed.
+    Waiting can block other processes from the names that are free, so the wait is aborted when the job is closed or
+    when ``run`` is paused or modified.
     """
     storage = job.storage
     read_at = storage.monotonic()
@@ -78,7 +81,7 @@ async def holding(
             with contextlib.suppress(CoordinationError):
                 if (found := await storage.peek(run.job, slot(run.id))) is None or found.revision != run.revision:
                     return False
-        return not job.stopping.is_set() and (run is None or is_for(job, run))
+        return not job.stopping.is_set() and (run is None or may_claim(job, run))
 
     held = await storage.acquire_all(names, job.lease_time, wait_time, is_wanted)
     try:
@@ -89,35 +92,43 @@ async def holding(
         # A coroutine that is being closed must not await.
         for lease in held or ():
             with contextlib.suppress(UsageError):
-                lease.release_soon()
+                lease._release_soon()
 
 
 async def work_on(
     job: Definition, worker: Worker, run_slot: str, entry: str, *, announced: bool = False
 ) -> Disposition:
-    """Make one attempt of the run that a queue entry points to, if it is free. Raises CoordinationError if that cannot be found out."""
+    """Make one attempt of the run that a queue entry refers to, if this worker can claim it.
+
+    Raises CoordinationError if the backend cannot be reached to check that.
+    """
     storage = job.storage
     await storage.refresh_controls(worker.controls_age_s)
     try:
         run = await storage.load(job.name, run_slot)
     except Unreadable:
-        # It must not hold up the other runs. The health check reports it.
+        # Skip the run so that it does not block the others. The health check reports unreadable records.
         return Disposition("not_now")
     if run is None or run.entry != entry:
         return Disposition("taken" if await storage.drop_entry(entry, run) else "not_now")
-    if (refusal := await why_not(job, worker, run, announced=announced)) is not None:
+    if (refusal := await check_claimable(job, worker, run, announced=announced)) is not None:
         return refusal
     async with holding(job, job.resources, worker.resource_wait_s if job.queues else LEASE_WAIT_S, run) as resources:
         return Disposition("blocked") if resources is None else await attempt(job, worker, run, resources)
 
 
-async def why_not(job: Definition, worker: Worker, run: StoredRun, *, announced: bool = False) -> Disposition | None:
-    """Return None if this worker may claim the run. The caller must not be executing it already."""
+async def check_claimable(
+    job: Definition, worker: Worker, run: StoredRun, *, announced: bool = False
+) -> Disposition | None:
+    """Return the reason why this worker cannot claim the run, or None if it can.
+
+    The worker must not already be executing the run.
+    """
     due, owner = states.ready_at(run), run.owner
     if due is None:
         return Disposition("taken")
     now = job.storage.earliest() if run.state == "scheduled" else job.storage.now()
-    if due > now or not is_for(job, run):
+    if due > now or not may_claim(job, run):
         return Disposition("not_now")
     if owner is not None and owner.name != worker.lease.name:
         alive = worker.is_alive(owner)
@@ -125,13 +136,14 @@ async def why_not(job: Definition, worker: Worker, run: StoredRun, *, announced:
             return Disposition("taken", owner)
     if run.unverified:
         return await _verify_origin(job, run)
-    # A submitter withdraws a run whose id is in the archive, and announces only the others. But it may be slow, or have died.
+    # The submitter deletes a new run whose id is already in the archive, and only announces runs that passed this
+    # check. Repeat the check for unannounced runs, because the submitter may be slow or may have crashed.
     checked = run.began is not None or (announced and run.revision == run.first_revision)
     return Disposition("taken") if not checked and await job.storage.withdraw_if_archived(run) else None
 
 
-def is_for(job: Definition, run: StoredRun) -> bool:
-    """Whether this version of the job may claim the run when it is due."""
+def may_claim(job: Definition, run: StoredRun) -> bool:
+    """Return whether this worker's job version and the job's pause state allow claiming the run when it is due."""
     return run.version <= job.version and not _is_paused(job, run)
 
 
@@ -140,9 +152,11 @@ def _is_paused(job: Definition, run: StoredRun) -> bool:
 
 
 async def _verify_origin(job: Definition, run: StoredRun) -> Disposition | None:
-    """A worker that freezes just before it creates a run can bring back one that has long been finished and deleted. Discard that.
+    """Discard a scheduled run or split-off item that was recreated by a stale worker.
 
-    A sweep deletes an item's run only after its loop's, and never deletes the newest scheduled run.
+    A worker that freezes just before creating a run can later recreate one that has long since been finished and
+    deleted. This is detectable because a sweep deletes a split-off item only after its loop, and never deletes the
+    newest scheduled run.
     """
     storage = job.storage
     if run.parent is not None:
@@ -154,19 +168,20 @@ async def _verify_origin(job: Definition, run: StoredRun) -> Disposition | None:
         if cursor.newest == run.id:
             return None
         if (run.due_ms or 0) > (cursor.followed_ms if run.requested else cursor.last_ms):
-            # The ticker has not recorded it yet.
+            # The worker that created the run has not advanced the schedule's cursor yet.
             return Disposition("not_now") if job.plan is not None else None
     await storage.discard(run)
     return Disposition("taken")
 
 
 async def attempt(job: Definition, worker: Worker, run: StoredRun, resources: Sequence[AnyLease]) -> Disposition:
-    """Claim a run that ``why_not`` has passed, and take it as far as it goes."""
+    """Claim a run that has passed ``check_claimable``, and execute one attempt."""
     storage, name = job.storage, run_lease_name(job.name, run.id)
     await storage.refresh_controls(worker.controls_age_s)
     if job.stopping.is_set() or job.abandoned.is_full or _is_paused(job, run):
         return Disposition("not_now")
-    # The previous owner may have fenced a transaction with the run's own lease: see ``Claim.fencing_lease``.
+    # When taking over, hold the run's lease, because the previous owner may be using it to fence a transaction. See
+    # ``Claim.fencing_lease``.
     has_run_lease = worker.lease.name == name
     async with holding(job, [name] if run.owner is not None and not has_run_lease else [], LEASE_WAIT_S) as barrier:
         if barrier is None:
@@ -209,7 +224,7 @@ async def _claim_and_execute(claim: Claim) -> Disposition:
                 save = partial(claim.end, ended.transition, ended.logged_cause)
                 await supervisor.notify_failure(run.current, ended, save)
     except ClaimLost as lost:
-        # Only the Raft client can tell that the process stood still. On a store, the lease just expires.
+        # Only the Raft client can detect that the process was stalled. On a store, the lease simply expires.
         hint = f" hint={BLOCKED}" if claim.worker_lease.lost.reason in TIMED_OUT else ""
         log.warning(
             "job.interrupted name=%s id=%s token=%d reason=%s%s", job.name, run.id, claim.token, lost, hint,
@@ -220,7 +235,7 @@ async def _claim_and_execute(claim: Claim) -> Disposition:
         return Disposition("attempted")
     with contextlib.suppress(CoordinationError):
         if not run.finished and run.current.open_step():
-            # A resolution that arrived during the attempt could not wake the run.
+            # A resolution that arrived during the attempt had no effect while the run was claimed, so check again.
             await storage.wake_if_resolved(job.name, run.id)
         if run.finished and run.due_ms is not None:
             await storage.record_history(job.name)
@@ -228,7 +243,10 @@ async def _claim_and_execute(claim: Claim) -> Disposition:
 
 
 async def _report_late_success(claim: Claim) -> None:
-    """Otherwise an operator might repeat a schedule's run that has succeeded, for example during a restart of the database."""
+    """Mark a schedule's run as done if it succeeded after being recorded as failed because its lease was lost.
+
+    This can happen during a database restart. Without the correction, an operator might repeat the run.
+    """
     storage, own = claim.storage, claim.run
     run = await storage.peek(own.job, claim.slot)
     if run is not None and run.finished and (run.instance, run.state) == (own.instance, "failed"):
@@ -237,16 +255,19 @@ async def _report_late_success(claim: Claim) -> None:
 
 
 async def _execute(supervisor: AttemptSupervisor, lost_attempt: bool, took_over: bool) -> EndAttempt | None:
-    """``lost_attempt``: the previous attempt counts as failed, and the function is not called for it again now."""
+    """Execute the claimed run, and return the reason if the attempt ended early.
+
+    If ``lost_attempt`` is true, the interrupted previous attempt is recorded as failed instead of being retried now.
+    """
     job, run = supervisor.claim.job, supervisor.claim.run
     if (refusal := _refusal(job, run)) is not None:
         return EndAttempt(states.rejected(run, refusal))
     lost = (run.error or states.WORKER_LOST) if lost_attempt else None
     if _is_loop(job, run):
         ended = await Loop(supervisor, lost, took_over).run()
-        # A framework closes the connections that the items have shared.
-        supervisor.lanes.stop()
-        await supervisor.lanes.join()
+        # Stop the threads now, so that the framework integration closes the connections that the items shared.
+        supervisor.pool.stop()
+        await supervisor.pool.join()
         return ended
     return await supervisor.call(run.current, job_function(lost=lost))
 
@@ -256,7 +277,7 @@ def _is_loop(job: Definition, run: StoredRun) -> bool:
 
 
 def _refusal(job: Definition, run: StoredRun) -> str | None:
-    """Why this release must not call its function for the run at all."""
+    """Return an error message if it is unsafe to call the job's function for this run, or None."""
     if run.copied:
         return COPIED
     if run.single_attempt != job.single_attempt:
@@ -265,11 +286,12 @@ def _refusal(job: Definition, run: StoredRun) -> str | None:
             f"this run belongs to {was}, but {job.name!r} is now {now}: deploy the old code to finish it, or cancel it"
         )
     if run.single_attempt and run.suspect_since is not None:
-        return f"it may have run already, because the store may have lost writes since {run_id(int(run.suspect_since) * 1000)}"
+        since = run_id(int(run.suspect_since) * 1000)
+        return f"this run may have run already, because the store may have lost writes since {since}"
     if run.loop is None:
         run.loop = job.each is not None
     if (run.loop or run.parent is not None) != (job.each is not None):
-        was, now = ("with", "has none") if job.each is None else ("without", "is a loop")
+        was, now = ("with", "has no each=") if job.each is None else ("without", "is a loop")
         return (
             f"this run was submitted {was} each=, but the job now {now}: deploy the old code to finish it, or cancel it"
         )

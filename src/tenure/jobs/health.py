@@ -1,6 +1,7 @@
-"""The only place that decides whether a job needs a person. The dashboard, the metrics, the alerts and the exit status all read it.
+"""Health checks that decide whether a job needs an operator's attention.
 
-Work is judged by the age of the oldest that is not done, whatever else is running. Nothing here does I/O.
+The dashboard, the metrics, the alerts and the CLI's exit status all use these checks. They look at the age of the
+oldest unfinished work, regardless of what else is running. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -17,34 +18,35 @@ from tenure.jobs.times import run_id
 
 ProblemKind = Literal["unreadable", "failed", "no_worker", "overdue", "in_doubt", "duplicate", "too_long", "retrying"]
 PROBLEM_KINDS: Final[tuple[ProblemKind, ...]] = get_args(ProblemKind)
-"""The most urgent comes first."""
+"""All problem kinds, most urgent first."""
 
-# Work may wait this long, which is enough for a failover.
+# How long due work may wait before it is reported as overdue. This is long enough to cover a failover.
 LATE_S: Final = 30.0
-# While the workers make progress, a backlog may take this long.
+# The longer limit that applies to a backlog while the workers are still making progress.
 BACKLOG_S: Final = 10 * 60.0
-# A run that has been failing for this long is a problem, although it is still being retried.
+# A run that has been failing for this long is reported even though it is still being retried.
 RETRYING_S: Final = 60.0
-# A run takes too long if it makes no progress for this multiple of the longest recent run, but at least for a minute.
+# A run is reported as too slow when it makes no progress for this multiple of the slowest recent run's duration, and
+# for at least ``LONG_LEAST_S``.
 LONG_FACTOR: Final = 3
 LONG_LEAST_S: Final = 60.0
 LONG_WITHOUT_HISTORY_S: Final = 15 * 60.0
-# Work that waits for a shared resource is late once another job has had it more often than this.
-RIVAL_TURNS: Final = 2
-# A cursor that is further ahead than this was moved by a wrong clock.
+# How many times each other job may take a shared resource before the job waiting for it is reported as overdue.
+COMPETITOR_TURNS: Final = 2
+# If a schedule's cursor is further in the future than this, a worker with a wrong clock must have advanced it.
 AHEAD_S: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """Something about a job that needs a person.
+    """A problem with a job that needs an operator's attention.
 
     Attributes:
         id: ``JOB:KIND``. It stays the same for as long as the problem lasts.
-        kind: ``"failed"``, ``"in_doubt"``, ``"retrying"`` for over a minute, ``"no_worker"``, ``"overdue"``, ``"too_long"``,
-            ``"duplicate"`` or ``"unreadable"``.
-        since: when the oldest of the affected work got into this state.
-        message: what is wrong and what to do, in one or two sentences.
+        kind: ``"failed"``, ``"in_doubt"``, ``"retrying"`` (failing for over a minute), ``"no_worker"``, ``"overdue"``,
+            ``"too_long"``, ``"duplicate"`` or ``"unreadable"``.
+        since: when the oldest affected run entered this state.
+        message: a short description of what is wrong and what to do.
     """
 
     id: str
@@ -55,7 +57,7 @@ class Problem:
 
 
 class Diagnosis(NamedTuple):
-    """A problem with its details. ``affected`` runs or calls have it, and ``run`` is the oldest of them that is open."""
+    """A problem with extra details: the number of ``affected`` runs or calls, and the oldest affected open ``run``."""
 
     kind: ProblemKind
     since: float
@@ -65,7 +67,7 @@ class Diagnosis(NamedTuple):
 
 
 def problems(jobs: Sequence[JobStatus], now: float) -> list[Problem]:
-    """The most urgent first, then by job."""
+    """Return the problems of all jobs, sorted by urgency and then by job name."""
     found = [
         Problem(f"{job.name}:{each.kind}", job.name, each.kind, moment(each.since), each.message)
         for job in jobs
@@ -75,7 +77,7 @@ def problems(jobs: Sequence[JobStatus], now: float) -> list[Problem]:
 
 
 def findings(job: JobStatus, now: float) -> list[Diagnosis]:
-    """At most one of each kind, the most urgent first."""
+    """Return one job's problems, at most one of each kind, most urgent first."""
     first: dict[ProblemKind, Diagnosis] = {}
     checks = (
         _unreadable,
@@ -96,12 +98,12 @@ def findings(job: JobStatus, now: float) -> list[Diagnosis]:
 
 
 def longest_run_s(job: JobStatus) -> float | None:
-    """How long the slowest recent run took that has succeeded. None if there is none."""
+    """Return the duration of the slowest recent successful run, or None if there is none."""
     return max((run.took for run in job.history.runs if run.state == "done" and run.took is not None), default=None)
 
 
 def _usual_wait_s(job: JobStatus) -> float:
-    """How long a run has kept the next one waiting. A loop does that through all its attempts."""
+    """Return the longest time that a recent run blocked the next one. For a loop, this spans all its attempts."""
     loops = [run.ended - run.began for run in job.history.runs if run.state == "done" and run.items and run.began]
     return max([longest_run_s(job) or 0.0, *loops])
 
@@ -120,11 +122,11 @@ def _runs(runs: Sequence[StoredRun], singular: str, plural: str) -> str:
 
 def _unreadable(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if job.unreadable is not None:
-        yield Diagnosis("unreadable", now, f"It cannot be read: {job.unreadable}.")
+        yield Diagnosis("unreadable", now, f"The job cannot be read: {job.unreadable}.")
 
 
 def _failed(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    """A job's run fails until it is retried or cancelled. Anything else fails until a later run succeeds."""
+    """Report failures. A job's run counts until it is retried or cancelled, and a schedule's until a run succeeds."""
     if runs := [run for run in job.open if run.state == "failed"]:
         message = f"{_runs(runs, 'has failed', 'have failed')}: {runs[0].error}"
         yield Diagnosis("failed", min(run.updated for run in runs), message, len(runs), runs[0])
@@ -134,7 +136,7 @@ def _failed(job: JobStatus, now: float) -> Iterator[Diagnosis]:
 
 
 def _unpaused(job: JobStatus) -> list[StoredRun]:
-    """The runs that a worker should pick up when they are due."""
+    """Return the unclaimed runs that a worker should pick up when they are due."""
     return [
         run for run in job.open if run.owner is None and states.ready_at(run) is not None and not _is_paused(job, run)
     ]
@@ -153,7 +155,9 @@ def _no_worker(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if runs := [run for run in due if run.version > able]:
         needed = max(runs[0].version, job.control.below)
         reason = (
-            f"The newest worker has version {newest}, and it needs {needed}" if newest else "No worker has this job"
+            f"The newest worker has version {newest}, but version {needed} is required"
+            if newest
+            else "No worker has this job"
         )
         since = min(now, *(run.updated for run in runs))
         yield Diagnosis(
@@ -162,12 +166,15 @@ def _no_worker(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     elif not able and (job.next_ms is not None or job.requested):
         reason = f"All its workers are paused below version {job.control.below}" if newest else "No worker has this job"
         since = max((run.ended for run in job.history.runs), default=job.cursor.last_ms / 1000)
-        yield Diagnosis("no_worker", min(since, now), f"{reason}, so its schedule is not followed.")
+        yield Diagnosis("no_worker", min(since, now), f"{reason}, so its scheduled runs will not start.")
 
 
 def _free_since(job: JobStatus, since: float) -> float:
-    """Work may wait in line for its resources, while each other job takes its turn. If one of those hangs, it is reported itself."""
-    turns = [[each for each in times if each[1] > since][:RIVAL_TURNS] for times in job.rivals]
+    """Return ``since``, moved forward past the time during which other jobs held this job's shared resources.
+
+    Waiting for other jobs is expected. If one of them hangs, that job is reported instead.
+    """
+    turns = [[each for each in times if each[1] > since][:COMPETITOR_TURNS] for times in job.competitors]
     for began, ended in sorted(each for times in turns for each in times):
         if began <= since + LATE_S:
             since = max(since, ended)
@@ -176,8 +183,11 @@ def _free_since(job: JobStatus, since: float) -> float:
 
 def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if job.next_ms is not None and job.about.owner is None and job.cursor.last_ms / 1000 - now > AHEAD_S:
-        message = f"A worker whose clock was ahead has run it for {run_id(job.cursor.last_ms)}, so it does not run before then."
-        yield Diagnosis("overdue", now, f"{message} Set the clocks, then reset it with 'tenure jobs forget'.")
+        message = (
+            f"A worker whose clock was ahead already ran the job for {run_id(job.cursor.last_ms)}, so it will not run "
+            "again until then. Correct the clock, then reset the schedule with 'tenure jobs forget'."
+        )
+        yield Diagnosis("overdue", now, message)
 
     def is_late(since: float, patience_s: float) -> bool:
         return now - _free_since(job, since) > patience_s
@@ -193,7 +203,7 @@ def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         why = "its workers are not keeping up" if advancing else "no worker is starting runs"
         message = f"{_runs(late, 'is ready', 'are ready')}, but {why}. The oldest has waited for {now - since:.0f} s."
         yield Diagnosis("overdue", since, message, len(late), late[0])
-    # The next run cannot begin before the current one has ended, and that may usually take a while.
+    # The next scheduled run cannot start until the current one ends, so allow for the job's usual duration.
     running = any(run.owner is not None or states.is_slowed_down(run) for run in job.open)
     patience_s = LATE_S + job.about.jitter_ms / 1000 + (LONG_FACTOR * _usual_wait_s(job) if running else 0.0)
     if job.next_ms is not None and is_late(max(job.next_ms / 1000, _resumed_at(job)), patience_s):
@@ -214,7 +224,10 @@ def _outbox(job: JobStatus, now: float) -> Iterator[Diagnosis]:
 
 
 def _skipping(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    """The cursor can move although no run starts: after a loss of writes, or with ``catch_up="none"`` and a resource that stays taken."""
+    """Report a schedule whose cursor advances although no run starts.
+
+    This happens after the store loses writes, or with ``catch_up="none"`` when a resource is never released.
+    """
     if job.next_ms is None or not job.cursor.skipped or any(run.owner is not None for run in job.open):
         return
     skip = job.cursor.skipped[-1]
@@ -226,15 +239,17 @@ def _skipping(job: JobStatus, now: float) -> Iterator[Diagnosis]:
             else f"{run_id(skip.first_ms)} to {run_id(skip.last_ms)}"
         )
         message = (
-            f"The store may have lost writes, so {times} may not have run or finished. Check whether that work was done. "
-            "'tenure jobs run' makes a new run, with new keys."
+            f"The store may have lost writes, so the work scheduled for {times} may not have run or finished. "
+            "Check whether it was done. If not, 'tenure jobs run' starts a new run with new idempotency keys."
         )
         yield Diagnosis("overdue", skip.first_ms / 1000, message)
     if skip.reason == "missed" and skip.last_ms == job.cursor.last_ms and skip.last_ms / 1000 - since > LATE_S:
         message = (
-            f"The times from {run_id(skip.first_ms)} to {run_id(skip.last_ms)} were missed, and none has run since."
+            f"The runs scheduled from {run_id(skip.first_ms)} to {run_id(skip.last_ms)} were missed, and none has run "
+            "since."
         )
-        yield Diagnosis("overdue", since, f"{message} Check whether something else holds the job's name or resources.")
+        hint = "Check whether another process holds the lease on the job's name or one of its resources."
+        yield Diagnosis("overdue", since, f"{message} {hint}")
 
 
 def _in_doubt(job: JobStatus, now: float) -> Iterator[Diagnosis]:
@@ -247,7 +262,10 @@ def _in_doubt(job: JobStatus, now: float) -> Iterator[Diagnosis]:
 def _duplicates(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if job.duplicates:
         last = job.duplicates[-1]
-        message = f"Step {last.step!r} of run {last.id} may have happened twice. {last.call.node_id} called it with key {last.key}."
+        message = (
+            f"Step {last.step!r} of run {last.id} may have happened twice. "
+            f"{last.call.node_id} called it with key {last.key}."
+        )
         yield Diagnosis("duplicate", job.duplicates[0].call.sent, message, len(job.duplicates))
 
 
@@ -257,7 +275,7 @@ def _too_long(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     for worker in job.saturated:
         message = (
             f"{worker.node_id} takes no more runs, because {worker.saturated[job.name]} calls that timed out or were "
-            "cancelled are still hanging. Restart it, and give the calls in the job's function their own timeouts."
+            "cancelled are still hanging. Restart it, and add timeouts to the calls that the job's function makes."
         )
         yield Diagnosis("too_long", now, message, len(job.saturated))
     stalled = [run for run in job.open if run.owner is not None and now - _progress_at(run) > limit]
@@ -268,7 +286,7 @@ def _too_long(job: JobStatus, now: float) -> Iterator[Diagnosis]:
 
 
 def _progress_at(run: StoredRun) -> float:
-    """Of concurrent items, the one that has been stuck for the longest time counts."""
+    """Return when the run last made progress. With concurrent items, use the item that has been stuck longest."""
     items = [max(work.progress_at, run.attempt_began or 0.0) for work in run.work if work.progress_at is not None]
     return min([run.updated, *items])
 
@@ -281,9 +299,9 @@ def _retrying(job: JobStatus, now: float) -> Iterator[Diagnosis]:
 
     def is_repeated(run: StoredRun) -> bool:
         if run.state != "waiting":
-            # A worker that was lost once is an ordinary event, and its successor may take long.
+            # Losing a worker once is normal, and the attempt that takes over may legitimately take a long time.
             return run.current.attempts > 2
-        # An item's first retry may only be waiting for its own loop, whose other items succeed.
+        # A split-off item's first retry may just be waiting for its loop, which is processing other items successfully.
         return not (run.parent in healthy_loops and run.current.attempts <= 1 and (run.wake_at or 0.0) <= now)
 
     repeated = list(filter(is_repeated, failing))

@@ -1,4 +1,4 @@
-"""The log records about a run's transitions, and how log records and observers identify a run."""
+"""Logs the state transitions of runs, and builds the ``JobCall`` that identifies a run to logs and observers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def call_of(run: StoredRun, work: Work, kind: CallKind = "attempt") -> JobCall:
 
 
 def log_transition(run: StoredRun, work: Work, event: Event, cause: BaseException | None) -> None:
-    """``work`` is what was in progress, which a finished run no longer has."""
+    """Log a run's state change. ``work`` is passed separately because a finished run no longer contains it."""
     if event in ("claimed", "requeued") or (run.state == "done" and not log.isEnabledFor(logging.INFO)):
         return
     job, id, attempts, error = run.job, run.id, run.current.attempts, run.error

@@ -1,7 +1,7 @@
-"""The records that jobs store. Nothing here does I/O.
+"""Dataclasses for the records that jobs store in the backend. This module does no I/O.
 
-Times are seconds since 1970, except where a name ends in ``_ms``. ``storage/keys.py`` has the keys, and ``states.py`` has the rules
-by which a run changes.
+Timestamps are in seconds since the Unix epoch, or in milliseconds if the name ends in ``_ms``. See ``storage/keys.py``
+for the key layout and ``states.py`` for the state machine of a run.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ Kind = Literal["job", "schedule", "celery", "apscheduler"]
 SkipReason = Literal["paused", "missed", "lost_writes"]
 
 RESULT_MAX_BYTES: Final = 4096
-# A ``key_ttl`` of ``math.inf`` is stored as this, because JSON has no infinity.
-FOR_EVER_S: Final = 316_224_000_000
+# The value stored for ``key_ttl=math.inf``, because JSON cannot represent infinity.
+FOREVER_S: Final = 316_224_000_000
 ERROR_MAX_CHARACTERS: Final = 300
 TRACEBACK_MAX_CHARACTERS: Final = 3000
 HISTORY_LENGTH: Final = 20
@@ -36,7 +36,7 @@ _CUT_PASSWORD: Final = re.compile(r"(://[^\s:/@]*:)(?!\d+(?:\W|$))[^\s@]+$")
 
 
 def error_text(text: str) -> str:
-    """Make an error message fit for storing: limit its length, and remove passwords, because it may quote a database URL."""
+    """Truncate an error message and mask passwords before it is stored, since it may contain a database URL."""
     text = _PASSWORD.sub(lambda found: f"{found[1] or found[2]}***", text[: 4 * ERROR_MAX_CHARACTERS])
     return _CUT_PASSWORD.sub(r"\1***", text[:ERROR_MAX_CHARACTERS]).encode(errors="replace").decode()
 
@@ -49,9 +49,9 @@ def describe(error: BaseException) -> str:
 
 
 def traceback_of(error: BaseException) -> str:
-    """The innermost frames with their files, lines and functions. It contains neither source code nor values.
+    """Format the innermost frames of a traceback as file, line and function, without source code or values.
 
-    The job engine's own frames are omitted, unless there are no others.
+    Frames from tenure's job engine are omitted unless there are no others.
     """
     every = list(traceback.walk_tb(error.__traceback__))
     others = [each for each in every if not str(each[0].f_globals.get("__name__")).startswith(_ENGINE)]
@@ -68,7 +68,7 @@ def traceback_of(error: BaseException) -> str:
 
 @dataclass
 class Owner(Part):
-    """The lease under which a run is claimed. The claim ends with the lease."""
+    """The lease of the worker that has claimed a run. The claim ends when this lease ends."""
 
     name: str
     token: int
@@ -76,7 +76,7 @@ class Owner(Part):
 
 @dataclass
 class Intent(Part):
-    """Written before a step makes its call. ``token`` identifies the call."""
+    """Records that a step is about to make its call. ``token`` identifies that call."""
 
     token: int
     node_id: str
@@ -85,17 +85,18 @@ class Intent(Part):
 
 @dataclass
 class Step(Part):
-    """One step of a run, or of an item.
+    """The stored state of one step of a run or loop item.
 
     Attributes:
-        version: of the job that last called the step.
-        new_keys: how often an operator has asked for another idempotency key.
+        version: the job version that last called the step.
+        new_keys: how many times an operator has requested a new idempotency key.
         intents: the calls whose outcome is unknown, oldest first.
-        key_ttl: the shortest lifetime of the key that any of these calls assumed.
-        noticed: when a later attempt first looked the newest of them up.
+        key_ttl: the shortest ``key_ttl`` used by any of these calls.
+        noticed: when ``lookup`` was first used for the newest of these calls.
         result_missing: the step is done, but its result could not be stored.
-        first_sent: when its first call was made, if its result is missing and a call with the same key may get it again.
-        checked_until: the step has already accounted for possible losses of writes up to this time.
+        first_sent: when the first call was made. Only set if the result is missing and can be fetched by repeating the
+            call with the same key.
+        checked_until: the step has already been checked against possible write losses up to this time.
     """
 
     key: str
@@ -111,7 +112,7 @@ class Step(Part):
     checked_until: float = 0.0
 
     def finish(self, resolution: Resolution) -> None:
-        if resolution.result_missing and resolution.by == "worker" and 0 < self.key_ttl < FOR_EVER_S:
+        if resolution.result_missing and resolution.by == "worker" and 0 < self.key_ttl < FOREVER_S:
             self.first_sent = self.intents[0].sent
         self.done, self.intents, self.noticed = True, [], None
         self.result, self.result_missing = resolution.result, resolution.result_missing
@@ -119,12 +120,12 @@ class Step(Part):
 
 @dataclass
 class Work(Part):
-    """One call of the job's function, through all its attempts: a plain run, or one item of a loop.
+    """The progress of the job's function for one run or loop item, across all of its attempts.
 
     Attributes:
-        attempts: how many attempts have begun since the last progress. ``max_attempts`` limits this number.
-        attempt: how many have begun in all.
-        progress_at: when an item last made progress, if other items run beside it.
+        attempts: the number of attempts started since the last progress. This is what ``max_attempts`` limits.
+        attempt: the total number of attempts started.
+        progress_at: when the item last made progress. Only set when items run concurrently.
     """
 
     item: Item | None = None
@@ -132,11 +133,14 @@ class Work(Part):
     attempts: int = 0
     attempt: int = 0
     progress_at: float | None = None
-    # It takes part in comparisons, because work that equals the default is not stored.
+    # Unlike in ``Part``, this field is compared, because a ``Work`` that equals the default is not serialized.
     unknown: dict[str, Any] | None = field(default=None, kw_only=True, metadata=NOT_STORED)
 
     def open_step(self) -> tuple[str, Step] | None:
-        """The step whose outcome is unknown. There is at most one, because no other step begins until it is settled."""
+        """Return the name and state of the step whose outcome is unknown, or None.
+
+        There is at most one, because no other step can start until it is resolved.
+        """
         return next(((name, step) for name, step in self.steps.items() if step.intents), None)
 
 
@@ -150,37 +154,43 @@ class Failure(Part):
 
 @dataclass
 class StoredRun(Stored):
-    """A run, from its submission until the end of its retention. Every write expects the previous version.
+    """The stored state of a run, kept from submission until its retention expires.
+
+    Every write is conditional on the record's previous version.
 
     Attributes:
-        instance: random. It distinguishes this run from an earlier one with the same id. Items that are split off inherit it.
-        version: the highest version of the job that has touched the run.
-        entry: the key of the queue entry through which workers find it. None once it has finished.
-        first_revision: the version at which the record was created. It is filled in when the record is first read.
-        loop: whether the job had ``each`` when the run was submitted. None: the next worker decides.
-        single_attempt: it belongs to a schedule.
-        due_ms: the time of a scheduled run.
-        outbox_written: when the outbox row was written from which a worker has created it.
-        requested: it was created by ``run_now``.
-        bypassed_pause: the start of the pause that such a run ignores.
+        instance: a random id that distinguishes this run from earlier runs with the same id. Split-off items inherit
+            it.
+        version: the highest job version that has submitted or worked on the run.
+        entry: the key of the queue entry that workers use to find the run. None once it has finished.
+        first_revision: the version with which the record was created. Filled in when it is first read.
+        loop: whether the job had ``each`` when the run was submitted. If None, the next worker decides.
+        single_attempt: the run belongs to a ``tenure.scheduled`` function.
+        due_ms: the scheduled time, for a scheduled run.
+        outbox_written: when the outbox row was inserted, for a run that was submitted in a transaction.
+        requested: the run was created by ``run_now``.
+        bypassed_pause: the start time of the pause that this ``run_now`` run ignores.
         parent: the id of the loop that this item was split off from.
-        unverified: a worker created it from a schedule or a loop, and nobody has checked yet that this worker was still entitled to.
-        wake_at: when a scheduled or waiting run is due, or a run in doubt repeats its lookup.
-        work: what is in progress, and never empty. A loop has an element for each of its items in progress, in ascending order.
-            A cancelled run keeps the steps that it had begun, without their results.
-        after: the highest item that has ended. Lower ones may still be in ``work``.
-        split: an item that the loop has given up, and whose own record may not exist yet.
-        misses: how many items in a row were split off.
-        items, items_split: how many items the loop has passed, and how many of them it has split off.
-        began, attempt_began, ended: when its first and its latest attempt began, and when it finished.
-        node_id, token: who made the latest attempt.
-        failing_since: when the first attempt since the last progress failed.
+        unverified: the run was created from a schedule or loop, and it has not yet been verified that the worker that
+            created it was not stale.
+        wake_at: when a delayed or waiting run is due, or when an in-doubt run repeats its lookup.
+        work: the work in progress, never empty. A loop has one element for each item in progress, in ascending order. A
+            cancelled run keeps the steps that it had started, without their results.
+        after: the highest item that has ended. Lower items may still be in ``work``.
+        split: an item that is being split off, and whose own record may not exist yet.
+        misses: the number of consecutive items that were split off.
+        items, items_split: how many items the loop has processed, and how many of those were split off.
+        began, attempt_began, ended: the start of the first attempt, the start of the latest attempt, and the time at
+            which the run finished.
+        node_id, token: the worker and fencing token of the latest attempt.
+        failing_since: the time of the first failed attempt since the last progress.
         failures: the most recent failed attempts, oldest first.
-        steps_done: the names of the first steps of a finished run.
-        suspect_since: the store may have lost writes about this run from this time on.
-        checked_until: possible losses up to this time are already reflected in ``suspect_since``.
-        copied: the record is part of a logical copy of the store, and no operator has confirmed that the run should continue here.
-        traceparent: the W3C trace context in which it was submitted.
+        steps_done: the names of the first few completed steps, kept after the run has finished.
+        suspect_since: the store may have lost writes to this run from this time on.
+        checked_until: ``suspect_since`` already reflects possible write losses up to this time.
+        copied: the record is in a logical copy of the store, and no operator has confirmed that the run should continue
+            here.
+        traceparent: the W3C trace context in which the run was submitted.
     """
 
     id: str
@@ -226,7 +236,7 @@ class StoredRun(Stored):
 
     def __post_init__(self) -> None:
         if not self.work:
-            raise ValueError("a run without work")
+            raise ValueError("a run must have at least one Work element")
 
     @property
     def current(self) -> Work:
@@ -234,17 +244,23 @@ class StoredRun(Stored):
 
     @property
     def finished(self) -> bool:
-        """Whether it is done or cancelled. A failed run of a schedule is finished too, but that of a job stays open."""
+        """Whether the run has ended permanently.
+
+        This is true for done and cancelled runs, and for failed runs of a schedule. A failed run of a job stays open so
+        that it can be retried.
+        """
         return self.ended is not None
 
 
 @dataclass
 class Entry(Stored):
-    """Points workers and listings to an open run. It is only a hint: the run's own record decides.
+    """A queue entry, through which workers and listings find an unfinished run.
+
+    An entry can be stale. The run's own record is authoritative.
 
     Attributes:
-        run: the run as it was when it entered the queue, without its arguments and results.
-        claimed_by: set once a worker has been executing the run for a while.
+        run: a copy of the run at the time it was enqueued, without its arguments and step results.
+        claimed_by: the worker that is executing the run. Only set after it has been running for a while.
     """
 
     run: StoredRun
@@ -254,9 +270,10 @@ class Entry(Stored):
 
 @dataclass
 class Resolution(Stored):
-    """Whether one call took effect. The first resolution of a call stands.
+    """Records whether one call of a step took effect. Once written, a resolution is never overwritten.
 
-    A worker knows only about its own call. The resolution of an operator or a lookup also covers the step's earlier calls.
+    A resolution by a worker covers only that worker's own call. One by an operator or a lookup also covers the step's
+    earlier calls.
     """
 
     done: bool
@@ -284,12 +301,14 @@ class Duplicate(Stored):
 
 @dataclass
 class Registration(Stored):
-    """What the process that registered last says about a job.
+    """A job's description, as written by the process that registered it most recently.
 
     Attributes:
-        times: the schedule, for people. The entries of other schedulers have neither ``every_ms`` nor ``cron``.
-        owner: the name that another scheduler leads.
-        was_durable: a worker has found that the store loses no writes, so if it may lose them now, that is likely to pass.
+        times: the schedule in human-readable form. Celery beat and APScheduler entries set this, but not ``every_ms``
+            or ``cron``.
+        owner: for a Celery beat or APScheduler entry, the lease name that the scheduler holds.
+        was_durable: a worker has seen the store guarantee durable writes, so a current lack of durability is probably
+            temporary.
     """
 
     name: str
@@ -307,7 +326,7 @@ class Registration(Stored):
 
 @dataclass
 class Pause(Part):
-    """``end_ms`` is None while the pause lasts."""
+    """A period during which a job was paused. ``end_ms`` is None until the job is resumed."""
 
     start_ms: int
     end_ms: int | None = None
@@ -315,13 +334,14 @@ class Pause(Part):
 
 @dataclass
 class Control(Stored):
-    """What operators want of a job.
+    """The operator commands that apply to a job: pauses, ``run_now`` requests and pending cancellations.
 
     Attributes:
-        pauses: the most recent ones, oldest first.
-        below: workers with a lower version of the job are paused.
+        pauses: the most recent pauses, oldest first.
+        below: workers with a job version lower than this are paused.
         requested_ms: when ``run_now`` was last called.
-        cancelling: the ids of runs whose workers write so often that an operator's own write keeps losing.
+        cancelling: the ids of runs that their workers should cancel, because the operator's own write kept conflicting
+            with the worker's.
     """
 
     pauses: list[Pause] = field(default_factory=list)
@@ -339,17 +359,17 @@ class Control(Stored):
 
     @property
     def request_is_paused(self) -> bool:
-        """A request bypasses only the pause during which it was made."""
+        """Whether the current pause began after the last ``run_now`` request, in which case it also holds that run."""
         return self.requested_ms < (self.paused_since_ms or 0)
 
     def holds_back(self, version: int, bypassed_pause: int | None = None) -> bool:
-        """Whether a worker with this version of the job must leave a run alone."""
+        """Return whether a pause prevents a worker with this job version from executing a run."""
         return version < self.below or self.paused_since_ms not in (None, bypassed_pause)
 
 
 @dataclass
 class Skip(Part):
-    """A range of scheduled times that did not run, including both ends."""
+    """An inclusive range of scheduled times that were skipped."""
 
     first_ms: int
     last_ms: int
@@ -358,14 +378,14 @@ class Skip(Part):
 
 @dataclass
 class Cursor(Stored):
-    """How far a job's schedule has been followed.
+    """The current position in a job's schedule.
 
     Attributes:
-        last_ms: every time up to this one has a run or was skipped.
-        next_ms: the first time after that, so that a reader need not evaluate the schedule.
-        followed_ms: ``Control.requested_ms`` of the last request that has a run.
-        newest: the id of the run that was created last.
-        skipped: the most recent ranges, oldest first.
+        last_ms: every scheduled time up to this one has a run or was skipped.
+        next_ms: the next scheduled time, stored so that readers do not need to evaluate the schedule.
+        followed_ms: the ``Control.requested_ms`` of the last ``run_now`` request for which a run was created.
+        newest: the id of the most recently created run.
+        skipped: the most recent ranges of skipped times, oldest first.
     """
 
     last_ms: int = 0
@@ -377,7 +397,7 @@ class Cursor(Stored):
 
 @dataclass
 class Summary(Part):
-    """A finished run in a job's history. ``"sent"`` means that Celery beat has sent the task."""
+    """A finished run in a job's history. The state ``"sent"`` means that Celery beat sent the task to its broker."""
 
     id: str
     state: Literal["done", "cancelled", "failed", "sent"]
@@ -395,7 +415,7 @@ class Summary(Part):
 
 @dataclass
 class Streak(Part):
-    """Consecutive failed runs of a schedule. ``over`` is set when a later run has succeeded."""
+    """A series of consecutive failed runs of a schedule. ``over`` is set when a later run succeeds."""
 
     count: int
     first: Failure
@@ -405,7 +425,7 @@ class Streak(Part):
 
 @dataclass
 class JobHistory(Stored):
-    """A job's most recent finished runs, newest first, and its latest failures. Only people and the health check read it."""
+    """A job's most recent finished runs, newest first, and its latest failures. Used only for monitoring."""
 
     runs: list[Summary] = field(default_factory=list)
     failures: Streak | None = None
@@ -418,7 +438,7 @@ class JobHistory(Stored):
             :HISTORY_LENGTH
         ]
         for older in [each for each in self.runs if each.error][HISTORY_LENGTH // 2 :]:
-            # Twenty of the longest errors would not fit into a record.
+            # Keep error messages for only half of the history, because long ones could exceed the record size limit.
             older.error = None
         streak = self.failures
         if run.state == "failed":
@@ -433,7 +453,7 @@ class JobHistory(Stored):
 
 @dataclass
 class Swept(Stored):
-    """When a worker last began to delete a job's old records, and when the last repair after a loss of writes began that was completed."""
+    """Records when a job's last cleanup started, and when the last completed repair after lost writes started."""
 
     at: float
     repaired: float = 0.0
@@ -441,10 +461,13 @@ class Swept(Stored):
 
 @dataclass
 class WorkerRecord(Stored):
-    """Which jobs a worker serves, with their versions. It counts only while the worker's lease lasts.
+    """Advertises the jobs and job versions that a worker executes. Only valid while the worker holds its lease.
 
-    ``fingerprints`` has a hash of each job's registration. It keeps the jobs that have closed, so others can tell what has left.
-    ``saturated`` has the jobs that it no longer serves because too many of their calls hang, with the number of those.
+    Attributes:
+        fingerprints: a hash of each job's registration. Closed jobs stay listed, so that other workers can tell which
+            definition has stopped.
+        saturated: the jobs that the worker has stopped executing because too many calls hang, with the number of
+            hanging calls.
     """
 
     lease: Owner
@@ -456,7 +479,10 @@ class WorkerRecord(Stored):
 
 @dataclass
 class DeclaredLoss(Part):
-    """See ``tenure.core.backend.Loss``. ``first_version`` is 0 in the newest entry, where it is the record's own version."""
+    """A stored ``tenure.core.backend.Loss``.
+
+    In the newest entry, ``first_version`` is 0, which stands for the version of the record that contains it.
+    """
 
     since: float
     until: float

@@ -1,10 +1,10 @@
-"""What type checkers know about a job, so that they can check ``submit`` and ``run`` against the parameters of its function.
+"""Typing helpers that let type checkers validate ``submit`` and ``run`` against the parameters of a job's function.
 
-A job is generic in the type of its function. A ``ParamSpec`` cannot be combined with the keywords of ``submit``, and a ``TypeVarTuple``
-loses default values. So one overload takes all arguments, and others take up to five, for calls that rely on defaults. The last is for
-a function whose parameters are unknown.
+A job is generic in the type of its function. A ``ParamSpec`` cannot be combined with the keyword arguments of
+``submit``, and a ``TypeVarTuple`` loses default values. The first overload therefore takes all arguments, and further
+overloads take up to five, for calls that rely on defaults. The last one covers functions with unknown parameters.
 
-At run time, the decorators here return their function unchanged.
+At runtime, the decorators in this module return their argument unchanged.
 """
 
 # mypy: disable-error-code="empty-body, no-overload-impl"
@@ -29,7 +29,8 @@ else:
     from datetime import datetime
     from typing import Concatenate, Generic, ParamSpec, Protocol, TypedDict, overload
 
-    # Type checkers always have this module. Python 3.10 has neither variadic generics nor defaults for type variables.
+    # Type checkers bundle typing_extensions. It provides variadic generics and TypeVar defaults, which Python 3.10
+    # lacks.
     import typing_extensions
     from typing_extensions import TypeVarTuple, Unpack
 
@@ -48,7 +49,7 @@ else:
     Ts = TypeVarTuple("Ts")
     Plain = ParamSpec("Plain")
     Loop = ParamSpec("Loop")
-    # A job's function takes at least the run, so only one with unknown parameters matches this.
+    # A job's function always takes at least ``run``, so this only matches a function whose parameters are unknown.
     TakesAnything = Callable[[], object]
 
     class SubmitOptions(TypedDict, total=False):
@@ -172,7 +173,7 @@ else:
         def __call__(self, job: Callable[Concatenate[C, str, Plain], B]) -> JobFunction[C, Loop, Plain, A, B]: ...
 
     def typed_for_loops(options: Callable[Loop, object], decorator: Callable[..., A]) -> ForLoops[Loop, A]:
-        """Let a ``job`` function return another type of decorator if it gets these options, which require ``each``.
+        """Declare that a ``job`` function returns a different decorator type when it is called with ``each``.
 
-        The function of a loop takes an item, so its parameters say nothing about the arguments of ``submit``.
+        A loop's function takes an item, so its parameters cannot be used to check the arguments of ``submit``.
         """

@@ -1,7 +1,7 @@
-"""The state machine of a run. Nothing here does I/O, and no other module assigns a run's state or counts its attempts.
+"""The state machine of a run. This is the only module that changes a run's state or attempt count, and it does no I/O.
 
-Each event is a function that returns a ``Transition``. ``JobStorage.apply`` applies it, saves the run and reports it.
-``docs/jobs.md`` has the diagram.
+Each event is a function that returns a ``Transition``. ``JobStorage.apply`` applies the transition, saves the run and
+logs it. See ``docs/jobs.md`` for the state diagram.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Event = Literal[
 ]
 
 FAILURES: Final[tuple[Event, ...]] = ("attempt_failed", "rejected")
-"""The events with which a worker reports that an attempt has failed."""
+"""The events that represent a failed attempt."""
 
 _CLAIMED: Final[tuple[State, ...]] = ("running", "in_doubt")
 _OPEN: Final[tuple[State, ...]] = ("scheduled", "ready", "running", "waiting", "in_doubt", "failed")
@@ -50,37 +50,38 @@ SOURCES: Final[dict[Event, tuple[State, ...]]] = {
     "requeued": _OPEN,
     "cancelled": _OPEN,
 }
-"""The states in which each event can happen."""
+"""The states in which each event is allowed."""
 
-# A key is trusted for this share of its lifetime. The rest allows for clock differences and for the time that a call takes.
+# An idempotency key is trusted for this fraction of ``key_ttl``. The rest is a margin for clock skew and call duration.
 KEY_TRUSTED: Final = 0.9
 FAILURES_KEPT: Final = 10
 FAILURES_MAX_BYTES: Final = 2048
 STEP_NAMES_KEPT: Final = 10
-WORKER_LOST: Final = "its worker died or lost its lease (if C code blocked it by holding the GIL, raise lease_time)"
+WORKER_LOST: Final = "its worker died or lost its lease (if C code blocked it by holding the GIL, increase lease_time)"
 
 
 class RetryPolicy(NamedTuple):
-    """``first`` and ``longest`` are the bounds of the backoff in seconds."""
+    """A job's retry limit and backoff. ``first`` and ``longest`` are the initial and maximum delay in seconds."""
 
     max_attempts: int
     first: float
     longest: float
 
     def delay(self, failures: int, random: float) -> float:
-        """Seconds to wait after this many failures in a row. ``random``, from 0 to 1, takes off up to half."""
+        """Return the backoff in seconds after consecutive failures. ``random`` (0 to 1) reduces it by up to half."""
         return min(self.longest, self.first * 2.0 ** min(failures - 1, 64)) * (1 - random / 2)
 
 
 @dataclass(frozen=True, slots=True)
 class Transition:
-    """What an event does to a run.
+    """The changes that an event makes to a run.
 
     Attributes:
-        attempts: the new count of attempts since the last progress. None: an item keeps its count, and a loop without one has 0.
-        owner, node_id: who holds the run afterwards.
-        failure: add ``error`` to the run's failed attempts.
-        version: hand the run to this version of the job.
+        attempts: the new number of attempts since the last progress. With None, the current loop item keeps its count,
+            or the count becomes 0 if there is no item.
+        owner, node_id: the worker that holds the run after the transition.
+        failure: append ``error`` to the run's list of failed attempts.
+        version: reassign the run to this job version.
     """
 
     event: Event
@@ -95,11 +96,11 @@ class Transition:
     version: int | None = None
 
 
-# Questions.
+# Queries.
 
 
 def ready_at(run: StoredRun) -> float | None:
-    """From when on a worker may claim the run once it has no owner. None: not until somebody intervenes."""
+    """Return the earliest time at which a worker may claim the run, or None if it is finished or needs an operator."""
     if run.finished or run.state == "failed":
         return None
     return 0.0 if run.state in ("ready", "running") or run.owner is not None else run.wake_at
@@ -114,36 +115,37 @@ def key_is_valid(sent: float, key_ttl: float, now: float) -> bool:
 
 
 def is_slowed_down(run: StoredRun) -> bool:
-    """Whether a half-finished loop is only waiting for its service, so that it still counts as in progress."""
+    """Return whether a partly processed loop is backing off, in which case it still counts as in progress."""
     return run.state == "waiting" and run.parent is None and (run.misses > 0 or run.current.item is not None)
 
 
 def position(run: StoredRun) -> Item | None:
-    """The highest item that a loop has begun."""
+    """Return the highest item that the loop has started."""
     items: list[Any] = [each for each in (run.after, run.work[-1].item) if each is not None]
     return max(items, default=None)
 
 
 def item_id(run: StoredRun, item: Item) -> str:
-    """The id of the run that this item gets if it is split off."""
+    """Return the run id that an item gets if it is split off from the loop."""
     return f"{run.id}:{item_text(item)}"
 
 
-# What a submitter does.
+# Changes made on submission.
 
 
 def delay(run: StoredRun, until: float) -> None:
-    """Let a new run begin no earlier than this."""
+    """Delay a new run until the given time."""
     run.state, run.wake_at = "scheduled", until
 
 
-# What a worker does.
+# Events caused by a worker.
 
 
 def claimed(run: StoredRun, owner: Owner, node_id: str | None, version: int, counts: bool) -> Transition:
-    """An attempt counts before it begins, so that a run which kills its worker fails in the end.
+    """A worker claims the run.
 
-    A run in doubt keeps its state while it repeats its lookup, so that an operator can still resolve it.
+    The attempt is counted before it starts, so that a run that keeps crashing its worker eventually fails. An in-doubt
+    run stays in doubt while it repeats its lookup, so that an operator can still resolve it.
     """
     state: State = "in_doubt" if run.state == "in_doubt" else "running"
     attempts, lost = run.current.attempts + counts, run.state == "running"
@@ -156,7 +158,7 @@ def completed() -> Transition:
 
 
 def completed_late() -> Transition:
-    """A schedule's function has returned after its run was given up as lost. This is the only event for a finished run."""
+    """A schedule's function succeeded after its run was marked as failed. Only this event applies to a finished run."""
     return Transition("completed_late", "done", 0)
 
 
@@ -169,7 +171,11 @@ def attempt_failed(
     traceback: str | None = None,
     retry_after: float | None = None,
 ) -> Transition:
-    """Retry after a backoff, or give up when no attempts are left. A call that can still be repeated is no reason for doubt."""
+    """The attempt failed, so retry after a backoff or, if no attempts are left, fail the run.
+
+    When no attempts are left, a call with an unknown outcome puts the run in doubt, unless its idempotency key is still
+    valid.
+    """
     attempts, wake_at = run.current.attempts, None
     state: State = "failed"
     if not is_exhausted(run, retry):
@@ -180,22 +186,22 @@ def attempt_failed(
 
 
 def attempt_lost(run: StoredRun, error: str, now: float, retry: RetryPolicy, random: float) -> Transition:
-    """The same for an attempt whose worker was lost. Its failure was noted when the run was taken over."""
+    """Like ``attempt_failed``, for an attempt whose worker died. The failure was already recorded on takeover."""
     return replace(attempt_failed(run, error, now, retry, random), failure=False)
 
 
 def throttled(failed: Transition, until: float) -> Transition:
-    """A service has asked one item to wait, so its whole loop does. The items keep their counts of attempts."""
+    """An external service rate-limited one item, so the whole loop waits. The items keep their attempt counts."""
     return Transition("attempt_failed", "waiting", None, failed.error, until, failure=True, traceback=failed.traceback)
 
 
 def rejected(run: StoredRun, error: str, traceback: str | None = None) -> Transition:
-    """Another attempt cannot help, because the job's code, its configuration or its data has to change first."""
+    """The run fails without retries, because the job's code, configuration or data must be fixed first."""
     return Transition("rejected", "failed", run.current.attempts, error, failure=True, traceback=traceback)
 
 
 def doubted(run: StoredRun, error: str, lookup_at: float | None = None) -> Transition:
-    """A call may or may not have taken effect, and it is not safe to repeat it."""
+    """The run is in doubt, because a call may or may not have taken effect and is not safe to repeat."""
     return Transition("doubted", "in_doubt", _not_counted(run), error, lookup_at)
 
 
@@ -204,12 +210,15 @@ def postponed(run: StoredRun, reason: str, until: float) -> Transition:
 
 
 def handed_back(run: StoredRun, behind: float | None = None) -> Transition:
-    """A loop stops between two items. It keeps its place in the queue, or goes behind what is due at the time ``behind``."""
+    """A loop stops between two items and returns to the queue.
+
+    It keeps its position, unless ``behind`` is given, in which case it goes after the runs that are due by that time.
+    """
     return Transition("handed_back", "ready", _not_counted(run), wake_at=behind)
 
 
 def abandoned(run: StoredRun) -> Transition:
-    """The worker could not save how its attempt ended, and gives up its claim. The attempt counts."""
+    """The worker could not save the outcome of its attempt and releases its claim. The attempt is still counted."""
     return Transition(
         "abandoned", "ready", run.current.attempts, "its attempt was interrupted, or could not be saved", failure=True
     )
@@ -219,13 +228,14 @@ def _not_counted(run: StoredRun) -> int:
     return max(0, run.current.attempts - 1)
 
 
-# What anybody may do to a run that has no live owner.
+# Events for a run that no live worker holds, which any process may apply.
 
 
 def resolved(run: StoredRun, resolutions: Sequence[Resolution]) -> Transition | None:
-    """The outcome of an open call has become known. None: that is no reason to wake the run.
+    """Wake the run because the outcome of an unresolved call is now known. Return None if it should keep waiting.
 
-    A worker that reports a failed call only ends a doubt. Its attempt still counts, and the backoff still applies.
+    When a worker reports that its own call failed, the run is no longer in doubt, but the attempt still counts and any
+    backoff still applies.
     """
     if any(each.done or each.by != "worker" for each in resolutions):
         return Transition("resolved", "ready", run.current.attempts if run.state == "waiting" else 0, run.error)
@@ -239,21 +249,21 @@ def retried(run: StoredRun, version: int | None = None) -> Transition:
 
 
 def requeued(run: StoredRun) -> Transition:
-    """Nothing changes but its queue entry, because it will be due soon."""
+    """Write a new queue entry for the run without changing its state, for example because it will be due soon."""
     return Transition("requeued", run.state, run.current.attempts, run.error, run.wake_at)
 
 
 def cancelled() -> Transition:
-    """This is the only event that does not wait for the owner, whose next write fails."""
+    """Cancel the run, even while a worker holds it. That worker's next write then fails."""
     return Transition("cancelled", "cancelled", 0)
 
 
-# Applying.
+# Applying transitions.
 
 
 def apply(run: StoredRun, transition: Transition, now: float) -> None:
-    """Change the run in memory. Raises ValueError if the event cannot happen in its state."""
-    # The work is replaced, because a call in progress may still refer to it.
+    """Apply a transition to the run in memory. Raises ValueError if the event is not allowed in the run's state."""
+    # Copy the work instead of mutating it, because a call in progress may still hold a reference to it.
     event, work = transition.event, replace(run.current)
     if run.finished != (event == "completed_late") or run.state not in SOURCES[event]:
         raise ValueError(f"a run that is {run.state} cannot be {event}")
@@ -269,7 +279,7 @@ def apply(run: StoredRun, transition: Transition, now: float) -> None:
         run.began, run.attempt_began = run.began or now, now
         run.node_id = transition.node_id or run.node_id
     elif event == "retried":
-        _forgive(run)
+        _reset_failures(run)
     run.state, run.error, run.wake_at, run.owner = transition.state, error, transition.wake_at, transition.owner
     run.current.attempts, run.version = attempts, transition.version or run.version
     if run.split is not None and event == "retried":
@@ -285,8 +295,8 @@ def _note_failure(run: StoredRun, failure: Failure) -> None:
     run.failures, run.failing_since = failures, run.failing_since or failure.at
 
 
-def _forgive(run: StoredRun) -> None:
-    """By retrying, an operator accepts what made the run fail."""
+def _reset_failures(run: StoredRun) -> None:
+    """Reset the run's failure state and attempt counts when an operator retries it."""
     run.failing_since, run.copied = None, run.copied and run.state != "failed"
     if run.after is None and run.current.item is None and not run.current.steps:
         run.loop = None
@@ -294,10 +304,10 @@ def _forgive(run: StoredRun) -> None:
 
 
 def _finish(run: StoredRun, now: float) -> None:
-    """Keep only what prevents the id from running again, and what people want to see."""
+    """Mark the run as finished, and drop everything that is not needed for deduplication or display."""
     works = [*run.work, *(run.split.work if run.split else ())]
     if run.state == "cancelled" and (begun := [work for work in works if work.steps]):
-        # An operator may have to complete or undo them by hand.
+        # Keep the started steps, because an operator may need to complete or undo them manually.
         kept = [Work(work.item, {name: _without_result(step) for name, step in work.steps.items()}) for work in begun]
     else:
         run.steps_done, kept = (
@@ -314,7 +324,7 @@ def _without_result(step: Step) -> Step:
 
 
 def summary(run: StoredRun) -> Summary:
-    """A finished run's line in its job's history."""
+    """Return the history entry for a finished run."""
     assert run.ended is not None
     assert run.state == "done" or run.state == "cancelled" or run.state == "failed"
     took = None if run.attempt_began is None else max(0.0, run.ended - run.attempt_began)
@@ -335,11 +345,11 @@ def summary(run: StoredRun) -> Summary:
 
 
 def without_owner(run: StoredRun) -> StoredRun:
-    """How people see a run whose worker has died, until another worker takes over."""
+    """Return a copy of a run whose worker has died, as it should be displayed until another worker takes over."""
     return replace(run, state="ready" if run.state == "running" else run.state, owner=None)
 
 
-# Progress within an attempt. The next write saves it.
+# Progress within an attempt. These changes are saved by the next write.
 
 
 def step_done(run: StoredRun) -> None:
@@ -347,12 +357,12 @@ def step_done(run: StoredRun) -> None:
 
 
 def call_begins(run: StoredRun) -> None:
-    """A run in doubt has found that it may call again."""
+    """Mark the run as running when a step makes its call, which takes an in-doubt run out of that state."""
     run.state = "running"
 
 
 def progressed(run: StoredRun, before: Work, work: Work, private: StoredRun) -> bool:
-    """Take over what a call has done on its private copy of the run. Returns False if ``before`` is not part of the run."""
+    """Merge a call's progress into the run. Return False if ``before`` is no longer part of it."""
     if not any(each is before for each in run.work):
         return False
     run.work = [work if each is before else each for each in run.work]
@@ -370,14 +380,14 @@ def item_begins(run: StoredRun, item: Item, progress_at: float | None) -> Work:
 
 
 def item_resumes(run: StoredRun, before: Work) -> Work:
-    """Count an attempt for an item that an earlier attempt has left in progress. ``claimed`` counts only the first of them."""
+    """Count a new attempt for an item left in progress earlier. ``claimed`` only does this for the first such item."""
     work = replace(before, attempts=before.attempts + 1, attempt=before.attempt + 1)
     run.work = [work if each is before else each for each in run.work]
     return work
 
 
 def item_ends(run: StoredRun, work: Work, unfinished: Transition | None, now: float) -> None:
-    """Move the loop's cursor. An item that did not finish is split off into its own run, with the same idempotency keys."""
+    """Advance the loop's cursor. An unfinished item is split off into its own run and keeps its idempotency keys."""
     item: Any = work.item
     if unfinished is not None:
         split = StoredRun(
@@ -409,12 +419,15 @@ def item_ends(run: StoredRun, work: Work, unfinished: Transition | None, now: fl
         run.misses = 0 if unfinished is None else run.misses + 1
 
 
-# Possible losses of writes.
+# Handling of lost writes.
 
 
 def mark_suspect(run: StoredRun, losses: Iterable[Loss]) -> None:
-    """Mark a run that was open or due when the store may have lost writes. A later loss does not move the mark."""
-    # A schedule and an outbox row can create a run again whose first record was lost.
+    """Mark the run as suspect if it was open or due when the store may have lost writes.
+
+    Once ``suspect_since`` is set, later losses do not change it.
+    """
+    # If a run's first record was lost, its schedule or outbox row can recreate it, so use the time of that origin.
     origin = run.outbox_written if run.due_ms is None else run.due_ms / 1000
     for loss in losses:
         existed = 0 < (run.first_revision or run.revision) < loss.first_version
@@ -422,10 +435,10 @@ def mark_suspect(run: StoredRun, losses: Iterable[Loss]) -> None:
         if run.finished or loss.until <= run.checked_until or not (existed or was_due):
             continue
         if run.state == "scheduled" and loss.until < (run.wake_at or 0.0):
-            # It cannot have begun yet, but in a copy it must still not run.
+            # The run was not due yet, so it cannot have started. It still must not execute in a copy of the store.
             run.checked_until, run.copied = loss.until, run.copied or loss.copy
             continue
-        # Nothing about the run can have been lost before its last surviving write, or before it was due.
+        # Writes to this run can only have been lost after its last surviving write, and after it was due.
         last_write = run.updated if run.revision < loss.first_version else run.created
         earliest = last_write if existed else origin or 0.0
         if run.state == "scheduled":
@@ -436,7 +449,7 @@ def mark_suspect(run: StoredRun, losses: Iterable[Loss]) -> None:
 
 
 def clear_suspect(run: StoredRun) -> None:
-    """An operator has checked that the lost writes hide no call of this run."""
+    """Clear the suspect mark after an operator has confirmed that the run made no calls whose records were lost."""
     run.suspect_since, run.copied = None, False
     for step in (step for work in run.work for step in work.steps.values()):
         step.intents = [intent for intent in step.intents if intent.node_id]

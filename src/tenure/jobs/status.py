@@ -1,4 +1,4 @@
-"""What people see of jobs: their records, read together, and the public forms of them."""
+"""Reads the status of jobs and runs, and defines the public dataclasses that describe it."""
 
 from __future__ import annotations
 
@@ -29,24 +29,26 @@ from tenure.jobs.records import (
     StoredRun,
     WorkerRecord,
 )
-from tenure.jobs.storage import JobStorage, Problems, is_worker_lease, name_slot, slot
+from tenure.jobs.storage import JobStorage, UnreadableRecords, is_worker_lease, name_slot, slot
 from tenure.jobs.times import at
 from tenure.jobs.values import Item
 
-# An entry has a copy of its run. Of each job and state, the records of so many of the oldest runs are read as well.
+# Listings use the possibly stale copy of a run in its queue entry. The run's own record is also read for this many of
+# the oldest runs of each job and state.
 RECORDS_READ: Final = 50
 
 
 @dataclass(frozen=True, slots=True)
 class Doubt:
-    """A call of a step that may or may not have taken effect.
+    """A call made by a step that may or may not have taken effect.
 
     Attributes:
-        step, key: the step's name, and the idempotency key that the call received.
-        token: distinguishes this call from other calls of the step. Pass it to ``resolve``.
-        node_id, sent: which worker made the call, and when. After a possible loss of writes, nobody knows whether there was a call. Then
-            ``node_id`` is empty, and ``sent`` is the earliest time at which it can have been made.
-        job, id: the run.
+        step, key: the step's name and the idempotency key used for the call.
+        token: distinguishes this call from other calls of the same step. Pass it to ``resolve``.
+        node_id, sent: the worker that made the call, and when. If the store may have lost writes, it is unknown whether
+            a call was made at all. In that case, ``node_id`` is empty and ``sent`` is the earliest possible time of the
+            call.
+        job, id: the job name and run id.
     """
 
     step: str
@@ -60,20 +62,21 @@ class Doubt:
 
 @dataclass(frozen=True, slots=True)
 class RunState:
-    """One run of a job, as all processes see it.
+    """A snapshot of the stored state of one run.
 
     Attributes:
-        version: only workers with this version of the job, or a higher one, work on the run.
-        attempts: how many attempts have begun since its last progress.
-        after: the highest item that its loop has recorded as passed.
-        error: why its last attempt ended.
-        doubt: the call that an operator must decide about, if the state is ``"in_doubt"``. A failed or cancelled run has one too if the
-            outcome of its last call is unknown.
-        created: when it was submitted. None once it has finished.
-        suspect_since: the store may have lost writes about this run from this time on.
-        due: when a scheduled or waiting run continues.
-        traceback: of its last failed attempt, with files, lines and functions. It stays when a later attempt succeeds.
-        items: how many items its loop has recorded as passed, including those that it has split off.
+        version: the minimum job version that a worker needs to execute the run.
+        attempts: the number of attempts started since the run last made progress.
+        after: for a loop, the highest item recorded as processed.
+        error: the reason why the last attempt ended without completing the run.
+        doubt: the call that an operator must resolve, if the state is ``"in_doubt"``. It is also set for a failed or
+            cancelled run whose last call has an unknown outcome.
+        created: when the run was submitted, or None once it has finished.
+        suspect_since: the store may have lost writes to this run from this time on.
+        due: when a delayed or waiting run becomes ready.
+        traceback: the files, lines and functions of the last failed attempt. It is kept even if a later attempt
+            succeeds.
+        items: for a loop, the number of items recorded as processed, including those that were split off.
     """
 
     job: str
@@ -96,9 +99,9 @@ class RunFailure:
     """The last failed attempt of a run.
 
     Attributes:
-        state: the run's state now. It is ``"done"`` if a later attempt has succeeded.
+        state: the run's current state, which is ``"done"`` if a later attempt succeeded.
         at, node_id: when the attempt failed, and on which worker.
-        traceback: files, lines and functions. None if no exception was raised, as when the worker died.
+        traceback: the files, lines and functions. None if there was no exception, for example if the worker died.
     """
 
     job: str
@@ -112,17 +115,18 @@ class RunFailure:
 
 @dataclass(frozen=True, slots=True)
 class ScheduledRun:
-    """The run for one scheduled time. All times are in UTC.
+    """One run of a scheduled job. All timestamps are in UTC.
 
     Attributes:
-        due: the time that it ran for. For a run on request, when that was made.
-        began, ended: when its first attempt began, and when it finished. ``ended`` is None while it is open.
-        outcome: ``"completed"``, or the run's state. ``"sent"``: Celery beat has sent the task. ``"unknown"``: the worker of a schedule's
-            run has died, and no other worker has recorded that yet.
-        node_id, token: who made its last attempt, and with which token.
-        error: why it failed. A job remembers that for its ten most recent failures.
-        items_split: how many items of a finished loop were split off.
-        items_open: how many of those have not finished yet, including the ones that have failed or are in doubt.
+        due: the scheduled time, or the time of the request for a run started by ``run_now``.
+        began, ended: when the first attempt started and when the run finished. ``ended`` is None until then.
+        outcome: ``"completed"``, or else the run's state. ``"sent"`` means that Celery beat sent the task.
+            ``"unknown"`` means that the worker executing a schedule's run died and no other worker has recorded the
+            failure yet.
+        node_id, token: the worker and fencing token of the last attempt.
+        error: why the run failed. This is kept for the job's ten most recent failures.
+        items_split: for a finished loop, the number of items that were split off into their own runs.
+        items_open: how many of those items are still unfinished, including failed and in-doubt ones.
     """
 
     due: datetime
@@ -138,9 +142,10 @@ class ScheduledRun:
 
 @dataclass(frozen=True, slots=True)
 class SkippedTimes:
-    """Scheduled times that did not run, from ``first`` to ``last`` inclusive.
+    """A range of scheduled times that were skipped, from ``first`` to ``last`` inclusive.
 
-    ``reason`` is ``"paused"``, ``"missed"`` (see ``catch_up``) or ``"lost_writes"``: the store may have lost the record that they ran.
+    ``reason`` is ``"paused"``, ``"missed"`` (see ``catch_up``) or ``"lost_writes"``. The last one means that the runs
+    may already have executed, but the store may have lost their records.
     """
 
     first: datetime
@@ -150,20 +155,22 @@ class SkippedTimes:
 
 @dataclass(frozen=True, slots=True)
 class JobState:
-    """One job, as all processes see it.
+    """A snapshot of the stored state of one job.
 
     Attributes:
-        kind: ``"job"``, ``"schedule"`` for ``tenure.scheduled``, ``"celery"`` for an entry of beat, or ``"apscheduler"``.
-        times: its schedule, for people. None: it only runs what is submitted.
-        next_run: the first scheduled time that has not run. It lies in the past while the job is behind. None if it is paused.
-        below: versions below this one are paused. 0 if there is no such pause.
-        requested: ``run_now`` was called, and its run has not begun.
-        version: of the job in the process that registered last.
+        kind: ``"job"``, ``"schedule"`` for ``tenure.scheduled``, ``"celery"`` for a Celery beat entry, or
+            ``"apscheduler"``.
+        times: the schedule in human-readable form, or None if the job has no schedule.
+        next_run: the next scheduled time that has not run yet. It is in the past if the job is behind, and None if the
+            job is paused.
+        below: job versions lower than this are paused. 0 if no versions are paused.
+        requested: ``run_now`` was called and the requested run has not started yet.
+        version: the job version of the process that registered most recently.
         runs: the 20 most recent scheduled runs, newest first.
-        open: the runs that have not finished, oldest first. ``after`` is their progress.
-        error: of the newest open run that has one, or else of the last scheduled run that failed.
+        open: the unfinished runs, oldest first. For loops, ``after`` shows their progress.
+        error: the error of the newest unfinished run that has one, or else of the last failed scheduled run.
         skipped: the 50 most recent ranges of skipped times, oldest first.
-        workers: the node ids of the live workers that serve it.
+        workers: the node ids of the live workers that have started the job.
     """
 
     name: str
@@ -183,14 +190,15 @@ class JobState:
 
 @dataclass
 class JobStatus:
-    """The records of one job.
+    """All records that describe one job's status.
 
     Attributes:
-        open: oldest first. A run whose worker has died is shown as ready.
-        saturated: the live workers that no longer serve it, because too many of its calls hang.
-        rivals: for each other job that shares a resource with this one, when its recent attempts began and ended, oldest first.
-        outbox: how many of its submissions are in the outbox, and when the oldest was written.
-        unreadable: why some of its records are missing here.
+        open: the unfinished runs, oldest first. A run whose worker has died is shown as ready.
+        saturated: the live workers that have stopped executing the job because too many of its calls hang.
+        rivals: for each job that shares a resource with this one, the start and end times of its recent attempts,
+            oldest first.
+        outbox: the number of this job's submissions in the outbox, and when the oldest was inserted.
+        unreadable: the error message, if some of the job's records could not be decoded.
     """
 
     about: Registration
@@ -201,7 +209,7 @@ class JobStatus:
     workers: list[WorkerRecord] = field(default_factory=list)
     saturated: list[WorkerRecord] = field(default_factory=list)
     duplicates: list[Duplicate] = field(default_factory=list)
-    rivals: list[list[tuple[float, float]]] = field(default_factory=list)
+    competitors: list[list[tuple[float, float]]] = field(default_factory=list)
     outbox: tuple[int, float] | None = None
     unreadable: str | None = None
 
@@ -218,12 +226,12 @@ class JobStatus:
         return None if self.control.paused or self.about.times is None else self.cursor.next_ms
 
 
-# Reading.
+# Reading the status.
 
 
 async def read_status(storage: JobStorage, name: str | None = None) -> list[JobStatus]:
-    """The status of one job, or of all, sorted by name. The number of listings does not depend on the number of jobs."""
-    problems: Problems = []
+    """Read the status of one job or all jobs, sorted by name. Records of all jobs are listed together, not per job."""
+    problems: UnreadableRecords = []
 
     async def read(kind: type[S]) -> dict[str, S]:
         if name is None:
@@ -244,7 +252,7 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
     records, live = await storage.workers(), await storage.live_workers()
     workers = [worker for lease, worker in sorted(records.items()) if lease in live]
     outbox = storage.backend.outbox
-    submitted = {} if outbox is None else await storage.ask_outbox(outbox.backlog)
+    submitted = {} if outbox is None else await storage.call_outbox(outbox.backlog)
     for key in {
         *opened,
         *(key for key in submitted if name in (None, key)),
@@ -263,15 +271,17 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
     sharing = [job for job in jobs.values() if job.about.resources]
     waiting = [job for job in sharing if _has_due_work(job, storage.now())]
     for job in sharing:
-        # A job that waits for one resource keeps others from the rest of its own, so its rivals count too.
+        # A job that waits for one resource can block its other resources too, so also count the jobs that it waits for.
         own = set(job.about.resources)
         wanted = own | {name for each in waiting if own & set(each.about.resources) for name in each.about.resources}
-        job.rivals = [_busy_times(each) for each in sharing if each is not job and wanted & set(each.about.resources)]
+        job.competitors = [
+            _busy_times(each) for each in sharing if each is not job and wanted & set(each.about.resources)
+        ]
     return sorted(jobs.values(), key=lambda job: job.name)
 
 
 def _has_due_work(job: JobStatus, now: float) -> bool:
-    """A run in progress counts too, because it may have had to wait before."""
+    """Return whether the job has work that is due. A running run counts, because it may have had to wait earlier."""
     times = [states.ready_at(run) for run in job.open if run.owner is not None or not job.control.paused]
     times += [None if job.next_ms is None else job.next_ms / 1000, 0.0 if job.requested else None]
     return any(each is not None and each <= now for each in times)
@@ -283,7 +293,7 @@ def _busy_times(job: JobStatus) -> list[tuple[float, float]]:
 
 
 async def _add_newest_run(storage: JobStorage, job: JobStatus) -> None:
-    """A worker adds a run to the history after it has finished it, and may have died in between."""
+    """Add the newest scheduled run to the in-memory history, in case its worker died before recording it there."""
     newest = job.cursor.newest
     if newest and newest not in {each.id for each in job.history.runs} | {run.id for run in job.open}:
         try:
@@ -296,9 +306,9 @@ async def _add_newest_run(storage: JobStorage, job: JobStatus) -> None:
 
 
 async def read_open_runs(
-    storage: JobStorage, job: str = "", problems: Problems | None = None
+    storage: JobStorage, job: str = "", problems: UnreadableRecords | None = None
 ) -> dict[str, list[StoredRun]]:
-    """The open runs by job, oldest first."""
+    """Return the unfinished runs grouped by job name, oldest first."""
     found: defaultdict[str, dict[str, StoredRun]] = defaultdict(dict)
     counts: Counter[tuple[str, str]] = Counter()
     for entry in sorted(await storage.open_entries(job, problems), key=_age):
@@ -324,9 +334,9 @@ async def read_open_runs(
 
 
 async def read_failures(storage: JobStorage, name: str) -> list[RunFailure]:
-    """The last failure of each run that is still kept, newest first. It reads all of the job's runs."""
+    """Return the last failure of each stored run, newest first. This reads all of the job's runs."""
     found: dict[str, RunFailure] = {}
-    # The entries of other schedulers have no runs, only a history.
+    # Celery beat and APScheduler entries have a history but no run records.
     history = await storage.read(JobHistory, name) or JobHistory()
     for each in history.runs:
         if each.state == "failed" and each.error:
@@ -344,7 +354,7 @@ async def read_failures(storage: JobStorage, name: str) -> list[RunFailure]:
 
 
 def group_failures(failures: Iterable[RunFailure], utc_offset_s: float = 0.0) -> list[list[RunFailure]]:
-    """Group the failures of one day that have the same exception type and traceback, so that a flood hides no other failure."""
+    """Group failures by day, exception type and traceback, so that one frequent error does not hide the others."""
     groups: dict[object, list[RunFailure]] = {}
     for each in failures:
         day = (each.at.timestamp() + utc_offset_s) // 86_400
@@ -357,9 +367,9 @@ def _age(entry: Entry) -> float:
 
 
 async def _as_workers_see(storage: JobStorage, runs: list[StoredRun]) -> list[StoredRun]:
-    """Show what is only written when a worker next claims a run: that it is suspect, and that its owner has died."""
+    """Apply two changes in memory that are only stored at the next claim: the suspect mark and the owner's death."""
     if read := [run for run in runs if run.revision and not run.finished]:
-        # While a grace period lasts, it is not decided yet whether writes were lost.
+        # During the grace period after a failover, it is not yet known whether writes were lost.
         with contextlib.suppress(Unavailable):
             await storage.refresh_controls()
             losses = await storage.losses()
@@ -374,11 +384,11 @@ async def _as_workers_see(storage: JobStorage, runs: list[StoredRun]) -> list[St
     return [run if run.owner is None or await is_alive(run.owner) else states.without_owner(run) for run in runs]
 
 
-# Public forms.
+# Conversion to the public dataclasses.
 
 
 def moment(seconds: float) -> datetime:
-    """A stored time as a ``datetime``. One that a broken clock has written is clamped."""
+    """Convert a stored timestamp to a ``datetime``, clamping out-of-range values written by a faulty clock."""
     return datetime.fromtimestamp(min(max(seconds, 0.0), 2.5e11), timezone.utc)
 
 
@@ -387,13 +397,13 @@ def _doubt(job: str, id: str, step: str, key: str, call: Intent) -> Doubt:
 
 
 def open_call(run: StoredRun) -> Doubt | None:
-    """The newest call of the run whose outcome is unknown."""
+    """Return the run's most recent call whose outcome is unknown, or None."""
     found = run.current.open_step()
     return found and _doubt(run.job, run.id, found[0], found[1].key, found[1].intents[-1])
 
 
 def open_calls(run: StoredRun) -> list[Doubt]:
-    """The same for each item in progress."""
+    """Return the most recent call with an unknown outcome for each item in progress."""
     steps = [found for work in run.work if (found := work.open_step())]
     return [_doubt(run.job, run.id, name, step.key, step.intents[-1]) for name, step in steps]
 
@@ -421,7 +431,7 @@ def run_state(run: StoredRun) -> RunState:
 
 
 async def read_record(storage: JobStorage, job: str, id: str) -> StoredRun | None:
-    """The record of one run. It is shown as ready if its worker has died."""
+    """Read a run's record for display. A run whose worker has died is shown as ready."""
     run = await storage.peek(job, slot(id))
     if run is not None and run.state == "cancelled":
         await _apply_late_results(storage, run)
@@ -429,7 +439,7 @@ async def read_record(storage: JobStorage, job: str, id: str) -> StoredRun | Non
 
 
 async def _apply_late_results(storage: JobStorage, run: StoredRun) -> None:
-    """A call that was in progress when its run was cancelled may have reported its outcome since."""
+    """Apply any outcomes reported since cancellation by calls that were in progress when the run was cancelled."""
     for work in run.work:
         if (found := work.open_step()) is not None:
             step = found[1]
@@ -441,7 +451,7 @@ async def _apply_late_results(storage: JobStorage, run: StoredRun) -> None:
 
 
 async def read_run(storage: JobStorage, job: str, id: str) -> RunState | None:
-    """A run that is open, or that has finished and is still remembered."""
+    """Return the state of a run, checking the archive too. Return None if the id is unknown or has expired."""
     if (run := await read_record(storage, job, id)) is not None:
         return run_state(run)
     archived = await storage.archived(job, id)

@@ -1,4 +1,4 @@
-"""Housekeeping: deletes what is older than a job's retention, repairs its queue, and moves delayed runs into the queue."""
+"""Periodic cleanup: deletes runs past their retention, repairs the queue and enqueues delayed runs when due."""
 
 from __future__ import annotations
 
@@ -15,57 +15,60 @@ from tenure.jobs.storage import PENDING_S, SOON_S, JobStorage, slot
 
 SWEEPS_PER_RETENTION: Final = 24
 SWEEP_MIN_S: Final = 1.0
-# A repair that has begun and is not complete after this long is begun again.
+# A repair that has not completed after this long is started again.
 RETRY_S: Final = 15.0
-# On a backend with little room, a job keeps the details of so many finished runs. The older ones go to the archive.
+# On a backend with limited capacity, full records are kept for this many finished runs per job. Older runs are
+# archived.
 DETAILS_KEPT: Final = 1000
-# Beyond the newest runs, a job keeps so many that have had a failure, for its retention. Of equal failures it keeps one for each hour.
+# Up to this many older runs with a failed attempt are also kept until their retention expires. Only one run per hour is
+# kept for each distinct error.
 FAILED_RUNS_KEPT: Final = 500
 ARCHIVE_AFTER_ATTEMPTS: Final = 500
-# Above this share of the room, every job is swept early, because new runs will soon be refused.
+# When this fraction of the backend's capacity is used, all jobs are swept early, before new runs are rejected.
 CROWDED_AT: Final = 0.5
-# A loop's items are certainly in a listing that begins this long after the loop has ended.
+# A listing that starts this long after a loop has finished is guaranteed to include the loop's split-off items.
 SETTLED_S: Final = 5.0
 
 
 def interval(job: Definition) -> float:
-    """Seconds between two sweeps. A frequent schedule would leave many runs within a fraction of the retention."""
+    """Return the seconds between sweeps. A frequent schedule is swept more often, because it creates many runs."""
     frequent = HISTORY_LENGTH * job.plan.every_ms / 1000 if job.plan and job.plan.every_ms else math.inf
     return max(min(job.retention / SWEEPS_PER_RETENTION, frequent), SWEEP_MIN_S)
 
 
 def is_crowded(storage: JobStorage, attempts: int) -> bool:
-    """Whether a worker that has made so many attempts since its last sweep should sweep early."""
+    """Return whether to sweep early, given the number of attempts that this worker has made since its last sweep."""
     return storage.backend.limits_records and attempts >= ARCHIVE_AFTER_ATTEMPTS
 
 
-async def next_turn(job: Definition, storage: JobStorage) -> float:
-    """When the next sweep is due. A new job has nothing to sweep yet."""
+async def next_sweep_at(job: Definition, storage: JobStorage) -> float:
+    """Return when the next sweep is due. For a new job, that is one interval from now."""
     now = storage.earliest()
     if (last := await storage.read(Swept, job.name)) is None:
         await storage.write(job.name, last := Swept(now))
-    return min(min(last.at, now) + interval(job), _repair_turn(await _repair_due(storage, last), last, now))
+    return min(min(last.at, now) + interval(job), _repair_start_at(await _repair_due(storage, last), last, now))
 
 
 async def _repair_due(storage: JobStorage, last: Swept) -> float:
-    """A loss of writes can leave an open run without its entry, because the two are written one after the other.
+    """Return when the queue next needs to be repaired, or infinity.
 
-    So a job is swept right after a loss, and again when the writes that were then in progress must have arrived.
+    A run and its queue entry are written separately, so lost writes can leave a run without an entry. The job is
+    therefore swept right after a loss, and again once all writes that were in flight must have arrived.
     """
     times = [loss.until + delay_s for loss in await storage.losses() for delay_s in (0.0, PENDING_S)]
     return min((each for each in times if each > last.repaired), default=math.inf)
 
 
-def _repair_turn(due: float, last: Swept, now: float) -> float:
-    """Another worker may be in the middle of it."""
+def _repair_start_at(due: float, last: Swept, now: float) -> float:
+    """Return when to start the repair, postponing it if another worker may be performing it right now."""
     return last.at + RETRY_S if due <= last.at <= now else due
 
 
 async def sweep_if_due(job: Definition, storage: JobStorage, *, early: bool = False) -> None:
-    """Sweep, unless another process has done so lately. A record holds the time of the last sweep, so short scripts take turns too."""
+    """Sweep the job unless any process has done so recently. The time of the last sweep is stored in the backend."""
     last, now = await storage.read(Swept, job.name) or Swept(0.0), storage.earliest()
     due = await _repair_due(storage, last)
-    if now < _repair_turn(due, last, now) and abs(now - last.at) < (SWEEP_MIN_S if early else 0.99 * interval(job)):
+    if now < _repair_start_at(due, last, now) and abs(now - last.at) < (SWEEP_MIN_S if early else 0.99 * interval(job)):
         return
     last.at, repairs = now, due <= now
     if await storage.write(job.name, last):
@@ -77,7 +80,7 @@ async def sweep_if_due(job: Definition, storage: JobStorage, *, early: bool = Fa
 
 
 async def sweep(job: Definition, storage: JobStorage) -> None:
-    """Both the worker's clock and the server's must say that something is old enough."""
+    """Delete a job's expired records and repair its queue. A record must be expired by both local and server time."""
     began = storage.earliest()
     before = began - job.retention
     found = await _survey(job, storage, before)
@@ -93,7 +96,7 @@ async def sweep(job: Definition, storage: JobStorage) -> None:
         if await storage.discard(run) and run.parent is None:
             loops.discard(run.instance)
 
-    # An item's run is deleted only after its loop's: see ``_verify_origin``.
+    # Delete loops before their split-off items, because ``_verify_origin`` relies on that order.
     await storage.for_each([each for each in found.unwanted if each[0].parent is None], delete)
     await storage.for_each([each for each in found.unwanted if each[0].parent is not None], delete)
     if job.stopping.is_set():
@@ -108,12 +111,12 @@ async def sweep(job: Definition, storage: JobStorage) -> None:
 
 
 class _Survey(NamedTuple):
-    """One pass over a job's runs.
+    """The result of scanning all runs of a job.
 
     Attributes:
-        unwanted: the finished runs to delete, each with whether the archive must remember it.
-        loops: the instances of the loops that have split items off.
-        entries: the ids of the open runs, by the keys of their entries.
+        unwanted: the finished runs to delete, each with a flag for whether its id must be archived.
+        loops: the instance ids of the loops that have split off items.
+        entries: the ids of the unfinished runs, keyed by queue entry.
     """
 
     unwanted: list[tuple[StoredRun, bool]]
@@ -126,7 +129,7 @@ async def _survey(job: Definition, storage: JobStorage, before: float) -> _Surve
     found = _Survey([], set(), set(), {})
     scheduled: list[StoredRun] = []
     recent: list[StoredRun] = []
-    # Read first, so that the cursor has certainly passed the runs that are deleted.
+    # Read the cursor first, so that only runs that it has already passed are deleted.
     cursor = await storage.read(Cursor, job.name) or Cursor()
     async for run in storage.runs(job.name):
         if run.items_split:
@@ -149,7 +152,7 @@ async def _survey(job: Definition, storage: JobStorage, before: float) -> _Surve
 
 
 def _without_failures(runs: list[StoredRun], before: float) -> list[StoredRun]:
-    """Leave out the runs that people need in order to see a failure. ``runs`` is sorted, oldest first."""
+    """Return ``runs``, which must be sorted oldest first, without those that are kept as examples of a failure."""
     first: dict[tuple[str, float], str] = {}
     for run in runs:
         if run.failures and (run.ended or 0.0) >= before:
@@ -159,7 +162,7 @@ def _without_failures(runs: list[StoredRun], before: float) -> list[StoredRun]:
 
 
 async def _repair_entries(job: Definition, storage: JobStorage, named: dict[str, str]) -> None:
-    """Delete the entries that no run names, and write those that are missing. Only crashes and lost writes leave either."""
+    """Delete orphaned queue entries and recreate missing ones. Both only occur after crashes or lost writes."""
     listed = {entry.key: entry.run.id for entry in await storage.open_entries(job.name)}
     for key in sorted(listed.keys() ^ named.keys()):
         try:
@@ -174,7 +177,7 @@ async def _repair_entries(job: Definition, storage: JobStorage, named: dict[str,
 
 
 async def promote(storage: JobStorage) -> None:
-    """Move the entries of runs that will be due soon to the queue. Any worker does this for all jobs."""
+    """Move runs that will be due soon into the queue. Any worker can do this for all jobs."""
     horizon = storage.now() + SOON_S - 1.0
 
     async def move(entry: Entry) -> None:

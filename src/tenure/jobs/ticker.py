@@ -1,7 +1,8 @@
-"""Follows a job's schedule: decides which time is due, creates its run, and records the times that are skipped.
+"""Executes a job's schedule: determines which scheduled time is due, creates its run and records skipped times.
 
-A run is created only by a worker that holds the job's name and resources, and is about to execute it. So times that pass while those are
-taken do not pile up as runs. The run is written before the cursor moves, so a crash loses no time.
+A worker only creates a run when it holds the leases on the job's name and resources and is about to execute it, so runs
+do not pile up while those leases are held elsewhere. The run is written before the cursor advances, so a crash never
+loses a scheduled run.
 """
 
 from __future__ import annotations
@@ -19,20 +20,20 @@ from tenure.jobs import states
 from tenure.jobs.attempt.claim import Worker
 from tenure.jobs.codec import NewerFormat
 from tenure.jobs.definition import Definition
-from tenure.jobs.executor import LEASE_WAIT_S, Disposition, attempt, holding, is_for, why_not
+from tenure.jobs.executor import LEASE_WAIT_S, Disposition, attempt, check_claimable, holding, may_claim
 from tenure.jobs.records import SKIPS_KEPT, Control, Cursor, Registration, Skip, SkipReason, StoredRun
 from tenure.jobs.storage import JobStorage, slot
 from tenure.jobs.times import Plan, ms_of, run_id
 
 log = logging.getLogger(__name__)
 
-# With ``catch_up="none"``, a time that no worker has started within this long, plus the jitter, is recorded as skipped.
+# With ``catch_up="none"``, a run that has not started within this time plus the jitter is recorded as skipped.
 MISSED_AFTER_MS: Final = 10_000
-_FOR_EVER_MS: Final = 1 << 46
+_FOREVER_MS: Final = 1 << 46
 
 
 class Gap(NamedTuple):
-    """The times after ``after_ms`` and up to ``until_ms`` must not run."""
+    """A period whose scheduled times must be skipped, from ``after_ms`` (exclusive) to ``until_ms`` (inclusive)."""
 
     after_ms: int
     until_ms: int
@@ -40,7 +41,7 @@ class Gap(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """The time to run for, if any, where the cursor moves to, and the times that it passes without a run."""
+    """The next step in a schedule: the time to run (if any), the new cursor position and the times to skip."""
 
     due_ms: int | None
     last_ms: int
@@ -48,20 +49,20 @@ class Decision(NamedTuple):
 
 
 class Tick(NamedTuple):
-    """How a tick ended, and when the next one is due, in seconds since 1970. 0 means that more may be due already."""
+    """The result of one schedule check. ``again_at`` is the Unix time of the next one, or 0 if it is due now."""
 
     outcome: Disposition
     again_at: float
 
 
 def gaps_of(control: Control, losses: Sequence[Loss]) -> list[Gap]:
-    pauses = [Gap(each.start_ms - 1, each.end_ms or _FOR_EVER_MS, "paused") for each in control.pauses]
-    # Any time that the cursor has not passed may have been caught up by the lost writes.
+    pauses = [Gap(each.start_ms - 1, each.end_ms or _FOREVER_MS, "paused") for each in control.pauses]
+    # The lost writes may have included catch-up runs for any earlier time, so this gap starts at 0.
     return [*pauses, *(Gap(0, ms_of(loss.until), "lost_writes") for loss in losses)]
 
 
 def decide(plan: Plan, last_ms: int, now_ms: int, gaps: Sequence[Gap], waiting_since_ms: int) -> Decision:
-    """With ``catch_up="none"``, only a time after ``waiting_since_ms`` runs."""
+    """Choose the next scheduled time to run. With ``catch_up="none"``, it must be later than ``waiting_since_ms``."""
 
     def gap_at(time_ms: int) -> Gap | None:
         return next((gap for gap in gaps if gap.after_ms < time_ms <= gap.until_ms), None)
@@ -78,7 +79,7 @@ def decide(plan: Plan, last_ms: int, now_ms: int, gaps: Sequence[Gap], waiting_s
         while due > last_ms and (gap := gap_at(due)):
             due = plan.newest(max(gap.after_ms, last_ms))
     runs = last_ms < due <= now_ms and (plan.catch_up != "none" or due > waiting_since_ms)
-    # Another worker may have been waiting for a time that this one has missed.
+    # Do not mark a time as missed immediately, because another worker may still be about to run it.
     patience_ms = plan.jitter_ms + MISSED_AFTER_MS if plan.catch_up == "none" else 0
     through_ms = due - 1 if runs else now_ms - patience_ms
     skipped: list[Skip] = []
@@ -91,53 +92,57 @@ def decide(plan: Plan, last_ms: int, now_ms: int, gaps: Sequence[Gap], waiting_s
 
 
 async def register(job: Definition, storage: JobStorage, *, first: bool) -> None:
-    """Enter the job into the list of all jobs, and start its cursor. ``first``: this process has just started the job."""
+    """Register the job and initialize its schedule cursor. ``first`` is True if the job has just been started."""
     wanted = job.registration
-    # Beside a later release, this one still works on the runs that it can read.
+    # If a newer release wrote these records, leave them unchanged. This worker still executes the runs that it can
+    # read.
     with contextlib.suppress(NewerFormat):
         before = await storage.read(Registration, job.name)
         storage.shared.was_durable |= before is not None and before.was_durable
         wanted.was_durable = not storage.may_lose_writes() or storage.shared.was_durable
         while (plan := job.plan) is not None:
-            # A Raft client knows the server's clock only after this.
+            # This request also gives a Raft client the server's time, which is needed below.
             losses = await storage.losses()
             found, now_ms = await storage.read(Cursor, job.name), ms_of(storage.now())
             cursor = replace(found) if found else _new_cursor(job, losses)
             changed = first and before is not None and before.times != wanted.times
             if changed and found and (before is None or before.times is None or (found.next_ms or 0) > now_ms):
-                # Otherwise a job that moves from 2:00 to 3:00 would run again today. After a missed time, the new ones catch up.
+                # Start the new schedule from now, or a job moved from 2:00 to 3:00 could run twice on the same day. If
+                # a run under the old schedule was missed, the cursor stays so that the job catches up.
                 cursor.last_ms = max(cursor.last_ms, now_ms)
             cursor.next_ms = plan.after(cursor.last_ms)
             if cursor == found or await storage.write(job.name, cursor):
-                _saw(job, cursor)
+                _remember_cursor(job, cursor)
                 break
         if before != wanted:
             await storage.register(wanted)
 
 
 def _new_cursor(job: Definition, losses: Sequence[Loss]) -> Cursor:
-    """Times count from the job's first start, or from where this process last saw a cursor that has been lost.
+    """Create a cursor at the time the job was started, or at the last known position if the cursor was lost.
 
-    Only the server's clock dates the start, because a worker whose clock is behind would make the job catch up on times before it.
+    The start time uses the server's clock, because a worker with a slow clock would otherwise catch up on runs from
+    before the job existed.
     """
     storage = job.storage
     running_s = 0.0 if job.started_at is None else storage.monotonic() - job.started_at
     start_ms = ms_of(storage.now() - running_s)
     seen_ms = job.cursor_ms or start_ms
     if job.plan is None or job.cursor_ms is None or not any(ms_of(loss.until) >= seen_ms for loss in losses):
-        # Another worker may have run later times, and without a known loss a schedule would not skip them.
+        # No loss was detected, but other workers may have executed later runs. A schedule must never repeat one, so it
+        # restarts from now.
         return Cursor(start_ms if job.single_attempt else min(seen_ms, start_ms))
-    # The record of the last run is gone too, so nobody knows whether that run has finished.
+    # The last run's record was lost too, so it is unknown whether that run finished.
     unknown = [Skip(seen_ms, seen_ms, "lost_writes")] if job.plan.newest(seen_ms) == seen_ms else []
     return Cursor(min(seen_ms, start_ms), skipped=unknown)
 
 
-def _saw(job: Definition, cursor: Cursor) -> None:
+def _remember_cursor(job: Definition, cursor: Cursor) -> None:
     job.started_at, job.cursor_ms = None, cursor.last_ms
 
 
 async def tick(job: Definition, worker: Worker, waiting_since_ms: int) -> Tick:
-    """Create and execute the run for one due time or request, if there is one."""
+    """Create and execute a run if a scheduled time is due or ``run_now`` was called."""
     storage, plan = job.storage, job.plan
     assert plan is not None
     await storage.refresh_controls(worker.controls_age_s)
@@ -147,7 +152,7 @@ async def tick(job: Definition, worker: Worker, waiting_since_ms: int) -> Tick:
         if plan.catch_up == "none" and (first_ms := plan.after(cursor.last_ms)) < again_ms and not _is_held_back(job):
             again_ms = min(again_ms, first_ms + plan.jitter_ms + MISSED_AFTER_MS)
         return Tick(Disposition("not_now"), again_ms / 1000)
-    # Without catch-up, a time that has to wait for long is missed.
+    # With ``catch_up="none"``, wait only briefly for the resources, because a late run is skipped anyway.
     wait_s = LEASE_WAIT_S if plan.catch_up == "none" else worker.resource_wait_s
     async with holding(job, job.resources, wait_s if job.queues else 0.0, run) as resources:
         if resources is None:
@@ -163,11 +168,11 @@ def _is_held_back(job: Definition) -> bool:
 
 
 async def _next(job: Definition, waiting_since_ms: int) -> tuple[Cursor, StoredRun | None]:
-    """Return the cursor as it was read, with the next run. If there is none, the cursor has been moved past the skipped times."""
+    """Return the cursor and the next run to create. If no run is due, first advance the cursor past skipped times."""
     while True:
         cursor, decision, run = await _decide(job, waiting_since_ms)
         assert job.plan is not None
-        # Another release may have stored the next time of its own schedule.
+        # A release with a different schedule may have written ``next_ms``, so check that it is still correct.
         current = cursor.revision and not decision.skipped and cursor.next_ms == job.plan.after(cursor.last_ms)
         if run is not None or current or await _advance(job, cursor, decision, None):
             return cursor, run
@@ -181,7 +186,7 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
     cursor = found or _new_cursor(job, losses)
     if await _newest_was_lost(job, cursor, losses):
         cursor.last_ms, cursor.newest = cursor.last_ms - 1, None
-    _saw(job, cursor)
+    _remember_cursor(job, cursor)
     decision, run = Decision(None, cursor.last_ms, []), None
     if not _is_held_back(job):
         gaps = gaps_of(control, losses if job.single_attempt else ())
@@ -190,7 +195,7 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
         run = job.new_run(run_id(decision.due_ms))
         run.due_ms = decision.due_ms
     elif control.requested_ms > cursor.followed_ms and not control.request_is_paused and job.version >= control.below:
-        # Every worker chooses the same id, and it is never that of a scheduled time.
+        # All workers derive the same id from the request. It is shifted by 1 ms if it coincides with a scheduled time.
         due_ms = control.requested_ms + (plan.newest(control.requested_ms) == control.requested_ms)
         run = job.new_run(run_id(due_ms))
         run.due_ms, run.requested, run.bypassed_pause = due_ms, True, control.paused_since_ms
@@ -201,7 +206,7 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
 
 
 async def _newest_was_lost(job: Definition, cursor: Cursor, losses: Sequence[Loss]) -> bool:
-    """A loss of writes between the creation of a run and the cursor's move erases only the run. Its time is then due again."""
+    """Return whether the store lost the newest run but kept the cursor update, so that its time is due again."""
     if cursor.newest != run_id(cursor.last_ms) or not any(ms_of(loss.until) >= cursor.last_ms for loss in losses):
         return False
     return await job.storage.peek(job.name, slot(cursor.newest)) is None
@@ -209,26 +214,26 @@ async def _newest_was_lost(job: Definition, cursor: Cursor, losses: Sequence[Los
 
 async def _start(job: Definition, worker: Worker, resources: Sequence[AnyLease], waiting_since_ms: int) -> Disposition:
     storage = job.storage
-    # A scheduled time can be followed by a pause at any moment, so this does not rely on a notification.
+    # Reload the controls, because the notification of a very recent pause may not have arrived yet.
     await storage.refresh_controls()
     cursor, decision, run = await _decide(job, waiting_since_ms)
     if run is None or job.stopping.is_set():
         return Disposition("taken")
     previous = None if cursor.newest is None else await storage.load(job.name, slot(cursor.newest))
     if previous is not None and previous.finished:
-        # Its worker may have died before it could add the run to the history.
+        # The previous run's worker may have died before adding it to the history.
         storage.note_for_history(previous)
-    elif previous is not None and states.is_slowed_down(previous) and is_for(job, previous):
+    elif previous is not None and states.is_slowed_down(previous) and may_claim(job, previous):
         return Disposition("not_now")
     elif previous is not None and previous.state in ("ready", "running"):
-        refusal = await why_not(job, worker, previous)
+        refusal = await check_claimable(job, worker, previous)
         if refusal is None and previous.wake_at is None:
             return await attempt(job, worker, previous, resources)
         if refusal is None or refusal.owner is not None:
-            # It has let its items go first, or its worker's lease has not ended yet.
+            # The previous run is waiting for its split-off items, or its worker still holds its lease.
             return Disposition("not_now")
         if previous.unverified:
-            # Only the newest run can be verified.
+            # Mark the previous run as verified now, because ``_verify_origin`` only accepts the newest run.
             previous.unverified = False
             await storage.save(previous)
     created = await storage.create(run, notify=False)
@@ -237,11 +242,13 @@ async def _start(job: Definition, worker: Worker, resources: Sequence[AnyLease],
     found = run if created else await storage.load(job.name, slot(run.id))
     if found is None:
         return Disposition("taken")
-    return (None if created else await why_not(job, worker, found)) or await attempt(job, worker, found, resources)
+    return (None if created else await check_claimable(job, worker, found)) or await attempt(
+        job, worker, found, resources
+    )
 
 
 async def _advance(job: Definition, cursor: Cursor, decision: Decision, run: StoredRun | None) -> bool:
-    """Move the cursor. Returns False if another worker has changed it."""
+    """Advance the schedule's cursor. Return False if another worker changed it first."""
     assert job.plan is not None
     for skip in decision.skipped:
         last = cursor.skipped[-1] if cursor.skipped else None
@@ -255,7 +262,7 @@ async def _advance(job: Definition, cursor: Cursor, decision: Decision, run: Sto
         cursor.followed_ms = (run.due_ms or 0) if run.requested else cursor.followed_ms
     if not await job.storage.write(job.name, cursor):
         return False
-    _saw(job, cursor)
+    _remember_cursor(job, cursor)
     for skip in decision.skipped:
         first, last_id = run_id(skip.first_ms), run_id(skip.last_ms)
         log.warning("job.skipped name=%s first=%s last=%s reason=%s", job.name, first, last_id, skip.reason)

@@ -1,4 +1,4 @@
-"""The times of a schedule. Times are integer milliseconds since 1970, UTC."""
+"""Computes the scheduled times of cron and interval schedules, as integer milliseconds since the Unix epoch."""
 
 from __future__ import annotations
 
@@ -27,29 +27,30 @@ _NICKNAMES: Final = {
 
 
 class Every:
-    """The multiples of an interval since 1970. They are the same for all processes, whenever each of them started."""
+    """An interval schedule. It is aligned to the Unix epoch, so all processes agree regardless of when they started."""
 
     def __init__(self, interval_ms: int) -> None:
         self._interval_ms = interval_ms
 
     def after(self, at_ms: int) -> int:
-        """Return the first time after ``at_ms``."""
+        """Return the first scheduled time after ``at_ms``."""
         return self.newest(at_ms) + self._interval_ms
 
     def newest(self, at_ms: int) -> int:
-        """Return the last time at or before ``at_ms``."""
+        """Return the last scheduled time at or before ``at_ms``."""
         return at_ms // self._interval_ms * self._interval_ms
 
 
 class Cron:
-    """The times of a cron expression, in one time zone. cronsim decides what happens when its clocks change."""
+    """A cron schedule in a given time zone. Daylight saving time changes are handled by the cronsim library."""
 
     def __init__(self, expression: object, zone: tzinfo) -> None:
         if not isinstance(expression, str):
             raise UsageError(f"cron must be a string, got {type(expression).__name__}", 'for example, "30 4 * * *"')
         self._expression = _NICKNAMES.get(expression.strip().lower(), expression)
         if len(self._expression.split()) != 5:
-            # Some programs read a sixth field as the seconds, first or last, and others as the year.
+            # Six-field expressions are rejected as ambiguous: the extra field means seconds in some tools and the year
+            # in others.
             hint = f'write "minute hour day month weekday", or one of {", ".join(_NICKNAMES)}; for seconds, use every='
             raise UsageError(f"cron={expression!r} is not a cron expression with five fields", hint)
         self._zone = zone
@@ -57,24 +58,24 @@ class Cron:
             self.after(0)
         except (cronsim.CronSimError, StopIteration) as error:
             raise UsageError(
-                f"cron={expression!r} is not a cron expression with a next time: {error}",
+                f"cron={expression!r} is not a cron expression that matches any time: {error}",
                 'write "minute hour day month weekday"',
             ) from None
 
     def after(self, at_ms: int) -> int:
-        # In the hour that comes twice, cronsim may begin with a time of its first pass, which is over.
+        # When daylight saving time repeats an hour, cronsim may first return times from the earlier pass. Skip those.
         times = map(_ms, cronsim.CronSim(self._expression, moment(at_ms, self._zone)))
         return next(time_ms for time_ms in times if time_ms > at_ms)
 
     def newest(self, at_ms: int) -> int:
         found = _ms(next(cronsim.CronSim(self._expression, moment(at_ms + 1000, self._zone), reverse=True)))
-        # Backwards it overlooks those times.
+        # Iterating backwards can miss times in an hour repeated by daylight saving time, so also search forwards.
         while (later := self.after(found)) <= at_ms:
             found = later
         return found
 
     def words(self) -> str:
-        """Such as "At 02:00 every day"."""
+        """Return a human-readable description, such as "At 02:00 every day"."""
         return str(cronsim.CronSim(self._expression, moment(0, self._zone)).explain())
 
 
@@ -87,21 +88,24 @@ def moment(at_ms: int, zone: tzinfo) -> datetime:
 
 
 def _is_local_season(offset: timezone) -> bool:
-    """Whether this is the summer time or the winter time of a local zone that has both."""
+    """Return whether ``offset`` is the standard or daylight saving offset of a local time zone that has both."""
     year = datetime.now(timezone.utc).year
     names = {datetime(year, month, 1, tzinfo=timezone.utc).astimezone().tzname() for month in (1, 7)}
     return len(names) == 2 and offset.tzname(None) in names
 
 
 def zone_of(value: object) -> tzinfo:
-    """Return a time zone by its name, or the one that was given. Raises UsageError for anything else."""
+    """Convert a time zone name or ``tzinfo`` to a ``tzinfo``. Raises UsageError if it is unknown or unsuitable."""
     if isinstance(value, timezone) and _is_local_season(value):
-        # From ``datetime.now().astimezone()``. Processes that started in summer and in winter would both run a daily job.
+        # Such a fixed offset comes from ``datetime.now().astimezone()``. Processes started in summer and in winter
+        # would have different offsets, and a daily job would run twice.
         raise UsageError(
-            f"timezone={value} is only today's offset of the local time zone", 'pass its name, such as "Europe/Berlin"'
+            f"timezone={value} is only today's offset of the local time zone, and ignores daylight saving time",
+            'pass the name of the time zone, such as "Europe/Berlin"',
         )
     if isinstance(value, tzinfo):
-        # A zone of pytz keeps its offset across a change of the clocks. Its name gives the right one.
+        # A pytz zone does not adjust its offset across daylight saving changes, so look up the ZoneInfo of the same
+        # name.
         name = getattr(value, "zone", None)
         if name is None:
             return value
@@ -109,12 +113,12 @@ def zone_of(value: object) -> tzinfo:
     try:
         return ZoneInfo(str(value))
     except (ZoneInfoNotFoundError, ValueError, OSError):
-        hint = 'pass a name such as "Europe/Berlin"; the package tzdata has them all'
-        raise UsageError(f"timezone={value!r} is not known", hint) from None
+        hint = 'pass an IANA name such as "Europe/Berlin"; if the name is correct, install the tzdata package'
+        raise UsageError(f"timezone={value!r} is not a known time zone", hint) from None
 
 
 def at(ms: int) -> datetime:
-    """A time in milliseconds since 1970, in UTC. One that a broken clock has written is clamped."""
+    """Convert Unix milliseconds to a UTC ``datetime``, clamping out-of-range values written by a faulty clock."""
     return EPOCH + timedelta(milliseconds=min(max(ms, 0), _LATEST_MS))
 
 
@@ -123,12 +127,12 @@ def ms_of(seconds: float) -> int:
 
 
 def run_id(due_ms: int) -> str:
-    """The id of the run for a scheduled time."""
+    """Return the run id for a scheduled time, which is that time in ISO 8601 format."""
     return at(due_ms).isoformat(timespec="milliseconds" if due_ms % 1000 else "seconds").replace("+00:00", "Z")
 
 
 class Plan:
-    """When a job runs. The arguments are those of ``tenure.scheduled``. Raises UsageError for a bad one."""
+    """A job's validated schedule. Takes the arguments of ``tenure.scheduled``, and raises UsageError if invalid."""
 
     def __init__(
         self, every: object, cron: object, jitter: object, catch_up: object, zone: tzinfo = timezone.utc
@@ -149,11 +153,11 @@ class Plan:
         self.zone = zone
 
     def after(self, at_ms: int) -> int:
-        """Return the first time after ``at_ms``."""
+        """Return the first scheduled time after ``at_ms``."""
         return self._ticks.after(at_ms)
 
     def newest(self, at_ms: int) -> int:
-        """Return the last time at or before ``at_ms``."""
+        """Return the last scheduled time at or before ``at_ms``."""
         return self._ticks.newest(at_ms)
 
     def __str__(self) -> str:

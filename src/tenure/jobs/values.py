@@ -1,6 +1,7 @@
-"""The values that a job stores for its user: ids, arguments, results and the items of a loop.
+"""Serializes application values for storage: run ids, arguments, step results and loop items.
 
-They are JSON, in which a ``UUID``, ``Decimal``, ``date`` or ``datetime`` is an object with the single key ``$tenure``.
+Values are stored as JSON. A ``UUID``, ``Decimal``, ``date`` or ``datetime`` becomes an object with the single key
+``$tenure``.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _PLAIN: Final = frozenset((str, int, float, bool, type(None)))
 
 
 def id_text(id: object) -> str:
-    """The string under which a run is stored, so that ``17`` and ``"17"`` are the same run."""
+    """Convert a run id to the string under which it is stored, so ``17`` and ``"17"`` identify the same run."""
     if isinstance(id, bool) or not isinstance(id, (str, int, UUID)):
         raise UsageError(
             f"run id must be a string, an integer or a UUID, got {type(id).__name__}", 'for example, "order-17"'
@@ -36,13 +37,14 @@ def id_text(id: object) -> str:
 
 
 def pack(value: object, what: str, max_bytes: int) -> Any:
-    """Return the stored form of ``value``. Raises UsageError if it has none, or if that takes too many bytes in UTF-8."""
+    """Convert ``value`` to its stored form. Raises UsageError if it is not serializable or exceeds ``max_bytes``."""
     try:
         text = _ENCODER.encode(tagged(value))
     except (TypeError, ValueError, RecursionError) as error:
         raise UsageError(
             f"{what} cannot be stored: {error}",
-            "use strings, finite numbers, lists, dicts, UUID, Decimal, date and datetime, and an id instead of an object",
+            "use only strings, finite numbers, lists, dicts, UUID, Decimal, date and datetime; "
+            "for other objects, pass their id",
         ) from None
     if (size := len(text.encode("utf-8", "surrogatepass"))) > max_bytes:
         raise UsageError(
@@ -52,7 +54,7 @@ def pack(value: object, what: str, max_bytes: int) -> Any:
 
 
 def tagged(value: Any) -> Any:
-    """Replace the values that JSON lacks. Anything unknown stays, so that the JSON encoder refuses it."""
+    """Replace supported non-JSON values with tagged objects. Other types are left for the JSON encoder to reject."""
     if type(value) in _PLAIN:
         return value
     if isinstance(value, (list, tuple)):
@@ -73,7 +75,7 @@ def tagged(value: Any) -> Any:
 
 
 def unpack(stored: Any) -> Any:
-    """Return a new copy of the value that ``pack`` has stored."""
+    """Reverse ``pack``, returning a new copy of the value."""
     if type(stored) is list:
         return [unpack(each) for each in stored]
     if type(stored) is not dict:
@@ -87,7 +89,7 @@ def unpack(stored: Any) -> Any:
 def _datetime(text: str, zone: str | None = None) -> datetime:
     value = datetime.fromisoformat(text)
     if zone is not None:
-        # Where this machine does not know the zone, or has other rules for it, the value keeps its offset.
+        # If this machine does not know the time zone or has different rules for it, keep the stored UTC offset.
         with contextlib.suppress(LookupError):
             for fold in (0, 1):
                 if (local := value.replace(tzinfo=ZoneInfo(zone), fold=fold)).utcoffset() == value.utcoffset():
@@ -99,7 +101,7 @@ _PARSERS: Final[dict[str, Any]] = {"uuid": UUID, "decimal": Decimal, "date": dat
 
 
 def as_item(value: Any) -> Item:
-    """Return an item as a later attempt would read it. Raises TypeError if ``value`` cannot be one."""
+    """Normalize a loop item to the form in which it is read back from storage. Raises TypeError if it is invalid."""
     parts = value if isinstance(value, tuple) else (value,)
     for part in parts:
         if type(part) not in (int, str) and not isinstance(part, (UUID, Decimal, date)):
@@ -114,7 +116,10 @@ def load_item(stored: Any) -> Item:
 
 
 def item_key(item: Item | None) -> Any:
-    """The JSON value that stands for an item in its idempotency keys. Never change it, because the keys of open runs depend on it."""
+    """Return the JSON value that represents a loop item in idempotency keys.
+
+    Never change this format, because it would change the keys of unfinished runs.
+    """
     if isinstance(item, tuple):
         return [item_key(each) for each in item]
     if isinstance(item, datetime) and item.utcoffset() is not None:
@@ -125,5 +130,5 @@ def item_key(item: Item | None) -> Any:
 
 
 def item_text(item: Item) -> str:
-    """How an item is shown, and how it appears in the id of its own run."""
+    """Format a loop item for display, and for the run id that it gets when it is split off."""
     return _ENCODER.encode(item_key(item)) if isinstance(item, tuple) else str(item_key(item))

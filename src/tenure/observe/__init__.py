@@ -1,4 +1,4 @@
-"""See what your electors and jobs do: listeners and observers, and the history and metrics that are built on them."""
+"""Monitoring for electors and jobs: listeners, observers, run history and metrics."""
 
 from tenure.observe.history import (
     History,

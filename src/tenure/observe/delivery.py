@@ -1,6 +1,6 @@
-"""Queues to sinks and listeners, each with a thread of its own, so that none of them can hold up a run.
+"""Delivers events to listeners and history sinks on background threads, so that a slow one cannot delay a run.
 
-``put`` never waits. A full queue drops new entries and counts them.
+``put`` never blocks. When a queue is full, new entries are dropped and counted.
 """
 
 from __future__ import annotations
@@ -23,27 +23,27 @@ T = TypeVar("T")
 
 QUEUED_MAX: Final = 10_000
 BATCH_MAX: Final = 256
-# How long the exit of the interpreter waits for queued entries.
+# How long to wait for queued entries to be delivered when the interpreter exits.
 EXIT_S: Final = 1.5
 
 
 class _Stop:
-    """The last entry of a queue."""
+    """A sentinel that tells the delivery thread to exit."""
 
 
 class DeliveryQueue(Generic[T]):
-    """A queue and the thread that empties it.
+    """A bounded queue with a background thread that delivers its entries.
 
-    Each process starts its own thread, with its first entry. The thread ends when the queue is closed, or when nobody refers to the queue
-    and it is empty. Queued entries keep the queue alive.
+    Each process starts its own thread when it adds its first entry. The thread exits when the queue is closed or
+    garbage collected. Pending entries hold a reference to the queue, so it is only collected once it is empty.
 
     Args:
-        shown: the first word of its log lines.
-        take: gets some entries, oldest first. It must not raise.
+        shown: the prefix for the queue's log events.
+        take: called with each batch of entries, oldest first. It must not raise.
         end: called once after the last entry. It must not raise.
 
     Attributes:
-        dropped: how many entries were lost, because the queue was full or the system refused a thread.
+        dropped: the number of entries lost because the queue was full or its thread could not be started.
     """
 
     def __init__(self, shown: str, take: Callable[[list[T]], object], end: Callable[[], object] = lambda: None) -> None:
@@ -60,14 +60,19 @@ class DeliveryQueue(Generic[T]):
         if entries.qsize() >= QUEUED_MAX:
             if self.dropped == 0:
                 log.warning(
-                    "%s.full queued=%d hint=it is too slow, and new entries are dropped", self._shown, QUEUED_MAX
+                    "%s.full queued=%d hint=the consumer is too slow, so new entries are dropped",
+                    self._shown,
+                    QUEUED_MAX,
                 )
             self.dropped += 1
             return
         entries.put((self, entry))
 
     def mark(self) -> threading.Event:
-        """Return an event that is set when all entries so far are taken. It is never set if the thread has died of one of them."""
+        """Return an event that is set once all entries added so far are delivered.
+
+        The event is never set if the delivery thread has died.
+        """
         reached, feed = threading.Event(), self._feeds.peek()
         if feed is None or feed.done.is_set():
             reached.set()
@@ -76,7 +81,7 @@ class DeliveryQueue(Generic[T]):
         return reached
 
     def close(self, limit_s: float) -> bool:
-        """Take the queued entries, then end. Returns whether that was done in time."""
+        """Deliver the pending entries and stop the thread. Return whether that finished within ``limit_s``."""
         feed = self._feeds.get()
         feed.entries.put(_Stop())
         feed.thread.join(limit_s)
@@ -84,7 +89,7 @@ class DeliveryQueue(Generic[T]):
 
 
 class _Feed:
-    """The entries and the thread of a ``DeliveryQueue`` in one process."""
+    """The per-process part of a ``DeliveryQueue``: its pending entries and its thread."""
 
     def __init__(self, shown: str, take: Callable[[list[Any]], object], end: Callable[[], object]) -> None:
         self.entries: queue.SimpleQueue[tuple[object, Any] | threading.Event | _Stop] = queue.SimpleQueue()
@@ -102,7 +107,7 @@ def _serve(
     end: Callable[[], object],
     done: threading.Event,
 ) -> None:
-    # No method: the thread must not keep its queue alive.
+    # This is a function rather than a method so that the thread does not keep its ``DeliveryQueue`` alive.
     entry = queue_.get()
     while not isinstance(entry, _Stop):
         if isinstance(entry, threading.Event):
@@ -118,7 +123,7 @@ def _serve(
             batch.append(entry)
             entry = None
         take([what for _, what in batch])
-        # Keep no entry alive while this thread waits.
+        # Drop the references to the delivered entries before blocking, so that they can be garbage collected.
         del batch
         if entry is None:
             entry = queue_.get()
@@ -126,25 +131,30 @@ def _serve(
     done.set()
 
 
-# One queue for each listener and each sink of a history, whichever electors have it, so that it is never called twice at once.
+# Each listener and history sink has one queue, shared by all electors, so that it is never called concurrently.
 _shared: weakref.WeakValueDictionary[int, DeliveryQueue[Any]] = weakref.WeakValueDictionary()
 _guards: Final = PerProcess(threading.Lock)
 
 
-def queue_of(taker: object, made: DeliveryQueue[Any] | None = None) -> DeliveryQueue[Any]:
-    """Return the queue of ``taker``, which ``flush_all`` waits for: ``made``, or else a queue of calls. These must not raise."""
+def queue_of(consumer: object, made: DeliveryQueue[Any] | None = None) -> DeliveryQueue[Any]:
+    """Return the queue for a listener or sink, and register it for ``flush_all``.
+
+    If there is none yet, ``made`` is used. The default is a queue of callables, which must not raise.
+    """
     with _guards.get():
-        # The queue refers to ``taker``, so no other object gets its ``id``.
-        return _shared.setdefault(id(taker), made or DeliveryQueue("listener", functools.partial(_call_all, taker)))
+        # The queue holds a reference to ``consumer``, so its ``id`` cannot be reused while the entry exists.
+        return _shared.setdefault(
+            id(consumer), made or DeliveryQueue("listener", functools.partial(_call_all, consumer))
+        )
 
 
-def _call_all(taker: object, calls: list[Callable[[], object]]) -> None:
+def _call_all(consumer: object, calls: list[Callable[[], object]]) -> None:
     for call in calls:
         call()
 
 
 def flush_all(limit_s: float) -> bool:
-    """Wait until all listeners and sinks of this process have heard everything so far. Returns whether they have, in time."""
+    """Wait until all pending events in this process are delivered. Return False if ``limit_s`` passes first."""
     marks = [feed.mark() for ref in _shared.valuerefs() if (feed := ref()) is not None]
     until = boot_clock() + limit_s
     return all(mark.wait(max(0.0, until - boot_clock())) for mark in marks)

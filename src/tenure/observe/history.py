@@ -1,4 +1,4 @@
-"""History: a record of every run, the sinks that keep the records, and what you can learn from them."""
+"""Sinks that store the run history of electors, and functions that find takeovers and overlaps in it."""
 
 from __future__ import annotations
 
@@ -49,10 +49,10 @@ _TRIM: Final = """DELETE FROM tenure_runs WHERE run_id IN
 
 
 class MemorySink:
-    """Keeps the newest records in memory.
+    """A history sink that keeps the most recent records in memory.
 
     Args:
-        keep: the number of records, 1 to 2^31.
+        keep: the maximum number of records, from 1 to 2^31.
     """
 
     def __init__(self, keep: int = KEEP) -> None:
@@ -68,20 +68,20 @@ class MemorySink:
                 del self._records[old]
 
     def close(self) -> None:
-        """Do nothing: you can still read the records."""
+        """Do nothing. The records remain readable after closing."""
 
     def runs(self, name: str | None = None) -> list[RunRecord]:
-        """Return the runs in the order in which they began. ``name`` is a stored name; None for all names."""
+        """Return the runs in the order in which they started, optionally filtered by full lease name."""
         with self._guard:
             return [record for record in self._records.values() if name is None or record.name == name]
 
 
 class LoggingSink:
-    """Writes each record to a logger: ``run.completed name=… token=…``.
+    """A history sink that logs each record, for example as ``run.completed name=… token=…``.
 
     Args:
-        logger: the logger's name.
-        level: the level of the lines. Failed, lost and unled runs are warnings at least.
+        logger: the name of the logger.
+        level: the log level. Runs that failed, lost their lease or ran without a lease are logged at WARNING or higher.
     """
 
     def __init__(self, logger: str = "tenure.runs", level: int = logging.INFO) -> None:
@@ -103,20 +103,26 @@ class LoggingSink:
 
 
 class SQLiteSink:
-    """Keeps the newest records in the table ``tenure_runs`` of an SQLite file. Several processes of one machine may share it.
+    """A history sink that keeps the most recent records in the ``tenure_runs`` table of an SQLite database.
+
+    Several processes on the same machine can share the file. Errors while writing to it are logged and counted in
+    ``History.failed``.
 
     Args:
-        path: the file. It is created if it does not exist.
-        keep: the number of records, 1 to 2^31.
-        keep_for: seconds, 1 s to 10 years, by the wall clock; None for no limit of time.
+        path: the database file, which is created if it does not exist.
+        keep: the maximum number of records, from 1 to 2^31.
+        keep_for: the maximum age of a record, in seconds or as a ``timedelta``, from 1 second to 10 years. None means
+            no age limit.
 
     Raises:
-        UsageError: a bad argument. If the file cannot be used, that is logged and counted later: see ``History.failed``.
+        UsageError: an argument is invalid.
     """
 
     def __init__(self, path: str, *, keep: int = KEEP, keep_for: float | timedelta | None = None) -> None:
         if not isinstance(path, str) or not path or path == ":memory:":
-            raise UsageError(f"path={path!r} is not a file", "give the path of a file, or use MemorySink")
+            raise UsageError(
+                f"path must be a file path as a string, got {path!r}", "to keep the history in memory, use MemorySink"
+            )
         self._path = path
         self._keep = _checked(keep)
         self._keep_s: float | None = None
@@ -132,13 +138,13 @@ class SQLiteSink:
                 connection.execute("DELETE FROM tenure_runs WHERE began_at < ?", (oldest,))
 
     def close(self) -> None:
-        """Do nothing: the file is closed after each write."""
+        """Do nothing, because the database is closed after each write."""
 
     def runs(self, name: str | None = None) -> list[RunRecord]:
-        """Return the runs in the order in which they began. ``name`` is a stored name; None for all names.
+        """Return the runs in the order in which they started, optionally filtered by full lease name.
 
         Raises:
-            sqlite3.Error: the file cannot be read.
+            sqlite3.Error: the database cannot be read.
         """
         with contextlib.closing(self._connect()) as connection:
             return [RunRecord(*row) for row in connection.execute(_SELECT, (name, name))]
@@ -148,7 +154,7 @@ class SQLiteSink:
         try:
             connection.executescript(_SCHEMA)
             if "reason" not in [column[1] for column in connection.execute("PRAGMA table_info(tenure_runs)")]:
-                # The table of an older version. Another process may be faster.
+                # Upgrade a table created by an older version. This fails harmlessly if another process does it first.
                 with contextlib.suppress(sqlite3.OperationalError):
                     connection.execute("ALTER TABLE tenure_runs ADD COLUMN reason TEXT")
         except BaseException:
@@ -159,13 +165,15 @@ class SQLiteSink:
 
 def _checked(keep: object) -> int:
     if isinstance(keep, bool) or not isinstance(keep, int) or not 1 <= keep <= _KEEP_MAX:
-        raise UsageError(f"keep={keep!r} is not a number of records", f"give 1 to {_KEEP_MAX}")
+        raise UsageError(
+            f"keep must be an integer from 1 to {_KEEP_MAX}, got {keep!r}", "pass the number of records to keep"
+        )
     return keep
 
 
 @dataclass(frozen=True, slots=True)
 class Takeover:
-    """Two successive runs of one name and slot, by different nodes."""
+    """Two consecutive runs with the same lease name and slot that were executed by different nodes."""
 
     before: RunRecord
     after: RunRecord
@@ -173,14 +181,17 @@ class Takeover:
 
 @dataclass(frozen=True, slots=True)
 class Overlap:
-    """Two runs of one name and slot that overlapped, by the clocks of their processes."""
+    """Two runs with the same lease name and slot that overlapped according to their processes' clocks."""
 
     first: RunRecord
     second: RunRecord
 
 
 def takeovers(runs: Iterable[RunRecord]) -> list[Takeover]:
-    """Find where a name and slot went from one node to another. Ordered by name, slot and token; no clock is used."""
+    """Find the points at which leadership moved from one node to another.
+
+    Runs are ordered by lease name, slot and fencing token, so the result does not depend on any clock.
+    """
     led = sorted(
         (run for run in runs if run.token is not None), key=lambda run: (run.name, run.slot or 0, run.token or 0)
     )
@@ -192,9 +203,10 @@ def takeovers(runs: Iterable[RunRecord]) -> list[Takeover]:
 
 
 def overlaps(runs: Iterable[RunRecord]) -> list[Overlap]:
-    """Find runs of one name and slot that overlapped: after a loss, in an outage, or because clocks differ.
+    """Find runs with the same lease name and slot that overlapped in time.
 
-    A run without a known end overlaps with no run that began after it.
+    An overlap can be caused by a lost lease, by running without a lease during an outage, or by clock skew. A run
+    without a recorded end is not considered to overlap with later runs.
     """
     return list(_overlapping(sorted(runs, key=lambda run: (run.name, run.began_at, run.run_id))))
 

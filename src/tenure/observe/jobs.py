@@ -1,7 +1,7 @@
-"""Observers of jobs and schedules, and the log filter that names the current run.
+"""Observers for jobs and schedules, and a logging filter that adds the current run to log records.
 
-Unlike the listeners of electors, observers are called on the job's own thread or task, because a span or a Sentry scope has to be
-active where the user's code runs.
+Unlike election listeners, job observers are called on the job's own thread or task, because a tracing span or Sentry
+scope must be active where the job's code runs.
 """
 
 from __future__ import annotations
@@ -36,21 +36,24 @@ CallKind = Literal["attempt", "step", "each", "on_error"]
 CallOutcome = Literal["done", "failed", "timeout", "in_doubt", "postponed", "cancelled", "interrupted"]
 
 LOG_FIELDS: Final = ("tenure_job", "tenure_run_id", "tenure_item", "tenure_attempt", "tenure_step")
-# This attribute is true on a log record about a failure that the observers have received too.
+# Marks log records for failures that observers were also notified of, so that integrations can avoid duplicates.
 FAILURE_FIELD: Final = "tenure_failure"
 _TRACEPARENT: Final = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
 
 
 @dataclass(frozen=True, eq=False)
 class JobCall:
-    """One call of your code. All events of a call carry the same object, so it can be the key of a ``WeakKeyDictionary``.
+    """Identifies one call of your job code.
+
+    All events for a call receive the same object, so you can use it as a key in a ``WeakKeyDictionary``.
 
     Attributes:
-        kind: ``"attempt"`` for the job's function, which a loop calls for each item; ``"step"``; ``"each"``; or ``"on_error"``.
+        kind: ``"attempt"`` for the job's function (called once per item in a loop), ``"step"``, ``"each"`` or
+            ``"on_error"``.
         job: the name of the job or schedule.
-        run_id, attempt: as ``run.id`` and ``run.attempt``.
-        item: the item of a loop as a string, and otherwise None.
-        step: the name of a step, and otherwise None.
+        run_id, attempt: the values of ``run.id`` and ``run.attempt``.
+        item: the loop item as a string, or None outside a loop.
+        step: the name of the step, or None if the call is not a step.
         traceparent: the W3C trace context in which the run was submitted, if an observer supplied one.
     """
 
@@ -65,12 +68,12 @@ class JobCall:
 
 @dataclass(frozen=True, slots=True)
 class JobCallResult:
-    """How a call has ended.
+    """The outcome and duration of a call.
 
     Attributes:
-        outcome: ``"done"``, ``"failed"``, ``"timeout"``, ``"in_doubt"`` or ``"cancelled"``; ``"postponed"`` if it continues later
-            without having failed; ``"interrupted"`` if this worker has lost the run.
-        error: the exception, if it has failed or timed out.
+        outcome: ``"done"``, ``"failed"``, ``"timeout"``, ``"in_doubt"``, ``"cancelled"``, ``"postponed"`` (the run did
+            not fail and continues later) or ``"interrupted"`` (this worker lost its claim on the run).
+        error: the exception, if the call failed or timed out.
     """
 
     call: JobCall
@@ -81,12 +84,12 @@ class JobCallResult:
 
 @dataclass(frozen=True, slots=True)
 class JobFailure:
-    """A failed attempt. The job's ``on_error`` receives the same ``error``.
+    """A failed attempt. ``error`` is the same exception that the job's ``on_error`` callback receives.
 
     Attributes:
-        call: the call that has failed. If the attempt failed outside your code, no other event mentions this call.
-        step: the step in which it has failed, or None.
-        state: what becomes of the run: ``"waiting"`` for a retry, ``"failed"`` or ``"in_doubt"``.
+        call: the call that failed. If the attempt failed outside your code, this call appears in no other event.
+        step: the name of the step that failed, or None.
+        state: the run's new state: ``"waiting"`` if it will be retried, ``"failed"`` or ``"in_doubt"``.
     """
 
     call: JobCall
@@ -96,10 +99,10 @@ class JobFailure:
 
 
 class JobObserver:
-    """Subclass this, override the methods that you need, and pass an instance to ``add_job_observer``.
+    """Base class for job observers. Override the methods that you need, and pass an instance to ``add_job_observer``.
 
-    The methods are called on the threads and in the event loops that execute runs, so they must be thread-safe and must not block.
-    An exception in one does not affect the run. The first exception of each method is logged.
+    The methods are called on the threads and event loops that execute runs, so they must be thread-safe and must not
+    block. Exceptions that they raise do not affect the run, and only the first one from each method is logged.
     """
 
     def traceparent(self) -> str | None:
@@ -107,18 +110,25 @@ class JobObserver:
         return None
 
     def around_call(self, call: JobCall) -> AbstractContextManager[object]:
-        """Return a context manager that surrounds the call on its thread or task. It does not see the call's exception."""
+        """Return a context manager that wraps the call on its own thread or task.
+
+        The call's exception is not passed to the context manager. Use ``on_call_ended`` to receive it.
+        """
         return contextlib.nullcontext()
 
     def on_call_ended(self, result: JobCallResult) -> None:
-        """Called once for each call. If the call is given up, as at a timeout, this happens on another thread while it still runs."""
+        """Called once when a call ends.
+
+        If the call is abandoned, for example after a timeout, this is called from another thread while the call may
+        still be running.
+        """
 
     def on_job_failure(self, failure: JobFailure) -> None:
         """Called once for each failed attempt, before the failure is saved."""
 
 
 class GuardedObserver:
-    """Calls an observer, and keeps its exceptions away from the run."""
+    """Wraps an observer so that its exceptions are logged instead of affecting the run."""
 
     def __init__(self, observer: JobObserver) -> None:
         self.observer = observer
@@ -141,7 +151,7 @@ class GuardedObserver:
         except KeyboardInterrupt:
             raise
         except BaseException:
-            # A broken observer would otherwise log a traceback for every item of a loop.
+            # Log only once per method, or a broken observer would log a traceback for every item of a loop.
             if method not in self._logged:
                 self._logged.add(method)
                 name = type(self.observer).__name__
@@ -155,10 +165,10 @@ current_call: Final[ContextVar[JobCall | None]] = ContextVar("tenure_job_call", 
 
 
 def add_job_observer(observer: JobObserver) -> None:
-    """Let an observer follow all jobs and schedules of this process. Adding it again changes nothing.
+    """Register an observer for all jobs and schedules in this process. Adding it twice has no effect.
 
     Raises:
-        UsageError: it is not a ``JobObserver``, or one of its methods is a coroutine function.
+        UsageError: ``observer`` is not a ``JobObserver``, or one of its methods is a coroutine function.
     """
     if not isinstance(observer, JobObserver):
         raise UsageError(
@@ -167,14 +177,17 @@ def add_job_observer(observer: JobObserver) -> None:
         )
     for method in vars(JobObserver):
         if inspect.iscoroutinefunction(getattr(observer, method, None)):
-            raise UsageError(f"{type(observer).__name__}.{method} is a coroutine function", "write it as def")
+            raise UsageError(
+                f"{type(observer).__name__}.{method} is a coroutine function, but observers are called synchronously",
+                "define it with def instead of async def",
+            )
     with _changing.get():
         if all(each.observer is not observer for each in _observers):
             _observers.append(GuardedObserver(observer))
 
 
 def remove_job_observer(observer: JobObserver) -> None:
-    """Undo ``add_job_observer``. The observer still hears the end of the calls that are in progress."""
+    """Unregister an observer. It is still notified when calls that are already in progress end."""
     with _changing.get():
         _observers[:] = [each for each in _observers if each.observer is not observer]
 
@@ -191,7 +204,7 @@ def submitter_traceparent() -> str | None:
 
 
 def log_fields(call: JobCall | None = None) -> dict[str, object]:
-    """The ``extra`` of a log record about this call, or about the current one."""
+    """Return the ``extra`` fields for a log record about ``call``, which defaults to the current call."""
     if (call := call or current_call.get()) is None:
         return {}
     values = (call.job, call.run_id, call.item, call.attempt, call.step)
@@ -199,12 +212,14 @@ def log_fields(call: JobCall | None = None) -> dict[str, object]:
 
 
 class JobLogFilter(logging.Filter):
-    """Adds ``tenure_job``, ``tenure_run_id``, ``tenure_item``, ``tenure_attempt`` and ``tenure_step`` to every log record.
+    """A logging filter that adds the current job run to every log record.
 
-    Attach it to a handler, because the filters of a logger do not see the records of its children. It drops no record.
+    It sets the attributes ``tenure_job``, ``tenure_run_id``, ``tenure_item``, ``tenure_attempt`` and ``tenure_step``,
+    and never drops a record. Attach it to a handler, because a logger's filters do not apply to records from its child
+    loggers.
 
     Args:
-        missing: the value of a field that does not apply, as outside a run.
+        missing: the value for fields that do not apply, for example outside a run.
     """
 
     def __init__(self, missing: object = "-") -> None:
@@ -213,7 +228,7 @@ class JobLogFilter(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         attributes = vars(record)
-        # tenure's own records already say which run they are about, and that need not be the current one.
+        # tenure's own log records already identify their run, which may differ from the current one.
         fields = {} if LOG_FIELDS[0] in attributes else log_fields()
         for name in LOG_FIELDS:
             attributes.setdefault(name, fields.get(name, self._missing))

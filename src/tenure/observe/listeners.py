@@ -1,4 +1,4 @@
-"""Listeners: your own code that follows the runs of an elector."""
+"""Listeners, which let applications receive events about the runs of an elector."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ FLUSH_LIMIT_S: Final = 5.0
 
 @dataclass(frozen=True, slots=True)
 class ElectionEvent:
-    """What happened to one run.
+    """An event in one run of an elector.
 
-    Events compare equal by the fields from ``name`` to ``detail``.
+    Only the fields from ``name`` to ``detail`` are used when events are compared.
 
     Attributes:
-        name: the stored name.
-        reason: see the methods of ``ElectionListener``; empty for ``on_elected``.
-        node_id, slot, token: of the lease; None without one.
-        error: the exception of the action, or of the attempt to get the name.
-        detail: after a loss: what was known then, such as the last renewal and the state of the connection.
-        run_id: 32 hexadecimal digits, the same in all events of a run.
-        outcome: see ``on_ended``; empty until the work has ended.
-        began_at, at: when the wait for the name ended, and when this event happened. Seconds since 1970, by the wall clock.
-        waited, held: the seconds from the call to the end of that wait, and from then to this event.
-        warnings: how often the lease was reported as nearly over; 0 until the work has ended.
+        name: the full lease name, as stored in the backend.
+        reason: depends on the event, see ``ElectionListener``. Empty for ``on_elected``.
+        node_id, slot, token: the lease's holder, slot and fencing token, or None if there is no lease.
+        error: the exception raised by the action, or while acquiring the lease.
+        detail: diagnostics for a lost lease, such as the last renewal and the connection state.
+        run_id: 32 hexadecimal digits that are the same in all events of a run.
+        outcome: see ``ElectionListener.on_ended``. Empty until the action has ended.
+        began_at, at: when the wait for the lease ended, and when this event happened, as Unix timestamps.
+        waited, held: the seconds spent waiting for the lease, and the seconds from then until this event.
+        warnings: the number of warnings that the lease was about to expire. 0 until the action has ended.
     """
 
     name: str
@@ -52,90 +52,108 @@ class ElectionEvent:
 
 
 class ElectionListener:
-    """Derive a class from this, override the methods that you need, and give an instance to electors: ``listeners=[…]``.
+    """Base class for election listeners. Override the methods that you need, and pass an instance in ``listeners=``.
 
-    Each listener is called on a daemon thread of its own, soon after the event, in the order of events, and never twice at once.
-    Its exceptions are logged. Up to 10,000 calls wait for a slow listener. More are dropped, and that is logged. ``flush`` waits
-    for all calls, and so does the exit of the interpreter, for 1.5 s.
+    Each listener is called on its own daemon thread shortly after each event, in order and never concurrently.
+    Exceptions that it raises are logged. Up to 10,000 events are queued for a slow listener, and further events are
+    dropped with a warning. Use ``flush`` to wait for the queue to drain. At exit, the interpreter waits for up to 1.5
+    seconds.
     """
 
     def on_elected(self, event: ElectionEvent) -> None:
-        """The name was granted. Either ``on_released`` or ``on_lost`` follows."""
+        """Called when the lease is acquired. Either ``on_released`` or ``on_lost`` follows."""
 
     def on_lost(self, event: ElectionEvent) -> None:
-        """The lease ended before you released it, and its work may still run. ``reason`` is a ``LossReason``."""
+        """Called when the lease is lost before it was released, so the action may still be running.
+
+        ``reason`` is a ``LossReason``.
+        """
 
     def on_released(self, event: ElectionEvent) -> None:
-        """The work has ended, and the name is released. ``reason``: ``"completed"``, ``"failed"``, ``"cancelled"`` or
-        ``"not_started"``."""
+        """Called when the action has ended and the lease is released.
+
+        ``reason`` is ``"completed"``, ``"failed"``, ``"cancelled"`` or ``"not_started"``.
+        """
 
     def on_skipped(self, event: ElectionEvent) -> None:
-        """The name was not granted, and the action did not run.
+        """Called when the lease was not acquired, so the action did not run.
 
-        ``reason``: ``"held"``; ``"not_elected"`` for a strategic elector; or ``"unavailable"``, if a decorator with
-        ``failure_mode="skip"`` met the outage in ``error``.
+        ``reason`` is ``"held"`` if another process holds the lease, or ``"not_elected"`` for a strategic elector. It is
+        ``"unavailable"`` if a decorator with ``failure_mode="skip"`` skipped the action because of the outage in
+        ``error``.
         """
 
     def on_action_failed(self, event: ElectionEvent) -> None:
-        """The action, or the work or a callback of a latch, raised ``error``. ``reason`` is the type of the exception.
+        """Called when the action, or a latch's work function or callback, raises ``error``.
 
-        ``on_released`` or ``on_lost`` is called, too, when the lease ends.
+        ``reason`` is the name of the exception type. ``on_released`` or ``on_lost`` is still called when the lease
+        ends.
         """
 
     def on_ended(self, event: ElectionEvent) -> None:
-        """The work has ended. This is the last event after ``on_elected`` or ``on_unled``, also if the lease was lost long before.
+        """Called when the action has ended, even if the lease was lost much earlier.
 
-        ``outcome``: ``"completed"``, ``"failed"``, ``"cancelled"``, ``"lost"``, ``"not_started"`` or ``"unled"``. ``reason`` is a
-        ``LossReason`` if the lease was lost, and otherwise empty.
+        This is the last event of a run that began with ``on_elected`` or ``on_unled``. ``outcome`` is ``"completed"``,
+        ``"failed"``, ``"cancelled"``, ``"lost"``, ``"not_started"`` or ``"unled"`` (ran without a lease). ``reason`` is
+        a ``LossReason`` if the lease was lost, and empty otherwise.
         """
 
     def on_unanswered(self, event: ElectionEvent) -> None:
-        """The wait for the name ended in ``error``. ``reason``: ``"unavailable"`` in an outage; ``"given_up"`` if the caller was
-        cancelled or interrupted."""
+        """Called when waiting for the lease ends with the exception in ``error``.
+
+        ``reason`` is ``"unavailable"`` for an outage, or ``"given_up"`` if the wait was cancelled or interrupted.
+        """
 
     def on_unled(self, event: ElectionEvent) -> None:
-        """After ``on_unanswered``, a decorator with ``failure_mode="run_anyway"`` starts the action without a lease."""
+        """Called when a decorator with ``failure_mode="run_anyway"`` starts the action without a lease.
+
+        This follows ``on_unanswered``.
+        """
 
     def on_listener_failed(self, event: ElectionEvent) -> None:
-        """A listener of the same elector raised ``error``. ``reason`` is the name of its method."""
+        """Called when a listener of the same elector raises ``error``. ``reason`` is the failing method's name."""
 
 
 METHODS: Final = tuple(name for name in vars(ElectionListener) if name.startswith("on_"))
 
 
 def checked(listeners: Iterable[ElectionListener], *more: ElectionListener | None) -> tuple[ElectionListener, ...]:
-    """Return the listeners, and those of ``more`` that are given. Raises UsageError for anything else."""
+    """Validate and return ``listeners`` plus the non-None items of ``more``. Raises UsageError if one is invalid."""
     if isinstance(listeners, ElectionListener) or not isinstance(listeners, Iterable):
-        raise UsageError(f"listeners is {type(listeners).__name__}", "give a list of ElectionListener objects")
+        raise UsageError(
+            f"listeners must be a list, got {type(listeners).__name__}", "pass a list of ElectionListener objects"
+        )
     found = (*listeners, *(each for each in more if each is not None))
     for each in found:
         if not isinstance(each, ElectionListener):
             raise UsageError(
-                f"a listener is {type(each).__name__}", "give a History, a metrics object, or your own ElectionListener"
+                f"each listener must be an ElectionListener, got {type(each).__name__}",
+                "pass a History, a metrics object, or an instance of your own subclass",
             )
         for method in METHODS:
             if not callable(getattr(each, method)):
                 raise UsageError(
-                    f"{type(each).__name__}.{method} is not a method", "leave it out if you do not need it"
+                    f"{type(each).__name__}.{method} is not a method",
+                    "remove the attribute if you do not need this event",
                 )
             if inspect.iscoroutinefunction(getattr(each, method)):
                 raise UsageError(
-                    f"{type(each).__name__}.{method} is a coroutine function, and listeners are called on a thread",
-                    "write it as def, and use loop.call_soon_threadsafe in it",
+                    f"{type(each).__name__}.{method} is a coroutine function, but listeners are called on a thread",
+                    "define it with def, and use loop.call_soon_threadsafe to reach your event loop",
                 )
     return found
 
 
 def flush(limit: arguments.Seconds = FLUSH_LIMIT_S) -> bool:
-    """Wait until the listeners of this process have heard everything so far.
+    """Wait until all events so far have been delivered to the listeners in this process.
 
     Args:
-        limit: seconds, 0 to 1 day.
+        limit: the maximum time to wait in seconds, from 0 to 1 day.
 
     Returns:
-        Whether they have, in time.
+        True if all events were delivered in time.
 
     Raises:
-        UsageError: a bad ``limit``.
+        UsageError: ``limit`` is invalid.
     """
     return flush_all(arguments.limit_s(limit, "limit"))

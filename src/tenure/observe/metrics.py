@@ -1,4 +1,4 @@
-"""Metrics of electors and jobs: what is counted and measured, and where it goes."""
+"""Counters and histograms for electors and jobs, with in-memory and Prometheus implementations."""
 
 from __future__ import annotations
 
@@ -17,39 +17,39 @@ from tenure.observe.listeners import ElectionEvent, ElectionListener
 
 __all__ = ["COUNTERS", "HISTOGRAMS", "MemoryMetrics", "Metrics", "Observed", "PrometheusMetrics"]
 
-#: The counters, each with its labels and its meaning.
+#: The counters, each with its labels and description.
 COUNTERS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
-    "elections": (("name", "result"), "Attempts to lead, by result: elected, skipped, unavailable, given_up."),
-    "runs": (("name", "result"), "Led runs that ended: completed, failed, lost, cancelled, not_started."),
-    "lost": (
-        ("name", "reason"),
-        "Leases that were lost, by LossReason.",
+    "elections": (("name", "result"), "Attempts to become leader, by result: elected, skipped, unavailable, given_up."),
+    "runs": (
+        ("name", "result"),
+        "Finished runs that held a lease, by result: completed, failed, lost, cancelled, not_started.",
     ),
-    "action_errors": (("name",), "Exceptions raised by actions, and by the work and the callbacks of latches."),
-    "nearly_over": (("name",), "Warnings that a lease without auto_extend had passed 80 % of its time under its work."),
-    "unled": (("name",), "Runs without a lease, by failure_mode run_anyway."),
-    "listener_errors": (("name",), "Calls of listeners that raised."),
+    "lost": (("name", "reason"), "Leases that were lost, by LossReason."),
+    "action_errors": (("name",), "Exceptions raised by elector actions and by latch work functions and callbacks."),
+    "nearly_over": (("name",), "Warnings that a running action had used 80 % of a lease without auto_extend."),
+    "unled": (("name",), "Runs executed without a lease because failure_mode is run_anyway."),
+    "listener_errors": (("name",), "Exceptions raised by listeners."),
     "job_attempts": (
         ("job_name", "result"),
-        "Calls of a job's function that ended, by result. A loop makes one for each item.",
+        "Finished calls of a job's function, by result. A loop makes one call for each item.",
     ),
-    "job_steps": (("job_name", "step", "result"), "Steps that ended, by result, except those that were already done."),
-    "job_errors": (("job_name", "state"), "Failed attempts, by what became of the run: waiting, failed, in_doubt."),
+    "job_steps": (("job_name", "step", "result"), "Finished steps, by result, excluding those that were already done."),
+    "job_errors": (("job_name", "state"), "Failed attempts, by the run's new state: waiting, failed, in_doubt."),
 }
-#: The histograms, in seconds.
+#: The histograms, each with its labels and description. All values are in seconds.
 HISTOGRAMS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     "wait_seconds": (
         ("name", "result"),
-        "From the call to the grant, or to its end without one: elected, skipped, unavailable, given_up.",
+        "Time spent waiting for a lease, by result: elected, skipped, unavailable, given_up.",
     ),
-    "held_seconds": (("name",), "From the grant to the end of the work."),
+    "held_seconds": (("name",), "Time from acquiring a lease until the action ended."),
     "job_attempt_seconds": (("job_name",), "The duration of a call of a job's function."),
     "job_step_seconds": (("job_name", "step"), "The duration of a step, including its writes to the backend."),
 }
-# The names of jobs and steps may be built from data, so labels show only this many of them.
+# Job and step names may be generated from data, so limit the number of distinct label values.
 JOB_NAMES_MAX: Final = 200
 STEP_NAMES_MAX: Final = 25
-# Latches hold the longest.
+# The buckets go up to a day, because a latch can hold its lease for a very long time.
 BUCKETS: Final = (
     0.001,
     0.005,
@@ -71,10 +71,10 @@ BUCKETS: Final = (
 
 
 class Metrics(ElectionListener, JobObserver, ABC):
-    """Counts and measures runs, as a listener of electors or as an observer of jobs.
+    """Base class for metrics collectors, usable both as an election listener and as a job observer.
 
-    To send the numbers elsewhere, derive a class with ``count`` and ``observe``. Jobs call these on their own threads, so they must be
-    thread-safe and must not block.
+    To export to another metrics system, subclass it and implement ``count`` and ``observe``. Jobs call these methods on
+    their own threads, so they must be thread-safe and must not block.
     """
 
     @abstractmethod
@@ -89,7 +89,7 @@ class Metrics(ElectionListener, JobObserver, ABC):
         self._election(event, "elected")
 
     def on_skipped(self, event: ElectionEvent) -> None:
-        # ``on_unanswered`` has counted an outage already.
+        # An outage has already been counted by ``on_unanswered``.
         if event.reason != "unavailable":
             self._election(event, "skipped")
 
@@ -134,7 +134,7 @@ class Metrics(ElectionListener, JobObserver, ABC):
         return {}
 
     def _job_labels(self, job: str, step: str | None) -> dict[str, str]:
-        """This takes no lock, so concurrent calls can exceed a limit by a few names."""
+        """Return the job and step labels. This takes no lock, so concurrent calls may slightly exceed the limits."""
         known = self._steps_by_job
         if job not in known and len(known) >= JOB_NAMES_MAX:
             job = OTHER
@@ -148,7 +148,7 @@ class Metrics(ElectionListener, JobObserver, ABC):
 
 @dataclass(frozen=True, slots=True)
 class Observed:
-    """The values of one histogram. ``largest`` is 0.0 without any."""
+    """A summary of a histogram's values. ``largest`` is 0.0 if there are none."""
 
     count: int
     total: float
@@ -156,7 +156,7 @@ class Observed:
 
 
 class MemoryMetrics(Metrics):
-    """Metrics in memory, for tests and small programs.
+    """Collects metrics in memory, for tests and small programs.
 
     >>> import tenure
     >>> from tenure.observe.listeners import flush
@@ -186,14 +186,20 @@ class MemoryMetrics(Metrics):
             self._values[key] = Observed(old.count + 1, old.total + seconds, max(old.largest, seconds))
 
     def counted(self, metric: str, **labels: str) -> int:
-        """Return the sum of a counter over all entries with these labels. Raises UsageError for an unknown metric or label."""
+        """Return a counter's total over all series with these labels.
+
+        Raises UsageError for an unknown metric or label.
+        """
         _known(metric, labels, COUNTERS)
         wanted = labels.items()
         with self._guard:
             return sum(n for (kind, has), n in self._counts.items() if kind == metric and wanted <= has)
 
     def observed(self, metric: str, **labels: str) -> Observed:
-        """Return all values of a histogram with these labels. Raises UsageError for an unknown metric or label."""
+        """Return a summary of a histogram over all series with these labels.
+
+        Raises UsageError for an unknown metric or label.
+        """
         _known(metric, labels, HISTOGRAMS)
         wanted = labels.items()
         with self._guard:
@@ -207,19 +213,19 @@ class MemoryMetrics(Metrics):
 
 def _known(metric: str, labels: Iterable[str], kinds: Mapping[str, tuple[tuple[str, ...], str]]) -> None:
     if metric not in kinds:
-        raise UsageError(f"{metric!r} is not a metric", f"there are {', '.join(kinds)}")
+        raise UsageError(f"{metric!r} is not a metric", f"use one of: {', '.join(kinds)}")
     for label in labels:
         if label not in kinds[metric][0]:
-            raise UsageError(f"{metric} has no label {label!r}", f"there are {', '.join(kinds[metric][0])}")
+            raise UsageError(f"{metric} has no label {label!r}", f"use one of: {', '.join(kinds[metric][0])}")
 
 
 Names = Literal["omit", "hash", "all"]
-# Shown instead of names that you did not choose. A name never contains a blank, so none can look like it.
+# The label value for names that are not reported individually. Lease names cannot contain spaces, so it is unambiguous.
 OTHER: Final = "(other names)"
 
 
 class LabelPolicy:
-    """Which names metrics show. ``names`` is that of ``PrometheusMetrics``. Raises UsageError for anything else."""
+    """Controls how lease names appear in metric labels. See the ``names`` argument of ``PrometheusMetrics``."""
 
     def __init__(self, names: object) -> None:
         if isinstance(names, str) and names in get_args(Names):
@@ -231,23 +237,25 @@ class LabelPolicy:
         ):
             self._names = frozenset(names)
         else:
-            raise UsageError(f"names={names!r} is not known", 'give "omit", "hash", "all" or a collection of names')
+            raise UsageError(
+                f"invalid value for names: {names!r}", 'pass "omit", "hash", "all" or a collection of lease names'
+            )
 
     def known(self) -> Collection[str]:
-        """One name for each value of the label that is known in advance."""
+        """Return one lease name for each ``name`` label value that is known in advance."""
         if isinstance(self._names, frozenset):
             return [*self._names, OTHER]
         return [OTHER] if self._names == "omit" else []
 
     def kept(self, labels: tuple[str, ...]) -> tuple[str, ...]:
-        """Those of a metric's labels that are shown."""
+        """Return the label names that are exported."""
         return labels if self._names != "omit" else tuple(label for label in labels if label != "name")
 
     def shown(self, labels: Mapping[str, str]) -> dict[str, str]:
-        """The labels of one event, as they are shown."""
-        return {label: self._said(label, labels[label]) for label in self.kept(tuple(labels))}
+        """Return an event's labels with the policy applied."""
+        return {label: self._label_value(label, labels[label]) for label in self.kept(tuple(labels))}
 
-    def _said(self, label: str, value: str) -> str:
+    def _label_value(self, label: str, value: str) -> str:
         if label != "name" or self._names == "all":
             return value
         if self._names == "hash":
@@ -256,43 +264,47 @@ class LabelPolicy:
 
 
 class PrometheusMetrics(Metrics):
-    """Metrics for Prometheus, with the package ``prometheus_client`` (the extra ``prometheus``). Their names begin with
-    ``tenure_``.
+    """Exports metrics to Prometheus, with the prefix ``tenure_``. Requires the ``prometheus`` extra.
 
     Args:
-        registry: a ``CollectorRegistry``; None for the package's own, which its HTTP server shows. Make one object of this class
-            for each.
-        names: the label ``name``. Prometheus keeps every series, and names may contain data of users. ``"omit"``: no such label. A
-            collection of stored names: these, and ``(other names)`` for the rest. ``"hash"``: eight hexadecimal digits instead of
-            each name; anyone who guesses a name can check the guess. ``"all"``: the names themselves. It does not apply to the
-            label ``job_name``.
+        registry: a ``CollectorRegistry``, or None for the default registry of ``prometheus_client``. Create only one
+            ``PrometheusMetrics`` per registry.
+        names: controls the ``name`` label, because lease names can have high cardinality and may contain user data.
+            ``"omit"`` drops the label, and ``"all"`` exports every name. ``"hash"`` replaces each name with eight
+            hexadecimal digits, although anyone who guesses a name can verify the guess. With a collection of full lease
+            names, those are exported and all others become ``(other names)``. The ``job_name`` label is not affected.
 
     Raises:
-        UsageError: the package is missing, or a bad argument.
-        ValueError: the registry has these metrics already.
+        UsageError: ``prometheus_client`` is not installed, or an argument is invalid.
+        ValueError: the registry already contains these metrics.
     """
 
     def __init__(self, registry: Any = None, *, names: Names | Collection[str] = "omit") -> None:
         with extra("prometheus"):
-            import prometheus_client as outside
-        if registry is not None and not isinstance(registry, outside.CollectorRegistry):
+            import prometheus_client as prometheus
+        if registry is not None and not isinstance(registry, prometheus.CollectorRegistry):
             shown = f"the class {registry.__name__}" if isinstance(registry, type) else type(registry).__name__
-            raise UsageError(f"registry is {shown}", "give a prometheus_client.CollectorRegistry()")
+            raise UsageError(
+                f"registry must be a CollectorRegistry instance, got {shown}",
+                "pass prometheus_client.CollectorRegistry(), or omit the argument",
+            )
         self._labels = LabelPolicy(names)
-        self._registry = outside.REGISTRY if registry is None else registry
-        self._text = outside.generate_latest
+        self._registry = prometheus.REGISTRY if registry is None else registry
+        self._text = prometheus.generate_latest
         self._counters = {
-            metric: outside.Counter(f"tenure_{metric}", says, self._labels.kept(labels), registry=self._registry)
-            for metric, (labels, says) in COUNTERS.items()
+            metric: prometheus.Counter(
+                f"tenure_{metric}", description, self._labels.kept(labels), registry=self._registry
+            )
+            for metric, (labels, description) in COUNTERS.items()
         }
         self._histograms = {
-            metric: outside.Histogram(
-                f"tenure_{metric}", says, self._labels.kept(labels), registry=self._registry, buckets=BUCKETS
+            metric: prometheus.Histogram(
+                f"tenure_{metric}", description, self._labels.kept(labels), registry=self._registry, buckets=BUCKETS
             )
-            for metric, (labels, says) in HISTOGRAMS.items()
+            for metric, (labels, description) in HISTOGRAMS.items()
         }
-        # The counters that alerts use start at 0. Otherwise Prometheus could not tell the first error after a restart
-        # from the one before it.
+        # Initialize the counters used by alerts to 0, because Prometheus cannot detect an increase in a series that
+        # first appears with the value 1.
         for name in self._labels.known():
             self.count("action_errors", {"name": name}, 0)
             self.count("nearly_over", {"name": name}, 0)
@@ -309,5 +321,5 @@ class PrometheusMetrics(Metrics):
         (self._histograms[metric].labels(**shown) if shown else self._histograms[metric]).observe(seconds)
 
     def text(self) -> bytes:
-        """Return everything in the registry, in Prometheus's text format."""
+        """Return the contents of the registry in the Prometheus text format."""
         return self._text(self._registry)

@@ -1,6 +1,7 @@
-"""One record for each run, delivered to sinks that cannot hold up a run.
+"""``History``, a listener that sends a record of each elector run to its sinks on background threads.
 
-If a sink raises, its records are lost. If it hangs, its queue fills up. Both are counted and logged.
+Records are lost if a sink raises an exception, or if it hangs until its queue is full. Both cases are counted and
+logged.
 """
 
 from __future__ import annotations
@@ -26,23 +27,25 @@ CLOSE_LIMIT_S: Final = 5.0
 
 @dataclass(frozen=True, slots=True)
 class RunRecord:
-    """One run. A sink gets the record when the name is granted, and again with the same ``run_id`` when the run has ended.
+    """A record of one elector run.
 
-    Times are seconds since 1970, by the wall clock of the process that ran. They are for people: the token says which run came
-    first.
+    A sink receives it when the lease is acquired, and again with the same ``run_id`` when the run ends. Times are Unix
+    timestamps from the clock of the process that executed the run. They are only informational, so use the fencing
+    token to determine the order of runs.
 
     Attributes:
-        run_id: 32 hexadecimal digits, new for every run.
-        name: the stored name.
-        status: ``"acquired"`` while it runs, or if its process died. Then ``"completed"``, ``"failed"``, ``"lost"`` or
-            ``"cancelled"``. ``"skipped"``: not granted, or left out in an outage, with the error in ``error_type``. ``"unled"``:
-            ran without a lease.
-        began_at: when the name was granted, or when it was clear that it is not.
-        ended_at: None while it runs.
-        node_id, slot, token: of the lease; None without one.
-        error_type: the type of the action's exception.
-        message: the text of that exception, at most 500 characters. For a lost lease without one: what was known at the loss.
-        reason: why the lease was lost, a ``LossReason``; None if it was not.
+        run_id: 32 hexadecimal digits, unique for each run.
+        name: the full lease name, as stored in the backend.
+        status: ``"acquired"`` while the run is in progress or if its process died, and then ``"completed"``,
+            ``"failed"``, ``"lost"`` or ``"cancelled"``. ``"skipped"`` means that the lease was not acquired; if that
+            was due to an outage, ``error_type`` is set. ``"unled"`` means that the action ran without a lease.
+        began_at: when the lease was acquired, or when acquiring it failed.
+        ended_at: when the run ended, or None while it is in progress.
+        node_id, slot, token: the lease's holder, slot and fencing token, or None if there was no lease.
+        error_type: the type of the exception raised by the action.
+        message: the exception's message, truncated to 500 characters. If the lease was lost without an exception, this
+            holds diagnostics about the loss.
+        reason: the ``LossReason`` if the lease was lost, and None otherwise.
     """
 
     run_id: str
@@ -60,30 +63,30 @@ class RunRecord:
 
 @runtime_checkable
 class HistorySink(Protocol):
-    """Where records go. Each sink is called on a thread of its own. If it raises, that is logged and counted."""
+    """A destination for run records. Each sink is called on its own thread, and its errors are logged and counted."""
 
     def write(self, records: Sequence[RunRecord]) -> None:
-        """Store some records, oldest first. A known ``run_id`` replaces the older record."""
+        """Store a batch of records, given oldest first. A record replaces any earlier one with the same ``run_id``."""
 
     def close(self) -> None:
-        """Close the sink. No records follow."""
+        """Close the sink. ``write`` is not called after this."""
 
 
 class History(ElectionListener):
-    """A listener that keeps a record of every run. Close it, or use it in a ``with``.
+    """A listener that records every run of an elector. Close it when you are done, or use it as a context manager.
 
-    In each process, each sink has a daemon thread and a queue of 10,000 records.
+    In each process, every sink gets a daemon thread and a queue of up to 10,000 records.
 
     Args:
-        sinks: where the records go: one or several.
-        skipped: also record runs that were not granted their name.
+        sinks: one or more sinks that receive the records.
+        skipped: also record runs that were skipped because the lease was not acquired.
 
     Attributes:
-        dropped: how many records were lost, because a queue was full or the history was closed.
-        failed: how many records were lost because a sink raised.
+        dropped: the number of records lost because a queue was full or the history was closed.
+        failed: the number of records lost because a sink raised an exception.
 
     Raises:
-        UsageError: no sinks, or something that is no sink.
+        UsageError: no sink was passed, or an argument is not a ``HistorySink``.
 
     >>> import tenure
     >>> from tenure.observe.history import History, MemorySink
@@ -98,7 +101,8 @@ class History(ElectionListener):
     def __init__(self, *sinks: HistorySink, skipped: bool = False) -> None:
         if not sinks or not all(isinstance(sink, HistorySink) and not isinstance(sink, type) for sink in sinks):
             raise UsageError(
-                "a history needs sinks, which have write and close", "give MemorySink(), SQLiteSink(path), …"
+                "History needs one or more sinks, which are objects with write() and close() methods",
+                "pass an instance such as MemorySink() or SQLiteSink(path)",
             )
         arguments.flag(skipped, "skipped")
         self._records_skipped = skipped
@@ -126,7 +130,7 @@ class History(ElectionListener):
             self._put(replace(_record(event, "skipped"), ended_at=event.at))
 
     def on_ended(self, event: ElectionEvent) -> None:
-        # A run that never began was lost before, or cancelled.
+        # If the action never started, the lease was either lost first or the run was cancelled.
         status = (
             "lost" if event.reason else "cancelled" if event.outcome == "not_started" else cast(Status, event.outcome)
         )
@@ -140,26 +144,26 @@ class History(ElectionListener):
             feed.put(record)
 
     def flush(self, *, limit: arguments.Seconds = CLOSE_LIMIT_S) -> bool:
-        """Wait until the sinks have all records so far.
+        """Wait until all records so far have been written to the sinks.
 
         Args:
-            limit: seconds for each sink, 0 to 1 day.
+            limit: the maximum time to wait for each sink in seconds, from 0 to 1 day.
 
         Returns:
-            Whether they have, in time.
+            True if all sinks finished in time.
         """
         limit_s = arguments.limit_s(limit, "limit")
         flushed = [mark.wait(limit_s) for mark in [feed.mark() for feed in self._queues]]
         return all(flushed)
 
     def close(self, *, limit: arguments.Seconds = CLOSE_LIMIT_S) -> bool:
-        """Write what is queued and close the sinks. Idempotent.
+        """Write the queued records and close the sinks. Calling this more than once is safe.
 
         Args:
-            limit: seconds for each sink, 0 to 1 day.
+            limit: the maximum time to wait for each sink in seconds, from 0 to 1 day.
 
         Returns:
-            Whether that was done in time.
+            True if all sinks finished in time.
         """
         limit_s = arguments.limit_s(limit, "limit")
         self._closed = True
@@ -174,7 +178,7 @@ class History(ElectionListener):
 
 
 class _Sink:
-    """Calls one sink, on its thread."""
+    """Wraps a sink on its delivery thread, and logs and counts its errors."""
 
     def __init__(self, sink: HistorySink) -> None:
         self.failed = 0
@@ -190,7 +194,7 @@ class _Sink:
         try:
             call(*args)
         except BaseException:
-            # SystemExit, too: it would end this thread, and later records would be lost.
+            # Catch SystemExit too, because it would end the delivery thread and all later records would be lost.
             self.failed += count
             log.exception("history.failed sink=%s records=%d", type(self._sink).__name__, count)
 
@@ -199,11 +203,11 @@ def _record(event: ElectionEvent, status: Status) -> RunRecord:
     record = RunRecord(event.run_id, event.name, status, event.began_at, None, event.node_id, event.slot, event.token)
     if event.error is None:
         return replace(record, message=event.detail or None)
-    return replace(record, error_type=type(event.error).__qualname__, message=_said(event.error))
+    return replace(record, error_type=type(event.error).__qualname__, message=_message_of(event.error))
 
 
-def _said(error: BaseException) -> str:
+def _message_of(error: BaseException) -> str:
     try:
         return str(error)[:MESSAGE_MAX]
     except Exception as wrong:
-        return f"its text could not be made: {type(wrong).__qualname__}"
+        return f"str() of the exception raised {type(wrong).__qualname__}"

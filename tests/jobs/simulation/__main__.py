@@ -1,4 +1,4 @@
-"""Runs many seeds, or shows the trace of one.
+"""Runs the job simulation for a range of seeds, optionally printing each trace.
 
 python -m tests.jobs.simulation --seeds 0 500
 python -m tests.jobs.simulation --backend store --fault "lost writes" --seeds 17 18 --trace
@@ -18,7 +18,7 @@ def main() -> int:
     parser.add_argument("--backend", choices=("store", "local"))
     parser.add_argument("--fault", choices=FAULTS)
     parser.add_argument("--seeds", nargs=2, type=int, default=(0, 10), metavar=("FIRST", "END"))
-    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=(), help="each seed takes the next of these")
+    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=(), help="simulate one of these jobs per seed")
     parser.add_argument("--trace", action="store_true")
     given = parser.parse_args()
     chosen = [each for each in WORLDS if given.backend in (None, each[0]) and given.fault in (None, each[1])]

@@ -1,4 +1,4 @@
-"""The two backends behind an unreliable network: the store rules over a table of documents, and the Raft client with ``LocalNode``."""
+"""Two simulated backends behind an unreliable network: an in-memory store, and a ``LocalNode`` for the Raft client."""
 
 from __future__ import annotations
 
@@ -27,9 +27,11 @@ LATE_MAX_S = 7.0
 
 
 class Network:
-    """Attributes:
-    loss: the share of messages that are lost, and also the share of those that are late.
-    on_write: called with a process whose write is about to leave it, so that a fault can strike at that moment.
+    """A network that drops and delays messages at random.
+
+    Attributes:
+        loss: the probability that a message is dropped, and also the probability that it is delayed.
+        on_write: called whenever a process sends a write, so that a fault can be injected at that moment.
     """
 
     def __init__(self, timeline: Timeline) -> None:
@@ -80,10 +82,10 @@ class _Loop(StoreLoop):
 
 
 class SimulatedStore:
-    """A store like PostgreSQL. The seed decides whether it notifies, batches and scans in order.
+    """A simulated store similar to PostgreSQL. The seed decides if it has notifications, batching and ordered scans.
 
     Attributes:
-        machine: its clock is the store's.
+        machine: the simulated process that provides the store's clock.
     """
 
     def __init__(self, network: Network) -> None:
@@ -110,13 +112,13 @@ class SimulatedStore:
     # Faults.
 
     def crash(self, down_s: float) -> None:
-        """Recovery keeps every durable write, and all writes before the last of them."""
+        """Crash and recover, keeping all writes up to and including the last durable one."""
         while self._log and not self._log[-1].durable:
             self._undo()
         self._restart(down_s, self._info.timeline)
 
     def lose_writes(self, last_s: float, down_s: float) -> list[str]:
-        """Recover to an earlier point in time. Returns the keys of the records that have vanished."""
+        """Roll back the last ``last_s`` seconds of writes, and return the keys of the records that no longer exist."""
         before = list(self._rows)
         while self._log and self._log[-1].at > self._timeline.now - last_s:
             before.append(self._log[-1].key)
@@ -147,7 +149,7 @@ class SimulatedStore:
             if timeline.now < self._down_until or epoch != self._info.epoch:
                 process.call_later(0.05, answer, [Indeterminate("the connection was lost")] * len(requests))
                 return
-            # A batch promises no order.
+            # The requests in a batch may be executed in any order.
             order = network.random.sample(range(len(requests)), len(requests))
             results = {place: self._execute(process, requests[place]) for place in order}
             if not network.loses(process):
@@ -201,7 +203,7 @@ class SimulatedStore:
 
 
 class SimulatedNode:
-    """The node of ``tenure.local()``, in a process of its own. Its connections keep their order, as TCP does.
+    """Runs the node behind ``tenure.local()`` in its own simulated process. Like TCP, its connections preserve order.
 
     Attributes:
         machine: the node's process.
@@ -220,7 +222,7 @@ class SimulatedNode:
         return RaftBackend(_Connector(self), node_id=process.name, env=env)
 
     def crash(self, down_s: float) -> None:
-        """All connections break, and the node does not answer for a while. It loses nothing."""
+        """Reset all connections and make the node unresponsive for ``down_s`` seconds, without losing any data."""
         for link in self.links:
             link.reset()
         self.machine.freeze(down_s)
@@ -243,7 +245,7 @@ class _Connector(LocalConnector):
 
 
 class _Link:
-    """Carries data between a client's connection and the node's. A lost message breaks the link."""
+    """Forwards data between a client's connection and the node's. A dropped message resets the connection."""
 
     def __init__(self, network: Network, client: Process, near: Connection, far: Connection) -> None:
         self._network, self._client, self._ends = network, client, (near, far)
@@ -252,7 +254,7 @@ class _Link:
         near.on_data, far.on_data = self._from_client, lambda data: self._dispatch(near, data)
         near.on_closed = far.on_closed = lambda reason: self.reset()
         if network.random.random() < 0.7:
-            # Otherwise the whole machine dies, and the node is not told.
+            # In the remaining cases, the whole machine dies and the node never sees the connection close.
             client.on_death.append(self.reset)
 
     def _from_client(self, data: bytes) -> None:

@@ -1,4 +1,4 @@
-"""Checks the limits that a job's options promise, at the moments at which its function and its calls begin."""
+"""Checks that a job's delay, concurrency, rate and timeout limits hold whenever its function or a step starts."""
 
 from __future__ import annotations
 
@@ -11,17 +11,19 @@ from typing import Any
 from tenure.jobs.attempt.handles import AsyncRun
 from tests.jobs.simulation.processes import Timeline
 
-# It covers the drift of the clocks, and what a loop may make up for.
+# Tolerance for clock drift, and for the small amount by which a loop may catch up with its rate.
 MARGIN_S = 0.1
-# Items that were handed out before the loop heard of a refusal begin within this time.
-HANDED_OUT_S = 0.5
+# Items that were already dispatched when the loop saw a rate limit response may still start within this time.
+DISPATCHED_S = 0.5
 
 
 class Limits:
-    """Attributes:
-    violations: what has begun too early, too late or too often.
-    due: before when each delayed run must not begin, by job and id.
-    undisturbed: only the service fails, so nothing can make a loop forget that it was asked to wait.
+    """Collects violations of the limits set by a job's options.
+
+    Attributes:
+        violations: descriptions of calls that started too early, too late or too often.
+        due: the earliest allowed start time of each delayed run, by job and run id.
+        undisturbed: the only faults are service errors and deployments, so a loop must always honor ``retry_after``.
     """
 
     def __init__(self, timeline: Timeline) -> None:
@@ -35,20 +37,20 @@ class Limits:
 
     @contextlib.contextmanager
     def function(self, job: str, options: Mapping[str, Any], run: AsyncRun) -> Iterator[None]:
-        """Surrounds a call of the job's function. The name of the lease tells a loop from the items that it has split off."""
+        """Wrap a call of the job's function. The lease name distinguishes a loop from its split-off items."""
         now, name, width = self._timeline.now, run.lease.name, options.get("item_concurrency", 1)
         starts, running = self._starts[name, run.token], self._running[name, run.token]
         if now < self.due.get((job, run.id), 0.0) - MARGIN_S:
             self.violations.append(f"{name} has begun at {now:.1f}, before it was due at {self.due[job, run.id]:.1f}")
         if sum(each.lease.confidence != "lost" for each in running) >= width:
             self.violations.append(f"{name} has more than {width} items in progress")
-        # Items that were handed out at the rate begin together if they have waited for the same write.
+        # Items dispatched at the correct rate can still start together if they waited for the same write.
         for count, at in enumerate(reversed(starts), 2):
             if now - at < (count - width - 1) / options.get("item_rate", math.inf) - MARGIN_S:
                 self.violations.append(f"{name} exceeds its rate with {count} items in {now - at:.1f} s")
         if self.undisturbed and "timeout" not in options:
             for since, until in self._waits[name]:
-                if since + HANDED_OUT_S < now < until - MARGIN_S:
+                if since + DISPATCHED_S < now < until - MARGIN_S:
                     self.violations.append(f"{name} continues at {now:.1f}, but was asked to wait until {until:.1f}")
         starts.append(now)
         running[run] = now

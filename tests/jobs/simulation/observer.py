@@ -1,7 +1,8 @@
-"""The checks. The observer is a process that no fault touches, and it reads the engine through ``coordinator.jobs``.
+"""The simulation's safety and liveness checks, made by a fault-free process that reads ``coordinator.jobs``.
 
-After the last fault it also is the only operator. It ends the pauses, and otherwise acts only on what ``problems()`` reports. The one
-exception is a call that hangs in a job without a timeout: it cancels that run right away, because the health check would wait for minutes.
+After the last fault, the observer also acts as the only operator. It resumes paused jobs, and otherwise only reacts to
+what ``problems()`` reports. The exception is a hanging call in a job without a timeout: that run is cancelled
+immediately, because the health check would take minutes to report it.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from tenure.jobs.health import LATE_S, Problem
 from tenure.jobs.status import RunState
 from tenure.jobs.storage import JobStorage, is_queued
 from tenure.jobs.times import ms_of, run_id
-from tests.jobs.simulation.people import resolve_truthfully
+from tests.jobs.simulation.clients import resolve_truthfully
 from tests.jobs.simulation.processes import START
 from tests.jobs.simulation.service import Effect
 from tests.jobs.simulation.workload import DAY_S, LEASE_S, MAY_NEED_OPERATOR
@@ -28,20 +29,22 @@ if TYPE_CHECKING:
 
 # All work must be finished this long after the last fault.
 FINISH_S = 90.0
-# Runs that share a resource take turns, so each of them adds the longest time that its calls can take.
+# Runs that share a resource execute sequentially, so each one extends the deadline by its maximum duration.
 TURN_S = 3.0
-# A job that has work to do, but has done nothing for this long, must have a problem.
+# A job with pending work that has been inactive for this long must be reported by ``problems()``.
 STUCK_S = LATE_S + 2 * LEASE_S + 8.0
-LOOK_S = 4.7
+POLL_S = 4.7
 NOT_STORED = "its result could not be stored"
 
 Run = tuple[str, str]
 
 
 class Observer:
-    """Attributes:
-    unsafe, stuck: the violations of safety and of liveness.
-    hidden: the times at which work was stuck although the health check was green.
+    """Watches a simulation and collects violations.
+
+    Attributes:
+        unsafe, stuck: the safety violations and the liveness violations.
+        hidden: the cases in which work was stuck but the health check reported no problem.
     """
 
     def __init__(self, world: World, coordinator: tenure.aio.Coordinator) -> None:
@@ -55,12 +58,12 @@ class Observer:
         self._paused_at = dict.fromkeys(self._application.specs, 0.0)
 
     async def watch(self) -> None:
-        """Return when all work is finished, or the time for that is up."""
+        """Poll until all work has finished or the deadline has passed."""
         world, left = self._world, ["the observer has never reached the store"]
         while self._timeline.now < world.calm_at + self._allowed_s() and left:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
             with contextlib.suppress(CoordinationError):
-                left = await self._look()
+                left = await self._poll()
         self.stuck += left
         self.unsafe += [*self._repeated(), *([] if left else self._missing())]
 
@@ -69,8 +72,8 @@ class Observer:
         turns = sum("resources" in specs[name].options or name == "endless" for name, _ in self._world.submitted)
         return FINISH_S + TURN_S * turns + max([0.0, *(due - self._world.calm_at for due in self._world.due.values())])
 
-    async def _look(self) -> list[str]:
-        """Returns what is not finished yet."""
+    async def _poll(self) -> list[str]:
+        """Poll the jobs once, and return a description of each piece of unfinished work."""
         world = self._world
         self.listed |= {each.key for each in await self._jobs.duplicates()}
         await self._cancel_hanging()
@@ -82,7 +85,7 @@ class Observer:
         problems = await self._jobs.problems()
         self._check_health(left, problems)
         for problem in problems:
-            await self._attend(problem)
+            await self._handle_problem(problem)
         found = [f"{name} {id} is not finished" for name, id in left] + [each.message for each in problems]
         for name, spec in self._application.specs.items():
             if spec.every and self._application.active_at[name] < world.calm_at:
@@ -104,7 +107,7 @@ class Observer:
                 over.set_result(None)
 
     def _expected(self) -> Iterator[tuple[Run, float]]:
-        """Every run that must finish, with the time since when it has been due."""
+        """Yield every run that must finish, along with the time at which it became due."""
         world = self._world
         yield from (
             (run, max(at, world.due.get(run, 0.0))) for run, at in world.submitted.items() if run not in world.forgotten
@@ -129,7 +132,7 @@ class Observer:
     async def _read_job(self, name: str, ids: list[str]) -> None:
         job = await self._jobs.state(name)
         if job.paused:
-            self._paused_at[name] = self._timeline.now + LOOK_S
+            self._paused_at[name] = self._timeline.now + POLL_S
             if self._world.calm:
                 await self._jobs.resume(name)
         for run in job.runs:
@@ -153,8 +156,8 @@ class Observer:
             if self._is_stuck(name, since) and not any(each.job == name for each in problems):
                 self.hidden.append(f"at {self._timeline.now:.0f} {name} {id} is stuck, but its job has no problem")
 
-    async def _attend(self, problem: Problem) -> None:
-        """Do what the design expects of an operator, and nothing else."""
+    async def _handle_problem(self, problem: Problem) -> None:
+        """Handle a problem with only the actions that an operator is expected to take."""
         name, jobs = problem.job, self._jobs
         if problem.kind == "duplicate":
             self.listed |= {each.key for each in await jobs.duplicates(name)}
@@ -185,7 +188,7 @@ class Observer:
             if (await self._jobs.state(name)).paused:
                 await self._jobs.resume(name)
                 return [f"{name} is paused"]
-        # Only a sweep removes a stale entry outside the queue, and sweeps are hours apart if the retention is long.
+        # Stale entries outside the queue are only removed by sweeps, which are hours apart with a long retention.
         sweeps = self._application.retention_s < DAY_S
         left = [
             f"the entry {each.key} is left" for each in await storage.open_entries() if sweeps or is_queued(each.key)
@@ -206,7 +209,7 @@ class Observer:
         for effect, calls in world.service.calls.items():
             if (count := world.service.count(effect)) < 2 or (effect.job, effect.id) in world.forgotten:
                 continue
-            # Only the worker that was overtaken knows that it has made its call.
+            # A late call can only be reported by the worker that made it, so it is exempt if that worker died.
             unreported = any(call.overtaken and call.took_effect and not call.reported for call in calls)
             if not unreported and not any(call.key in self.listed | world.erased for call in calls):
                 yield f"{effect} has happened {count} times, and is not listed as a duplicate"

@@ -1,4 +1,4 @@
-"""Virtual time, and simulated processes. Each is an asyncio event loop that can be frozen or killed between any two callbacks."""
+"""Virtual time, and simulated processes whose event loops can be frozen or killed between any two callbacks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 START = 1_800_000_000.0
-# A process that runs so many callbacks while no time passes is in an endless loop.
+# A process that runs this many callbacks without time advancing is considered to be in an infinite loop.
 CALLBACKS_MAX = 200_000
 
 
@@ -28,11 +28,11 @@ class Handle:
 
 
 class Timeline:
-    """The true time, in seconds since the simulation began.
+    """The simulation's event queue and true time, in seconds since it started.
 
     Attributes:
-        crashes: the exceptions that no code has handled.
-        trace: what has happened. One seed always gives the same trace.
+        crashes: the unhandled exceptions.
+        trace: a log of all events. The same seed always produces the same trace.
     """
 
     def __init__(self, seed: str) -> None:
@@ -55,11 +55,11 @@ class Timeline:
 
 
 class Process:
-    """The event loop of one process, and the ``Env`` of its backend. It has only the methods that these need.
+    """A simulated process, which implements the required parts of an asyncio event loop and of a backend's ``Env``.
 
     Attributes:
-        wall_ahead: by how many seconds its wall clock is wrong.
-        cut_off_until: it cannot reach the store before then.
+        wall_ahead: the error of its wall clock, in seconds.
+        cut_off_until: the process cannot reach the backend until this time.
     """
 
     def __init__(self, timeline: Timeline, name: str) -> None:
@@ -87,17 +87,17 @@ class Process:
                 callback()
 
     def dispose(self) -> None:
-        """After the simulation, unwind the coroutines that are left, because the garbage collector would complain about them."""
+        """Cancel the remaining tasks after the simulation, to avoid warnings when they are garbage collected."""
         self.frozen_until, self.on_death = 0.0, []
         while self._ready or self._tasks:
-            # A worker that completes its shutdown here dies again.
+            # A worker kills its process when it completes its shutdown, so revive the process on every pass.
             self.dead = False
             self._run()
             for task in list(self._tasks):
                 task.cancel()
         self.dead = True
 
-    # As an event loop.
+    # The event loop interface.
 
     def time(self) -> float:
         return self._booted + self.timeline.now * self._rate
@@ -167,7 +167,7 @@ class Process:
         if ready and not self.dead:
             timeline.at(self.frozen_until - timeline.now + 1e-6, self._run)
 
-    # As an ``Env``.
+    # The ``Env`` interface.
 
     clock = time
 

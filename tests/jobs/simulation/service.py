@@ -1,4 +1,4 @@
-"""The external service that the steps call. It counts every effect, so it is the truth against which the engine is checked."""
+"""The simulated external service that steps call. Its record of effects is the ground truth for all checks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import tenure
 from tests.jobs.simulation.processes import Process, Timeline
 
-# A call that takes effect later than this after it began was held up by a freeze.
+# A call that arrives later than this after it started must have been delayed by a freeze.
 PROMPT_S = 1.0
 BLOCKS_MAX_S = 20.0
 
@@ -21,13 +21,13 @@ class TooManyRequests(Exception):
     """HTTP 429 without a ``Retry-After`` header."""
 
 
-class Habits(NamedTuple):
-    """How the calls of one job go wrong, besides being refused or getting no answer.
+class CallFaults(NamedTuple):
+    """The additional ways in which a job's calls can fail, besides being rejected or timing out.
 
     Attributes:
-        hangs: a call never returns, unless its task is cancelled.
-        blocks: a call ignores cancellation, as a thread does. It is held up for a long time before or after it arrives.
-        throttles: a refusal is an HTTP 429, with or without a time to wait.
+        hangs: a call may never return unless its task is cancelled.
+        blocks: a call may ignore cancellation, like a thread, and stall before or after reaching the service.
+        throttles: rejections are HTTP 429 responses, with or without a retry delay.
     """
 
     hangs: bool = False
@@ -36,7 +36,10 @@ class Habits(NamedTuple):
 
 
 class Effect(NamedTuple):
-    """What must happen once. It does not depend on the idempotency key, so a key that changes shows up as a repetition."""
+    """Identifies a side effect that must happen exactly once.
+
+    It does not include the idempotency key, so a key that changes by mistake is detected as a duplicate.
+    """
 
     job: str
     id: str
@@ -46,9 +49,11 @@ class Effect(NamedTuple):
 
 @dataclass
 class Call:
-    """Attributes:
-    overtaken: somebody asked about its key before it arrived, or it arrived late.
-    reported: its worker lived until the step had ended.
+    """One call to the service.
+
+    Attributes:
+        overtaken: the call arrived late, or its key was looked up before it arrived.
+        reported: the worker that made the call stayed alive until the step ended.
     """
 
     key: str
@@ -60,16 +65,18 @@ class Call:
 
 
 class Service:
-    """Attributes:
-    trouble: the share of calls that are refused, and also the share of those that time out, hang or block.
-    hanging: the calls that hang, by the futures that end them.
-    extra_key_s: how much longer than promised it remembers a key.
-    on_call: called with a process right before its call leaves, and again when the call has arrived.
+    """An unreliable service that supports idempotency keys.
+
+    Attributes:
+        trouble: the probability of each kind of failure: a rejection, a timeout, a hang or a stall.
+        hanging: the calls that are hanging, keyed by the future that releases them.
+        extra_key_s: how much longer than ``key_ttl`` the service remembers a key.
+        on_call: called with the calling process just before a call is sent, and again when it arrives.
     """
 
     def __init__(self, timeline: Timeline) -> None:
         self._timeline, self._random = timeline, timeline.random
-        self.trouble = self.extra_key_s = 0.0
+        self.failure_rate = self.extra_key_s = 0.0
         self.on_call: Callable[[Process], object] = lambda process: None
         self.calls: defaultdict[Effect, list[Call]] = defaultdict(list)
         self.hanging: dict[asyncio.Future[None], Effect] = {}
@@ -82,16 +89,16 @@ class Service:
         self._by_key[key].append(call)
         return call
 
-    async def send(self, effect: Effect, call: Call, key_ttl: float, habits: Habits) -> None:
-        """The service ignores a key that it has acted on within ``key_ttl``."""
+    async def send(self, effect: Effect, call: Call, key_ttl: float, call_faults: CallFaults) -> None:
+        """Make a call. It has no effect if the service has already processed its key within ``key_ttl``."""
         process: Any = asyncio.get_running_loop()
         key_ttl += self.extra_key_s if key_ttl else 0.0
-        blocks = habits.blocks and self._random.random() < self.trouble
+        blocks = call_faults.blocks and self._random.random() < self.failure_rate
         self.on_call(process)
         await (_block(self._held_up_s()) if blocks else asyncio.sleep(0))
         timeline, draw, answer = self._timeline, self._random, process.create_future()
-        refused, times_out = draw.random() < self.trouble, draw.random() < self.trouble
-        hangs = habits.hangs and not blocks and draw.random() < self.trouble
+        refused, times_out = draw.random() < self.failure_rate, draw.random() < self.failure_rate
+        hangs = call_faults.hangs and not blocks and draw.random() < self.failure_rate
 
         def arrive() -> None:
             call.arrived = True
@@ -108,8 +115,8 @@ class Service:
         if hangs:
             await self._hang(effect)
         if refused:
-            retry_after = draw.choice((None, 1.0, 5.0)) if habits.throttles else None
-            if habits.throttles and retry_after is None:
+            retry_after = draw.choice((None, 1.0, 5.0)) if call_faults.throttles else None
+            if call_faults.throttles and retry_after is None:
                 raise TooManyRequests
             raise tenure.NotDone("refused", retry_after=retry_after)
         if times_out:
@@ -126,7 +133,7 @@ class Service:
             del self.hanging[over]
 
     def has_seen(self, key: str) -> bool:
-        """What a lookup or an operator finds out."""
+        """Return whether a call with this key has taken effect, as a lookup or an operator would find out."""
         for call in self._by_key[key]:
             call.overtaken |= not call.arrived
         return key in self._first_seen
@@ -136,7 +143,7 @@ class Service:
 
 
 async def _block(seconds: float) -> None:
-    """Sleep, and ignore being cancelled. The end of the simulation cancels the inner task too."""
+    """Sleep while ignoring cancellation. At the end of the simulation, the inner task is cancelled directly."""
     sleeping = asyncio.ensure_future(asyncio.sleep(seconds))
     while not sleeping.done():
         with contextlib.suppress(asyncio.CancelledError):

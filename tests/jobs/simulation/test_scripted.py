@@ -1,4 +1,4 @@
-"""Faults that the simulation has found, each reduced to the few events that cause it."""
+"""Regression tests for bugs found by the simulation, each reduced to the few events that trigger it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    """It has no faults, and no processes yet."""
+    """Provide a simulation without any faults or processes."""
     with contextlib.closing(World("store", "common", 0, ["charges"], [])) as world:
         yield world
 
@@ -62,9 +62,7 @@ def test_new_worker_finds_run_whose_entry_was_lost(world: World, monkeypatch: py
 
 
 @pytest.mark.parametrize("name", ["tick-all", "refresh", "billing"])
-def test_scheduled_run_that_is_lost_just_before_its_cursor_is_written_is_not_forgotten(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_scheduled_run_lost_before_cursor_write_is_recovered(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     world, write = World("store", "lost writes", 0, [name], [], faults_s=30), JobStorage._write
     lost: list[str] = []
     store = world.server
@@ -83,7 +81,7 @@ def test_scheduled_run_that_is_lost_just_before_its_cursor_is_written_is_not_for
 
 
 @pytest.mark.parametrize("backend", ["store", "local"])
-def test_answer_that_arrives_late_does_not_shorten_a_delay(backend: str) -> None:
+def test_late_response_does_not_shorten_delay(backend: str) -> None:
     with contextlib.closing(World(backend, "common", 0, ["reminders"], [])) as world:
         process, coordinator = world.connect("submitter")
         job = world.application.define(coordinator, 1)["reminders"]

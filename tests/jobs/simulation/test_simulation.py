@@ -1,6 +1,6 @@
-"""The job engine in a simulation: no seed shows a violation, and each rule that is broken on purpose is found.
+"""Simulation tests of the job engine: no seed produces a violation, and each deliberately injected bug is detected.
 
-``python -m tests.jobs.simulation --help`` says how to run more seeds, and how to see the trace of one.
+See ``python -m tests.jobs.simulation --help`` for how to run more seeds or print a trace.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ QUICK_WORLDS = [
     ("local", "common"),
     ("local", "no workers"),
 ]
-SEEDS_PER_BREAK = 100
+SEEDS_PER_BUG = 100
 
 _decide, _item_ends, _throttled = ticker.decide, states.item_ends, states.throttled
 
@@ -96,10 +96,10 @@ def _serving(job: str, *common: str) -> tuple[str, str, list[str], list[str]]:
     return "local", "common", [job], list(common)
 
 
-class Break(NamedTuple):
-    """What to replace, the world that shows it, and a part of the violation that the observer must report.
+class InjectedBug(NamedTuple):
+    """An injected bug: the attribute to patch, the scenario that exposes it, and part of the expected violation text.
 
-    The search begins at ``first_seed``, which only saves time: after a change of the engine, a later seed finds the break.
+    ``first_seed`` only speeds up the search. If the engine changes, a later seed will find the bug.
     """
 
     owner: object
@@ -111,37 +111,37 @@ class Break(NamedTuple):
     faults_s: float = 20.0
 
 
-BREAKS_OF_SAFETY = {
-    "a call without a key is repeated": Break(
+SAFETY_BUGS = {
+    "a call without a key is repeated": InjectedBug(
         states, "key_is_valid", lambda *_: True, ("local", "common", ["orders"], ["service errors"]), "not listed", 1
     ),
-    "intents are not saved": Break(
+    "intents are not saved": InjectedBug(
         Claim, "save", _nothing, ("local", "common", ["orders"], ["kills"]), "not listed", 4
     ),
-    "an overruled call is not listed": Break(
+    "an overruled call is not listed": InjectedBug(
         _Call, "_list_duplicate", _nothing, ("local", "common", ["payouts"], ["freezes"]), "not listed", 13, faults_s=40
     ),
-    "a schedule is retried": Break(
+    "a schedule is retried": InjectedBug(
         states,
         "is_exhausted",
         lambda *_: False,
         ("local", "common", ["tick-latest"], ["service errors"]),
         "has started",
     ),
-    "lost writes are ignored": Break(
+    "lost writes are ignored": InjectedBug(
         JobStorage, "losses", _no_losses, ("store", "lost writes", ["tick-all"], []), "has started", 2
     ),
-    "a loop drops an item that fails": Break(
+    "a loop drops an item that fails": InjectedBug(
         Loop,
         "_create_split_run",
         _drop_unfinished_item,
         ("local", "common", ["billing"], ["service errors"]),
         "not happened",
     ),
-    "the cursor passes items in progress": Break(
+    "the cursor passes items in progress": InjectedBug(
         states, "item_ends", _forget_lower_items, _serving("parallel", "kills"), "not happened", 1, faults_s=8
     ),
-    "a loop keeps getting wider": Break(
+    "a loop keeps getting wider": InjectedBug(
         _Pace,
         "succeeded",
         lambda pace: setattr(pace, "width", 8),
@@ -149,8 +149,10 @@ BREAKS_OF_SAFETY = {
         "items in progress",
         faults_s=1,
     ),
-    "the rate is ignored": Break(_Pace, "began", lambda *_: None, _serving("paced"), "exceeds its rate", faults_s=1),
-    "retry_after is ignored": Break(
+    "the rate is ignored": InjectedBug(
+        _Pace, "began", lambda *_: None, _serving("paced"), "exceeds its rate", faults_s=1
+    ),
+    "retry_after is ignored": InjectedBug(
         states,
         "throttled",
         lambda failed, until: _throttled(failed, 0.0),
@@ -158,7 +160,7 @@ BREAKS_OF_SAFETY = {
         "asked to wait",
         faults_s=8,
     ),
-    "a call that has timed out continues": Break(
+    "a call that has timed out continues": InjectedBug(
         Invocation,
         "expire_if_overdue",
         lambda *_: None,
@@ -167,15 +169,15 @@ BREAKS_OF_SAFETY = {
         2,
         faults_s=8,
     ),
-    "a delay is ignored": Break(
+    "a delay is ignored": InjectedBug(
         states, "delay", lambda *_: None, _serving("reminders"), "before it was due", faults_s=1
     ),
-    "a call is repeated to get its result": Break(
+    "a call is repeated to get its result": InjectedBug(
         Steps, "_fetch_again", _call_again, _serving("receipts", "service errors"), "not listed", 1, faults_s=8
     ),
-    "a missing result becomes None": Break(
+    "a missing result becomes None": InjectedBug(
         MissingResult,
-        "for_good",
+        "permanent",
         lambda step: None,
         _serving("receipts", "service errors"),
         "not the result",
@@ -183,14 +185,14 @@ BREAKS_OF_SAFETY = {
         faults_s=8,
     ),
 }
-BREAKS_OF_LIVENESS = {
-    "a dead worker keeps its claims": Break(
+LIVENESS_BUGS = {
+    "a dead worker keeps its claims": InjectedBug(
         Roster, "is_alive", lambda *_: True, ("local", "common", ["charges"], ["kills"]), "is not finished", 0
     ),
-    "the queue is never polled": Break(
+    "the queue is never polled": InjectedBug(
         JobDispatcher, "_poll", _nothing, ("local", "common", ["charges"], ["kills"]), "is not finished", 0
     ),
-    "a resolution wakes no run": Break(
+    "a resolution wakes no run": InjectedBug(
         JobStorage,
         "wake_if_resolved",
         _nothing,
@@ -198,13 +200,13 @@ BREAKS_OF_LIVENESS = {
         "is not finished",
         1,
     ),
-    "skipped times are not recorded": Break(
+    "skipped times are not recorded": InjectedBug(
         ticker, "decide", _skip_silently, ("local", "no workers", ["digest"], []), "is not finished"
     ),
-    "the health check is always green": Break(
+    "the health check is always green": InjectedBug(
         health, "findings", lambda *_: [], ("local", "no workers", ["tick-none"], []), "has no problem"
     ),
-    "a call never times out": Break(
+    "a call never times out": InjectedBug(
         Invocation,
         "time_left",
         lambda _: math.inf,
@@ -213,30 +215,30 @@ BREAKS_OF_LIVENESS = {
         1,
         faults_s=8,
     ),
-    "cancel waits for a call that hangs": Break(
+    "cancel waits for a call that hangs": InjectedBug(
         supervisor, "CANCEL_GRACE_S", math.inf, _serving("endless", "service errors"), "is not finished", 16, faults_s=8
     ),
-    "a delayed run never enters the queue": Break(
+    "a delayed run never enters the queue": InjectedBug(
         sweep, "promote", _nothing, _serving("reminders"), "is not finished", 2, faults_s=1
     ),
 }
 
 
-def _is_found(broken: Break, monkeypatch: pytest.MonkeyPatch, *, safety: bool) -> bool:
+def _is_found(broken: InjectedBug, monkeypatch: pytest.MonkeyPatch, *, safety: bool) -> bool:
     monkeypatch.setattr(broken.owner, broken.attribute, broken.broken)
     backend, fault, jobs, common = broken.world
-    for seed in range(broken.first_seed, broken.first_seed + SEEDS_PER_BREAK):
+    for seed in range(broken.first_seed, broken.first_seed + SEEDS_PER_BUG):
         found = World(backend, fault, seed, jobs, common, broken.faults_s).run()
         if any(broken.violation in each for each in (found.unsafe if safety else found.stuck + found.hidden)):
             return True
     return False
 
 
-@pytest.mark.parametrize("name", BREAKS_OF_SAFETY)
-def test_finds_break_of_safety(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert _is_found(BREAKS_OF_SAFETY[name], monkeypatch, safety=True)
+@pytest.mark.parametrize("name", SAFETY_BUGS)
+def test_detects_injected_safety_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert _is_found(SAFETY_BUGS[name], monkeypatch, safety=True)
 
 
-@pytest.mark.parametrize("name", BREAKS_OF_LIVENESS)
-def test_finds_break_of_liveness(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert _is_found(BREAKS_OF_LIVENESS[name], monkeypatch, safety=False)
+@pytest.mark.parametrize("name", LIVENESS_BUGS)
+def test_detects_injected_liveness_bug(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert _is_found(LIVENESS_BUGS[name], monkeypatch, safety=False)

@@ -1,4 +1,4 @@
-"""Steps with ``connection=`` and the outbox in the simulation: no seed shows a violation, and each broken rule is found."""
+"""Simulation tests of steps with ``connection=`` and of the outbox, including detection of injected bugs."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def _ignore_row(transaction: StepTransaction) -> None:
     ],
     ids=["the row is ignored", "a lost run's row is ignored", "the outbox is not read"],
 )
-def test_finds_break(
+def test_detects_injected_bug(
     monkeypatch: pytest.MonkeyPatch, owner: object, attribute: str, broken: Any, world: Any, violation: str
 ) -> None:
     monkeypatch.setattr(owner, attribute, broken)

@@ -1,6 +1,7 @@
-"""A world whose jobs write to the application's database in their steps, and whose runs arrive through the outbox.
+"""A simulation in which steps write to the application's database and runs are submitted through the outbox.
 
-The application's database is SQLite in memory, and loses nothing. The outbox is part of the store, and loses writes together with it.
+The application's database is in-memory SQLite and never loses data. The outbox is part of the store, so it loses writes
+whenever the store does.
 """
 
 from __future__ import annotations
@@ -27,14 +28,15 @@ from tests.jobs.simulation.service import Effect, Service
 from tests.jobs.simulation.workload import Application, Spec
 from tests.jobs.simulation.world import World
 
-# The step "credit" has ``connection=``. No operator attends to it, so a doubt about it leaves its run unfinished.
+# The step "credit" uses ``connection=``. The operator never resolves it, so the run would be reported as stuck if it
+# were ever in doubt.
 JOBS = {
     "credits": Spec(("credit", "plain")),
     "interest": Spec(("credit", "keyed"), 5, {"item_concurrency": 3, "timeout": 4}),
     "fees": Spec(("credit",), options={"every": 10, "catch_up": "all"}),
     "renewals": Spec(("plain", "credit"), delays=True),
 }
-# The database ends a transaction that has lasted this long when another one wants to begin.
+# A transaction that has been open for this long is aborted when another one is waiting to begin.
 TRANSACTION_MAX_S = 2.0
 OUTBOX = "outbox/"
 
@@ -50,8 +52,10 @@ class Ledger:
 
 
 class LedgerConnection(Database):
-    """Attributes:
-    writes: what takes effect at the commit, with the step's key.
+    """A connection to the application's database.
+
+    Attributes:
+        writes: the effects to apply on commit, each with its step's idempotency key.
     """
 
     dialect = "sqlite"
@@ -95,12 +99,12 @@ class LedgerConnection(Database):
             ledger.timeline.note(f"{process.name} commits {effect}")
         ledger.service.on_call(process)
         await asyncio.sleep(0.002)
-        if self.writes and process.random.random() < ledger.service.trouble:
+        if self.writes and process.random.random() < ledger.service.failure_rate:
             raise TimeoutError("the commit got no answer")
 
 
 class OutboxStore(SimulatedStore):
-    """The store, and its ``Outbox``."""
+    """A simulated store that also implements ``Outbox``."""
 
     identity_query = "identity"
 
@@ -118,7 +122,7 @@ class OutboxStore(SimulatedStore):
         return request.call(0.0) if isinstance(request, OutboxCall) else super()._execute(process, request)
 
     def lose_writes(self, last_s: float, down_s: float) -> list[str]:
-        """A run is not forgotten if its row has come back. It is if its row has vanished."""
+        """Also treat a run as lost if its outbox row was lost, and as not lost if its outbox row was restored."""
         vanished = super().lose_writes(last_s, down_s)
         restored = {run for key, run in self._runs.items() if key in self._rows}
         return [self._runs.get(key, key) for key in vanished if key not in restored]
@@ -161,7 +165,7 @@ class OutboxStore(SimulatedStore):
 
 
 class Order:
-    """The connection of a transaction that submits one run, and commits."""
+    """A fake connection whose transaction submits one run and commits."""
 
     dialect = "postgresql"
 
@@ -197,7 +201,7 @@ class TransactionalApplication(Application):
 
         async def do(key: str) -> str:
             db.writes.append((effect, key))
-            await asyncio.sleep(5.0 if process.random.random() < self._service.trouble else 0.01)
+            await asyncio.sleep(5.0 if process.random.random() < self._service.failure_rate else 0.01)
             return key
 
         result = await run.step(effect.step, do, connection=db)

@@ -1,4 +1,4 @@
-"""The application: its jobs and schedules, written against the public API."""
+"""The jobs and schedules of the simulated application, which use only the public API."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ from tenure.jobs.decorators import AsyncJob
 from tenure.jobs.times import ms_of, run_id
 from tests.jobs.simulation.limits import Limits
 from tests.jobs.simulation.processes import Timeline
-from tests.jobs.simulation.service import Call, Effect, Habits, Service, TooManyRequests
+from tests.jobs.simulation.service import Call, CallFaults, Effect, Service, TooManyRequests
 
 LEASE_S = 6.0
 DAY_S = 86_400.0
 PAGE = 3
 LARGE_BYTES = 2000
-# The options of each step. One whose key lasts a day never needs an operator, and "patient" needs none as long as its lookup answers.
+# The options of each step. Steps whose key is valid for a day never need an operator, and neither does "patient" as
+# long as its lookup works.
 STEPS: dict[str, dict[str, float]] = {
     "keyed": {"key_ttl": DAY_S},
     "brief": {"key_ttl": 12.0},
@@ -39,29 +40,29 @@ MAY_NEED_OPERATOR = ("brief", "lookup", "plain", "large", "brief object", "plain
 
 @dataclass
 class Receipt:
-    """The result of the steps whose names end in "object". It cannot be stored."""
+    """A result that cannot be stored, returned by the steps whose names end in "object"."""
 
     key: str
 
 
 @dataclass(frozen=True)
 class Spec:
-    """A job, or a schedule if it has no steps. From version 2 on, a job ends with the step ``"added"``.
+    """Describes a job, or a schedule if it has no steps. Version 2 of each job has an extra final step, ``"added"``.
 
     Attributes:
-        items: how many a loop has. 0 if it is no loop.
-        delays: its runs are submitted for a later time.
+        items: the number of loop items, or 0 if the job is not a loop.
+        delays: whether runs are submitted with a delay.
     """
 
     steps: tuple[str, ...] = ()
     items: int = 0
     options: dict[str, Any] = field(default_factory=dict)
-    habits: Habits = field(default_factory=Habits)
+    call_faults: CallFaults = field(default_factory=CallFaults)
     delays: bool = False
 
     @property
     def every(self) -> int:
-        """0 if it has no schedule."""
+        """The schedule's interval in seconds, or 0 if there is no schedule."""
         return int(self.options.get("every", 0))
 
 
@@ -81,23 +82,25 @@ JOBS = {
     "tick-latest": Spec(options={"every": 5, "catch_up": "latest", "jitter": 1}),
     "tick-none": Spec(options={"every": 10, "catch_up": "none"}),
     "parallel": Spec(("keyed", "plain"), 8, {"item_concurrency": 4}),
-    "paced": Spec(("keyed",), 8, {"item_concurrency": 2, "item_rate": 1}, Habits(throttles=True)),
-    "throttled": Spec(("brief", "patient"), 6, {"item_concurrency": 3, "max_attempts": 3}, Habits(throttles=True)),
+    "paced": Spec(("keyed",), 8, {"item_concurrency": 2, "item_rate": 1}, CallFaults(throttles=True)),
+    "throttled": Spec(("brief", "patient"), 6, {"item_concurrency": 3, "max_attempts": 3}, CallFaults(throttles=True)),
     "bulky": Spec(("large", "keyed"), 6, {"item_concurrency": 4}),
-    "hung": Spec(("keyed", "plain"), options={"timeout": 4}, habits=Habits(hangs=True)),
-    "blocked": Spec(("patient", "brief"), options={"timeout": 4}, habits=Habits(hangs=True, blocks=True)),
-    "endless": Spec(("plain",), options={"concurrency": 1}, habits=Habits(hangs=True)),
-    "imports": Spec(("keyed object", "plain"), 6, {"item_concurrency": 3, "timeout": 4}, Habits(True, True, True)),
+    "hung": Spec(("keyed", "plain"), options={"timeout": 4}, call_faults=CallFaults(hangs=True)),
+    "blocked": Spec(("patient", "brief"), options={"timeout": 4}, call_faults=CallFaults(hangs=True, blocks=True)),
+    "endless": Spec(("plain",), options={"concurrency": 1}, call_faults=CallFaults(hangs=True)),
+    "imports": Spec(("keyed object", "plain"), 6, {"item_concurrency": 3, "timeout": 4}, CallFaults(True, True, True)),
     "receipts": Spec(("plain object", "brief object", "keyed")),
     "reminders": Spec(("plain",), delays=True),
 }
 
 
 class Application:
-    """Attributes:
-    starts: how often each function was called, by job and run id.
-    active_at: when each job's function was last called or made a call.
-    limits: checks when the functions and their calls begin.
+    """Defines the simulated jobs and records their activity.
+
+    Attributes:
+        starts: the number of calls of each function, by job and run id.
+        active_at: when each job's function was last called.
+        limits: checks the start times of functions and steps.
     """
 
     def __init__(self, timeline: Timeline, service: Service, names: list[str], retention_s: float) -> None:
@@ -115,7 +118,7 @@ class Application:
         }
 
     def effects(self, name: str, id: str) -> list[Effect]:
-        """What a run must have done when it and its items are done."""
+        """Return the effects that must have happened once a run and all its items are done."""
         spec = self.specs[name]
         return [Effect(name, id, item, step) for item in range(spec.items) or [None] for step in spec.steps]
 
@@ -130,9 +133,9 @@ class Application:
             process: Any = asyncio.get_running_loop()
             self._began(name, run_id(ms_of(due.timestamp())))
             self._service.on_call(process)
-            troubled = self._service.trouble
+            troubled = self._service.failure_rate
             await asyncio.sleep(process.random.choice((0.01, 0.5, 12.0 if troubled else 1.0, 0.1)))
-            if process.random.random() < self._service.trouble:
+            if process.random.random() < self._service.failure_rate:
                 raise TimeoutError("no answer")
 
         return tenure.aio.scheduled(coordinator, name, lease_time=LEASE_S, **self.specs[name].options)(function)
@@ -163,7 +166,7 @@ class Application:
             self.limits.call_begins(spec.options, run)
             calls.append(service.begin(effect, key))
             try:
-                await service.send(effect, calls[-1], options.get("key_ttl", 0.0), spec.habits)
+                await service.send(effect, calls[-1], options.get("key_ttl", 0.0), spec.call_faults)
             except tenure.NotDone as refusal:
                 self.limits.asked_to_wait(run, refusal.retry_after or 0.0)
                 raise
@@ -180,7 +183,7 @@ class Application:
             result = await run.step(effect.step, do, lookup=lookup if effect.step in WITH_LOOKUP else None, **options)
         finally:
             for call in calls:
-                # A worker that is shutting down does not wait for the store in order to report.
+                # A worker that is shutting down may give up on reporting a call if the store is unavailable.
                 call.reported = not job.closed
         # This raises if the result is a placeholder.
         key = result.key if isinstance(result, Receipt) else str(result).strip()

@@ -1,12 +1,14 @@
-"""The whole job engine in virtual time: several workers, a submitter, an operator, a service and a backend.
+"""Simulates the whole job engine in virtual time, with workers, a submitter, an operator, a service and a backend.
 
-Faults happen until ``calm_at``. The seed chooses the jobs, and which of the ``COMMON`` faults occur besides the world's own one.
-``observer.py`` has the checks. These documented limits are exempt from them:
+Faults are injected until ``calm_at``. The seed selects the jobs, and which of the ``COMMON`` faults occur in addition
+to the main fault. The checks are in ``observer.py``, and they allow for these documented limitations:
 
-- A store that loses writes can lose a whole submitted run, or the record of a duplicate. An id that is submitted again after that, or
-  after its retention, runs again.
-- A call that was overruled while it was under way is listed by its worker, so it is not listed if that worker dies first.
-- The age of a key is measured by the store's clock, so a key is trusted for too long by as much as that clock is set back.
+- A store that loses writes can lose an entire submitted run, or the record of a duplicate. An id that is submitted
+  again after that, or after its retention, runs again.
+- If a call is resolved as not done while it is in flight, only its own worker can report the duplicate, so it goes
+  unreported if that worker dies first.
+- The age of an idempotency key is measured by the store's clock, so setting that clock back makes the key trusted for
+  too long.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from unittest import mock
 import tenure
 from tenure.core.backend import Backend
 from tenure.jobs.attempt.invocation import SPARE_BYTES
-from tests.jobs.simulation import people
+from tests.jobs.simulation import clients
 from tests.jobs.simulation.backends import GRACE_S, LATE_MAX_S, Network, SimulatedNode, SimulatedStore
 from tests.jobs.simulation.observer import NOT_STORED, Observer, Run
 from tests.jobs.simulation.processes import Process, Timeline
@@ -38,12 +40,12 @@ WORLDS = [
     for fault in FAULTS
     if (backend, fault) != ("local", "lost writes")
 ]
-# The jobs have registered by then.
+# The first fault is delayed until the jobs have registered.
 FIRST_FAULT_S = 2.0
 FREEZE_MAX_S = 25.0
 EVENTS_MAX = 120_000
-# These limits are smaller than in the product, so that a short history reaches them.
-SHRUNK = {
+# These limits are lowered from their production values so that a short simulation reaches them.
+REDUCED_LIMITS = {
     "storage.job_storage.PENDING_S": 20.0,
     "storage.job_storage.SLOW_WRITER_S": 12.0,
     "sweep.PENDING_S": 20.0,
@@ -53,22 +55,22 @@ SHRUNK = {
     "attempt.loops.RECORD_VALUE_MAX_BYTES": SPARE_BYTES + 3 * LARGE_BYTES,
     "attempt.loops.YIELD_AFTER_S": 2.0,
 }
-SHRUNK_FOR_DELAYS = {"storage.job_storage.SOON_S": 4.0, "sweep.SOON_S": 4.0, "worker.dispatcher.PROMOTE_S": 2.5}
+REDUCED_DELAY_LIMITS = {"storage.job_storage.SOON_S": 4.0, "sweep.SOON_S": 4.0, "worker.dispatcher.PROMOTE_S": 2.5}
 
 Program = Callable[["World", tenure.aio.Coordinator], Awaitable[None]]
 
 
 class World:
-    """One seed. ``jobs`` and ``common`` override what the seed would choose.
+    """One simulation run for one seed. ``jobs`` and ``common`` override the random choices.
 
     Attributes:
         submitted: when the submission of each run was first confirmed.
-        due: the time for which each delayed run was submitted.
+        due: the due time of each delayed run.
         cancelled: the runs that an operator has tried to cancel.
-        forgotten: the submitted runs whose ids the store need not remember.
+        forgotten: the submitted runs whose ids the store is allowed to have forgotten.
         erased: the idempotency keys of the duplicates whose records the store has lost.
-        disturbed_at: the health check may be late until then, because the store or its clock was not working.
-        stopping: the workers that have been asked to shut down, and have not done so yet.
+        disturbed_at: the end of the last store outage or clock fault. The health check may be late until then.
+        stopping: the workers that have started shutting down but have not finished.
     """
 
     def __init__(
@@ -113,7 +115,9 @@ class World:
 
     def run(self) -> Observer:
         with contextlib.ExitStack() as stack:
-            for limit, value in (SHRUNK | (SHRUNK_FOR_DELAYS if self.random.random() < 0.25 else {})).items():
+            for limit, value in (
+                REDUCED_LIMITS | (REDUCED_DELAY_LIMITS if self.random.random() < 0.25 else {})
+            ).items():
                 stack.enter_context(mock.patch(f"tenure.jobs.{limit}", value))
             stack.enter_context(_logging_to(self.timeline))
             stack.callback(self.close)
@@ -122,9 +126,9 @@ class World:
             watching = process.spawn(observer.watch())
             for _ in range(self.random.choice((1, 2, 3, 3))):
                 self._start(World._work)
-            self._start(people.submit_runs)
+            self._start(clients.submit_runs)
             if "commands" in self.common:
-                self._start(people.give_commands)
+                self._start(clients.give_commands)
             self.timeline.at(FIRST_FAULT_S, self._begin_faults)
             for self.events in range(EVENTS_MAX):
                 self.timeline.step()
@@ -182,21 +186,21 @@ class World:
         self.server.machine.dispose()
         del self.timeline.trace[length:]
 
-    # Faults. Each of them has ended by ``calm_at``.
+    # Fault injection. All faults end by ``calm_at``.
 
     def _begin_faults(self) -> None:
         draw, at, span_s = self.random, self.timeline.at, self.calm_at - FIRST_FAULT_S
         self.network.loss = draw.choice((0.003, 0.02)) if "lost messages" in self.common else 0.0
-        self.service.trouble = draw.choice((0.1, 0.3)) if "service errors" in self.common else 0.0
-        # Most faults strike where they hurt: around a call of the service, or a write.
-        self.service.on_call = lambda process: self._strike(process) if draw.random() < 0.06 else None
+        self.service.failure_rate = draw.choice((0.1, 0.3)) if "service errors" in self.common else 0.0
+        # Most faults are injected at the riskiest moments, around a service call or a write.
+        self.service.on_call = lambda process: self._inject_fault(process) if draw.random() < 0.06 else None
         self.network.on_write = self._on_write
         at(span_s - LATE_MAX_S, setattr, self.network, "loss", 0.0)
-        at(span_s, setattr, self.service, "trouble", 0.0)
+        at(span_s, setattr, self.service, "failure_rate", 0.0)
         for _ in range(2):
             at(
                 draw.uniform(0, span_s),
-                lambda: self._strike(draw.choice(list(self._victims))) if self._victims else None,
+                lambda: self._inject_fault(draw.choice(list(self._victims))) if self._victims else None,
             )
         if "deployment" in self.common:
             at(draw.uniform(0, span_s - 15), self._deploy)
@@ -214,9 +218,9 @@ class World:
             self._crash_due = False
             self.timeline.at(draw.uniform(0.0, 0.03), self._crash_store)
         elif draw.random() < 0.006:
-            self._strike(process)
+            self._inject_fault(process)
 
-    def _strike(self, process: Process) -> None:
+    def _inject_fault(self, process: Process) -> None:
         draw, now = self.random, self.timeline.now
         kinds = [each for each in self.common if each in ("kills", "freezes", "partitions")]
         if self.calm or not kinds or process not in self._victims:
@@ -243,7 +247,7 @@ class World:
             self._kill(process)
 
     def _deploy(self) -> None:
-        """Replace the workers one after the other. Processes that start from now on have the new version."""
+        """Perform a rolling deployment. All processes started from now on use the new job version."""
         self.timeline.note("FAULT deployment")
         self.version += 1
         for place, process in enumerate(self._workers):
@@ -277,7 +281,7 @@ class World:
                 self._kill(process)
 
     def _set_clock(self) -> None:
-        """The delays of retries count by the store's clock, so its error adds to the time that the work takes."""
+        """Skew a worker's or the store's clock. Backoffs use the store's clock, so its error also delays the work."""
         draw, lasts_s = self.random, self.random.uniform(1, 15)
         machine: Process | None
         if self.fault == "store's clock":
@@ -296,7 +300,7 @@ class World:
 
 
 class _Trace(logging.Handler):
-    """Adds the log to the trace. A traceback that the application has not caused is a crash of the engine."""
+    """Copies log records to the trace, and treats any exception not caused by the application as an engine crash."""
 
     def __init__(self, timeline: Timeline) -> None:
         super().__init__()

@@ -1,5 +1,6 @@
-"""What happens between claiming a run and saving how its attempt ended.
+"""Executes one attempt of a run, from claiming the run to saving the outcome.
 
-A ``Claim`` owns the run's record. An ``AttemptSupervisor`` starts each call of the user's code as an ``Invocation`` on its own thread or
-task, so that it can give up on a call that hangs. ``Loop`` hands it the items of a loop, and ``Steps`` is the protocol inside one call.
+A ``Claim`` owns the run's record. An ``AttemptSupervisor`` starts each call of user code as an ``Invocation`` on a
+separate thread or task, so that it can abandon a call that hangs. ``Loop`` passes the items of a loop to the
+supervisor, and ``Steps`` implements ``run.step`` within one call.
 """

@@ -1,4 +1,4 @@
-"""The bodies of invocations: each calls one of the user's functions, and says how that ends the attempt."""
+"""Wrappers that call user code and translate its return or exception into the outcome of the attempt."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ from tenure.jobs.values import Item
 
 
 def job_function(*, lost: str | None = None, save_first: bool = False) -> Body:
-    """The job's function, for a run or an item.
+    """Return an invocation body that calls the job's function for a run or a loop item.
 
     Args:
-        lost: the error of the previous attempt, if that counts as failed, so that the function is not called for it again now.
-        save_first: record the item before it begins.
+        lost: the error of an interrupted previous attempt that must be recorded as failed. If set, the body reports
+            that failure instead of calling the function, unless a resolution has arrived in the meantime.
+        save_first: save the item in the run's record before calling the function.
     """
 
     async def body(invocation: Invocation) -> EndAttempt | None:
@@ -39,7 +40,7 @@ def job_function(*, lost: str | None = None, save_first: bool = False) -> Body:
 
 
 def next_page(after: Item | None, page: deque[Any]) -> Body:
-    """``each``. Its items are added to ``page`` once it has returned them all."""
+    """Return an invocation body that calls the job's ``each`` function and appends the complete result to ``page``."""
 
     async def body(invocation: Invocation) -> EndAttempt | None:
         job = invocation.job
@@ -58,7 +59,7 @@ def next_page(after: Item | None, page: deque[Any]) -> Body:
 
 
 def error_handler(exception: BaseException) -> Body:
-    """``on_error``."""
+    """Return an invocation body that calls the job's ``on_error`` callback with ``exception``."""
 
     async def body(invocation: Invocation) -> EndAttempt | None:
         job = invocation.job
@@ -79,7 +80,7 @@ def _without_steps(invocation: Invocation, option: str) -> Run | AsyncRun:
 
 
 async def _call_function(invocation: Invocation) -> EndAttempt | None:
-    """Call a job's function for a plain run or for the current item."""
+    """Call the job's function for a run, or for the current item of a loop."""
     steps, item = Steps(invocation), invocation.run.current.item
     handle = handle_of(steps)
     uncommitted.watch()
@@ -87,19 +88,21 @@ async def _call_function(invocation: Invocation) -> EndAttempt | None:
     try:
         value = await invocation.job.call(invocation.job.function, handle, *(handle.args if item is None else [item]))
         if inspect.isgenerator(value) or inspect.isasyncgen(value):
-            raise invocation.rejection("the job's function returned a generator, whose body has not run")
+            raise invocation.rejection(
+                "the job's function returned a generator, so its body never ran: use a regular function without yield"
+            )
         invocation.job.probe("end", "")
     except (EndAttempt, ClaimLost) as early:
         steps.ended = steps.ended or early
     except (Exception, SystemExit) as error:
         steps.ended = steps.ended or invocation.failure(error)
     except BaseException as error:
-        # A task group wraps the end of an attempt.
+        # A task group wraps EndAttempt and ClaimLost in an exception group. Any other BaseException propagates.
         if steps.ended is None or not hasattr(error, "exceptions"):
             raise
     ended, steps.ended = (
         steps.ended,
-        invocation.rejection("this attempt is over: steps run only while the job's function does"),
+        invocation.rejection("this attempt is over: run.step can only be called while the job's function is running"),
     )
     if steps.busy or steps.unawaited:
         ended = ended or invocation.rejection("the job's function returned before a step had ended: await each step")
@@ -112,7 +115,7 @@ async def _call_function(invocation: Invocation) -> EndAttempt | None:
 
 
 async def _call_schedule(invocation: Invocation) -> EndAttempt | None:
-    """Call a schedule's function. A coroutine is cancelled when the claim is lost."""
+    """Call the function of a schedule. An async function is cancelled if the worker loses its claim on the run."""
     job = invocation.job
 
     async def call() -> EndAttempt | None:
@@ -131,7 +134,7 @@ async def _call_schedule(invocation: Invocation) -> EndAttempt | None:
     task, loop = asyncio.current_task(), asyncio.get_running_loop()
 
     def cancel() -> None:
-        # The supervisor cancels a call that it has withdrawn.
+        # If the call was withdrawn, the supervisor cancels the task itself.
         if task is not None and not invocation.withdrawn:
             with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(task.cancel)
@@ -142,7 +145,7 @@ async def _call_schedule(invocation: Invocation) -> EndAttempt | None:
     except asyncio.CancelledError:
         reason = invocation.lease.lost.reason
         return invocation.rejection(
-            f"it was cancelled, because its lease was lost: {reason}" if reason else "its task was cancelled"
+            f"the function was cancelled because its lease was lost: {reason}" if reason else "its task was cancelled"
         )
     finally:
         unsubscribe()

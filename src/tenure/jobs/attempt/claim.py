@@ -1,4 +1,4 @@
-"""A run in the hands of one worker."""
+"""A worker's exclusive claim on a run, through which the attempt saves its progress."""
 
 from __future__ import annotations
 
@@ -24,15 +24,17 @@ from tenure.observe.jobs import JobCall
 
 
 class EndAttempt(BaseException):
-    """Ends the attempt of a run or an item. It is no ``Exception``, so the function's ``except Exception`` does not catch it.
+    """Raised to end the current attempt of a run or loop item.
+
+    It derives from ``BaseException`` so that ``except Exception`` in the job's function does not catch it.
 
     Attributes:
-        cause: what the user's code has raised.
-        refused: the service has refused a call, which certainly had no effect.
-        retry_after: how many seconds the service has asked to wait.
-        reported: the observers and ``on_error`` have already been told about it.
-        timed_out: the call took longer than the job's timeout.
-        call, step: where it has happened, if that was in the user's code.
+        cause: the exception raised by user code, if any.
+        refused: the external service rejected the call, so the call is known to have had no effect.
+        retry_after: the delay in seconds that the external service requested.
+        reported: observers and ``on_error`` have already been notified.
+        timed_out: the call exceeded the job's timeout.
+        call, step: the call and step in which the attempt ended, if it ended in user code.
     """
 
     def __init__(self, transition: Transition, cause: BaseException | None = None) -> None:
@@ -45,28 +47,30 @@ class EndAttempt(BaseException):
 
     @property
     def logged_cause(self) -> BaseException | None:
-        """The exception whose traceback is logged. A refusal that will be retried is expected, so it gets none."""
+        """The exception to log with a traceback. None for a rejected call that will be retried, which is routine."""
         return None if self.refused and self.transition.state == "waiting" else self.cause
 
     @property
     def exception(self) -> BaseException | None:
-        """Why the attempt has failed, also if nothing has raised. None if it has not failed."""
+        """The exception that failed the attempt, synthesized if none was raised. None if the attempt did not fail."""
         if self.cause is not None or self.transition.event not in states.FAILURES:
             return self.cause
         return (NonRetryableError if self.transition.event == "rejected" else RuntimeError)(self.transition.error)
 
 
 class ClaimLost(BaseException):
-    """This call cannot write the run any more. Whoever claims it next continues."""
+    """Raised when this attempt can no longer write the run. The next worker to claim the run continues it."""
 
 
 class Worker(Protocol):
-    """Whoever executes runs under one lease: a dispatcher, or a single call of ``job.run``. Any thread may call its methods.
+    """Executes runs under a single lease. Implemented by the dispatcher and by direct calls of ``job.run``.
+
+    All methods are thread-safe.
 
     Attributes:
-        controls_age_s: how old the operators' controls may be before an executor reads them again.
-        resource_wait_s: how long a run stays in line for resources that it shares with other jobs.
-        in_callers_thread: the job's function runs in the thread that makes the attempt, where its options allow that.
+        controls_age_s: how long cached pause and cancel commands may be used before they are read again.
+        resource_wait_s: how long a run waits for resources that it shares with other jobs.
+        in_callers_thread: call the job's function in the current thread, if the job's options allow it.
     """
 
     controls_age_s: float
@@ -76,11 +80,15 @@ class Worker(Protocol):
     @property
     def lease(self) -> AnyLease: ...
     def is_alive(self, owner: Owner) -> bool | None:
-        """Whether another worker's lease lasts, or None if that is not known. False must be certain."""
+        """Return whether another worker still holds its lease, or None if unknown. Never return False as a guess."""
 
     def began(self, claim: Claim) -> None: ...
     def ended(self, claim: Claim) -> None:
-        """Unless ``claim.settled``, the run may still name this worker's lease, so the worker must clear the claim or end its lease."""
+        """Called when the attempt has ended.
+
+        Unless ``claim.settled`` is set, the stored run may still list this worker as its owner. The worker must then
+        clear the claim or release its lease, because no other worker could take the run otherwise.
+        """
 
 
 def owner_of(lease: AnyLease) -> Owner:
@@ -88,14 +96,14 @@ def owner_of(lease: AnyLease) -> Owner:
 
 
 def check(state: ViewState) -> None:
-    """Raises ClaimLost if the state has ended, as far as this process knows."""
+    """Raise ClaimLost if this process knows that the lease has ended. This does not contact the backend."""
     if state.over() and state.reason:
         error = lost_error(state.shown, state.token, state.reason, state.detail)
         raise ClaimLost(error) from error
 
 
 class _Mutex:
-    """A lock for threads or for tasks, which shared code takes with ``async with``."""
+    """Wraps a threading lock or an asyncio lock, so that code shared by both job types can use ``async with``."""
 
     def __init__(self, blocks: bool) -> None:
         self._lock = threading.Lock() if blocks else asyncio.Lock()
@@ -108,19 +116,20 @@ class _Mutex:
 
 
 class Claim:
-    """One attempt's hold on a run.
+    """A worker's exclusive hold on a run for the duration of one attempt.
 
     Args:
-        resources: the real leases that the run holds besides its claim.
-        run_lease: the lease on the run's own name, if the caller holds it already.
+        resources: the leases held for the job's ``resources``.
+        run_lease: the lease named after the run, if the caller already holds it.
 
     Attributes:
-        guard: hold it to change ``run`` while calls are in progress. Replace the elements of ``run.work``, and do not change them.
-        writing: held during each write of the run.
-        lease_state: how long the claim lasts.
-        settled: the run certainly does not name this claim any more.
-        cancelled: an operator has cancelled the run. ``on_cancelled`` is called then, on any thread.
-        writes: how many writes have been confirmed.
+        guard: protects ``run`` while calls are in progress. Elements of ``run.work`` must be replaced rather than
+            mutated.
+        writing: serializes writes of the run.
+        lease_state: tracks whether the claim is still valid.
+        settled: the stored run is known to no longer refer to this claim.
+        cancelled: an operator has cancelled the run. ``on_cancelled`` is then called, from any thread.
+        writes: the number of confirmed writes.
     """
 
     def __init__(
@@ -142,14 +151,18 @@ class Claim:
         self._acquiring = threading.Lock()
 
     async def begin(self, counts: bool) -> None:
-        """Claim the run. ``counts``: this begins an attempt. Raises VersionConflictError if another worker was faster."""
+        """Store this worker as the run's owner, and increment the attempt count if ``counts`` is true.
+
+        Raises VersionConflictError if another worker claimed the run first.
+        """
         run, job = self.run, self.job
-        # A schedule's only attempt is not repeated, so its run keeps showing who made it.
+        # A schedule's run is never retried, so it keeps the node id of the worker that made its only attempt.
         keeps_name = run.single_attempt and not counts
         node_id = None if keeps_name else self.worker_lease.node_id
         run.unverified = False
         if run.parent is not None:
-            # An item's own run continues above the tokens of its loop, even where each key counts its own versions.
+            # A split-off item needs a higher fencing token than its parent loop, even on stores that count versions
+            # separately for each key.
             run.token += 1
         await self.storage.apply(run, states.claimed(run, self.owner, node_id, job.version, counts), self._lasts)
         self._claimed_at = run.revision
@@ -167,9 +180,10 @@ class Claim:
         check(self.lease_state)
 
     async def save(self) -> None:
-        """Write the run's progress. Raises ClaimLost unless that is confirmed. Concurrent callers share one write.
+        """Save the run's progress, or raise ClaimLost if the write is not confirmed.
 
-        It does not check the lease, because the version fences it, and a result is worth saving even after the lease has ended.
+        Concurrent callers share one write. The lease is not checked, because the write is conditional on the record's
+        version, and a step result is worth saving even after the lease has expired.
         """
         with self.guard:
             wanted = self._changes = self._changes + 1
@@ -182,18 +196,22 @@ class Claim:
                 self.run.revision, self.run.updated, self._saved = snapshot.revision, snapshot.updated, changes
 
     async def end(self, transition: Transition, cause: BaseException | None = None) -> None:
-        """Save how the attempt ended, even after the lease has ended, if nobody has taken over. Raises ClaimLost otherwise."""
+        """Save the outcome of the attempt, or raise ClaimLost if the write fails.
+
+        This succeeds even after the lease has expired, provided that no other worker has taken over the run.
+        """
         self.withdraw(LossReason.RELEASED)
         async with self.writing:
             with self._write():
-                await self.storage.apply(self.run, transition, self.job.keeps_trying, cause)
+                await self.storage.apply(self.run, transition, self.job.should_retry_write, cause)
             self.settled, self._unwritable = True, "the attempt has ended"
 
     @contextlib.contextmanager
     def _write(self) -> Iterator[None]:
         if self._unwritable is not None:
             raise ClaimLost(self._unwritable)
-        # This write succeeds only if the store has every earlier one of this claim, so a loss since then does not concern the run.
+        # The conditional write succeeds only if the store still has all earlier writes of this claim. Success therefore
+        # proves that the run is unaffected by any data loss since it was claimed.
         for loss in self.storage.backend.known_losses() or ():
             if self._claimed_at < loss.first_version and not self.worker_lease._state.over():
                 self.run.checked_until = max(self.run.checked_until, loss.until)
@@ -202,14 +220,14 @@ class Claim:
         except CoordinationError as error:
             self.withdraw(LossReason.NOT_HELD)
             changed = isinstance(error, VersionConflictError)
-            self._unwritable = "it was cancelled, or another worker has taken over" if changed else str(error)
+            self._unwritable = "the run was cancelled, or another worker has taken over" if changed else str(error)
             raise ClaimLost(self._unwritable) from error
         self.writes += 1
         self.job.unwritable_since = None
 
     async def is_paused(self) -> bool:
-        """Whether operators want this worker to leave the run alone. Raises EndAttempt if they are trying to cancel it."""
-        # If this fails, the next write finds out whether the outage lasts.
+        """Return whether the job is paused for this run. Raises EndAttempt if an operator is cancelling the run."""
+        # Errors can be ignored here, because a lasting outage also makes the next write fail.
         with contextlib.suppress(CoordinationError):
             await self.storage.refresh_controls(self.worker.controls_age_s)
         control = self.storage.control(self.job.name)
@@ -223,22 +241,23 @@ class Claim:
         self.on_cancelled()
 
     def withdraw(self, reason: LossReason) -> None:
-        """End the claim in this process, so that no further step begins and its lease fails. Any thread may call this."""
+        """Invalidate the claim locally, so that no more steps start and ``run.lease`` is lost. Thread-safe."""
         self.lease_state.finish(reason)
 
     def close(self) -> None:
-        """Call this when the job's function has returned, however it did."""
+        """Release the claim's local resources. Call this after the job's function has returned or raised."""
         self.withdraw(LossReason.RELEASED)
         with self._acquiring:
             if self._own_run_lease and self._run_lease is not None:
                 with contextlib.suppress(UsageError):
-                    self._run_lease.release_soon()
+                    self._run_lease._release_soon()
 
     def fencing_lease(self) -> LeaseBase | None:
-        """The real lease that fences this run's transactions and record writes, or None if the claim has ended.
+        """Return the lease that fences this run's transactions and record writes, or None if the claim has ended.
 
-        Few runs need it, so it is acquired on first use, which blocks. A worker that takes over holds the same name while it claims the
-        run. So either it waits for this lease, or the check after the grant finds its claim.
+        Few runs need this lease, so it is acquired on first use, which blocks. A worker that takes over the run
+        acquires the same lease while claiming it. Either that worker waits for this one to release the lease, or the
+        ownership check after acquiring it detects the takeover.
         """
         with self._acquiring:
             if self._run_lease is None and self._lasts():
@@ -250,11 +269,11 @@ class Claim:
                         self.lease_state.depend_on(self._run_lease._state)
                 finally:
                     if lease is not None:
-                        lease.release_soon()
+                        lease._release_soon()
             return self._run_lease if self._lasts() else None
 
     async def is_current(self, storage: JobStorage) -> bool:
-        """Ask the store whether the run still names this claim."""
+        """Read the run from the backend and return whether this claim still owns it."""
         found = await storage.peek(self.run.job, self.slot)
         if found is None or found.owner != self.owner:
             self.withdraw(LossReason.NOT_HELD)

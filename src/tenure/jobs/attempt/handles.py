@@ -1,4 +1,4 @@
-"""``Run`` and ``AsyncRun``: what a job's function receives as its first argument."""
+"""``Run`` and ``AsyncRun``, the objects that a job's function receives as its first argument."""
 
 from __future__ import annotations
 
@@ -24,40 +24,43 @@ class _RunBase(Generic[L]):
 
     @property
     def id(self) -> str:
-        """The id that was submitted as a string, or the time of a scheduled run in UTC. A split-off item sees its loop's id."""
+        """The run id as a string. For a scheduled run, this is its scheduled time in UTC.
+
+        An item that was split off from a loop still sees the id of the loop's run.
+        """
         return self._invocation.run.parent or self._invocation.run.id
 
     @property
     def args(self) -> tuple[Any, ...]:
-        """The arguments that were submitted."""
+        """The arguments that were passed to ``submit``."""
         return tuple(unpack(self._args))
 
     @property
     def item(self) -> Any:
-        """The item of a loop that this call is for, and otherwise None."""
+        """The loop item being processed, or None if the job has no ``each``."""
         return self._invocation.run.current.item
 
     @property
     def due(self) -> datetime | None:
-        """The time that a scheduled run is for, in the job's time zone. None for a submitted run."""
+        """The scheduled time of this run in the job's time zone, or None for a submitted run."""
         due_ms = self._invocation.run.due_ms
         return None if due_ms is None else at(due_ms).astimezone(self._invocation.job.zone)
 
     @property
     def attempt(self) -> int:
-        """The number of this attempt, counting from 1. In a loop, each item counts its own attempts."""
+        """The number of the current attempt, starting at 1. In a loop, each item has its own count."""
         return max(1, self._attempt)
 
     @property
     def token(self) -> int:
-        """A fencing token for this run's data. It rises with every attempt, across workers and restores."""
+        """A fencing token for this run's data. It increases with every attempt, even across workers and restores."""
         return self._invocation.token
 
     @property
     def lease(self) -> L:
-        """A view of this attempt's claim, which fails once the attempt has ended or another worker has taken over.
+        """A lease that represents this attempt. It is lost when the attempt ends or another worker takes over.
 
-        To fence data that other runs write too, use ``tenure.assert_leader(resource).token``.
+        To fence data that other runs also write, use ``tenure.assert_leader(resource).token`` instead.
         """
         lease: Any = self._invocation.lease
         own: L = lease
@@ -65,7 +68,10 @@ class _RunBase(Generic[L]):
 
 
 class Run(_RunBase[Lease]):
-    """The first argument of a job's function. Code outside a step may run again."""
+    """The current run, passed as the first argument to a job's function.
+
+    The function is called from the beginning on every attempt, so code outside ``step`` may run more than once.
+    """
 
     def step(
         self,
@@ -79,28 +85,35 @@ class Run(_RunBase[Lease]):
         connection: object = None,
         **removed: NoReturn,
     ) -> T:
-        """Call ``do(key)`` unless this step is already done, and return its result as it was stored.
+        """Call ``do(key)`` unless this step has already completed, and return its stored result.
 
-        If ``do`` raises, the attempt ends, and your ``except Exception`` does not see that. So return a permanent failure, such as a
-        declined card, as a result. Raise ``NotDone`` if the call certainly had no effect. After any other error, or a kill, the outcome is
-        unknown, and the arguments below decide what happens. If none of them does, the run is in doubt until an operator resolves it.
+        If ``do`` raises, the attempt ends, and an ``except Exception`` around the step does not catch the error. For
+        that reason, return a permanent failure such as a declined card as the step's result. Raise ``NotDone`` if you
+        know that the call had no effect. After any other error or a crash, the outcome is unknown, and the arguments
+        below determine how tenure recovers. If none of them applies, the run is in doubt until an operator resolves it.
 
         Args:
-            name: identifies the step within its run or item. Keep it the same from release to release.
-            do: receives the idempotency key, a UUID that is the same in every attempt. Its result is stored if it consists of JSON
-                values, ``UUID``, ``Decimal``, ``date`` and ``datetime``, and has at most 4 KiB. Any other result is returned as it is.
-                A later attempt then calls again to get it while ``key_ttl`` lasts, or else gets a placeholder that fails when used.
-            key_ttl: how long the service remembers a key, in seconds or as a ``timedelta``. The call is repeated within 90 % of that
-                time. With ``math.inf`` it is always repeated.
-            lookup: asks the service about the key, and returns the step's result, or None if it finds nothing. After any other false
-                value, such as False or ``[]``, the run is in doubt.
-            repeat_after: call again if ``lookup`` still finds nothing after this long. A worker that is frozen for longer causes a
-                duplicate.
-            retry_on: the exceptions of ``do`` that prove that nothing happened, such as ``(ConnectionRefusedError,)``. They count as
-                ``NotDone``. Check that your client does not retry by itself, because an earlier request may then have arrived.
-            connection: for a ``do`` that only writes to this database. tenure runs it in a transaction that also records the step, so it
-                happens once and is never in doubt. The connection must not be in a transaction, and ``do`` must not commit or roll back.
-                Without this argument, ``do`` must commit its own writes, and no transaction may surround the step.
+            name: identifies the step within its run or loop item. Do not change it between releases.
+            do: a function that receives the idempotency key, a UUID string that is the same in every attempt. Its
+                result is stored if it consists of JSON values, ``UUID``, ``Decimal``, ``date`` and ``datetime`` and is
+                at most 4 KiB. Any other result is returned without being stored. A later attempt then repeats the call
+                to get the result if ``key_ttl`` has not passed, and otherwise receives a placeholder that raises when
+                used.
+            key_ttl: how long the external service remembers an idempotency key, in seconds or as a ``timedelta``. A
+                call with an unknown outcome is retried only within 90 % of this time. With ``math.inf``, it is always
+                retried.
+            lookup: a function that receives the key and checks with the service whether the call took effect. It must
+                return the step's result, or None if the service has no record of the call. Any other falsy value, such
+                as False or ``[]``, leaves the run in doubt.
+            repeat_after: retry the call if ``lookup`` still finds nothing after this long. If the original worker was
+                frozen for longer than this, the call can happen twice.
+            retry_on: exception classes that prove that the call had no effect, such as ``(ConnectionRefusedError,)``.
+                They are treated like ``NotDone``. Make sure that your client library does not retry internally, because
+                an earlier request may then have succeeded.
+            connection: a database connection, for a ``do`` that only writes to that database. tenure calls ``do`` in a
+                transaction that also records the step, so the step happens exactly once and is never in doubt. The
+                connection must not already be in a transaction, and ``do`` must not commit or roll back. Without this
+                argument, ``do`` must commit its own writes, and the step must not run inside a transaction.
         """
         result: T = without_loop(
             self._steps.step(StepRequest(name, do, key_ttl, lookup, repeat_after, retry_on, connection, removed))
@@ -109,7 +122,7 @@ class Run(_RunBase[Lease]):
 
 
 class AsyncRun(_RunBase[AsyncLease]):
-    """``Run`` for a job of ``tenure.aio.job``."""
+    """The asyncio version of ``Run``, passed to functions decorated with ``tenure.aio.job``."""
 
     def step(
         self,
@@ -123,7 +136,10 @@ class AsyncRun(_RunBase[AsyncLease]):
         connection: object = None,
         **removed: NoReturn,
     ) -> Coroutine[Any, Any, T]:
-        """See ``Run.step``. Await it, or the run fails. Only a timeout or ``cancel`` cancels ``do``, and a lost lease does not."""
+        """The asyncio version of ``Run.step``. The run fails if you do not await the result.
+
+        ``do`` is cancelled when the job times out or the run is cancelled, but not when the lease is lost.
+        """
         self._steps.unawaited.append(name)
         return self._steps.step(StepRequest(name, do, key_ttl, lookup, repeat_after, retry_on, connection, removed))
 

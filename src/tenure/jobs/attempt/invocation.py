@@ -1,7 +1,8 @@
-"""One call of the user's code within an attempt: the job's function for a run or an item, ``each``, or ``on_error``.
+"""A single call of user code within an attempt: the job's function, ``each`` or ``on_error``.
 
-It works on a private copy of the run, and publishes its progress to the claim. Once it is withdrawn, it can neither write nor begin a
-step, so a thread that cannot be stopped is as harmless as a frozen process.
+An invocation works on a private copy of the run and publishes its progress to the claim. After the supervisor withdraws
+it, for example on a timeout, it can no longer write the run or start a step. This matters because a Python thread
+cannot be killed.
 """
 
 from __future__ import annotations
@@ -28,32 +29,33 @@ from tenure.jobs.logs import call_of
 from tenure.jobs.records import StoredRun, Work, describe, traceback_of
 from tenure.observe.jobs import CallKind
 
-# Besides a step's result, the record needs room for its intents, an error, a traceback and the failed attempts.
+# Space reserved in a run's record for step intents, an error message, a traceback and the list of failed attempts.
 SPARE_BYTES: Final = 12_288
 
 Body = Callable[["Invocation"], Awaitable[EndAttempt | None]]
-"""Calls the user's code. It returns why the attempt ended early, or None if the work is done, and may raise ClaimLost."""
+"""Calls user code. Returns None on success or the reason why the attempt ended early, and may raise ClaimLost."""
 
 
 class Invocation:
-    """Create it on the supervisor's thread or task.
+    """One call of user code. Must be created on the supervisor's thread or task.
 
     Args:
-        timeout: seconds, or None.
-        clock: the clock by which its supervisor waits.
+        timeout: the time limit in seconds, or None.
+        clock: the clock that the supervisor uses for waiting.
 
     Attributes:
-        run: the private copy, whose only work is this call's.
-        published: this call's work as the claim has it.
-        lease: the view of the claim for the user's code.
-        fits: says whether the run's record has room for this state of the work.
-        stack: returns the frames in which the call is at the moment, outermost first.
-        refusal: the last exception with which a step's ``do`` has said that its call had no effect.
-        outcome: how it ended. Any exception other than EndAttempt and ClaimLost stands for a kill.
-        finished: the user's code has returned.
-        withdrawn: ``outcome`` was decided before that.
-        shielded: it is writing, so its task must not be cancelled.
-        writes: how many of its writes have been confirmed.
+        run: a private copy of the run that contains only this call's work.
+        published: the version of this call's work that was last published to the claim.
+        lease: the lease that user code sees as ``run.lease``.
+        fits: returns whether the given work fits into the run's record.
+        stack: returns the call's current stack frames, outermost first.
+        refusal: the last exception from a step's ``do`` that proved that the call had no effect.
+        outcome: the exception that ended the call, or None. Anything other than EndAttempt and ClaimLost is treated
+            like a process crash.
+        finished: the user code has returned.
+        withdrawn: the outcome was fixed before the user code returned, for example by a timeout.
+        shielded: a write is in flight, so the task must not be cancelled.
+        writes: the number of confirmed writes made by this call.
     """
 
     def __init__(
@@ -84,15 +86,17 @@ class Invocation:
         self._states.append(state := ViewState(name, token, [self.claim.lease_state]))
         return (LeaseView if self.storage.blocks else AsyncLeaseView)(self.storage.backend, state, viewed)
 
-    # On the call's own thread or task.
+    # Methods that run on the call's own thread or task.
 
     async def perform(self) -> None:
-        """Run the body in ``context``, and keep its outcome."""
+        """Run the body and record its outcome."""
         resources = list(self.claim.resources)
         if self.job.each is not None and self._timeout is not None:
-            # The loop keeps its resources when it gives up on an item, but that item must not use them any more.
+            # The loop keeps its resource leases when an item times out, so each item gets views that can be invalidated
+            # separately.
             resources = [self._view(each.name, each.token, ViewedResource(each)) for each in resources]
-        # The innermost lease is the claim, except for a schedule, whose function works under the lease of its name.
+        # The last lease pushed becomes ``current_lease()``. That is the claim for a job, and the lease on the
+        # schedule's name for a schedule.
         for lease in [self.lease, *resources] if self.run.single_attempt else [*resources, self.lease]:
             context.push(lease)
         try:
@@ -110,7 +114,7 @@ class Invocation:
             if not self.withdrawn and not self.finished:
                 self.outcome = outcome
                 if outcome is None or isinstance(outcome, EndAttempt):
-                    # An item that has finished needs no room, because it is about to leave the record.
+                    # A completed item is about to be removed from the record, so its size does not matter.
                     self._publish(needs_room=outcome is not None)
         if self.outcome is None:
             self.expire_if_overdue()
@@ -121,7 +125,7 @@ class Invocation:
         self.observation.end(self.outcome)
 
     def check(self) -> None:
-        """Raises ClaimLost if this call must not begin anything any more."""
+        """Raise ClaimLost if this call was withdrawn or its lease has ended."""
         self.check_not_withdrawn()
         check(self._states[0])
 
@@ -130,7 +134,7 @@ class Invocation:
             raise ClaimLost(self.outcome)
 
     async def save(self) -> None:
-        """See ``Claim.save``."""
+        """Publish this call's progress and save the run. Raises ClaimLost if the write is not confirmed."""
         with self.claim.guard:
             if not self.withdrawn and not self.finished:
                 self._publish(needs_room=True)
@@ -143,9 +147,10 @@ class Invocation:
 
     @contextlib.contextmanager
     def shield(self) -> Iterator[None]:
-        """Let a write finish although the call is given up. After the block, raise or call ``check_not_withdrawn``.
+        """Protect a write from cancellation. After the block, the caller must raise or call ``check_not_withdrawn``.
 
-        Cancelling it would leave the run's version unknown to the other items, or lose what only this call knows.
+        Cancelling a write could leave the other items without the run's current version, or lose a step outcome that
+        only this call knows.
         """
         self.shielded = True
         try:
@@ -155,7 +160,7 @@ class Invocation:
 
     @property
     def given_up(self) -> bool:
-        """Whether it has timed out, or its run was cancelled. Any other cancellation of its task stands for a kill."""
+        """Whether the call timed out or its run was cancelled. Any other task cancellation is treated like a crash."""
         return self.withdrawn and isinstance(self.outcome, EndAttempt)
 
     def _publish(self, *, needs_room: bool) -> None:
@@ -166,11 +171,11 @@ class Invocation:
             if states.progressed(self.claim.run, self.published, work, self.run):
                 self.published = work
         else:
-            # The item continues as a run of its own, which has a whole record.
+            # The shared record is full, so split the item off into its own run, where it has a record to itself.
             self.withdrawn, self.outcome = True, EndAttempt(states.handed_back(self._run_with(self.published)))
 
     def failure(self, error: BaseException) -> EndAttempt:
-        """How an exception of the user's code ends the attempt."""
+        """Convert an exception from user code into the outcome of the attempt."""
         if isinstance(error, NeverRan):
             return self.rejection(str(error))
         return self._failure(self.run, error)
@@ -190,10 +195,13 @@ class Invocation:
     def rejection(self, message: str) -> EndAttempt:
         return EndAttempt(states.rejected(self.run, message))
 
-    # On any thread.
+    # Thread-safe methods.
 
     def age(self) -> float:
-        """Both clocks count, so that a test can also cause a timeout by moving the coordinator's."""
+        """Return the seconds since the call started, by the supervisor's or coordinator's clock, whichever is more.
+
+        Using both lets a test trigger a timeout by advancing the coordinator's clock.
+        """
         return max(self._clock() - self._began[0], self.storage.monotonic() - self._began[1])
 
     def time_left(self) -> float:
@@ -211,7 +219,7 @@ class Invocation:
         return ended
 
     def withdraw(self, outcome: Callable[[], BaseException]) -> None:
-        """Decide the outcome now, unless the call has finished."""
+        """Fix the call's outcome and invalidate its leases without waiting for it, unless it has already finished."""
         with self.claim.guard:
             if self.finished or self.withdrawn:
                 return
@@ -221,13 +229,14 @@ class Invocation:
 
     def _end_views(self, reason: LossReason, detail: str) -> None:
         for state in self._states:
-            # A state that has already ended with the claim keeps that reason.
+            # If the claim has already ended, ``over()`` records that reason first, and ``finish`` does not overwrite
+            # it.
             state.over()
             state.finish(reason, detail)
 
 
 def add_frames(error: BaseException, frames: list[FrameType]) -> None:
-    """Put these frames, outermost first, in front of the error's traceback."""
+    """Prepend ``frames``, given outermost first, to the error's traceback."""
     for frame in reversed(frames):
         line = frame.f_lineno or frame.f_code.co_firstlineno
         error.with_traceback(TracebackType(error.__traceback__, frame, frame.f_lasti, line))

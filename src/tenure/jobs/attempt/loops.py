@@ -1,7 +1,8 @@
-"""One attempt of a loop: it hands the items to the supervisor, and moves the cursor when they end.
+"""Executes one attempt of a loop (a job with ``each``): starts its items and advances its cursor as they finish.
 
-The record lists the items in progress, and one write saves them together with the cursor. So whatever state is saved, every item up to
-the highest one in it is done, split off or listed. An item makes no call before a write lists it.
+The run's record lists the items in progress, and they are saved in the same write as the cursor. In every saved state,
+each item up to the highest one recorded is therefore done, split off into its own run, or listed as in progress. An
+item's steps never execute before the item has been saved.
 """
 
 from __future__ import annotations
@@ -25,27 +26,28 @@ from tenure.jobs.records import Work, describe
 from tenure.jobs.storage import ID_MAX_CHARACTERS, slot
 from tenure.jobs.values import Item, as_item, item_text
 
-# After so many items in a row were split off, the service is probably down, so the loop pauses. It tries ever more items between two
-# pauses, because these items may just be bad ones, and good ones may follow.
+# The loop pauses after this many consecutive items have been split off, because the external service is probably down.
+# The intervals grow because the failures may instead come from a series of bad items followed by good ones.
 PAUSE_AFTER_MISSES: Final = (10, 20, 40, 80, 160)
 PAUSE_EVERY_MISSES: Final = 100
 PAUSE_MAX_S: Final = 60.0
-# A loop that holds the job's resources lets split-off items take a turn this often, if any are due.
+# How often a loop that holds the job's resources checks whether to release them for split-off items that are due.
 YIELD_AFTER_S: Final = 15.0
-# The record of a loop may be this many items behind its worker.
+# The number of items by which a loop's stored record can lag behind its worker.
 UNRECORDED_ITEMS: Final = 2
-# An item that is asked to wait this often is split off, so that it cannot hold up the others.
+# An item is split off after this many rate-limited attempts, so that it cannot block the other items.
 THROTTLED_ATTEMPTS: Final = 3
-# While a loop waits for its rate, it notices a pause or a shutdown within this time.
+# A loop that is waiting for its rate limit checks for a pause or shutdown at this interval.
 WAIT_SLICE_S: Final = 0.2
-# A loop that has fallen behind its rate makes up for this much.
+# A loop that has fallen behind ``item_rate`` catches up by at most this many seconds.
 RATE_SLACK_S: Final = 0.02
 
 
 class _Pace:
-    """When the next item may begin, and how many may be in progress.
+    """Controls when the next item may start and how many items may run concurrently.
 
-    After a refused call, the number is halved, and then grows by one for each round of successful items, as in TCP's congestion control.
+    As in TCP congestion control, concurrency is halved after a rejected call and grows by one with each round of
+    successful items.
     """
 
     def __init__(self, rate: float | None, width: int, now: float, *, slowly: bool) -> None:
@@ -63,8 +65,8 @@ class _Pace:
         self.next_at, self.width = max(self.next_at, until), max(1.0, self.width / 2)
 
 
-class _Room:
-    """The bytes that concurrent items take in their common record. Use it under the claim's guard."""
+class _RecordSpace:
+    """Tracks how many bytes concurrent items use in the run's record. Callers must hold ``Claim.guard``."""
 
     def __init__(self, used: int) -> None:
         self._limit = RECORD_VALUE_MAX_BYTES - SPARE_BYTES - used
@@ -72,7 +74,7 @@ class _Room:
         self._largest = 0
 
     def fits(self, work: Work) -> bool:
-        """Account for this state of an item, if there is room for it."""
+        """Reserve space for the item's current state. Return False if the record has no space for it."""
         size, before = size_of(work), self._sizes.get(work.item, 0)
         self._largest = max(self._largest, size)
         others = sum(self._sizes.values()) - before
@@ -89,16 +91,20 @@ class _Room:
 
 
 class Loop:
-    """Args:
-    lost: the error of the previous attempt, if that counts as failed. It concerns the first item in progress, if there is one.
-    took_over: the previous attempt's worker was lost.
+    """One attempt of a loop.
 
-    An item is recorded by the first write of its steps, so it needs no write of its own. If a worker dies before that, the record blames
-    the previous item. So after a takeover the first items are recorded before they begin, and an item that kills its worker is found.
+    An item is normally saved by the first write of one of its steps, which avoids an extra write per item. If the
+    worker dies before that write, the crash is attributed to the previous item. After a takeover, the first few items
+    are therefore saved before they start, which identifies an item that crashes its worker.
+
+    Args:
+        lost: the error of an interrupted previous attempt that must be recorded as failed. It is attributed to the
+            first item in progress, if there is one.
+        took_over: the previous attempt's worker died or lost its lease.
     """
 
     def __init__(self, supervisor: AttemptSupervisor, lost: str | None, took_over: bool) -> None:
-        self._supervisor, self._claim, self._clock = supervisor, supervisor.claim, supervisor.lanes.clock
+        self._supervisor, self._claim, self._clock = supervisor, supervisor.claim, supervisor.pool.clock
         self._run, self._job, self._storage = run, job, _ = self._claim.run, self._claim.job, self._claim.storage
         self._lost, self._last_error = lost, run.error or states.WORKER_LOST
         self._leftovers = deque(work for work in run.work if work.item is not None)
@@ -107,16 +113,16 @@ class Loop:
         self._fetching: Invocation | None = None
         self._page: deque[Any] = deque()
         self._no_more_pages = False
-        self._careful = UNRECORDED_ITEMS * supervisor.width if took_over else 0
+        self._items_to_save_first = UNRECORDED_ITEMS * supervisor.width if took_over else 0
         self._recorded = True
         slowly = not took_over and bool(run.misses or self._leftovers)
         self._pace = _Pace(job.item_rate, supervisor.width, self._clock(), slowly=slowly)
-        self._room = _Room(size_of(replace(run, work=[Work()], split=None, failures=[], traceback=None)))
-        self._look_at = self._yielding_since = math.inf
+        self._space = _RecordSpace(size_of(replace(run, work=[Work()], split=None, failures=[], traceback=None)))
+        self._check_yield_at = self._yielding_since = math.inf
         self._ending: EndAttempt | ClaimLost | None = None
 
     async def run(self) -> EndAttempt | None:
-        """Returns why the attempt ended early, or None if all items have been passed. Raises ClaimLost."""
+        """Process the items. Return None on completion, or else the reason for stopping. May raise ClaimLost."""
         supervisor = self._supervisor
         if self._lost is not None and not self._leftovers:
             return await supervisor.call(self._run.current, job_function(lost=self._lost))
@@ -128,7 +134,7 @@ class Loop:
             wait_s = math.inf
             if self._ending is None:
                 with self._ending_early():
-                    wait_s = await self._hand_out()
+                    wait_s = await self._start_items()
             if not supervisor.running and wait_s == math.inf:
                 break
             while (invocation := await supervisor.next_ended(wait_s)) is not None:
@@ -141,7 +147,7 @@ class Loop:
 
     @contextlib.contextmanager
     def _ending_early(self) -> Iterator[None]:
-        """After an exception in the block no further item begins, but those in progress finish."""
+        """Record an exception from the block, so that no new items start while those in progress finish."""
         try:
             yield
         except (EndAttempt, ClaimLost) as ending:
@@ -151,11 +157,11 @@ class Loop:
             failed = states.attempt_failed(self._run, describe(error), storage.now(), retry, storage.random())
             self._ending = self._ending or EndAttempt(failed, error)
 
-    # Beginning items.
+    # Starting items.
 
-    async def _hand_out(self) -> float:
-        """Start what may begin now. Returns after how many seconds more may begin, unless an item ends first."""
-        while self._has_a_lane() and (self._leftovers or self._page or not self._no_more_pages):
+    async def _start_items(self) -> float:
+        """Start as many items as currently allowed, and return the seconds to wait before trying again."""
+        while self._has_capacity() and (self._leftovers or self._page or not self._no_more_pages):
             if not self._first:
                 await self._stop_if_asked()
             if not self._leftovers and not self._page:
@@ -170,13 +176,13 @@ class Loop:
                 self._begin(self._checked(self._page.popleft()))
         return math.inf
 
-    def _has_a_lane(self) -> bool:
+    def _has_capacity(self) -> bool:
         if not (running := self._supervisor.running):
             return True
         if self._alone in running or self._fetching is not None or len(running) + 1 > self._pace.width:
             return False
         with self._claim.guard:
-            return not self._room.is_full()
+            return not self._space.is_full()
 
     async def _stop_if_asked(self) -> None:
         run, job = self._run, self._job
@@ -185,38 +191,42 @@ class Loop:
         self._claim.check()
 
     async def _yields(self) -> bool:
-        """Give up the resources for split-off items that are due. Returns True while it waits for the items in progress.
+        """End the attempt to release the job's resources if split-off items are due.
 
-        It is called right before an item would begin, and not before the attempt's first one, so each attempt makes progress and keeps
-        to the rate.
+        Returns True while items in progress still have to finish first. The check runs just before an item starts and
+        never triggers for the first item, so every attempt makes progress and respects ``item_rate``.
         """
         run, running, now = self._run, self._supervisor.running, self._storage.monotonic()
         if not self._job.resources:
             return False
-        if now >= self._look_at:
-            self._look_at = math.inf
+        if now >= self._check_yield_at:
+            self._check_yield_at = math.inf
             with contextlib.suppress(CoordinationError):
                 due = await self._storage.has_due_item(run.job, self._job.version)
                 self._yielding_since = min(self._yielding_since, now) if due else math.inf
-        self._look_at = min(self._look_at, now + YIELD_AFTER_S)
+        self._check_yield_at = min(self._check_yield_at, now + YIELD_AFTER_S)
         if self._yielding_since == math.inf:
             return False
         if not running:
             raise EndAttempt(states.handed_back(run, behind=self._storage.now()))
-        # Waiting for a slow item holds up all the others, so the patience grows only slowly, and never covers an item that hangs.
+        # Waiting for one slow item blocks all others, so the time allowed per item grows only slowly. An item that
+        # hangs always exceeds it, and the loop then continues.
         patience_s = max(YIELD_AFTER_S, (now - self._yielding_since) / 2)
         return all(each.age() < patience_s for each in running)
 
     async def _fetch_page(self) -> None:
         run = self._run
-        if self._careful:
+        if self._items_to_save_first:
             await self._claim.save()
         work = run.current if run.current.item is None else Work(attempts=1)
         self._fetching = self._supervisor.prepare(replace(work), next_page(states.position(run), self._page), "each")
         self._supervisor.start(self._fetching)
 
     def _resume(self, work: Work) -> None:
-        """Items that were in progress run one at a time, so that one which kills its worker uses up only its own attempts."""
+        """Resume an item that was in progress in the previous attempt.
+
+        Such items run one at a time, so that an item that crashes the worker uses up only its own attempts.
+        """
         first, self._first = self._first, False
         lost = self._lost
         if not first:
@@ -229,16 +239,19 @@ class Loop:
         concurrent = self._supervisor.width > 1
         with self._claim.guard:
             work = states.item_begins(self._run, item, round(self._storage.now(), 3) if concurrent else None)
-        save_first, self._careful = bool(self._careful) or not self._recorded, max(0, self._careful - 1)
+        save_first, self._items_to_save_first = (
+            bool(self._items_to_save_first) or not self._recorded,
+            max(0, self._items_to_save_first - 1),
+        )
         self._start(work, lost=None, save_first=save_first)
 
     def _start(self, work: Work, *, lost: str | None, save_first: bool) -> Invocation:
         invocation = self._supervisor.prepare(work, job_function(lost=lost, save_first=save_first))
         if self._supervisor.width > 1 or len(self._run.work) > 1:
-            invocation.fits = self._room.fits
+            invocation.fits = self._space.fits
             with self._claim.guard:
                 for each in self._run.work if self._leftovers else [work]:
-                    self._room.fits(each)
+                    self._space.fits(each)
         self._pace.began(self._clock())
         self._supervisor.start(invocation)
         return invocation
@@ -249,7 +262,8 @@ class Loop:
             item: Any = as_item(value)
         except TypeError as error:
             raise self._rejection(
-                f"each= returned a {error}: an item must be an int, str, UUID, Decimal, date or datetime, or a tuple of these"
+                f"each= returned a {error}: an item must be an int, str, UUID, Decimal, date or datetime, "
+                "or a tuple of these"
             ) from None
         if len(item_text(item)) > ID_MAX_CHARACTERS:
             raise self._rejection(f"each= returned an item of more than {ID_MAX_CHARACTERS} characters: return an id")
@@ -258,13 +272,13 @@ class Loop:
                 checked: Item = item
                 return checked
         raise self._rejection(
-            f"each= returned {item!r} after {after!r}: return only items above `after`, in ascending order"
+            f"each= returned {item!r} after {after!r}: return only items greater than `after`, in ascending order"
         )
 
     def _rejection(self, message: str) -> EndAttempt:
         return EndAttempt(states.rejected(self._run, message))
 
-    # Ending items.
+    # Finishing items.
 
     async def _collect(self, invocation: Invocation) -> None:
         ended, run, claim = invocation.outcome, self._run, self._claim
@@ -286,23 +300,23 @@ class Loop:
         else:
             await self._split_off(work, ended)
         with claim.guard:
-            self._room.free(work.item)
+            self._space.free(work.item)
 
     async def _keep_in_loop(self, work: Work, ended: EndAttempt) -> None:
-        """Raise if an item that has not finished stays in the loop's record, so that the next attempt resumes it."""
+        """Raise if an unfinished item should stay in the loop for the next attempt instead of being split off."""
         if ended.transition.event == "cancelled":
             raise ended
-        # The item is not to blame for an error that the end of the claim has caused.
+        # If the claim was lost, that probably caused the error, so it must not count against the item.
         self._claim.check()
         if self._run.split is not None:
-            # The run of the previous item could not be created, and the record has room for only one.
+            # The run for the previous split-off item has not been created yet, and the record can hold only one.
             raise EndAttempt(states.handed_back(self._run))
         if ended.retry_after is not None and ended.transition.state == "waiting" and work.attempts < THROTTLED_ATTEMPTS:
             await self._supervisor.notify_failure(work, ended)
             raise self._throttled(ended)
 
     def _throttled(self, ended: EndAttempt) -> EndAttempt:
-        """The whole loop waits for as long as the service has asked."""
+        """Return an outcome that delays the whole loop for the time requested by the external service."""
         until = self._storage.now() + (ended.retry_after or 0.0)
         throttled = EndAttempt(states.throttled(ended.transition, until), ended.cause)
         throttled.refused, throttled.retry_after, throttled.reported = ended.refused, ended.retry_after, True
@@ -320,7 +334,7 @@ class Loop:
         if ended.retry_after is not None:
             raise self._throttled(ended)
         if ended.refused:
-            # A longer series of refusals ends the attempt instead.
+            # Delay only after the first rejection. A long series is handled by ``_pause_after_misses``.
             self._pace.refused(self._clock() + (self._job.slow_down_s if run.misses == 1 else 0.0))
         if ended.transition.event != "handed_back":
             self._pause_after_misses()
@@ -337,12 +351,13 @@ class Loop:
                 break
             if found is not None and not found.finished:
                 raise self._rejection(
-                    f"an item cannot be split off, because another run is open as {found.id!r}: retry after that one"
+                    f"cannot split off an item, because an unfinished run already has the id {found.id!r}: "
+                    "retry when that run has finished"
                 )
-            # It belongs to an earlier loop with the same id.
+            # The existing record is left over from an earlier loop with the same id, so overwrite it.
             item.revision = found.revision if found else 0
         if item.current.open_step():
-            # A resolution that arrived before the item had a run of its own could not wake it.
+            # Check for a resolution that arrived before the item's run existed.
             await storage.wake_if_resolved(run.job, item.id)
         run.split = None
 
@@ -356,7 +371,7 @@ class Loop:
 
 
 def _precedence(ending: EndAttempt | ClaimLost) -> tuple[bool, bool, float]:
-    """Of several reasons to end an attempt, the highest counts, and of equal ones the first."""
+    """Sort key for choosing between several reasons to end an attempt. The highest wins, and the first wins a tie."""
     if isinstance(ending, ClaimLost):
         return True, False, 0.0
     transition = ending.transition

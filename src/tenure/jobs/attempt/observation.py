@@ -1,4 +1,4 @@
-"""Tells the observers about one invocation and its steps."""
+"""Notifies job observers about an invocation and its steps."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ _OUTCOMES: Final[dict[str, CallOutcome]] = {"doubted": "in_doubt", "cancelled": 
 
 
 @dataclass(slots=True)
-class _Surrounding:
-    """Makes a call the current one, and enters the observers' context managers.
+class _CallScope:
+    """Sets ``current_call`` and enters the observers' context managers for the duration of a call.
 
-    The user's exceptions pass through it, and ``contextlib.contextmanager`` would fail on one that is a frozen dataclass.
+    This is a class because user exceptions propagate through it, and ``contextlib.contextmanager`` fails on exceptions
+    that are frozen dataclasses.
     """
 
     call: JobCall
@@ -37,7 +38,7 @@ class _Surrounding:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if self.observers:
             self._entered.close()
-        # The garbage collector closes a coroutine in another context.
+        # ``reset`` raises ValueError when the garbage collector closes the coroutine from a different context.
         with contextlib.suppress(ValueError):
             current_call.reset(self._token)
         if self.ended is not None:
@@ -45,10 +46,12 @@ class _Surrounding:
 
 
 class Observation:
-    """Any thread may call ``end``. The other methods belong to the invocation's own thread or task.
+    """Reports the start and end of one invocation and its steps to the observers.
+
+    ``end`` is thread-safe. The other methods must be called on the invocation's own thread or task.
 
     Attributes:
-        step: the step that is in progress, or that has ended the invocation.
+        step: the name of the step that is in progress or that ended the invocation.
     """
 
     def __init__(self, call: JobCall, clock: Callable[[], float]) -> None:
@@ -56,21 +59,21 @@ class Observation:
         self.step: str | None = None
         self._observers = observers()
         self._ended = False
-        # When each call in progress began. Whoever removes a call reports its end.
+        # Start times of the calls in progress. The thread that pops an entry reports its end, so each is reported once.
         self._open = {call: clock()} if self._observers else {}
 
-    def around_call(self) -> _Surrounding:
-        return _Surrounding(self.call, () if self._ended else self._observers, None)
+    def around_call(self) -> _CallScope:
+        return _CallScope(self.call, () if self._ended else self._observers, None)
 
-    def around_step(self, name: str) -> _Surrounding:
+    def around_step(self, name: str) -> _CallScope:
         outer = self.call
         call = JobCall("step", outer.job, outer.run_id, outer.item, outer.attempt, name, outer.traceparent)
         if self._ended:
-            return _Surrounding(call, (), None)
+            return _CallScope(call, (), None)
         self.step = name
         if self._observers:
             self._open[call] = self._clock()
-        return _Surrounding(call, self._observers, self._step_ended)
+        return _CallScope(call, self._observers, self._step_ended)
 
     def _step_ended(self, call: JobCall, error: BaseException | None) -> None:
         self._report(call, error)
@@ -78,7 +81,7 @@ class Observation:
             self.step = None
 
     def end(self, outcome: BaseException | None) -> None:
-        """Report the end of the invocation, and of a step that is still in progress. Only the first outcome counts."""
+        """Report the end of the invocation and of any step still in progress. Later calls have no effect."""
         self._ended = True
         for call in reversed(self._open.copy()):
             self._report(call, outcome)

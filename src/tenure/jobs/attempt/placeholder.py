@@ -1,4 +1,4 @@
-"""What a step returns when it is done, but its result is not available."""
+"""The placeholder that a completed step returns when its result could not be stored."""
 
 from __future__ import annotations
 
@@ -17,7 +17,11 @@ _USES: Final = (
 
 
 class MissingResult:
-    """Raises on any use, so that a run which does not need the result finishes, and no other run continues with a wrong value."""
+    """Stands in for a step result that is unavailable, and raises an exception on any use.
+
+    A run that never uses the result can finish normally, while a run that needs it fails instead of continuing with a
+    wrong value.
+    """
 
     __slots__ = ("_tenure_error",)
 
@@ -25,18 +29,20 @@ class MissingResult:
         self._tenure_error = (kind, message)
 
     @classmethod
-    def for_good(cls, step: str) -> MissingResult:
+    def permanent(cls, step: str) -> MissingResult:
         return cls(
             NonRetryableError,
-            f"step {step!r} is done, but its result could not be stored, and the call cannot be repeated safely. Supply the "
-            f"result with 'tenure jobs resolve JOB ID --step {step} --done --result JSON', and return only an id from the step",
+            f"step {step!r} is done, but its result could not be stored and the call is not safe to repeat. Supply "
+            f"the result with 'tenure jobs resolve JOB ID --step {step} --done --result JSON', and change the step to "
+            "return only an id",
         )
 
     @classmethod
-    def for_now(cls, step: str, error: str) -> MissingResult:
+    def temporary(cls, step: str, error: str) -> MissingResult:
         return cls(
             RuntimeError,
-            f"step {step!r} is done, but its result could not be stored, and calling again to get it has failed: {error}",
+            f"step {step!r} is done, but its result could not be stored, and repeating the call to get it failed: "
+            f"{error}",
         )
 
 
@@ -46,7 +52,10 @@ def _refuse(self: MissingResult, *_: object, **__: object) -> NoReturn:
 
 
 def refuse_if_captured(do: object) -> None:
-    """Raise the error of a placeholder that a step's function refers to. Inside the call, it would leave the step's outcome unknown."""
+    """Raise the placeholder's error if ``do`` has captured a ``MissingResult``.
+
+    Failing before the call is safer, because an error inside ``do`` would leave the step's outcome unknown.
+    """
     values = [*do.args, *do.keywords.values()] if isinstance(do, partial) else []
     if isinstance(do, FunctionType):
         values += do.__defaults__ or ()

@@ -1,6 +1,6 @@
-"""The step protocol: record the intent, check the lease, call, record the result.
+"""Implements ``run.step``: record the intent to make a call, check the lease, make the call and record the result.
 
-A call is repeated only where that is known to be harmless.
+A call with an unknown outcome is repeated only when that is known to be safe.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tenure.jobs.attempt.placeholder import MissingResult, refuse_if_captured
 from tenure.jobs.codec import encode
 from tenure.jobs.definition import REMOVED, Definition, NeverRan, seconds
 from tenure.jobs.errors import NotDone
-from tenure.jobs.records import FOR_EVER_S, RESULT_MAX_BYTES, Duplicate, Intent, Resolution, Step, StoredRun, describe
+from tenure.jobs.records import FOREVER_S, RESULT_MAX_BYTES, Duplicate, Intent, Resolution, Step, StoredRun, describe
 from tenure.jobs.storage import slot
 from tenure.jobs.times import ms_of, run_id
 from tenure.jobs.transactions.databases import Database, database_of
@@ -41,23 +41,24 @@ RetryOn = type[Exception] | tuple[type[Exception], ...]
 STEPS_MAX: Final = 100
 STEP_NAME_MAX: Final = 100
 INTENTS_KEPT: Final = 3
-# How long a worker retries reporting a step's outcome, in lease times.
+# How long a worker keeps trying to report a step's outcome, as a multiple of the job's ``lease_time``.
 REPORT_LEASES: Final = 60
 LOOKUP_AGAIN_MIN_S: Final = 1.0
-# Never change this, because the keys of open runs depend on it.
+# Never change this UUID, because it would change the idempotency keys of unfinished runs.
 _KEY_SPACE: Final = uuid.UUID("8f0b6c1e52a7493db1c4e07a9d35f268")
 
 
 def key_of(run: StoredRun, step: str, new_keys: int) -> str:
-    """A step's idempotency key. It depends on no attempt, worker or version."""
+    """Return a step's idempotency key, which is the same for every attempt, worker and job version."""
     parts = [run.job, run.parent or run.id, item_key(run.current.item), step, new_keys]
     return str(uuid.uuid5(_KEY_SPACE, dumps(parts)))
 
 
 async def apply_resolutions(invocation: Invocation, default: Resolution | None = None) -> bool:
-    """Apply the resolutions of the open step's calls in memory. ``default`` is recorded for the calls that have none.
+    """Apply stored resolutions to the step whose outcome is unknown, in memory only.
 
-    Returns whether the run gets another attempt because of them, which it does not if a worker has only reported a failed call.
+    If ``default`` is given, it is stored for each call that has no resolution yet. Returns whether the resolutions
+    entitle the run to another attempt. A worker's report that its own call failed does not.
     """
     run, storage = invocation.run, invocation.storage
     if (found := run.current.open_step()) is None:
@@ -65,7 +66,8 @@ async def apply_resolutions(invocation: Invocation, default: Resolution | None =
     name, step = found
     unknown: list[Intent] = []
     for intent in reversed(step.intents):
-        # A resolution is also recorded for each earlier call, so that its worker learns that it was overruled.
+        # A resolution is also stored for each earlier call of the step, so that the worker that made that call can
+        # detect a duplicate if it completes later.
         if default is None:
             resolution = await storage.resolution(run, step.key, intent.token)
         else:
@@ -86,7 +88,7 @@ async def apply_resolutions(invocation: Invocation, default: Resolution | None =
 
 
 class StepRequest(NamedTuple):
-    """The arguments of one ``run.step``, as the user has passed them."""
+    """The unvalidated arguments of a ``run.step`` call."""
 
     name: Any
     do: Any
@@ -98,8 +100,8 @@ class StepRequest(NamedTuple):
     unknown: dict[str, Any]
 
 
-class _Terms(NamedTuple):
-    """The checked arguments of one ``run.step``."""
+class _StepOptions(NamedTuple):
+    """The validated arguments of a ``run.step`` call."""
 
     name: str
     do: Callable[[str], Any]
@@ -111,12 +113,12 @@ class _Terms(NamedTuple):
 
 
 class Steps:
-    """The steps of one call of the job's function.
+    """Executes the steps within one call of the job's function.
 
     Attributes:
-        ended: why this call must end. It holds even if the function catches it.
+        ended: the exception that ends this call. It is remembered here in case the job's function catches it.
         busy: a step is in progress.
-        unawaited: the steps of an asyncio job whose coroutines were created, but have not begun.
+        unawaited: the names of async steps that were called but have not been awaited yet.
     """
 
     def __init__(self, invocation: Invocation) -> None:
@@ -125,7 +127,7 @@ class Steps:
         self.busy = False
         self.unawaited: list[str] = []
         self._reached: set[str] = set()
-        # The results that could not be stored, by the names of their steps.
+        # Results that could not be stored, by step name.
         self._unstored: dict[str, object] = {}
 
     async def step(self, request: StepRequest) -> Any:
@@ -133,24 +135,27 @@ class Steps:
         if name in self.unawaited:
             self.unawaited.remove(name)
         if self.ended is None and self.busy:
-            self.ended = invocation.rejection(f"step {name!r} began during another step: run steps one after the other")
+            self.ended = invocation.rejection(
+                f"step {name!r} began during another step: steps cannot be nested or run concurrently"
+            )
         if self.ended is not None:
             raise self.ended
         self.busy = True
         try:
-            terms = self._checked(request)
+            options = self._checked(request)
             step = invocation.run.current.steps.get(name)
             if step is None or not step.done:
                 with invocation.observation.around_step(name):
-                    step = await self._finish(terms)
+                    step = await self._finish(options)
             if not step.result_missing:
                 return unpack(step.result)
-            return self._unstored.pop(name) if name in self._unstored else await self._fetch_again(step, terms)
+            return self._unstored.pop(name) if name in self._unstored else await self._fetch_again(step, options)
         except (EndAttempt, ClaimLost) as ended:
             self.ended = self.ended or ended
             raise
         except BaseException as error:
-            # The job's function never sees this error, so its traceback would not say where the step is.
+            # The error does not propagate through the job's function, so add the calling frames to show where the step
+            # was called.
             add_frames(error, _callers_of(sys._getframe()))
             self.ended = self.ended or invocation.failure(error)
             if isinstance(error, Exception):
@@ -159,7 +164,7 @@ class Steps:
         finally:
             self.busy = False
 
-    def _checked(self, request: StepRequest) -> _Terms:
+    def _checked(self, request: StepRequest) -> _StepOptions:
         name, do, key_ttl, lookup, repeat_after, retry_on, connection, unknown = request
         job, rejection = self.invocation.job, self.invocation.rejection
         if not isinstance(name, str) or not 0 < len(name) <= STEP_NAME_MAX:
@@ -170,14 +175,18 @@ class Steps:
             raise rejection(f"step {name!r} was reached twice: each step needs its own name")
         self._reached.add(name)
         if not callable(do) or not (lookup is None or callable(lookup)):
-            raise rejection(f"step {name!r} needs functions that take the key, such as lambda key: charge(key)")
+            raise rejection(
+                f"step {name!r}: do and lookup must be functions that take the key, such as lambda key: charge(key)"
+            )
         if repeat_after is not None and lookup is None:
-            raise rejection(f"step {name!r} has repeat_after without lookup: to repeat blindly, pass key_ttl=math.inf")
+            raise rejection(
+                f"step {name!r} has repeat_after without lookup: add lookup, or pass key_ttl=math.inf to always retry"
+            )
         kinds = tuple(retry_on) if isinstance(retry_on, (tuple, list)) else (retry_on,)
         if not all(isinstance(each, type) and issubclass(each, Exception) for each in kinds):
             raise rejection(f"step {name!r}: retry_on must be exception classes, such as (ConnectionRefusedError,)")
         try:
-            ttl = FOR_EVER_S if key_ttl == math.inf else seconds(key_ttl, "key_ttl")
+            ttl = FOREVER_S if key_ttl == math.inf else seconds(key_ttl, "key_ttl")
             patience = None if repeat_after is None else seconds(repeat_after, "repeat_after")
             database = None if connection is None else database_of(connection, blocks=job.storage.blocks)
         except UsageError as error:
@@ -188,7 +197,7 @@ class Steps:
             raise rejection(f"step {name!r} belongs to an asyncio job: pass an asyncio connection as connection=")
         if not ttl and database is None and not job.accept_lost_writes:
             self._require_durability(name)
-        return _Terms(name, do, ttl, lookup, patience, kinds, database)
+        return _StepOptions(name, do, ttl, lookup, patience, kinds, database)
 
     def _require_durability(self, name: str) -> None:
         invocation, storage = self.invocation, self.invocation.storage
@@ -199,44 +208,45 @@ class Steps:
         why = f"step {name!r} could happen twice, because {store} may lose writes"
         if not storage.shared.was_durable:
             raise invocation.rejection(f"{why}: {hint}")
-        # This may pass, as when a new standby has been attached but is not synchronous yet.
+        # The store was durable before, so this may be temporary, for example while a new standby is not yet
+        # synchronous. Retry instead of failing the run.
         why += " at the moment: see 'tenure doctor'. If that is permanent, set accept_lost_writes=True or pass key_ttl"
         raise EndAttempt(
             states.attempt_failed(invocation.run, why, storage.now(), invocation.job.retry, storage.random())
         )
 
-    async def _finish(self, terms: _Terms) -> Step:
-        step = self._admit(terms.name)
-        if terms.database is None:
-            self._suspect(step, terms.key_ttl)
+    async def _finish(self, options: _StepOptions) -> Step:
+        step = self._admit(options.name)
+        if options.database is None:
+            self._suspect(step, options.key_ttl)
         if step.intents:
-            await self._settle(step, terms)
+            await self._settle(step, options)
         if not step.done:
             if any(each.result_missing for each in self.invocation.run.current.steps.values()):
-                refuse_if_captured(terms.do)
-            await self._refuse_open_transaction(terms)
-            if terms.database is None:
-                await self._perform(step, terms)
+                refuse_if_captured(options.do)
+            await self._refuse_open_transaction(options)
+            if options.database is None:
+                await self._perform(step, options)
             else:
-                await self._transact(step, terms, terms.database)
+                await self._transact(step, options, options.database)
         return step
 
-    async def _refuse_open_transaction(self, terms: _Terms) -> None:
-        """A later rollback would undo the step's writes, but not the record that it is done."""
-        invocation, name = self.invocation, terms.name
-        if terms.database is not None and await terms.database.in_transaction():
+    async def _refuse_open_transaction(self, options: _StepOptions) -> None:
+        """Fail the run if a transaction is open, because a rollback would undo the step's writes but leave it done."""
+        invocation, name = self.invocation, options.name
+        if options.database is not None and await options.database.in_transaction():
             raise invocation.rejection(
-                f"step {name!r} begins its own transaction, but its connection= is already in one: commit or roll back "
-                "before the step. With psycopg and SQLAlchemy, a query alone begins a transaction"
+                f"step {name!r} begins its own transaction, but its connection= is already in one: commit or roll "
+                "back before the step. With psycopg and SQLAlchemy, even a SELECT begins a transaction"
             )
         if found := await uncommitted(blocks=invocation.storage.blocks):
             raise invocation.rejection(
-                f"step {name!r} was not called, because {found}, and a rollback would not undo the step. Use no "
-                "transaction around a step: move the writes into a step of their own, and pass connection= to it"
+                f"step {name!r} was not called, because {found}, and a rollback would not undo the step. Do not call "
+                "steps inside a transaction: move the writes into a separate step with connection="
             )
 
     def _admit(self, name: str) -> Step:
-        """Return the entry for a step that may have to call. Raises EndAttempt if it must not."""
+        """Find or create the record of a step that is not done. Raises EndAttempt if the step must not execute."""
         invocation, run, work = self.invocation, self.invocation.run, self.invocation.run.current
         if (found := work.open_step()) is not None and found[0] != name:
             raise unreached(run, found[0])
@@ -245,16 +255,20 @@ class Steps:
         for other, step in work.steps.items():
             if step.done and step.version != invocation.job.version and other not in self._reached:
                 raise invocation.rejection(
-                    f"step {name!r} is new, and another version has done {other!r}: keep the old name of a step"
+                    f"step {name!r} is new, but another version of the job completed step {other!r}, which this "
+                    "version has not reached: if you renamed the step, restore its old name"
                 )
         if len(work.steps) >= STEPS_MAX or len(encode(run)) + RESULT_MAX_BYTES + SPARE_BYTES > RECORD_VALUE_MAX_BYTES:
             raise invocation.rejection(
-                f"the run's record has no room for step {name!r}: use each=, or return less from the steps"
+                f"the run's record has no room for step {name!r}: use each= for many items, or return smaller results"
             )
         return work.steps.setdefault(name, Step(key_of(run, name, 0), invocation.job.version))
 
     def _suspect(self, step: Step, key_ttl: float) -> None:
-        """After a possible loss of writes, assume that the step made a call whose intent was lost. The usual rules then apply."""
+        """If the store may have lost writes, assume that the step made a call whose intent record was lost.
+
+        That call is then handled like any other call with an unknown outcome.
+        """
         run = self.invocation.run
         if (
             run.suspect_since is None
@@ -267,64 +281,68 @@ class Steps:
         step.intents.insert(0, Intent(ms_of(run.checked_until), "", sent))
         step.checked_until = run.checked_until
 
-    async def _settle(self, step: Step, terms: _Terms) -> None:
-        """Decide about calls with an unknown outcome. Returns if the step is done, or may call again."""
+    async def _settle(self, step: Step, options: _StepOptions) -> None:
+        """Handle earlier calls whose outcome is unknown.
+
+        Returns if the step turns out to be done or is safe to retry, and raises EndAttempt otherwise.
+        """
         invocation, run, now, first = (
             self.invocation,
             self.invocation.run,
             self.invocation.storage.now(),
             step.intents[0],
         )
-        if states.key_is_valid(first.sent, min(terms.key_ttl, step.key_ttl), now):
+        if states.key_is_valid(first.sent, min(options.key_ttl, step.key_ttl), now):
             return
-        why = f"step {terms.name!r} may or may not have happened"
+        why = f"step {options.name!r} may or may not have happened"
         if not first.node_id:
             since = run_id(int(first.sent) * 1000)
             why += f", because the store may have lost writes since {since}: check with the service, then resolve it"
-        if terms.lookup is None:
+        if options.lookup is None:
             raise EndAttempt(states.doubted(run, why))
         noticed = step.noticed = now if step.noticed is None else step.noticed
-        if found := await invocation.job.call(terms.lookup, step.key):
-            step.finish(replace(self._done(terms.name, found), by="lookup"))
+        if found := await invocation.job.call(options.lookup, step.key):
+            step.finish(replace(self._done(options.name, found), by="lookup"))
             states.step_done(run)
-        elif terms.repeat_after is None or found is not None:
-            # False or an empty list may mean "not found", or be the result.
+        elif options.repeat_after is None or found is not None:
+            # A falsy value such as False or [] is ambiguous: it could mean "not found" or be the step's result.
             gave = "finds nothing" if found is None else f"returned {found!r}: return None for 'not found'"
             retry = invocation.job.retry
             again = now + max(LOOKUP_AGAIN_MIN_S, retry.first, min(now - noticed, retry.longest))
             raise EndAttempt(states.doubted(run, f"{why}, and its lookup {gave}", again))
-        elif now < noticed + terms.repeat_after:
-            raise EndAttempt(states.postponed(run, f"{why}: waiting for repeat_after", noticed + terms.repeat_after))
+        elif now < noticed + options.repeat_after:
+            raise EndAttempt(states.postponed(run, f"{why}: waiting for repeat_after", noticed + options.repeat_after))
         else:
             await apply_resolutions(invocation, Resolution(False, "lookup", now))
         if step.done:
             await invocation.save()
 
-    async def _perform(self, step: Step, terms: _Terms) -> None:
+    async def _perform(self, step: Step, options: _StepOptions) -> None:
         invocation, storage = self.invocation, self.invocation.storage
         invocation.expire_if_overdue()
         invocation.check()
         await invocation.claim.is_paused()
         intent = Intent(invocation.token, invocation.claim.worker_lease.node_id, storage.now())
         if len(step.intents) >= INTENTS_KEPT:
-            # One entry stands for the oldest calls. No worker has its token, so no worker can settle it.
+            # Merge the two oldest intents to limit the record's size. The negative token matches no worker's call, so
+            # no worker's report can resolve the merged intent.
             step.intents[:2] = [replace(step.intents[1], sent=step.intents[0].sent, token=-abs(step.intents[1].token))]
-        step.key_ttl = min(terms.key_ttl, step.key_ttl) if step.intents else terms.key_ttl
+        step.key_ttl = min(options.key_ttl, step.key_ttl) if step.intents else options.key_ttl
         step.noticed, step.version = None, invocation.job.version
         step.intents.append(intent)
         states.call_begins(invocation.run)
-        call = _Call(invocation, terms.name, step, intent)
+        call = _Call(invocation, options.name, step, intent)
         try:
             await invocation.save()
-            invocation.job.probe("before", terms.name)
+            invocation.job.probe("before", options.name)
             invocation.expire_if_overdue()
             invocation.check()
         except ClaimLost:
             await call.report(Resolution(False, "worker", storage.now()))
             raise
-        not_done: tuple[type[Exception], ...] = (NotDone, NeverRan, *terms.retry_on)
+        not_done: tuple[type[Exception], ...] = (NotDone, NeverRan, *options.retry_on)
         try:
-            value = await invocation.job.call(terms.do, step.key)
+            value = await invocation.job.call(options.do, step.key)
         except not_done as error:
             step.intents.pop()
             invocation.refusal = error
@@ -340,42 +358,46 @@ class Steps:
         if found := await uncommitted(blocks=storage.blocks):
             await call.record(None)
             raise invocation.rejection(
-                f"step {terms.name!r} is not recorded as done, because {found} after it, and a rollback would lose "
+                f"step {options.name!r} is not recorded as done, because {found} after it, and a rollback would lose "
                 "its writes. Pass connection= to the step, or commit inside it"
             )
-        invocation.job.probe("after", terms.name)
-        step.finish(resolution := self._done(terms.name, value))
+        invocation.job.probe("after", options.name)
+        step.finish(resolution := self._done(options.name, value))
         states.step_done(invocation.run)
         await call.record(resolution)
 
-    async def _transact(self, step: Step, terms: _Terms, database: Database) -> None:
-        """The step's row in the user's database says whether it has happened, so it needs no intent, and is never in doubt."""
+    async def _transact(self, step: Step, options: _StepOptions, database: Database) -> None:
+        """Execute a step with ``connection=``.
+
+        A row in the application's database records whether the step committed, so the step needs no intent record and
+        is never in doubt.
+        """
         invocation, job = self.invocation, self.invocation.job
         invocation.expire_if_overdue()
         invocation.check()
         await invocation.claim.is_paused()
         step.key_ttl, step.noticed, step.version = 0.0, None, job.version
         states.call_begins(invocation.run)
-        # A loop must list the item first, because ``each`` may no longer return it after the commit.
+        # In a loop, the item must be saved first, because ``each`` may no longer return it after the commit.
         await invocation.save()
-        job.probe("before", terms.name)
+        job.probe("before", options.name)
         invocation.expire_if_overdue()
         invocation.check()
 
         async def do() -> Resolution:
-            return self._done(terms.name, await job.call(terms.do, step.key))
+            return self._done(options.name, await job.call(options.do, step.key))
 
-        transaction = StepTransaction(invocation, database, terms.name, step.key)
+        transaction = StepTransaction(invocation, database, options.name, step.key)
         try:
             resolution = await transaction.perform(do)
         except Exception as error:
             invocation.refusal = error
             raise
-        job.probe("after", terms.name)
+        job.probe("after", options.name)
         step.finish(resolution)
         states.step_done(invocation.run)
         await invocation.save()
-        await transaction.tidy()
+        await transaction.delete_old_rows()
 
     def _done(self, name: str, value: object) -> Resolution:
         job, now = self.invocation.job, self.invocation.storage.now()
@@ -388,22 +410,25 @@ class Steps:
                 log.warning("job.result_not_stored name=%s step=%s error=%s", job.name, name, error, extra=log_fields())
             return Resolution(True, "worker", now, result_missing=True)
 
-    async def _fetch_again(self, step: Step, terms: _Terms) -> object:
-        """Get a result that could not be stored. A service that still remembers the key only repeats its answer."""
+    async def _fetch_again(self, step: Step, options: _StepOptions) -> object:
+        """Repeat a completed call to get a result that could not be stored, or return a ``MissingResult``.
+
+        This is safe while the service remembers the idempotency key, because it only replays its earlier response.
+        """
         invocation, storage = self.invocation, self.invocation.storage
-        key_ttl = 0.0 if terms.key_ttl == FOR_EVER_S else min(terms.key_ttl, step.key_ttl)
+        key_ttl = 0.0 if options.key_ttl == FOREVER_S else min(options.key_ttl, step.key_ttl)
         sent = step.first_sent
         if sent is None or not states.key_is_valid(sent, key_ttl, storage.now()):
-            return MissingResult.for_good(terms.name)
+            return MissingResult.permanent(options.name)
         invocation.expire_if_overdue()
         invocation.check()
         intent = Intent(invocation.token, invocation.claim.worker_lease.node_id, storage.now())
         repeated = replace(step, intents=[replace(intent, sent=sent), intent], key_ttl=key_ttl)
-        call = _Call(invocation, terms.name, repeated, intent)
+        call = _Call(invocation, options.name, repeated, intent)
         try:
-            value = await invocation.job.call(terms.do, step.key)
+            value = await invocation.job.call(options.do, step.key)
         except Exception as error:
-            value = MissingResult.for_now(terms.name, describe(error))
+            value = MissingResult.temporary(options.name, describe(error))
         except asyncio.CancelledError:
             if invocation.given_up:
                 await call.list_if_late(None)
@@ -413,7 +438,7 @@ class Steps:
 
 
 class _Call:
-    """One call of a step, as the worker that made it knows it. An outcome of None is unknown, as after a timeout."""
+    """Records the outcome of one call that this worker made. An outcome of None means unknown, as after a timeout."""
 
     def __init__(self, invocation: Invocation, name: str, step: Step, intent: Intent) -> None:
         self._invocation, self._storage, self._intent = invocation, invocation.storage, intent
@@ -423,7 +448,7 @@ class _Call:
         self._duplicate = Duplicate(invocation.run.job, invocation.run.id, name, step.key, intent)
 
     async def record(self, outcome: Resolution | None) -> None:
-        """Write the outcome into the run's record, or else report it."""
+        """Save the outcome in the run's record. If the claim was lost, report the outcome separately and re-raise."""
         try:
             await self._invocation.save()
         except ClaimLost:
@@ -437,12 +462,12 @@ class _Call:
             self._invocation.check_not_withdrawn()
 
     async def report(self, outcome: Resolution | None) -> None:
-        """Report what only this worker knows. That needs no claim, so it waits for the end of an outage."""
+        """Store the outcome as a separate resolution record, which needs no claim. Retries during an outage."""
         late = self._was_late(outcome)
         await self._retrying(outcome, lambda: self._report(outcome, late))
 
     def _was_late(self, outcome: Resolution | None) -> bool:
-        """Whether the call may have taken effect after the service had forgotten its key."""
+        """Return whether the call may have taken effect after its idempotency key expired."""
         return (outcome is None or outcome.done) and self._storage.now() > self._key_ends
 
     async def _retrying(self, outcome: Resolution | None, write: Callable[[], Awaitable[None]]) -> None:
@@ -454,7 +479,7 @@ class _Call:
                     return await write()
                 except CoordinationError as error:
                     passing = error.retryable or error.applied == "unknown"
-                    if not passing or storage.monotonic() > until or not job.keeps_trying():
+                    if not passing or storage.monotonic() > until or not job.should_retry_write():
                         log.error(
                             "job.unreported name=%s id=%s step=%s key=%s done=%s error=%s",
                             call.job, call.id, call.step, call.key, outcome and outcome.done, error, extra=log_fields(),
@@ -466,13 +491,13 @@ class _Call:
         storage, run, call = self._storage, self._invocation.run, self._duplicate
         late = late and (self._repeats or not await self._is_only_call())
         if outcome is None:
-            stands = await storage.resolution(run, call.key, self._intent.token)
+            effective = await storage.resolution(run, call.key, self._intent.token)
         else:
-            stands = await storage.resolve(run, call.key, self._intent.token, outcome)
+            effective = await storage.resolve(run, call.key, self._intent.token, outcome)
         may_have_happened = outcome is None or outcome.done
-        if late or (may_have_happened and stands is not None and not stands.done):
+        if late or (may_have_happened and effective is not None and not effective.done):
             await self._list_duplicate()
-        elif stands is not None and stands.done and not may_have_happened:
+        elif effective is not None and effective.done and not may_have_happened:
             log.error(
                 "job.not_sent name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key, extra=log_fields()
             )
@@ -480,12 +505,12 @@ class _Call:
             await storage.wake_if_resolved(run.job, id)
 
     def _run_ids(self) -> list[str]:
-        """The step belongs to this worker's run, unless a successor has split its item off."""
+        """Return the ids of the runs that may contain the step, as another worker may have split its item off."""
         run = self._invocation.run
         return [run.id] if self._item is None or run.parent is not None else [run.id, states.item_id(run, self._item)]
 
     async def _is_only_call(self) -> bool:
-        """Whether the step is still waiting for this call alone."""
+        """Return whether this is the step's only call with an unknown outcome."""
         for id in self._run_ids():
             run = await self._storage.peek(self._duplicate.job, slot(id))
             for work in run.work if run is not None else ():
@@ -502,7 +527,10 @@ class _Call:
 
 
 def _callers_of(frame: FrameType) -> list[FrameType]:
-    """The frames from the job's function down to this one. Empty if the step runs on another thread or task than the function."""
+    """Return the stack frames from the job's function down to the caller of ``frame``.
+
+    The list is empty if the step runs on a different thread or task than the job's function.
+    """
     callers: list[FrameType] = []
     while (caller := frame.f_back) is not None:
         if caller.f_code is Definition.call.__code__:

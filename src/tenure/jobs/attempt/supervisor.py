@@ -1,4 +1,4 @@
-"""Starts the invocations of one attempt, and gives up on those that time out or whose run is cancelled."""
+"""Starts the invocations of one attempt, and abandons them when they time out or the run is cancelled."""
 
 from __future__ import annotations
 
@@ -13,29 +13,29 @@ from tenure.jobs import states
 from tenure.jobs.attempt.calls import error_handler
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import Body, Invocation
-from tenure.jobs.attempt.lanes import InlineLanes, Lanes, TaskLanes, ThreadLanes
+from tenure.jobs.attempt.pools import CallPool, InlineCallPool, TaskCallPool, ThreadCallPool
 from tenure.jobs.logs import call_of
 from tenure.jobs.records import Work
 from tenure.observe.jobs import CallKind, JobFailure, log_fields, observers
 
 log = logging.getLogger(__name__)
 
-# After ``cancel``, a call gets this long to end by itself, so that an ordinary step finishes and reports its result.
+# How long a call may continue after its run is cancelled, so that a short step can finish and report its result.
 CANCEL_GRACE_S: Final = 0.5
-# A notification of ``cancel`` can get lost, so a run that writes nothing is read again. This is the shortest interval.
+# The minimum interval for polling a run that has made no writes, in case its cancellation notification was lost.
 CANCEL_POLL_S: Final = 2.0
 WAIT_MAX_S: Final = 1.0
-# A worker that is shutting down says what it is waiting for after the first time, and repeats that after the second.
+# During shutdown, a worker logs which run it is waiting for. These are the initial delay and the repeat interval.
 STOPPING_LOG_S: Final = (2.0, 60.0)
 ON_ERROR_TIMEOUT_S: Final = 60.0
 
 
 class AttemptSupervisor:
-    """Use it on one thread or task, through ``supervising``.
+    """Starts and monitors the calls of user code in one attempt. Create it with ``supervising``. Not thread-safe.
 
     Attributes:
-        width: how many invocations can run concurrently.
-        running: those that have been started, and not yet returned by ``next_ended``.
+        width: the maximum number of concurrent invocations.
+        running: the invocations that have been started and not yet returned by ``next_ended``.
     """
 
     def __init__(self, claim: Claim, *, loop: bool) -> None:
@@ -43,27 +43,27 @@ class AttemptSupervisor:
         self.width = job.item_concurrency if loop else 1
         self.running: list[Invocation] = []
         name, around = f"tenure {job.name}", job.around_loop if loop else contextlib.nullcontext
-        self.lanes: Lanes
+        self.pool: CallPool
         if not claim.storage.blocks:
-            self.lanes = TaskLanes(name)
+            self.pool = TaskCallPool(name)
         elif claim.worker.in_callers_thread and ((job.timeout is None and self.width == 1) or job.is_thread_bound()):
-            self.lanes, self.width = InlineLanes(around), 1
+            self.pool, self.width = InlineCallPool(around), 1
         else:
-            self.lanes = ThreadLanes(name, around)
+            self.pool = ThreadCallPool(name, around)
         self._give_up_at = self._log_at = math.inf
-        self._writes, self._heard_at = claim.writes, self.lanes.clock()
-        claim.on_cancelled = self.lanes.wake
+        self._writes, self._checked_at = claim.writes, self.pool.clock()
+        claim.on_cancelled = self.pool.wake
 
     def prepare(self, work: Work, body: Body, kind: CallKind = "attempt", timeout: float | None = None) -> Invocation:
-        """``timeout`` applies if the job has none."""
-        return Invocation(self.claim, work, body, self.claim.job.timeout or timeout, self.lanes.clock, kind)
+        """Create an invocation without starting it. ``timeout`` is used only if the job has no timeout."""
+        return Invocation(self.claim, work, body, self.claim.job.timeout or timeout, self.pool.clock, kind)
 
     def start(self, invocation: Invocation) -> None:
-        self.lanes.start(invocation)
+        self.pool.start(invocation)
         self.running.append(invocation)
 
     async def call(self, work: Work, body: Body) -> EndAttempt | None:
-        """Make the only invocation of a run that is no loop. Raises ClaimLost."""
+        """Run a single invocation and return its outcome, for a run that is not a loop. May raise ClaimLost."""
         self.start(invocation := self.prepare(work, body))
         await self.next_ended()
         if isinstance(invocation.outcome, ClaimLost):
@@ -74,10 +74,10 @@ class AttemptSupervisor:
     async def notify_failure(
         self, work: Work, ended: EndAttempt, save: Callable[[], Awaitable[None]] | None = None
     ) -> None:
-        """If the attempt of this work has failed, tell the observers, and call the job's ``on_error`` and wait for it.
+        """If the attempt failed, notify the observers, then call the job's ``on_error`` and wait for it.
 
-        ``save`` is awaited in any case, between the two. So the observers hear of an exception even if it cannot be saved, and
-        ``on_error`` finds the run in its new state.
+        ``save`` is always awaited between these two. That way, observers see the exception even if saving fails, and
+        ``on_error`` sees the run in its new state.
         """
         job, exception = self.claim.job, None if ended.reported else ended.exception
         if exception is not None:
@@ -106,14 +106,14 @@ class AttemptSupervisor:
             job.probe_failure(outcome.exception or exception, False)
 
     async def next_ended(self, wait_s: float = math.inf, only: Invocation | None = None) -> Invocation | None:
-        """Wait until an invocation has finished or has been given up. Returns None after ``wait_s``.
+        """Wait for an invocation to finish or be abandoned, and return it. Return None after ``wait_s`` seconds.
 
-        If the user's code was ended by an exception that stands for a kill, such as KeyboardInterrupt, this raises it.
+        If user code raised an exception that is treated like a crash, such as KeyboardInterrupt, it is re-raised here.
         """
-        lanes = self.lanes
-        until = lanes.clock() + wait_s
+        pool = self.pool
+        until = pool.clock() + wait_s
         while True:
-            now = lanes.clock()
+            now = pool.clock()
             if self.claim.cancelled:
                 self._give_up_at = min(self._give_up_at, now + CANCEL_GRACE_S)
             left_s = min(until, self._give_up_at if self.running else math.inf) - now
@@ -123,7 +123,7 @@ class AttemptSupervisor:
                 left_s = min(left_s, own_s)
             if now >= until:
                 return None
-            await lanes.wait(min(max(left_s, 0.0), WAIT_MAX_S))
+            await pool.wait(min(max(left_s, 0.0), WAIT_MAX_S))
             self._log_if_stopping()
             await self._poll_for_cancel()
 
@@ -134,7 +134,7 @@ class AttemptSupervisor:
             invocation.expire_if_overdue()
 
         if not invocation.finished:
-            await self.lanes.interrupt(invocation, withdraw)
+            await self.pool.interrupt(invocation, withdraw)
         self._forget(invocation)
         if isinstance(outcome := invocation.outcome, EndAttempt):
             outcome.call, outcome.step = invocation.observation.call, invocation.observation.step
@@ -145,7 +145,7 @@ class AttemptSupervisor:
     def _forget(self, invocation: Invocation) -> None:
         job = self.claim.job
         self.running.remove(invocation)
-        self.lanes.collect(invocation)
+        self.pool.collect(invocation)
         with self.claim.guard:
             if abandoned := not invocation.finished:
                 job.abandoned.add(invocation)
@@ -159,29 +159,30 @@ class AttemptSupervisor:
             )
 
     def _log_if_stopping(self) -> None:
-        claim, now = self.claim, self.lanes.clock()
+        claim, now = self.claim, self.pool.clock()
         if claim.job.stopping.is_set() and now >= self._log_at:
             self._log_at = now + STOPPING_LOG_S[1]
             log.warning(
-                "job.delays_shutdown name=%s id=%s hint=its function is still running, or waiting for the store to save a step",
+                "job.delays_shutdown name=%s id=%s hint=its function is still running, or waiting for the backend to "
+                "save a step",
                 claim.job.name, claim.run.id, extra=log_fields(call_of(claim.run, claim.run.current)),
             )  # fmt: skip
         elif claim.job.stopping.is_set() and self._log_at == math.inf:
             self._log_at = now + STOPPING_LOG_S[0]
 
     async def _poll_for_cancel(self) -> None:
-        claim, now = self.claim, self.lanes.clock()
+        claim, now = self.claim, self.pool.clock()
         if claim.writes != self._writes or claim.settled:
-            self._writes, self._heard_at = claim.writes, now
-        elif now - self._heard_at >= max(CANCEL_POLL_S, claim.worker.controls_age_s):
-            self._heard_at = now
+            self._writes, self._checked_at = claim.writes, now
+        elif now - self._checked_at >= max(CANCEL_POLL_S, claim.worker.controls_age_s):
+            self._checked_at = now
             with contextlib.suppress(CoordinationError):
                 await claim.is_current(claim.storage)
 
 
 @contextlib.asynccontextmanager
 async def supervising(claim: Claim, *, loop: bool) -> AsyncIterator[AttemptSupervisor]:
-    """If the block is left while invocations are running, they end as if the process had been killed."""
+    """Provide a supervisor for a claim. Invocations still running on exit are treated as if the process had crashed."""
     supervisor, closing = AttemptSupervisor(claim, loop=loop), False
     try:
         yield supervisor
@@ -192,6 +193,6 @@ async def supervising(claim: Claim, *, loop: bool) -> AsyncIterator[AttemptSuper
     finally:
         for invocation in supervisor.running:
             invocation.withdraw(lambda: ClaimLost("its attempt was interrupted"))
-        supervisor.lanes.stop()
+        supervisor.pool.stop()
         if not closing:
-            await supervisor.lanes.join()
+            await supervisor.pool.join()

@@ -1,4 +1,7 @@
-"""The leases that a job's function sees. Each is a view of real leases, which can end earlier than they do."""
+"""Lease views, which are the lease objects that a job's function sees.
+
+A view depends on real leases held by the worker, but can be invalidated before they end, for example on a timeout.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +19,12 @@ from tenure.core.values import Extended, ExtendOutcome, NotHeld, Outcome
 
 
 class ViewState(LeaseState):
-    """It lasts as long as all the leases that it depends on, or until it is finished."""
+    """The state of a lease view, which ends when ``finish`` is called or any of the underlying leases ends."""
 
     def __init__(self, name: str, token: int, states: Sequence[LeaseState]) -> None:
         first = states[0]
         super().__init__(first.owner, name.encode(), b"", token, 0, first.node_id, first.lease_ms, True)
-        # The view renews nothing, so dropping it deserves no warning.
+        # A view is never renewed, so suppress the warning about leases that are garbage collected without a release.
         self.granted_ms, self.handle = first.granted_ms, True
         self._states: list[LeaseState] = []
         self._unsubscribe: list[Callable[[], object]] = []
@@ -50,26 +53,26 @@ class ViewState(LeaseState):
     def finish(self, reason: LossReason, detail: str = "") -> None:
         with self.owner.guard:
             if not self.reason:
-                self.told, self.detail, self.reason = reason != LossReason.RELEASED, detail, reason
+                self.was_lost, self.detail, self.reason = reason != LossReason.RELEASED, detail, reason
             unsubscribe, self._unsubscribe = self._unsubscribe, []
         for callback in (*unsubscribe, *self.take_callbacks()):
             callback()
 
 
 class Viewed(Protocol):
-    """What is behind a view."""
+    """The claim or resource that a lease view represents."""
 
     def fencing_lease(self) -> LeaseBase | None:
-        """The real lease whose token the backend checks."""
+        """Return the real lease whose fencing token the backend checks."""
 
     async def verify(self, *, blocking: bool) -> None:
-        """Ask the backend, and end the view's state if it is no longer held."""
+        """Check with the backend that the lease is still held, and invalidate the view if it is not."""
 
     def withdraw(self, reason: LossReason) -> None: ...
 
 
 class ViewedResource:
-    """A resource that a loop holds for all its items, so that one item cannot release it."""
+    """Wraps a resource lease that is shared by all items of a loop, so that a single item cannot release it."""
 
     def __init__(self, lease: LeaseBase) -> None:
         self._lease = lease
@@ -94,7 +97,7 @@ async def verify_lease(lease: LeaseBase, *, blocking: bool) -> None:
 
 
 class _ViewBase(LeaseBase):
-    """What both kinds of views share. The real leases are renewed anyway, so there is nothing to extend."""
+    """Base class of the blocking and asyncio views. ``extend`` does nothing, as the real leases renew themselves."""
 
     __slots__ = ()
     _viewed: Viewed
@@ -104,7 +107,7 @@ class _ViewBase(LeaseBase):
         granted = None if self._state.over() else self._viewed.fencing_lease()
         return None if self._state.over() else granted
 
-    def release_soon(self, outcome: Outcome = Outcome.COMPLETED) -> None:
+    def _release_soon(self, outcome: Outcome = Outcome.COMPLETED) -> None:
         self._backend.check_process()
         if not self._state.over():
             self._viewed.withdraw(LossReason.RELEASED)
@@ -112,7 +115,7 @@ class _ViewBase(LeaseBase):
 
     def _released(self) -> bool:
         held = not self._state.over()
-        self.release_soon()
+        self._release_soon()
         return held
 
     def _extended(self, lease_time: arguments.Seconds | None) -> ExtendOutcome:
@@ -120,7 +123,10 @@ class _ViewBase(LeaseBase):
         return NotHeld() if self._state.over() else Extended(self.remaining())
 
     def _not_exported(self) -> UsageError:
-        return UsageError("the lease of a run cannot be exported", "another worker takes over when this attempt ends")
+        return UsageError(
+            "the lease of a run cannot be exported",
+            "it is only valid during the current attempt; acquire a separate lease to hand over to another process",
+        )
 
 
 class LeaseView(_ViewBase, Lease):
@@ -148,7 +154,7 @@ class AsyncLeaseView(_ViewBase, AsyncLease):
         super().__init__(backend, state)
         self._viewed = viewed
 
-    def for_threads(self) -> Lease:
+    def _for_threads(self) -> Lease:
         return LeaseView(self._backend, self._state, self._viewed)
 
     async def extend(self, lease_time: arguments.Seconds | None = None) -> ExtendOutcome:
@@ -162,7 +168,7 @@ class AsyncLeaseView(_ViewBase, AsyncLease):
     async def export(self, lease_time: arguments.Seconds | None = None) -> str:
         raise self._not_exported()
 
-    def begin_release(self, outcome: Outcome = Outcome.COMPLETED) -> asyncio.Future[bool]:
+    def _begin_release(self, outcome: Outcome = Outcome.COMPLETED) -> asyncio.Future[bool]:
         released: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         released.set_result(self._released())
         return released

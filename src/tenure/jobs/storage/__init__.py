@@ -1,6 +1,6 @@
-"""Every key that jobs use, and every read and write of them. ``keys.py`` has the layout."""
+"""The storage layer of jobs, which performs all of their backend reads and writes. See ``keys.py`` for the layout."""
 
-from tenure.jobs.storage.job_storage import PENDING_S, SOON_S, JobStorage, Problems
+from tenure.jobs.storage.job_storage import PENDING_S, SOON_S, JobStorage, UnreadableRecords
 from tenure.jobs.storage.keys import (
     ID_MAX_CHARACTERS,
     NOTIFY,
@@ -21,8 +21,8 @@ __all__ = [
     "SOON_S",
     "JobStorage",
     "Message",
-    "Problems",
     "Ready",
+    "UnreadableRecords",
     "is_queued",
     "is_run_lease_of",
     "is_worker_lease",

@@ -1,6 +1,7 @@
-"""Typed access to records, leases and clocks, for code that the blocking and the asyncio form of a job share.
+"""Typed access to the backend's records, leases and clocks, shared by blocking and asyncio jobs.
 
-Every method is a coroutine. With a blocking coordinator none of them suspends, so ``without_loop`` can run it on any thread.
+All I/O methods are coroutines. With a blocking coordinator they never suspend, so ``without_loop`` can run them on any
+thread without an event loop.
 """
 
 from __future__ import annotations
@@ -28,19 +29,19 @@ from tenure.jobs.codec import S, Stored, Unreadable, decode, encode
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-Persistence = Callable[[], bool]
-"""Says whether a write that failed is still worth repeating."""
+RetryPredicate = Callable[[], bool]
+"""A callback that returns whether a failed write should still be retried."""
 
-# A smaller difference between this machine's clock and the server's is ignored.
+# Clock skew between this machine and the server is ignored up to this many seconds.
 SKEW_IGNORED_S: Final = 2.0
-# How often a caller that waits for a lease checks whether it still wants it.
+# The interval at which a pending acquisition checks whether the lease is still needed.
 WANTED_S: Final = 0.2
-LANES: Final = 16
+PARALLEL_REQUESTS: Final = 16
 RETRY_PAUSES_S: Final = (0.0, 0.05, 0.1, 0.2, 0.5, *[1.0] * 10)
 
 
-class Access:
-    """``timeout`` is in seconds for each request. None means the coordinator's."""
+class BackendAccess:
+    """Base class of ``JobStorage``. ``timeout`` is in seconds per request, and defaults to the coordinator's."""
 
     def __init__(self, coordinator: Coordinator | AsyncCoordinator, timeout: float | None = None) -> None:
         self.coordinator = coordinator
@@ -52,20 +53,20 @@ class Access:
     def backend(self) -> Backend:
         return self.coordinator._backend
 
-    # Clocks and random numbers. They come from the backend, so a test or a simulation controls them.
+    # Clocks and random numbers come from the backend, so that tests and simulations can control them.
 
     def clocks(self) -> tuple[float, float]:
-        """This machine's wall clock and the server's, in seconds since 1970."""
+        """Return this machine's wall-clock time and the server's, as Unix timestamps."""
         backend = self.backend
         wall, server = backend.loop.wall(), backend.server_wall()
         return wall, wall if server is None or abs(server - wall) <= SKEW_IGNORED_S else server
 
     def now(self) -> float:
-        """The time that all workers share, because it is the server's."""
+        """Return the server's time, which is the same for all workers."""
         return self.clocks()[1]
 
     def earliest(self) -> float:
-        """A time that has passed by both clocks. Use it to decide what is due, and what may be deleted."""
+        """Return the earlier of the local and the server time. Use it to decide what is due or may be deleted."""
         return min(self.clocks())
 
     def random(self) -> float:
@@ -81,17 +82,17 @@ class Access:
             await asyncio.sleep(seconds)
 
     async def for_each(self, items: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
-        """Work on a few items concurrently, or on one after the other with a blocking coordinator."""
+        """Call ``work`` for each item, several at a time with asyncio and sequentially with a blocking coordinator."""
         remaining = iter(items)
 
-        async def lane() -> None:
+        async def consume() -> None:
             for item in remaining:
                 await work(item)
 
         if self.blocks:
-            await lane()
+            await consume()
             return
-        for result in await asyncio.gather(*(lane() for _ in items[:LANES]), return_exceptions=True):
+        for result in await asyncio.gather(*(consume() for _ in items[:PARALLEL_REQUESTS]), return_exceptions=True):
             if isinstance(result, BaseException):
                 raise result
 
@@ -106,9 +107,10 @@ class Access:
     async def acquire_all(
         self, names: Sequence[str], lease_time: float, wait_time: float, wanted: Callable[[], Awaitable[bool]]
     ) -> list[AnyLease] | None:
-        """Acquire all of these names or none. It leaves the line as soon as they are no longer ``wanted``.
+        """Acquire leases on all ``names`` or on none. Stop waiting as soon as ``wanted`` returns False.
 
-        On a backend without ``acquire_all``, it keeps each name while it waits for the next. So all callers must use the same order.
+        If the backend has no atomic ``acquire_all``, the leases are acquired one at a time and held while waiting for
+        the next. All callers must therefore use the same order to avoid deadlocks.
         """
         together = len(names) > 1 and self.backend.promises.acquire_all
         held: list[AnyLease] = []
@@ -119,7 +121,7 @@ class Access:
                 held += leases
         finally:
             for each in held if len(held) < len(names) else ():
-                each.release_soon()
+                each._release_soon()
         return held if len(held) == len(names) else None
 
     async def _wait_in_line(
@@ -135,7 +137,7 @@ class Access:
             if self.blocks:
                 backend.check_blocking()
                 backend.loop.start(call, thread := ThreadWaiter())
-                while not thread.patience(WANTED_S) and await wanted() and backend.alive():
+                while not thread.wait_for(WANTED_S) and await wanted() and backend.alive():
                     pass
                 leases = [Lease(backend, each) for each in (thread.take() if thread.done else None) or ()]
             else:
@@ -148,12 +150,12 @@ class Access:
                     task.future.cancel()
         finally:
             if not leases:
-                # This also releases a grant that has just arrived.
+                # This also releases the lease if it was granted at the last moment.
                 backend.loop.post(call.give_up)
         return leases
 
     async def release(self, lease: AnyLease) -> None:
-        """If the release is not confirmed, the coordinator keeps trying in the background."""
+        """Release a lease and ignore errors, because the coordinator retries a failed release in the background."""
         with contextlib.suppress(CoordinationError):
             if isinstance(lease, AsyncLease):
                 await lease.release()
@@ -171,12 +173,12 @@ class Access:
         call = make(backend, timeout_s)
         return backend.run(call) if self.blocks else await backend.run_async(call)
 
-    async def ask_outbox(self, call: Callable[[float], T]) -> T:
-        """See ``Backend.ask_outbox``."""
-        return await self._call(lambda backend, timeout_s: backend.ask_outbox(call, timeout_s))
+    async def call_outbox(self, call: Callable[[float], T]) -> T:
+        """See ``Backend.call_outbox``."""
+        return await self._call(lambda backend, timeout_s: backend.call_outbox(call, timeout_s))
 
     async def _pages(self, make: Callable[[Backend, Any, float], Call[Page[T]]]) -> AsyncIterator[tuple[list[T], bool]]:
-        """Yields each page, and whether it is the last."""
+        """Yield each page of a listing, along with whether it is the last page."""
         cursor = None
         while True:
             items, cursor = await self._call(lambda backend, timeout_s, at=cursor: make(backend, at, timeout_s))  # type: ignore[misc]  # mypy cannot infer a default
@@ -191,7 +193,7 @@ class Access:
         return await self._call(lambda backend, timeout_s: backend.read_record(key.encode(), timeout_s))
 
     async def _write(self, write: Write) -> Any:
-        """All writes and deletions of jobs pass through here."""
+        """Send a write or deletion to the backend. All job writes go through this method."""
         return await self._call(lambda backend, timeout_s: backend.write_record(write, timeout_s))
 
     async def _read(self, kind: type[S], key: str) -> S | None:
@@ -206,10 +208,11 @@ class Access:
             found.update(readable(kind, page, unreadable))
         return found
 
-    async def _save(self, key: str, record: Stored, message: str = "", persist: Persistence | None = None) -> None:
-        """Write a record at the version at which it was read. Raises VersionConflictError if that has changed.
+    async def _save(self, key: str, record: Stored, message: str = "", persist: RetryPredicate | None = None) -> None:
+        """Write a record if its version has not changed since it was read, and raise VersionConflictError otherwise.
 
-        With ``persist``, the write is repeated during a short outage, and a write whose answer was lost is recognized.
+        With ``persist``, the write is retried during a short outage. A conflict with an earlier try whose response was
+        lost counts as success.
         """
         data, unanswered = encode(record), False
         write = Write(key.encode(), data, None, record.revision, message)
@@ -236,8 +239,10 @@ class Access:
                 unanswered = True
             await self.sleep(pause_s)
 
-    async def _try_save(self, key: str, record: Stored, message: str = "", persist: Persistence | None = None) -> bool:
-        """``_save``, but it returns False if the version has changed."""
+    async def _try_save(
+        self, key: str, record: Stored, message: str = "", persist: RetryPredicate | None = None
+    ) -> bool:
+        """Like ``_save``, but return False instead of raising on a version conflict."""
         try:
             await self._save(key, record, message, persist)
         except VersionConflictError:
@@ -245,7 +250,7 @@ class Access:
         return True
 
     async def _delete(self, key: str, revision: int | None = None, message: str = "") -> bool:
-        """Returns False if the record was absent, or had another version."""
+        """Delete a record. Return False if it does not exist or its version differs from ``revision``."""
         try:
             return bool(await self._write(Write(key.encode(), None, None, revision, message, purge=True)))
         except VersionConflictError:
@@ -255,7 +260,7 @@ class Access:
 def readable(
     kind: type[S], page: list[tuple[str, Record]], unreadable: list[tuple[str, Unreadable]] | None = None
 ) -> dict[str, S]:
-    """Decode a page of a listing. What this release cannot read is skipped, and the health check reports it."""
+    """Decode a page of records. Records that cannot be decoded are skipped and appended to ``unreadable``."""
     found = {}
     for key, record in page:
         try:

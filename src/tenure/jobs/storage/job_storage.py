@@ -1,4 +1,4 @@
-"""The one class through which jobs read and write their records."""
+"""``JobStorage``, through which jobs read and write all of their records."""
 
 from __future__ import annotations
 
@@ -36,42 +36,43 @@ from tenure.jobs.records import (
     Work,
     WorkerRecord,
 )
-from tenure.jobs.storage.access import Access, Persistence, readable
+from tenure.jobs.storage.access import BackendAccess, RetryPredicate, readable
 from tenure.jobs.storage.keys import NOTIFY, EntryKey, name_slot, slot
 from tenure.jobs.storage.messages import Message, ready_message
 
-# A run that is due within this time has its entry in the queue.
+# Runs that are due within this many seconds are in the queue. Runs due later are listed under ``job/later/``.
 SOON_S: Final = 120.0
-# An entry whose run was never written is deleted after the first time. A writer that took longer than the second writes it again.
+# A queue entry whose run was never written is deleted after ``PENDING_S``. A writer that needed longer than
+# ``SLOW_WRITER_S`` rewrites its entry, in case it was deleted.
 PENDING_S: Final = 120.0
 SLOW_WRITER_S: Final = 30.0
 ORPHANS_KEPT: Final = 10_000
-# On a backend with little room, new runs are refused above this share of it, so that the open runs can still finish.
+# On a backend with limited capacity, new runs are rejected above this usage, so that existing runs can finish.
 FULL_AT: Final = 0.7
-ROOM_CHECK_S: Final = 5.0
-ROOM_CHECK_BYTES: Final = 256 * 1024
+CAPACITY_CHECK_S: Final = 5.0
+CAPACITY_CHECK_BYTES: Final = 256 * 1024
 NOTIFY_KEYS: Final = 64
 DECLARED_KEPT: Final = 16
 
 _ARCHIVE_FORMAT: Final = b"\x02"
 _ARCHIVED: Final = struct.Struct(">8sI?")
 
-Problems = list[tuple[str, Unreadable]]
-"""Collects the records that a listing could not read, by the name of their job."""
+UnreadableRecords = list[tuple[str, Unreadable]]
+"""Collects the records that a listing could not decode, as pairs of job name and error."""
 
 
 @dataclass
-class Shared:
-    """What all jobs of one process remember about their backend.
+class SharedState:
+    """Cached state that all jobs in this process share for one backend.
 
     Attributes:
-        read_at: when the listing of ``controls`` and ``declared`` began.
-        changes, changes_seen: how often this process has learned that they have changed, now and when that listing began.
-        unrecorded: by job, the finished runs that are not in its history yet.
-        recording: the jobs whose history an operator command is writing.
-        orphans_seen: when this process first saw each old entry whose run has not been written.
-        listeners: they get this process's messages on a backend that can neither carry nor watch them.
-        driven: a ``JobDriver`` executes the runs, so there is no outbox.
+        read_at: when the last read of ``controls`` and ``declared`` started.
+        changes, changes_seen: the number of changes to them noticed so far, and when that read started.
+        unrecorded: finished runs that have not been added to the history yet, by job.
+        recording: the jobs whose history is being written by an operator command.
+        orphans_seen: when this process first saw each old queue entry whose run has not been written.
+        listeners: callbacks for in-process notifications, if the backend supports neither messages nor watches.
+        driven: runs are executed by a ``JobDriver``, so the outbox is not used.
     """
 
     controls: dict[str, Control] = field(default_factory=dict)
@@ -79,12 +80,12 @@ class Shared:
     read_at: float = -math.inf
     changes: int = 0
     changes_seen: int = 0
-    room_checked_at: float = -math.inf
-    room_used: float = 0.0
+    capacity_checked_at: float = -math.inf
+    capacity_used: float = 0.0
     written_since_check: int = 0
     was_durable: bool = False
     notify_key: int = 0
-    complained_at: dict[str, float] = field(default_factory=dict)
+    retry_logged_at: dict[str, float] = field(default_factory=dict)
     unrecorded: defaultdict[str, deque[Summary]] = field(
         default_factory=lambda: defaultdict(lambda: deque(maxlen=HISTORY_LENGTH))
     )
@@ -95,19 +96,19 @@ class Shared:
     driven: bool = False
 
 
-_shared: Final[WeakKeyDictionary[Backend, Shared]] = WeakKeyDictionary()
+_shared: Final[WeakKeyDictionary[Backend, SharedState]] = WeakKeyDictionary()
 
 
-class JobStorage(Access):
-    """The records of all jobs. Every method may raise the errors of ``Records``, and ``Unreadable``."""
+class JobStorage(BackendAccess):
+    """Reads and writes job records. Every method can raise ``Unreadable`` and the same errors as ``Records``."""
 
     @property
-    def shared(self) -> Shared:
+    def shared(self) -> SharedState:
         backend = self.backend
-        return _shared.get(backend) or _shared.setdefault(backend, Shared())
+        return _shared.get(backend) or _shared.setdefault(backend, SharedState())
 
     def may_lose_writes(self) -> bool:
-        """What the backend promises at the moment. ``Shared.was_durable`` remembers whether it has ever promised more."""
+        """Return whether the backend may currently lose acknowledged writes, and update ``SharedState.was_durable``."""
         durable = self.backend.promises.records == "durable"
         self.shared.was_durable |= durable
         return not durable
@@ -115,37 +116,37 @@ class JobStorage(Access):
     # Runs.
 
     async def peek(self, job: str, run_slot: str) -> StoredRun | None:
-        """Read a run in order to show it."""
+        """Read a run without checking for lost writes. Use ``load`` before executing or requeuing it."""
         run = await self._read(StoredRun, f"job/run/{job}/{run_slot}")
         if run is not None:
             run.job = job
         return run
 
     async def load(self, job: str, run_slot: str) -> StoredRun | None:
-        """Read a run in order to change it. Raises Unavailable while it is undecided whether the store has lost writes."""
+        """Read a run for modification. Raises Unavailable until it is known whether the store lost writes."""
         run = await self.peek(job, run_slot)
         if run is not None and not run.finished:
             run.first_revision = run.first_revision or run.revision
             states.mark_suspect(run, await self.losses())
         return run
 
-    async def create(self, run: StoredRun, *, notify: bool = True, persist: Persistence | None = None) -> bool:
-        """Add a run. Returns False if its id is taken. With ``run.revision``, it replaces that version of a finished run."""
+    async def create(self, run: StoredRun, *, notify: bool = True, persist: RetryPredicate | None = None) -> bool:
+        """Add a run, or return False if its id is in use. If ``run.revision`` is set, overwrite that version."""
         archives = self.backend.limits_records and not run.unverified
         try:
             await self._enqueue(run, notify and not archives, persist)
         except VersionConflictError:
             return False
         run.first_revision = run.revision
-        # A sweep adds an id to the archive before it deletes the run, so the archive is read after the write.
+        # A sweep archives an id before deleting the run, so checking the archive after the write cannot miss it.
         if archives and await self.withdraw_if_archived(run):
             return False
         if archives and notify:
             await self.announce(run)
         return True
 
-    async def save(self, run: StoredRun, persist: Persistence | None = None, message: Message | None = None) -> None:
-        """Write a run. Raises VersionConflictError if somebody else has written it since it was read."""
+    async def save(self, run: StoredRun, persist: RetryPredicate | None = None, message: Message | None = None) -> None:
+        """Write a run. Raises VersionConflictError if it has been modified since it was read."""
         run.updated = round(self.now(), 3)
         await self._save(f"job/run/{run.job}/{slot(run.id)}", run, self._carried(message), persist)
         await self._sent(message)
@@ -154,14 +155,14 @@ class JobStorage(Access):
         self,
         run: StoredRun,
         transition: states.Transition,
-        persist: Persistence | None = None,
+        persist: RetryPredicate | None = None,
         cause: BaseException | None = None,
     ) -> None:
-        """Apply a transition, save the run and report it. Raises as ``save``."""
+        """Apply a transition, save the run and log the change. Raises VersionConflictError like ``save``."""
         entry, had_owner, work = run.entry, run.owner is not None, run.current
         states.apply(run, transition, self.now())
         if run.finished:
-            # The retention counts from here, so a clock that is behind must not shorten it.
+            # Retention is measured from this time, so use the later clock to avoid shortening it.
             run.ended, run.entry = round(max(self.clocks()), 3), None
             interrupts = had_owner and transition.event == "cancelled"
             await self.save(run, persist, Message("cancel", run.job, slot(run.id)) if interrupts else None)
@@ -171,56 +172,58 @@ class JobStorage(Access):
             await self._enqueue(run, True, persist)
         self.report(run, work, transition.event, cause)
         if entry is not None and entry != run.entry:
-            # If this fails, a worker or the next sweep deletes it.
+            # If this fails, a worker or the next sweep deletes the stale entry.
             with contextlib.suppress(CoordinationError):
                 await self._delete(entry)
 
     def report(self, run: StoredRun, work: Work, event: states.Event, cause: BaseException | None = None) -> None:
-        """Log a transition that has been saved, and note a finished run for the history."""
+        """Log a saved transition and, if the run has finished, queue it for the job's history."""
         self.note_for_history(run)
         log_transition(run, work, event, cause)
 
     def note_for_history(self, run: StoredRun) -> None:
-        """If the run has finished, the next ``record_history`` adds it, unless the history has it already."""
+        """If the run has finished, queue it for the next ``record_history`` call, which ignores duplicates."""
         if run.finished and run.parent is None:
             self.shared.unrecorded[run.job].append(states.summary(run))
 
     async def discard(self, run: StoredRun) -> bool:
-        """Delete a run and its entry, unless the run has changed since it was read."""
+        """Delete a run and its queue entry, unless the run has been modified since it was read."""
         deleted = await self._delete(f"job/run/{run.job}/{slot(run.id)}", run.revision)
         if deleted and run.entry is not None:
             await self._delete(run.entry)
         return deleted
 
     async def runs(self, job: str) -> AsyncIterator[StoredRun]:
-        """All of a job's runs, open or finished. This costs as much as its retention holds."""
+        """Yield all stored runs of a job, including finished ones. The cost grows with the job's retention."""
         async for page, _ in self._raw_pages(f"job/run/{job}/"):
             for run in readable(StoredRun, page).values():
                 run.job = job
                 yield run
 
-    async def check_room(self, size: int) -> None:
-        """Raises Unavailable if a new run of about this many bytes would take room that the open runs need."""
+    async def check_capacity(self, size: int) -> None:
+        """Raise Unavailable if the backend is too full to accept a new run of about ``size`` bytes."""
         if not self.backend.limits_records:
             return
         shared, now = self.shared, self.monotonic()
         shared.written_since_check += size
-        stale = now - shared.room_checked_at >= ROOM_CHECK_S or shared.written_since_check >= ROOM_CHECK_BYTES
-        if stale or shared.room_used > FULL_AT:
-            shared.room_used = await self.room_used()
-            shared.room_checked_at, shared.written_since_check = now, 0
-        if shared.room_used > FULL_AT:
+        stale = (
+            now - shared.capacity_checked_at >= CAPACITY_CHECK_S or shared.written_since_check >= CAPACITY_CHECK_BYTES
+        )
+        if stale or shared.capacity_used > FULL_AT:
+            shared.capacity_used = await self.capacity_used()
+            shared.capacity_checked_at, shared.written_since_check = now, 0
+        if shared.capacity_used > FULL_AT:
             raise Unavailable(
-                f"the run was not submitted, because {shared.room_used:.0%} of the Raft group's room for records is in use",
+                f"the run was not submitted, because {shared.capacity_used:.0%} of the Raft group's storage is used",
                 "the rest is reserved so that open runs can finish; submit again when the backlog has shrunk",
             )
 
-    async def room_used(self) -> float:
+    async def capacity_used(self) -> float:
         return await self._call(lambda backend, timeout_s: backend.records_used(timeout_s))
 
-    # Entries.
+    # Queue entries.
 
-    async def _enqueue(self, run: StoredRun, notify: bool, persist: Persistence | None) -> None:
+    async def _enqueue(self, run: StoredRun, notify: bool, persist: RetryPredicate | None) -> None:
         began, now = self.monotonic(), self.now()
         due = states.ready_at(run)
         name = f"{round(max(0.0, run.wake_at or run.created) * 1e6):017d}.{run.revision}.{self.new_id()}"
@@ -233,19 +236,21 @@ class JobStorage(Access):
         try:
             await self.save(run, persist, ready_message(run) if notify else None)
         except VersionConflictError:
-            # If the write was repeated, its first try may have arrived, and a worker may have claimed the run since.
+            # If the write was retried, the first try may have succeeded and a worker may already have claimed the run.
             found = None if persist is None else await self.peek(run.job, slot(run.id))
             if found is None or found.entry != run.entry:
                 with contextlib.suppress(CoordinationError):
                     await self._delete(run.entry)
                 raise
         if self.monotonic() - began > SLOW_WRITER_S:
-            # The new version also stops a deletion that is under way.
+            # Rewriting the entry changes its version, which also makes any concurrent deletion fail.
             while not await self.write_entry(run, persist, await self._get(run.entry)):
                 pass
 
-    async def write_entry(self, run: StoredRun, persist: Persistence | None = None, old: Record | None = None) -> bool:
-        """Write the entry that the run names. Returns False if it exists and is not ``old``."""
+    async def write_entry(
+        self, run: StoredRun, persist: RetryPredicate | None = None, old: Record | None = None
+    ) -> bool:
+        """Write the run's queue entry. Return False if an entry exists with a different version than ``old``."""
         assert run.entry is not None
         work = [
             replace(each, steps={name: replace(step, result=None) for name, step in each.steps.items()})
@@ -269,16 +274,17 @@ class JobStorage(Access):
             await self.notify(message)
 
     async def mark_claimed(self, entry_key: str, owner: Owner) -> None:
-        """Say in its entry who is executing a run, so that other workers need not read the run to find out."""
+        """Record the run's owner in its queue entry, so that other workers can skip the run without reading it."""
         if (entry := await self._read(Entry, entry_key)) is not None:
             entry.claimed_by = owner
             await self._try_save(entry_key, entry)
 
     async def drop_entry(self, key: str, run: StoredRun | None, *, watch: bool = True) -> bool:
-        """Delete an entry that its run does not name. Returns False if a write that names it may still arrive.
+        """Delete a queue entry that its run does not refer to. Return False if a pending write may still refer to it.
 
-        ``run`` must have been read after the entry was seen. The entry's age depends on its writer's clock, so with ``watch`` this
-        process also observes it for a while. A sweep cannot do that, because it may run in a short script.
+        ``run`` must have been read after the entry. The entry's age depends on its writer's clock, so with ``watch``,
+        this process also waits until it has seen the entry for a while. Sweeps skip that, because they may run in
+        short-lived scripts.
         """
         parts = EntryKey.of(key)
         if parts is None or parts.base != (0 if run is None else run.revision):
@@ -291,17 +297,17 @@ class JobStorage(Access):
                 seen.clear()
             if watch and now - seen.setdefault(key, now) <= SLOW_WRITER_S:
                 return False
-            # This process may have stood still since it read the run.
+            # Read the run again, because this process may have been stalled since the last read.
             run = await self.peek(parts.job, slot(entry.run.id))
             return (run is None or run.entry != key) and await self._delete(key, entry.revision)
         return True
 
     def queue(self, job: str = "") -> AsyncIterator[tuple[list[Entry], bool]]:
-        """The queue of one job or of all, page by page. Each page comes with whether it is the last."""
+        """Yield the queue of one job or all jobs in pages, each with a flag that marks the last page."""
         return self._entries(f"{keys.QUEUE}{job}/" if job else keys.QUEUE)
 
     async def has_due_item(self, job: str, version: int) -> bool:
-        """Whether the first page of a job's queue has a split-off item that this version of the job may begin now."""
+        """Return whether the first page of the queue has a split-off item that this job version can start now."""
         async for entries, _ in self.queue(job):
             runs = [each.run for each in entries if each.run.parent is not None and each.run.version <= version]
             return any((run.wake_at or 0.0) <= self.now() for run in runs)
@@ -311,14 +317,14 @@ class JobStorage(Access):
         return self._entries(keys.LATER)
 
     def is_beyond(self, entry: str, time: float) -> bool:
-        """Whether the rest of a listing, from this entry on, is due after this time."""
+        """Return whether this entry and all that follow it in a listing are due after ``time``."""
         parts = EntryKey.of(entry)
         return self.backend.lists_in_order and parts is not None and parts.time > time
 
-    async def open_entries(self, job: str = "", problems: Problems | None = None) -> list[Entry]:
-        """The entries of all open runs of one job or of all. A run can have several, and an entry can be stale."""
+    async def open_entries(self, job: str = "", problems: UnreadableRecords | None = None) -> list[Entry]:
+        """Return the entries of all unfinished runs of one job or all jobs. Entries can be duplicated or stale."""
         own = f"{job}/" if job else ""
-        # A run moves into or out of the queue at any moment. Listing the queue first and last finds it in either case.
+        # A run can move into or out of the queue during the listing, so list the queue both first and last.
         prefixes = (keys.QUEUE + own, keys.LATER, keys.PARKED + own, keys.QUEUE + own)
         found = {
             each.key: each for at in prefixes async for page, _ in self._entries(at, problems, job) for each in page
@@ -326,10 +332,10 @@ class JobStorage(Access):
         return list(found.values())
 
     async def _entries(
-        self, prefix: str, problems: Problems | None = None, job: str = ""
+        self, prefix: str, problems: UnreadableRecords | None = None, job: str = ""
     ) -> AsyncIterator[tuple[list[Entry], bool]]:
         async for page, last in self._raw_pages(prefix):
-            unreadable: Problems = []
+            unreadable: UnreadableRecords = []
             own = [each for each in page if not job or getattr(EntryKey.of(each[0]), "job", "") == job]
             entries = []
             for key, entry in readable(Entry, own, unreadable).items():
@@ -341,10 +347,10 @@ class JobStorage(Access):
                 problems += [(parts.job, error) for key, error in unreadable if (parts := EntryKey.of(key))]
             yield entries, last
 
-    # The archive. A bucket is a format byte, followed by a hash, a time and a flag for each run.
+    # The archive of finished run ids. A bucket holds a format byte, then a hash, end time and flag for each run.
 
     async def archived(self, job: str, id: str) -> tuple[float, bool] | None:
-        """When an archived run has ended, and whether it was cancelled. None if the archive does not have it."""
+        """Return an archived run's end time and whether it was cancelled, or None if it is not in the archive."""
         if not self.backend.limits_records:
             return None
         key, digest = keys.bucket(job, id)
@@ -352,7 +358,7 @@ class JobStorage(Access):
         return _unpack(key, found.value).get(digest) if found else None
 
     async def withdraw_if_archived(self, run: StoredRun) -> bool:
-        """Delete a new run if its id has run before. Returns whether it has."""
+        """Delete a new run if the archive shows that its id was already used, and return whether that was the case."""
         if run.parent is not None or await self.archived(run.job, run.id) is None:
             return False
         await self.discard(run)
@@ -389,20 +395,20 @@ class JobStorage(Access):
         return await self._read(Resolution, keys.resolution_key(run, key, token))
 
     async def resolve(self, run: StoredRun, key: str, token: int, resolution: Resolution) -> Resolution:
-        """Record how a call ended, and return the resolution that stands."""
+        """Store a call's resolution unless it already has one, and return the resolution that is in effect."""
         while not await self._try_save(keys.resolution_key(run, key, token), replace(resolution, revision=0)):
             if (first := await self.resolution(run, key, token)) is not None:
                 return first
         return resolution
 
     async def resolutions(self, run: StoredRun) -> list[Resolution]:
-        """The resolutions that are waiting to be applied to this run."""
+        """Return the stored resolutions that have not been applied to this run yet."""
         steps = run.current.steps.values()
         found = [await self.resolution(run, step.key, each.token) for step in steps for each in step.intents]
         return [each for each in found if each is not None]
 
     async def wake_if_resolved(self, job: str, id: str) -> None:
-        """Make a run ready if a resolution is waiting for it. If it has an owner, the owner checks after its attempt."""
+        """Make a run ready if it has an unapplied resolution. If it is claimed, its worker does this afterwards."""
         while (run := await self.load(job, slot(id))) is not None:
             idle = run.owner is None and not run.finished and run.state in states.SOURCES["resolved"]
             if not idle or (transition := states.resolved(run, await self.resolutions(run))) is None:
@@ -427,14 +433,14 @@ class JobStorage(Access):
     async def delete_duplicate(self, duplicate: Duplicate) -> None:
         await self._delete(f"job/duplicate/{duplicate.job}/{duplicate.key}", duplicate.revision)
 
-    # The records of a job as a whole. ``write`` returns False if the record has changed since it was read.
+    # Per-job records. ``write`` returns False if the record has been modified since it was read.
 
     async def read(self, kind: type[S], job: str) -> S | None:
         return await self._read(kind, keys.FOLDERS[kind] + name_slot(job))
 
-    async def read_all(self, kind: type[S], problems: Problems | None = None) -> dict[str, S]:
-        """One kind of record for all jobs, by ``name_slot``."""
-        unreadable: Problems = []
+    async def read_all(self, kind: type[S], problems: UnreadableRecords | None = None) -> dict[str, S]:
+        """Read one type of record for all jobs, keyed by ``name_slot``."""
+        unreadable: UnreadableRecords = []
         folder = keys.FOLDERS[kind]
         found = await self._list(kind, folder, unreadable)
         if problems is not None:
@@ -442,12 +448,12 @@ class JobStorage(Access):
         return {key.removeprefix(folder): record for key, record in found.items() if key != keys.DECLARED}
 
     async def write(
-        self, job: str, record: Registration | Cursor | JobHistory | Swept, persist: Persistence | None = None
+        self, job: str, record: Registration | Cursor | JobHistory | Swept, persist: RetryPredicate | None = None
     ) -> bool:
         return await self._try_save(keys.FOLDERS[type(record)] + name_slot(job), record, persist=persist)
 
     async def register(self, wanted: Registration) -> None:
-        """Write a registration unless it is there already."""
+        """Write a job's registration, unless an identical one is already stored."""
         while (found := await self.read(Registration, wanted.name)) != wanted:
             if await self.write(
                 wanted.name,
@@ -456,7 +462,7 @@ class JobStorage(Access):
                 return
 
     async def forget(self, job: str, *, keep_control: bool = False) -> None:
-        """Delete the records of a job as a whole. Its runs stay."""
+        """Delete a job's registration and other per-job records, but not its runs."""
         for kind, folder in reversed(keys.FOLDERS.items()):
             if kind is not Control:
                 await self._delete(folder + name_slot(job))
@@ -477,10 +483,10 @@ class JobStorage(Access):
                     with contextlib.suppress(ValueError):
                         pending.remove(run)
 
-    # What operators want.
+    # Operator commands.
 
     async def refresh_controls(self, max_age_s: float = 0.0) -> None:
-        """Read all jobs' controls and the declared losses again, if they are older than this or known to have changed."""
+        """Reload the controls and declared losses if the cache is older than ``max_age_s`` or known to be stale."""
         shared, began = self.shared, self.monotonic()
         changes = shared.changes
         if began - shared.read_at < max_age_s and changes == shared.changes_seen:
@@ -497,7 +503,7 @@ class JobStorage(Access):
             shared.declared, shared.read_at, shared.changes_seen = declared, began, changes
 
     def control(self, job: str) -> Control:
-        """A job's control as of the last refresh. Do not change it."""
+        """Return a job's cached control record, which must not be modified."""
         return self.shared.controls.get(name_slot(job)) or Control()
 
     async def change_control(self, job: str, change: Callable[[Control], object]) -> None:
@@ -521,7 +527,7 @@ class JobStorage(Access):
         await self._sent(Message("control"))
 
     async def losses(self) -> list[Loss]:
-        """The events in which writes may have been lost, oldest first. Raises Unavailable while the last one is undecided."""
+        """Return the events that may have lost writes, oldest first. Raises Unavailable while one is being checked."""
         noticed = self.backend.known_losses()
         if noticed is None:
             noticed = await self._call(lambda backend, timeout_s: backend.losses(timeout_s))
@@ -533,15 +539,15 @@ class JobStorage(Access):
         return keys.WORKER_LEASE + self.new_id()
 
     async def workers(self) -> dict[str, WorkerRecord]:
-        """The records of workers by the names of their leases, including those of dead workers that nobody has deleted yet."""
+        """Return the worker records by lease name, including those of dead workers that have not been deleted yet."""
         return {each.lease.name: each for each in (await self._list(WorkerRecord, "job/worker/")).values()}
 
     async def live_workers(self) -> set[str]:
-        """The names of the workers' leases. This is a snapshot, which does not prove that a missing lease has ended."""
+        """Return the lease names of the live workers. A name missing here does not prove that its lease has ended."""
         return {lease.name for lease in await self._leases(keys.WORKER_LEASE)}
 
     async def is_held(self, owner: Owner) -> bool:
-        """The same kind of snapshot for one lease."""
+        """Return whether the owner's lease is listed as held. False does not prove that the lease has ended."""
         state = await self._call(lambda backend, timeout_s: backend.state(owner.name.encode(), True, timeout_s))
         return any(leader.token == owner.token for leader in state.leaders)
 
@@ -553,7 +559,7 @@ class JobStorage(Access):
         await self._sent(message)
 
     async def remove_worker(self, name: str) -> None:
-        """Delete the record of a worker whose lease has ended, and tell the others."""
+        """Delete the record of a worker whose lease has ended, and notify the other workers."""
         message = Message("died", name=name)
         if await self._delete(keys.worker_key(name), message=self._carried(message)):
             await self._sent(message)
@@ -561,10 +567,10 @@ class JobStorage(Access):
     # Notifications.
 
     async def notify(self, message: Message) -> None:
-        """Send a message on its own."""
+        """Send a notification that is not attached to another write."""
         backend, text = self.backend, str(message)
         if backend.carries_messages or backend.promises.watches:
-            # A watch may see only the last value of a record, so consecutive messages go to different ones.
+            # A watch may only see a record's latest value, so consecutive messages are written to different keys.
             shared = self.shared
             shared.notify_key = (shared.notify_key or int(self.random() * NOTIFY_KEYS)) % NOTIFY_KEYS + 1
             key = f"{NOTIFY}{shared.notify_key}"
@@ -578,7 +584,7 @@ class JobStorage(Access):
         return str(message) if message is not None and self.backend.carries_messages else ""
 
     async def _sent(self, message: Message | None) -> None:
-        """Call this after a write that was meant to carry a message."""
+        """Send ``message`` separately after a write, if the backend cannot attach messages to writes."""
         if message is not None and not self.backend.carries_messages:
             await self.notify(message)
 

@@ -1,24 +1,25 @@
-"""The keys of all records and leases that jobs use.
+"""The key layout of the records and leases that jobs use.
 
-==========================================  =====================================================================
-``job/run/JOB/ID``                          a ``StoredRun``, from the submission until the end of the retention
+==========================================  ===================================================================
+``job/run/JOB/ID``                          a ``StoredRun``, kept until its retention expires
 ``job/queue/JOB/TIME.BASE.RANDOM``          an ``Entry`` for a run that is ready, running or due soon
 ``job/later/TIME.BASE.RANDOM/JOB``          an ``Entry`` for a run that is due later
-``job/parked/JOB/TIME.BASE.RANDOM``         an ``Entry`` for a run that waits for an operator
-``job/archive/JOB/HASH``                    hashes of older finished runs, on a backend with little room
+``job/parked/JOB/TIME.BASE.RANDOM``         an ``Entry`` for a run that is waiting for an operator
+``job/archive/JOB/HASH``                    hashes of older finished runs, on a backend with limited capacity
 ``job/resolution/JOB/INSTANCE/KEY/TOKEN``   a ``Resolution``, written once
 ``job/duplicate/JOB/KEY``                   a ``Duplicate``
 ``job/about/JOB``                           a ``Registration``
 ``job/control/JOB``                         a ``Control``; ``job/control/.losses`` holds the ``DeclaredLosses``
 ``job/cursor/JOB``, ``job/history/JOB``     a ``Cursor`` and a ``JobHistory``
 ``job/swept/JOB``                           a ``Swept``
-``job/worker/ID``                           a ``WorkerRecord``, which counts while the lease ``job/.worker/ID`` lasts
-``job/notify/N``                            the last message, on a backend whose writes cannot carry messages
-==========================================  =====================================================================
+``job/worker/ID``                           a ``WorkerRecord``, valid while the lease ``job/.worker/ID`` is held
+``job/notify/N``                            a recent notification, if the backend cannot attach it to a write
+==========================================  ===================================================================
 
-No transaction spans two keys, so an open run keeps its entry by the order of the writes: first the new entry, then the run, which
-names it, and then the deletion of the old entry. ``BASE`` is the version of the run that this write expects. An entry that its run does
-not name can be deleted once the run has another version than that.
+There are no multi-key transactions, so the order of writes ensures that an unfinished run always has a queue entry:
+first write the new entry, then the run that refers to it, and finally delete the old entry. ``BASE`` is the version of
+the run that the second write expects. An entry that its run does not refer to can be deleted once the run's version
+differs from ``BASE``.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ CONTROL: Final = "job/control/"
 DECLARED: Final = CONTROL + ".losses"
 WORKER_LEASE: Final = "job/.worker/"
 _is_job_name: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_\-:.]{0,99}").fullmatch
-# Shorter than a hash, so that no id looks like the hash of another.
+# A plain id is shorter than a SHA-256 hex digest, so it can never collide with the hash of another id.
 _is_plain_id: Final = re.compile(r"[A-Za-z0-9_\-:./]{1,63}").fullmatch
 _entry_key: Final = re.compile(r"job/(?:later/|\w+/([^/]+)/)(\d+)\.(\d+)\.\w+(?:/([^/]+))?").fullmatch
 
@@ -57,20 +58,20 @@ FOLDERS: Final[dict[type, str]] = {
 
 def job_name(value: object) -> str:
     if not isinstance(value, str) or not _is_job_name(value):
-        hint = "use 1 to 100 characters of A-Z a-z 0-9 _ - : . and begin with a letter or digit"
+        hint = "use 1 to 100 characters from A-Z a-z 0-9 _ - : . and start with a letter or digit"
         raise UsageError(f"{arguments.shown(value)} is not a valid name for a job", hint)
     return value
 
 
 def slot(id: object) -> str:
-    """The part of a key that stands for a run's id, which may be any string."""
+    """Return the key segment for a run id. Ids that are long or contain special characters are hashed."""
     if not isinstance(id, str) or not id:
         raise UsageError(f"run id must be a non-empty string, got {arguments.shown(id)}", 'for example, "order-17"')
     return id if _is_plain_id(id) else _hashed(id)
 
 
 def name_slot(name: str) -> str:
-    """The same for the name of a job. The entries of other schedulers can have any string as their name."""
+    """Return the key segment for a job name. Celery beat and APScheduler allow any name, so it may be hashed."""
     return name if _is_job_name(name) else _hashed(name)
 
 
@@ -91,7 +92,7 @@ def is_worker_lease(name: str) -> bool:
 
 
 class EntryKey(NamedTuple):
-    """What the key of an entry says. ``time`` is when the run is due, or when it was submitted."""
+    """The fields encoded in a queue entry's key. ``time`` is when the run is due, or else when it was submitted."""
 
     job: str
     time: float

@@ -12,9 +12,9 @@ Kind = Literal["ready", "cancel", "control", "workers", "died", "outbox"]
 
 
 class Ready(NamedTuple):
-    """What a worker needs to know about a run in order to decide whether and when to claim it.
+    """The details that a worker needs to decide whether and when to claim a queued run.
 
-    ``announced`` means that it came in a notification, and not from a listing.
+    ``announced`` is True if they came from a notification rather than from listing the queue.
     """
 
     entry: str
@@ -36,10 +36,11 @@ class Ready(NamedTuple):
 
 
 class Message(NamedTuple):
-    """A notification to all workers. Losing one only costs time.
+    """A notification broadcast to all workers. Workers also poll, so a lost message only causes a delay.
 
-    ``"ready"`` has a ``run``. ``"cancel"`` names a run's slot, and ``"died"`` a worker's lease. ``"control"`` and ``"workers"`` say
-    that those records have changed, and ``"outbox"`` that a transaction has submitted a run of the job.
+    A ``"ready"`` message carries a ``run``. ``name`` is the run's key segment for ``"cancel"``, and the worker's lease
+    name for ``"died"``. ``"control"`` and ``"workers"`` signal that those records have changed, and ``"outbox"`` that a
+    transaction has submitted a run.
     """
 
     kind: Kind
@@ -54,7 +55,7 @@ class Message(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Message | None:
-        """Returns None for a message that this release does not know."""
+        """Parse a message, or return None if this release does not recognize it."""
         with contextlib.suppress(ValueError):
             kind, job, name, *more = text.split(",")
             if kind == "ready":

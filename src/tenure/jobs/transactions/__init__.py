@@ -1,4 +1,4 @@
-"""Steps and submissions that commit together with the user's own transaction.
+"""Support for steps and submissions that commit in the application's own database transaction.
 
-No module here imports a database library. They use those that the application has imported.
+These modules do not load any database library. They only use libraries that the application has already imported.
 """

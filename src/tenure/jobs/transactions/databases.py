@@ -1,6 +1,6 @@
-"""One interface to the user's connection, whichever library it belongs to.
+"""Adapters that give the application's database connection a common interface across drivers and ORMs.
 
-The methods are coroutines, which never suspend if the connection is a blocking one.
+All methods are coroutines, but they never suspend when the connection is a blocking one.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ _DIALECTS: Final[dict[str, Dialect]] = {
     "mysql": "mysql",
     "mariadb": "mysql",
 }
-# libpq's states for a statement in progress, an open transaction and a failed one.
+# The libpq transaction statuses ACTIVE, INTRANS and INERROR.
 _PQ_IN_TRANSACTION: Final = (1, 2, 3)
 _MYSQL_IN_TRANSACTION: Final = 1
 
 
 class Database(ABC):
-    """The user's connection.
+    """Wraps a database connection that the application passed as ``connection=``.
 
     Attributes:
-        awaits: it belongs to asyncio.
-        participant: what ``uncommitted`` must leave out while tenure's own transaction is open on it.
+        awaits: True for an asyncio connection.
+        participant: identifies the connection to ``uncommitted``, which must ignore tenure's own transaction on it.
     """
 
     dialect: Dialect
@@ -47,7 +47,7 @@ class Database(ABC):
 
     @abstractmethod
     async def execute(self, sql: str, *values: object) -> Rows:
-        """Run one statement, whose placeholders are question marks."""
+        """Execute one SQL statement that uses ``?`` placeholders, and return its rows."""
 
     @abstractmethod
     async def in_transaction(self) -> bool: ...
@@ -55,10 +55,10 @@ class Database(ABC):
     async def _begin(self) -> None: ...
     @abstractmethod
     async def _end(self, error: BaseException | None) -> None:
-        """Commit, or roll back after an error. If the commit raises, the transaction is over too."""
+        """Commit, or roll back if ``error`` is set. The transaction must end even if the commit raises."""
 
     async def flush(self) -> None:
-        """Send the writes that an ORM is holding back."""
+        """Flush any pending ORM changes to the database."""
         return
 
     @contextlib.asynccontextmanager
@@ -70,7 +70,7 @@ class Database(ABC):
             # A coroutine that is being closed must not await.
             raise
         except BaseException as error:
-            # This fails if the connection is broken, and then the server rolls back by itself.
+            # The rollback fails if the connection is broken, in which case the server rolls back automatically.
             with contextlib.suppress(Exception):
                 await self._end(error)
             raise
@@ -78,7 +78,10 @@ class Database(ABC):
 
 
 def database_of(connection: Any, *, blocks: bool) -> Database:
-    """Raises UsageError for anything but a supported connection. ``blocks``: the caller cannot await."""
+    """Wrap a connection in the matching adapter, or raise UsageError if it is not supported.
+
+    If ``blocks`` is true, the caller cannot await, so asyncio connections are rejected.
+    """
     packages = {kind.__module__.partition(".")[0] for kind in type(connection).__mro__}
     database: Database
     if "django" in packages and hasattr(connection, "in_atomic_block"):
@@ -94,7 +97,8 @@ def database_of(connection: Any, *, blocks: bool) -> Database:
     else:
         raise UsageError(
             f"connection= does not accept a {type(connection).__name__}",
-            "pass a connection of psycopg, asyncpg, sqlite3, aiosqlite, PyMySQL or Django, or a Connection or Session of SQLAlchemy",
+            "pass a psycopg, asyncpg, sqlite3, aiosqlite, PyMySQL or Django connection, "
+            "or a SQLAlchemy Connection or Session",
         )
     if blocks and database.awaits:
         raise UsageError(
@@ -111,7 +115,7 @@ def _dialect(name: str) -> Dialect:
 
 
 def error_codes(error: BaseException) -> set[object]:
-    """PostgreSQL's SQLSTATE or MySQL's error number, also from behind the wrappers of Django and SQLAlchemy."""
+    """Return the PostgreSQL SQLSTATE or MySQL error codes of an exception, even if Django or SQLAlchemy wrapped it."""
     found: set[object] = set()
     for each in _with_causes(error):
         found.update(getattr(each, name, None) for name in ("sqlstate", "pgcode"))
@@ -132,7 +136,7 @@ def _numbered(sql: str, prefix: str) -> str:
 
 
 class _DbApi(Database):
-    """A driver with cursors, as in PEP 249, or its asyncio form."""
+    """Adapter for PEP 249 (DB-API) drivers and their asyncio equivalents."""
 
     _placeholder = "%s"
     _begin_sql = "BEGIN"
@@ -154,7 +158,7 @@ class _DbApi(Database):
         await self.execute(self._begin_sql)
 
     async def _end(self, error: BaseException | None) -> None:
-        # In autocommit mode, the methods commit() and rollback() of some drivers do nothing.
+        # Use SQL statements, because some drivers ignore commit() and rollback() in autocommit mode.
         try:
             await self.execute("COMMIT" if error is None else "ROLLBACK")
         except Exception:
@@ -199,7 +203,7 @@ class _Psycopg2(_DbApi):
 
 
 class _Psycopg(_Psycopg2):
-    """Its own transaction block applies the connection's isolation level."""
+    """Adapter for psycopg 3. It uses ``connection.transaction()``, which applies the configured isolation level."""
 
     async def _begin(self) -> None:
         self._block = self._connection.transaction()
@@ -245,13 +249,13 @@ class _Asyncpg(Database):
 
 
 def autocommits(connection: Any) -> bool:
-    """Whether a ``Connection`` of SQLAlchemy commits each statement, although it reports a transaction."""
+    """Return whether a SQLAlchemy ``Connection`` is in autocommit mode, in which it still reports a transaction."""
     driver = connection.connection.dbapi_connection
     return getattr(driver, "autocommit", None) is True or bool(connection._is_autocommit_isolation())
 
 
 class _SqlAlchemy(Database):
-    """A ``Connection`` or a ``Session``, or the asyncio form of either."""
+    """Adapter for a SQLAlchemy ``Connection`` or ``Session``, blocking or asyncio."""
 
     def __init__(self, given: Any) -> None:
         self._given = given
@@ -290,7 +294,7 @@ class _SqlAlchemy(Database):
                 self.participant = self._connection(target)
                 if autocommits(self.participant):
                     raise NonRetryableError(
-                        "a step's connection= is in AUTOCOMMIT mode: pass one that has transactions"
+                        "a step's connection= is in AUTOCOMMIT mode: pass a connection with another isolation level"
                     )
             except BaseException:
                 target.rollback()
@@ -310,7 +314,7 @@ class _SqlAlchemy(Database):
 
 
 def is_open(connection: Any) -> bool:
-    """Whether one of Django's connections is in a transaction. The one with which a ``TestCase`` surrounds its tests does not count."""
+    """Return whether a Django connection is in a transaction, ignoring the one that ``TestCase`` wraps tests in."""
     if connection.in_atomic_block:
         return not all(block._from_testcase for block in connection.atomic_blocks)
     return connection.connection is not None and not connection.autocommit
@@ -321,13 +325,13 @@ def is_in_test_case(connection: Any) -> bool:
 
 
 def has_own_django_thread() -> bool:
-    """Whether the current task's queries run on a thread that no other task shares, as they do in a request."""
+    """Return whether the current task runs its Django queries on a dedicated thread, as an ASGI request does."""
     bridge = sys.modules.get("asgiref.sync")
     return bridge is not None and bridge.SyncToAsync.thread_sensitive_context.get(None) is not None
 
 
 async def on_django_thread(function: Callable[[], T], *, awaits: bool) -> T:
-    """Django's connections belong to threads, and asyncio code reaches them through ``sync_to_async``."""
+    """Call ``function`` on the thread that owns the Django connections, using ``sync_to_async`` from asyncio code."""
     result: T = await sys.modules["asgiref.sync"].sync_to_async(function)() if awaits else function()
     return result
 
@@ -337,7 +341,7 @@ class DjangoDatabase(Database):
         self.participant, self.dialect, self.awaits = alias, dialect, awaits
 
     async def call(self, function: Callable[[Any], T]) -> T:
-        """Pass this thread's or task's connection to ``function``."""
+        """Call ``function`` with the Django connection of the current thread or task."""
         connections = sys.modules["django.db"].connections
         return await on_django_thread(lambda: function(connections[self.participant]), awaits=self.awaits)
 
@@ -355,7 +359,8 @@ class DjangoDatabase(Database):
     async def _begin(self) -> None:
         if self.awaits and not has_own_django_thread():
             raise NonRetryableError(
-                "this asyncio job shares Django's connection with other tasks: declare it with tenure.integrations.django.job"
+                "this asyncio job shares Django's connection with other tasks: "
+                "declare it with tenure.integrations.django.job"
             )
         self._block = import_module("django.db.transaction").atomic(using=self.participant)
         await self.call(lambda _: self._block.__enter__())

@@ -1,6 +1,8 @@
-"""Submissions that commit with the user's transaction. Each inserts a row into the outbox, and a worker turns that row into a run.
+"""Transactional submission of runs, using the outbox pattern.
 
-The transaction never writes the run's own record, because two transactions that submit the same two ids would deadlock.
+The application's transaction inserts a row into the outbox table, and a worker later turns that row into a run. The
+transaction does not write the run's record directly, because two transactions that submit the same two ids in different
+orders would deadlock.
 """
 
 from __future__ import annotations
@@ -28,11 +30,11 @@ from tenure.jobs.transactions.uncommitted import django_connections, open_django
 PAGE: Final = 100
 
 Add = Callable[[JobStorage, StoredRun], Coroutine[Any, Any, bool]]
-"""Creates a run immediately."""
+"""A function that creates a run immediately, outside any transaction."""
 
 
 async def submit_with(storage: JobStorage, run: StoredRun, connection: object, add: Add) -> bool:
-    """Submit in the transaction of this connection. Raises UsageError if it does not lead to the store's own database."""
+    """Submit a run in the connection's transaction. Raises UsageError unless it connects to the store's database."""
     database = database_of(connection, blocks=storage.blocks)
     if isinstance(database, DjangoDatabase) and (storage.shared.driven or await database.call(is_in_test_case)):
         return await _submit_on_commit(storage, run, database, add)
@@ -42,17 +44,21 @@ async def submit_with(storage: JobStorage, run: StoredRun, connection: object, a
         store = storage.backend.promises.store
         raise UsageError(
             "submit(connection=) needs tenure's store to be the PostgreSQL database of that connection, but "
-            + (f"the store is {store}" if storage.backend.outbox is None else "it has another database or search_path"),
+            + (
+                f"the store is {store}"
+                if storage.backend.outbox is None
+                else "the connection uses another database or search_path"
+            ),
             "connect tenure to that database, or submit after the commit",
         )
     return True
 
 
 async def submit_in_django(storage: JobStorage, run: StoredRun, add: Add) -> bool | None:
-    """Let a submission follow the caller's open transaction. Returns None if there is none."""
+    """Submit a run as part of the current Django transaction. Return None if no transaction is open."""
     if not (opened := await on_django_thread(open_django_connections, awaits=not storage.blocks)):
         return None
-    # Only PostgreSQL gets any statement from here.
+    # The vendor is not validated, because SQL is only executed here if it is PostgreSQL.
     dialect: Any = opened[0].vendor
     database = DjangoDatabase(opened[0].alias, dialect, awaits=not storage.blocks)
     if not is_in_test_case(opened[0]) and await _insert(storage, run, database):
@@ -61,15 +67,18 @@ async def submit_in_django(storage: JobStorage, run: StoredRun, add: Add) -> boo
 
 
 async def reaches_store(storage: JobStorage, database: Database) -> bool:
-    """Whether this connection sees the store's own outbox. The query cannot fail, so it leaves the user's transaction intact."""
+    """Return whether the connection can see the store's outbox table.
+
+    The query is written so that it cannot raise an SQL error, which would abort the application's transaction.
+    """
     outbox, shared = storage.backend.outbox, storage.shared
     if outbox is None or database.dialect != "postgresql":
         return False
-    # The store is asked first, because it creates its tables at its first use.
-    known = shared.outbox_identity or await storage.ask_outbox(outbox.identity)
+    # Query the store first, because it creates its tables on first use.
+    known = shared.outbox_identity or await storage.call_outbox(outbox.identity)
     ((seen,),) = await database.execute(outbox.identity_query)
-    # The identity changes when the server restarts.
-    shared.outbox_identity = known if seen == known else await storage.ask_outbox(outbox.identity)
+    # The identity changes when the server restarts, so refresh the cached value after a mismatch.
+    shared.outbox_identity = known if seen == known else await storage.call_outbox(outbox.identity)
     return bool(seen == shared.outbox_identity)
 
 
@@ -82,12 +91,12 @@ async def _insert(storage: JobStorage, run: StoredRun, database: Database) -> bo
 
 
 def _as_text(run: StoredRun) -> str:
-    """ASCII passes through any client encoding."""
+    """Serialize the run as ASCII-only JSON, which works with any client encoding."""
     return json.dumps(json.loads(encode(run)), separators=(",", ":"))
 
 
 class _Deferred:
-    """A callback for Django's ``on_commit``."""
+    """A Django ``on_commit`` callback that submits a run, at most once."""
 
     def __init__(self, storage: JobStorage, run: StoredRun, add: Add) -> None:
         self._storage, self._run, self._add = JobStorage(storage.coordinator.blocking), run, add
@@ -107,7 +116,7 @@ async def _submit_on_commit(storage: JobStorage, run: StoredRun, database: Djang
 
 
 async def take_deferred(storage: JobStorage, database: Database) -> list[list[str]]:
-    """Take the submissions that wait for this transaction's commit away from Django, so that a step can store them in its row."""
+    """Disable and return this transaction's pending ``on_commit`` submissions, so a step can store them in its row."""
 
     def take(connection: Any) -> list[list[str]]:
         callbacks = [entry[1] for entry in connection.run_on_commit]
@@ -121,7 +130,7 @@ async def take_deferred(storage: JobStorage, database: Database) -> list[list[st
 
 
 async def submit_stored(storage: JobStorage, submissions: list[list[str]]) -> None:
-    """Create the runs that ``take_deferred`` has returned. Repeating that is harmless."""
+    """Create the runs returned by ``take_deferred``. This is idempotent."""
     for job, text in submissions:
         run = decode(StoredRun, "a row of tenure_steps", text.encode())
         run.job = job
@@ -129,7 +138,10 @@ async def submit_stored(storage: JobStorage, submissions: list[list[str]]) -> No
 
 
 def submit_deferred_in_test() -> bool:
-    """A Django ``TestCase`` never commits, so submit the runs whose ``atomic`` blocks have succeeded. Returns whether there were any."""
+    """Submit the runs whose ``atomic`` blocks have succeeded, and return whether there were any.
+
+    This is needed because a Django ``TestCase`` never commits, so ``on_commit`` callbacks are never called.
+    """
     callbacks = [entry[1] for each in django_connections() if not is_open(each) for entry in each.run_on_commit]
     waiting = [each for each in callbacks if isinstance(each, _Deferred) and not each.called]
     for callback in waiting:
@@ -138,10 +150,10 @@ def submit_deferred_in_test() -> bool:
 
 
 class OutboxMover:
-    """Turns the rows of all jobs into runs. Use it on the I/O thread.
+    """Turns the outbox rows of all jobs into runs. Must be used on the I/O thread.
 
     Attributes:
-        wanted: set it when there may be new rows, and call ``drain`` unless that is in progress.
+        wanted: set this when there may be new rows, then call ``drain`` unless it is already running.
     """
 
     def __init__(self, storage: JobStorage) -> None:
@@ -149,32 +161,35 @@ class OutboxMover:
         self.wanted = False
 
     async def drain(self) -> None:
-        # Each pass starts from the beginning, because rows commit out of order.
+        # Each pass restarts from the lowest id, because rows can commit out of order.
         while self.wanted:
             self.wanted, after = False, 0
             while after := await self._move_page(after):
                 pass
 
     async def _move_page(self, after: int) -> int:
-        """Returns the id after which the next page begins, or 0 if there is none."""
+        """Move one page of rows. Return the last row id to continue from, or 0 if this was the last page."""
         storage, outbox = self._storage, self._storage.backend.outbox
         assert outbox is not None
-        rows = await storage.ask_outbox(lambda timeout_s: outbox.rows(after, PAGE, timeout_s))
+        rows = await storage.call_outbox(lambda timeout_s: outbox.rows(after, PAGE, timeout_s))
         moved: list[int] = []
         first: dict[tuple[str, str], StoredRun] = {}
         for row in rows:
             if (run := _run_of(row)) is not None:
                 moved.append(row.id)
                 first.setdefault((run.job, run.id), run)
-        # If this worker dies before the deletion, the next one finds that the ids are taken.
+        # If this worker dies before deleting the rows, the next worker sees that the runs exist and only deletes them.
         await storage.for_each(list(first.values()), storage.create)
         if moved:
-            await storage.ask_outbox(lambda timeout_s: outbox.delete(moved, timeout_s))
+            await storage.call_outbox(lambda timeout_s: outbox.delete(moved, timeout_s))
         return rows[-1].id if len(rows) == PAGE else 0
 
 
 def _run_of(row: OutboxRow) -> StoredRun | None:
-    """A row that this release cannot read stays for a later one, and the health check reports it."""
+    """Decode an outbox row, or return None if this release cannot read it.
+
+    An unreadable row is left for a newer release, and the health check reports it.
+    """
     try:
         run = decode(StoredRun, f"tenure_outbox {row.id}", row.value)
     except Unreadable:

@@ -1,7 +1,8 @@
-"""The table ``tenure_steps`` in the user's database. A step's row commits together with its writes, so it says whether they happened.
+"""Manages the ``tenure_steps`` table in the application's database, which backs steps with ``connection=``.
 
-A row belongs to one instance of a run. It is deleted only when a check has found that the run has ended, and another check has
-confirmed that after the job's retention.
+A step's row is committed in the same transaction as the step's writes, so it proves whether they happened. Each row
+belongs to one instance of a run. It is deleted only after two checks, one retention period apart, have both found that
+the run has ended.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ CREATE: Final = """CREATE TABLE IF NOT EXISTS tenure_steps (
     PRIMARY KEY (namespace, step_key),
     UNIQUE (namespace, job, check_at, step_key)
 )"""
-# Supabase grants every new table to these roles, and so to its public API.
+# Supabase grants these roles access to every new table, which would expose it through the public API.
 _REVOKE: Final = (
     "DO $$ BEGIN REVOKE ALL ON tenure_steps FROM anon, authenticated; EXCEPTION WHEN undefined_object THEN END $$"
 )
@@ -50,19 +51,21 @@ _REPLACE: Final = (
 _TERMINATE: Final = """SELECT pg_terminate_backend(pid) FROM pg_locks
     WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND (classid::bigint << 32 | objid::bigint) = {lock}
     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"""
-_LIMIT_IDLE: Final = """CASE WHEN current_setting('idle_in_transaction_session_timeout')::interval NOT BETWEEN '1ms' AND '{ms}ms'
+_LIMIT_IDLE: Final = """CASE
+    WHEN current_setting('idle_in_transaction_session_timeout')::interval NOT BETWEEN '1ms' AND '{ms}ms'
     THEN set_config('idle_in_transaction_session_timeout', '{ms}', true) END"""
 
-# The result of a row whose transaction is still open begins with this. It is not JSON.
+# Prefix of the ``result`` column while the step's transaction is still open. It cannot be mistaken for JSON.
 _PENDING: Final = "pending "
-# PostgreSQL ends a step's transaction that is idle for this long, or for the job's lease time or timeout if that is longer.
+# PostgreSQL terminates a step's transaction after it has been idle for this long, or for the job's ``lease_time`` or
+# ``timeout`` if that is longer.
 IDLE_S: Final = 60.0
 IDLE_MAX_MS: Final = 2**31 - 1
-TIDY_ROWS: Final = 20
+CLEANUP_ROWS: Final = 20
 
 _NO_TABLE: Final = frozenset(("42P01", 1146))
 _NO_SAVEPOINT: Final = frozenset(("3B001", "25P01", 1305))
-# What SQLite says afterwards, and how psycopg and Django refuse a commit or a rollback.
+# Error messages from SQLite, psycopg and Django which show that the step tried to commit or roll back by itself.
 _ENDED_BY_USER: Final = ("no such savepoint", "forbidden within a Transaction", "forbidden when an 'atomic' block")
 
 
@@ -71,7 +74,7 @@ class _NoTable(Exception):
 
 
 class StepTransaction:
-    """One attempt at a step with ``connection=``."""
+    """Executes one attempt of a step with ``connection=`` in a database transaction."""
 
     def __init__(self, invocation: Invocation, database: Database, name: str, key: str) -> None:
         self._invocation, self._database, self._name = invocation, database, name
@@ -80,7 +83,10 @@ class StepTransaction:
         self._row = (self._namespace, key)
 
     async def perform(self, do: Callable[[], Awaitable[Resolution]]) -> Resolution:
-        """Call ``do`` and commit, unless the row shows that this has happened. After an exception, the row says whether it has."""
+        """Call ``do`` and commit, unless the step's row shows that it has already been committed.
+
+        If this raises, the next attempt uses the row to find out whether the commit succeeded.
+        """
         with contextlib.suppress(_NoTable):
             return await self._transact(do)
         refusal = await self._create_table()
@@ -90,7 +96,7 @@ class StepTransaction:
             raise refusal or error.__cause__ or error from None
 
     async def _create_table(self) -> Exception | None:
-        """Returns the error, which does not matter if another worker has created the table meanwhile."""
+        """Create the table. Errors are returned instead of raised, since another worker may have created it first."""
         database = self._database
         if (
             database.dialect == "mysql"
@@ -110,19 +116,19 @@ class StepTransaction:
         return None
 
     async def _transact(self, do: Callable[[], Awaitable[Resolution]]) -> Resolution:
-        # Never repeat ``do`` here after a deadlock, because the rollback has not undone its changes to the objects that it has captured.
+        # Do not retry ``do`` here after a deadlock, because a rollback does not undo changes to Python objects.
         found = json.loads(await self._commit(do))
         await submit_stored(self._storage, found.get("submitted", []))
         return Resolution(True, "worker", self._storage.now(), found.get("result"), "result" not in found)
 
     async def _commit(self, do: Callable[[], Awaitable[Resolution]]) -> str:
-        """Returns the content of the step's row."""
+        """Run the step's transaction, and return the JSON stored in the step's row."""
         database, invocation = self._database, self._invocation
         async with database.transaction():
             if database.dialect == "postgresql":
                 await self._displace_predecessor()
             if (stored := await self._lock_row()) is None:
-                # The wait for the row may have been long.
+                # Check the lease again, because waiting for the row lock may have taken a long time.
                 invocation.check()
                 done = await self._call(do)
                 content = {} if done.result_missing else {"result": done.result}
@@ -135,12 +141,12 @@ class StepTransaction:
         return stored
 
     def _limit_idle(self) -> str:
-        """SQL that frees the user's rows from a frozen worker even if no successor comes, or may not terminate it."""
+        """Return SQL that sets an idle timeout, so a frozen worker's locks are freed even if it is never terminated."""
         idle_s = max(IDLE_S, self._job.lease_time, self._job.timeout or 0.0)
         return _LIMIT_IDLE.format(ms=min(round(idle_s * 1000), IDLE_MAX_MS))
 
     async def _displace_predecessor(self) -> None:
-        """Terminate the transaction of an earlier attempt whose worker is frozen, or whose thread was abandoned."""
+        """Terminate the transaction of an earlier attempt whose worker is frozen or whose thread was abandoned."""
         database, lock = self._database, int.from_bytes(sha256(" ".join(self._row).encode()).digest()[:8], "big") >> 1
         ((free, _),) = await database.execute(f"SELECT pg_try_advisory_xact_lock({lock}) AS free, {self._limit_idle()}")
         if not free:
@@ -149,7 +155,7 @@ class StepTransaction:
             await database.execute(f"SELECT pg_advisory_xact_lock({lock})")
 
     async def _lock_row(self) -> str | None:
-        """Returns the stored result, or None if the step has not happened."""
+        """Insert or lock the step's row. Return its stored result, or None if the step has not been committed yet."""
         database, run, now = self._database, self._run, self._storage.earliest()
         pending = _PENDING + self._storage.new_id()
         mysql, for_update = database.dialect == "mysql", "" if database.dialect == "sqlite" else " FOR UPDATE"
@@ -179,13 +185,17 @@ class StepTransaction:
         return str(result)
 
     async def _is_same_run(self, written: float) -> bool:
-        """Whether another instance's row stems from a record of this run that the store has lost, and not from an earlier use of the id."""
+        """Return whether a row with a different instance id still belongs to this run.
+
+        That happens when the store lost the run's record and it was recreated. Otherwise, the row is left over from an
+        earlier run with the same id.
+        """
         storage, run = self._storage, self._run
         reusable = run.due_ms is None and (run.began or storage.now()) - written >= self._job.retention
         return not reusable and (storage.may_lose_writes() or bool(await storage.losses()))
 
     async def _call(self, do: Callable[[], Awaitable[Resolution]]) -> Resolution:
-        """A savepoint does not outlive its transaction, so it shows whether ``do`` has ended that."""
+        """Call ``do`` inside a savepoint, which disappears and causes an error if ``do`` commits or rolls back."""
         database = self._database
         await database.execute("SAVEPOINT tenure_step")
         try:
@@ -198,35 +208,38 @@ class StepTransaction:
             raise
         if found := await uncommitted(blocks=self._storage.blocks, besides=database.participant):
             raise NonRetryableError(
-                f"step {self._name!r} was rolled back, because {found} on another connection: write only through the one "
-                "that you pass as connection="
+                f"step {self._name!r} was rolled back, because {found} on another connection: write only through "
+                "the connection passed as connection="
             )
         return done
 
     def _ended_by_user(self) -> NonRetryableError:
         return NonRetryableError(
-            f"step {self._name!r} has connection=, so it must not commit or roll back by itself. Remove that, and check its "
-            f"writes. Before you retry, delete the row of tenure_steps whose step_key is '{self._row[1]}', if there is one"
+            f"step {self._name!r} has connection=, so it must not commit or roll back by itself. Remove that call, and "
+            f"check its writes. Before you retry, delete any row of tenure_steps whose step_key is '{self._row[1]}'"
         )
 
     # Deleting old rows.
 
-    async def tidy(self) -> None:
-        """Check a few of the job's old rows now and then. tenure has no connection of its own to this database."""
+    async def delete_old_rows(self) -> None:
+        """Periodically delete a few of the job's expired rows.
+
+        This runs after a step, because tenure has no connection of its own to the application's database.
+        """
         job, now = self._job, self._storage.monotonic()
-        if now < job.tidy_at.get(self._name, now):
+        if now < job.cleanup_at.get(self._name, now):
             return
-        job.tidy_at[self._name] = now + sweep.interval(job)
+        job.cleanup_at[self._name] = now + sweep.interval(job)
         try:
-            if await self._check_rows() == TIDY_ROWS:
-                job.tidy_at[self._name] = now
+            if await self._check_rows() == CLEANUP_ROWS:
+                job.cleanup_at[self._name] = now
         except Exception as error:
             log.warning("job.steps_not_deleted name=%s step=%s error=%s", job.name, self._name, describe(error))
 
     async def _check_rows(self) -> int:
         database, storage, now = self._database, self._storage, self._storage.earliest()
         due, values = "WHERE namespace = ? AND job = ? AND check_at <= ?", (self._namespace, self._job.name, now)
-        select = f"SELECT step_key, run, instance, ended FROM tenure_steps {due} ORDER BY check_at LIMIT {TIDY_ROWS}"
+        select = f"SELECT step_key, run, instance, ended FROM tenure_steps {due} ORDER BY check_at LIMIT {CLEANUP_ROWS}"
         async with database.transaction():
             rows = await database.execute(select, *values)
         if not rows:
@@ -235,7 +248,7 @@ class StepTransaction:
         changes: dict[tuple[str, tuple[float, ...]], list[str]] = {}
         for key, run_slot, instance, ended in rows:
             run = runs[run_slot]
-            # The record of a loop stays until the items that it has split off have ended too.
+            # A loop's record is kept until its split-off items have also ended, so wait for it to be deleted.
             over = run is None or run.instance != instance or (run.finished and not run.items_split)
             postpone = f"UPDATE tenure_steps SET ended = {int(over)}, check_at = ?", (now + self._job.retention,)
             changes.setdefault(("DELETE FROM tenure_steps", ()) if over and ended else postpone, []).append(key)

@@ -1,6 +1,7 @@
-"""Finds the user's open transactions, whose rollback would undo the writes of a step that is recorded as done.
+"""Detects open application transactions, whose rollback would undo the writes of a step that is recorded as done.
 
-Django can be asked directly. SQLAlchemy has no list of its connections, so its events tell which ones a call of the job's function uses.
+Django's connections can be inspected directly. SQLAlchemy has no list of connections, so event listeners track the ones
+that each call of a job's function uses.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ _WRITES: Final = re.compile(
 
 
 class _Usage:
-    """What one call of the job's function has done with SQLAlchemy.
+    """The SQLAlchemy connections and sessions used by one call of the job's function.
 
     Attributes:
-        began: the connections on which it has begun a transaction.
-        written: by connection, the transaction in which it has written.
+        began: the connections on which the call has started a transaction.
+        written: for each connection, the transaction in which the call has written.
     """
 
     def __init__(self) -> None:
@@ -40,14 +41,17 @@ _listening_lock: Final = threading.Lock()
 
 
 def watch() -> None:
-    """Call this in the context of a call of the job's function, before it begins."""
+    """Start tracking SQLAlchemy usage in the current context. Call this just before the job's function."""
     _usage.set(_Usage())
     _listen()
 
 
 async def uncommitted(*, blocks: bool, besides: object = None) -> str | None:
-    """Describe a transaction that is open in Django, or has writes in SQLAlchemy. ``besides`` is a ``Database.participant``."""
-    # The function may have imported SQLAlchemy just now.
+    """Describe an open Django transaction or uncommitted SQLAlchemy writes, or return None if there are none.
+
+    ``besides`` is a ``Database.participant`` to ignore.
+    """
+    # The job's function may have imported SQLAlchemy since the last check.
     _listen()
     if (usage := _usage.get()) is not None:
         written = any(each.is_active for connection, each in list(usage.written.items()) if connection is not besides)
@@ -61,7 +65,7 @@ async def uncommitted(*, blocks: bool, besides: object = None) -> str | None:
 
 
 def django_connections() -> list[Any]:
-    """The connections that this thread has used, in the order of the settings. Empty outside a Django project."""
+    """Return the Django connections that this thread has used, in settings order. Empty outside a Django project."""
     connections = getattr(sys.modules.get("django.db"), "connections", None)
     if connections is None or not sys.modules["django.conf"].settings.configured:
         return []
@@ -69,7 +73,7 @@ def django_connections() -> list[Any]:
 
 
 def open_django_connections() -> list[Any]:
-    """The default database comes first."""
+    """Return the Django connections that are in a transaction, with the default database first."""
     return sorted(filter(is_open, django_connections()), key=lambda each: each.alias != "default")
 
 
@@ -111,6 +115,9 @@ def _used(session: Any, _: Any) -> None:
 
 
 def _committed(session: Any) -> None:
-    """A test binds its session to a transaction that it rolls back at the end. There, the session's commit stands for a real one."""
+    """Treat a session's commit as real even if the session is bound to an outer transaction.
+
+    Test fixtures commonly use such a transaction and roll it back at the end of the test.
+    """
     if (usage := _usage.get()) is not None and session.bind not in usage.began and not session.in_nested_transaction():
         usage.written.pop(session.bind, None)

@@ -1,1 +1,1 @@
-"""Finds the runs that a process should execute, and hands them to the executor."""
+"""Finds the runs that this process should execute and passes them to the executor."""

@@ -1,7 +1,7 @@
-"""Serves all jobs that a process has started with one ``lease_time``, under one lease.
+"""The dispatcher, which manages all of a process's started jobs with the same ``lease_time`` under one lease.
 
-It runs on the backend's I/O thread, and only hands attempts to the jobs' own threads or event loops. Notifications tell it about new
-runs and operators' commands. They can get lost, so it also polls, slowly.
+It runs on the backend's I/O thread, and passes each attempt to the job's own threads or event loop. It learns about new
+runs and operator commands from notifications, and also polls in case a notification is lost.
 """
 
 from __future__ import annotations
@@ -29,35 +29,35 @@ from tenure.jobs.storage import NOTIFY, JobStorage, Message
 from tenure.jobs.ticker import register
 from tenure.jobs.transactions.outbox import OutboxMover
 from tenure.jobs.worker.roster import Roster
-from tenure.jobs.worker.served import Served, complain
+from tenure.jobs.worker.served import ServedJob, log_retry
 
 log = logging.getLogger(__name__)
 
-# Seconds between two polls of the queue while notifications work. Without them, it is a share of ``promises.poll_interval``.
+# The queue's poll interval while notifications work. Without them, it is ``POLL_SHARE * promises.poll_interval``.
 POLL_S: Final = 5.0
 POLL_SHARE: Final = 0.2
 POLL_MIN_S: Final = 0.05
 ROSTER_S: Final = 20.0
 RETRY_S: Final = 1.0
-# Runs that are due later move to the queue in time, because this is well below ``SOON_S``.
+# How often delayed runs are moved into the queue. It must be well below ``SOON_S`` so that they start on time.
 PROMOTE_S: Final = 50.0
-# A run that is still executing after this long is marked in its entry.
+# A run that is still executing after this long gets its owner recorded in its queue entry.
 MARK_AFTER_S: Final = 1.0
 HISTORY_S: Final = 2.0
-# While one job has a backlog, a poll lists the queues of so many other jobs, or more if there are no notifications.
+# When a backlog fills the queue's first page, a poll lists this many other jobs, or more without notifications.
 JOBS_PER_POLL: Final = 4
-JOBS_PER_DEAF_POLL: Final = 20
-# A burst of notifications through ``records.watch`` may have overwritten one of them.
+JOBS_PER_UNNOTIFIED_POLL: Final = 20
+# Poll this long after a burst of ``records.watch`` notifications, because one of them may have been overwritten.
 BURST_S: Final = 0.25
-# Each worker further back in line reads the outbox this much later after a notification. The others leave it to their next poll.
+# Delays after which the first three workers read the outbox when notified. The others wait for their next poll.
 OUTBOX_STAGGER_S: Final = (0.0, 0.5, 1.0)
 SKEW_WARNED_S: Final = 30.0
 
 _dispatchers: Final[WeakKeyDictionary[Backend, dict[float, JobDispatcher]]] = WeakKeyDictionary()
 
 
-def serve(served: Served) -> None:
-    """Start to serve a job. Any thread may call this. It returns immediately."""
+def serve(served: ServedJob) -> None:
+    """Add a job to its dispatcher, creating one if needed. This is thread-safe and returns immediately."""
     coordinator, lease_time = served.job.storage.coordinator.aio, served.job.lease_time
     backend = coordinator._backend
 
@@ -74,7 +74,7 @@ def serve(served: Served) -> None:
 
 
 class _Session:
-    """The ``Worker`` for one lease of the dispatcher."""
+    """The ``Worker`` implementation for one lease of the dispatcher. It is replaced when that lease is lost."""
 
     in_callers_thread = False
 
@@ -83,7 +83,7 @@ class _Session:
         self.lease = lease
         self.record = WorkerRecord(owner_of(lease), lease.node_id)
         self.controls_age_s = 0.0
-        # Leaving the line would cost the place in it.
+        # Wait almost indefinitely, because giving up would lose this worker's place in the wait queue.
         self.resource_wait_s = 24 * 3600.0
 
     def is_alive(self, owner: Owner) -> bool | None:
@@ -97,19 +97,19 @@ class _Session:
 
 
 class JobDispatcher:
-    """The ``Host`` of its jobs. Create and use it on the I/O thread."""
+    """Finds and dispatches runs for a set of jobs. Implements ``Host``, and must only be used on the I/O thread."""
 
     def __init__(self, coordinator: AsyncCoordinator, lease_time: float) -> None:
         self.storage, self.backend = JobStorage(coordinator), coordinator._backend
         self.roster = Roster(self.storage, self._workers_changed)
         self.executing: dict[tuple[str, str], tuple[str | None, list[Callable[[], object]]]] = {}
         self._coordinator, self._lease_time = coordinator, lease_time
-        self._served: list[Served] = []
-        self._leaving: list[Served] = []
+        self._served: list[ServedJob] = []
+        self._leaving: list[ServedJob] = []
         self._session: _Session | None = None
-        # When each claim's entry is to be marked, and whether ``began`` has entered it in ``executing``.
+        # For each claim: when to record the owner in its queue entry, and whether ``began`` added it to ``executing``.
         self._claims: dict[Claim, tuple[float, bool]] = {}
-        # The jobs that the next poll must list even beside another job's backlog.
+        # The jobs that the next poll must list even if another job has a backlog.
         self._unlisted: set[str] = set()
         self._abandoned: list[Claim] = []
         self._tasks: dict[asyncio.Task[Any], None] = {}
@@ -128,15 +128,15 @@ class JobDispatcher:
         self.backend.loop.open_calls[self] = None
         self.spawn(self._run())
 
-    # Jobs come and go.
+    # Adding and removing jobs.
 
-    def add(self, served: Served) -> None:
+    def add(self, served: ServedJob) -> None:
         served.attach(self)
         served.job.abandoned.changed = lambda: self.backend.loop.post(self._soon, "queue")
         self._served.append(served)
         self._soon("queue")
 
-    def idle(self, served: Served) -> None:
+    def idle(self, served: ServedJob) -> None:
         if served.stopping and not served.busy and served in self._served:
             served.stop_timer()
             self._served.remove(served)
@@ -147,7 +147,7 @@ class JobDispatcher:
             self._end()
 
     def close(self) -> None:
-        """The coordinator is closing. The lease is released as soon as no attempt runs under it."""
+        """Called when the coordinator closes. The lease is released once all attempts have ended."""
         self._closed = True
         self._leave()
         for task in self._tasks:
@@ -168,13 +168,13 @@ class JobDispatcher:
     def _end(self) -> None:
         self.backend.loop.open_calls.pop(self, None)
         if self._session is not None:
-            self._session.lease.release_soon()
+            self._session.lease._release_soon()
         self._session = None
         for served in (*self._served, *self._leaving):
             served.gone.set_result(None)
         self._served, self._leaving = [], []
 
-    # What jobs and executors call.
+    # Callbacks for jobs and executors.
 
     @property
     def worker(self) -> _Session | None:
@@ -210,18 +210,18 @@ class JobDispatcher:
 
     def _subscribe(self) -> Callable[[], object]:
         if self.backend.carries_messages:
-            return self.backend.subscribe(self._heard)
+            return self.backend.subscribe(self._on_message)
         listeners = self.storage.shared.listeners
-        listeners.append(self._heard)
-        return lambda: listeners.remove(self._heard)
+        listeners.append(self._on_message)
+        return lambda: listeners.remove(self._on_message)
 
     @property
     def _watches(self) -> bool:
         return not self.backend.carries_messages and self.backend.promises.watches
 
     @property
-    def _hears(self) -> bool:
-        return self.backend.hears_others() or self._watches
+    def _is_notified(self) -> bool:
+        return self.backend.receives_remote_messages() or self._watches
 
     async def _watch_messages(self, after: int) -> None:
         async with self._coordinator.records.watch(NOTIFY) as watch:
@@ -230,9 +230,9 @@ class JobDispatcher:
                     if self.storage.monotonic() - self._last_message < BURST_S / 10:
                         self._soon("queue", BURST_S)
                     self._last_message = self.storage.monotonic()
-                    self._heard(record.value.decode("ascii", "replace"))
+                    self._on_message(record.value.decode("ascii", "replace"))
 
-    def _heard(self, text: str) -> None:
+    def _on_message(self, text: str) -> None:
         message = Message.parse(text)
         if not text or (message is not None and message.kind == "control"):
             self.storage.shared.changes += 1
@@ -258,22 +258,22 @@ class JobDispatcher:
             self._soon("roster")
 
     def _workers_changed(self, left: dict[str, set[int]]) -> None:
-        """``left`` has the jobs that have lost a worker, with the fingerprints of their definitions there."""
+        """Handle a roster change. ``left`` maps each job that lost workers to their definition fingerprints."""
         for served in self._served:
             if (fingerprints := left.get(served.job.name)) is not None:
                 served.reconsider()
                 self._unlisted.add(served.job.name)
                 if served.registered and fingerprints - {served.fingerprint}:
-                    # The list of jobs may still show the other release's schedule.
+                    # Register again, because the stored registration may show the departed worker's schedule.
                     served.registered = False
         self._soon("queue")
 
     # The main loop.
 
-    def _soon(self, chore: str, delay_s: float = 0.0) -> None:
+    def _soon(self, task_name: str, delay_s: float = 0.0) -> None:
         at = self.storage.monotonic() + delay_s
-        if at < self._due[chore]:
-            self._due[chore] = at
+        if at < self._due[task_name]:
+            self._due[task_name] = at
             self._wake(at)
 
     def _wake(self, at: float) -> None:
@@ -308,9 +308,9 @@ class JobDispatcher:
                 self._wake(self.storage.monotonic() + min(RETRY_S, self._lease_time / 10))
             if not any(served.stopping and not served.busy for served in self._served) and self._served:
                 await self._alarm.wait()
-        await self._farewell()
+        await self._shut_down()
 
-    async def _farewell(self) -> None:
+    async def _shut_down(self) -> None:
         self._leave()
         for task in self._tasks:
             if task is not asyncio.current_task():
@@ -325,7 +325,7 @@ class JobDispatcher:
             self._end()
 
     def _spawn_guarded(self, work: Callable[[], Awaitable[object]]) -> asyncio.Task[Any]:
-        """The task calls ``work`` itself, so no coroutine is left unawaited if it is cancelled before it begins."""
+        """Call ``work`` inside a new task, so that cancelling the task early leaves no coroutine unawaited."""
 
         async def guarded() -> None:
             await self._guarded(work())
@@ -336,37 +336,37 @@ class JobDispatcher:
         try:
             await work
         except Exception as error:
-            complain(self.storage, name or ",".join(sorted({each.job.name for each in self._served})[:3]), error)
+            log_retry(self.storage, name or ",".join(sorted({each.job.name for each in self._served})[:3]), error)
             return False
         return True
 
     async def _round(self) -> None:
         session = self.worker or await self._new_session()
         self._check_clocks()
-        hears = self._hears
-        poll_s = POLL_S if hears else max(POLL_MIN_S, POLL_SHARE * self.backend.promises.poll_interval)
-        # While notifications work, the controls are read at every second poll, and executors need not read them at all.
-        session.controls_age_s = 3 * poll_s if hears else poll_s
-        await self.storage.refresh_controls((1.5 if hears else 0.9) * poll_s)
+        notified = self._is_notified
+        poll_s = POLL_S if notified else max(POLL_MIN_S, POLL_SHARE * self.backend.promises.poll_interval)
+        # While notifications work, the controls are read on every second poll, so executors can use the cached copy.
+        session.controls_age_s = 3 * poll_s if notified else poll_s
+        await self.storage.refresh_controls((1.5 if notified else 0.9) * poll_s)
         await self._register()
         await self._advertise(session)
         if self._watches:
             after = session.record.revision
             self._keep_running("messages", True, lambda: self._watch_messages(after))
-        await self._chore("roster", ROSTER_S, self._refresh_roster)
+        await self._run_if_due("roster", ROSTER_S, self._refresh_roster)
         watched = self.roster.next_worker()
         self._keep_running("neighbour", watched, lambda: self.roster.watch(watched or "", self._lease_time))
         for served in self._served:
             served.follow(self.storage.control(served.job.name))
         await self._clear_abandoned()
-        await self._chore("queue", poll_s, self._poll)
-        await self._chore("outbox", math.inf, self._start_moving)
-        await self._chore("mark", math.inf, self._mark_claims)
-        await self._chore("history", math.inf, self._record_history)
-        await self._chore("promote", PROMOTE_S, self._start_promoting)
+        await self._run_if_due("queue", poll_s, self._poll)
+        await self._run_if_due("outbox", math.inf, self._start_moving)
+        await self._run_if_due("mark", math.inf, self._mark_claims)
+        await self._run_if_due("history", math.inf, self._record_history)
+        await self._run_if_due("promote", PROMOTE_S, self._start_promoting)
         self._start_sweep()
 
-    async def _chore(self, name: str, every_s: float, work: Callable[[], Awaitable[None]]) -> None:
+    async def _run_if_due(self, name: str, every_s: float, work: Callable[[], Awaitable[None]]) -> None:
         if (now := self.storage.monotonic()) >= self._due[name]:
             self._due[name] = now + every_s * (1 - self.storage.random() / 10)
             try:
@@ -376,7 +376,7 @@ class JobDispatcher:
                 raise
 
     def _keep_running(self, name: str, subject: object, work: Callable[[], Awaitable[None]]) -> None:
-        """Keep one background task for this subject, or none if it is None. A task that has ended is started again."""
+        """Keep one background task running under ``name``. A new ``subject`` restarts it, and None stops it."""
         before, task = self._background.get(name, (None, None))
         if task is not None and before != subject:
             task.cancel()
@@ -388,13 +388,13 @@ class JobDispatcher:
     # The lease.
 
     async def _new_session(self) -> _Session:
-        """A worker that has lost its lease abandons all its claims, and takes a new name."""
+        """Acquire a worker lease under a new name. Any claims made under the previous lease are abandoned."""
         if self._session is not None:
-            self._session.lease.release_soon()
+            self._session.lease._release_soon()
             self._session = None
         lease = await self.storage.acquire(self.storage.new_worker_name(), self._lease_time)
         if lease is None:
-            raise Unavailable("the worker's lease was not granted", "it asks again under another name")
+            raise Unavailable("the worker could not acquire its lease", "it will retry automatically with a new name")
         self._session = _Session(self, lease)
         lease.lost.on_set(lambda: self.backend.loop.run_or_post(self._alarm.set))
         self.roster.joined(lease.name)
@@ -402,7 +402,7 @@ class JobDispatcher:
         return self._session
 
     def _start_over(self) -> None:
-        """The store may have lost anything that this worker has written."""
+        """Discard cached state and register all jobs again, because the store may have lost this worker's writes."""
         self.storage.shared.changes += 1
         for served in self._served:
             served.registered = None if served.registered is None else False
@@ -421,7 +421,7 @@ class JobDispatcher:
                 served.clock_went_back()
         self._skewed, self._last_wall = skewed, min(wall, server)
 
-    # Chores.
+    # Periodic tasks.
 
     async def _register(self) -> None:
         losses = self.backend.known_losses()
@@ -430,16 +430,16 @@ class JobDispatcher:
             self._losses = losses
         waiting = [served for served in self._served if not served.registered and not served.stopping]
 
-        async def guarded(served: Served) -> bool:
+        async def guarded(served: ServedJob) -> bool:
             return await self._guarded(self._register_one(served), served.job.name)
 
         if any(await asyncio.gather(*map(guarded, waiting))):
             self._soon("queue")
 
-    async def _register_one(self, served: Served) -> None:
+    async def _register_one(self, served: ServedJob) -> None:
         job, first = served.job, served.registered is None
         await register(job, self.storage, first=first)
-        served.sweep_at = await sweep.next_turn(job, self.storage)
+        served.sweep_at = await sweep.next_sweep_at(job, self.storage)
         served.registered = True
         self._unlisted.add(job.name)
         if first and not job.accept_lost_writes and not job.single_attempt and self.storage.may_lose_writes():
@@ -454,7 +454,7 @@ class JobDispatcher:
         jobs: dict[str, int] = {}
         saturated: dict[str, int] = {}
         for served in self._served:
-            # A job that is closing stays until its last attempt has ended, so the others hear of it after its last write.
+            # A closing job stays advertised until its last attempt ends, so other workers react after its last write.
             if (job := served.job).abandoned.is_full:
                 saturated[job.name] = job.abandoned.limit
             elif served.registered is not None:
@@ -471,12 +471,12 @@ class JobDispatcher:
             self._start_over()
 
     async def _poll(self) -> None:
-        """The first page of the whole queue usually is all of it."""
+        """Read the first page of the combined queue, which is usually all of it, and list jobs separately if needed."""
         storage = self.storage
         await self._start_moving()
         began, wanting = storage.now(), [served for served in self._served if served.wants_runs]
         by_job: defaultdict[str, list[Entry]] = defaultdict(list)
-        # The names of the jobs whose entries are all on the page sort before this one.
+        # The page has all entries of the jobs whose names sort before this value.
         complete_before = "~"
         async for entries, last in storage.queue():
             for entry in entries:
@@ -488,12 +488,12 @@ class JobDispatcher:
         for served in wanting:
             if served.job.name + "/" < complete_before:
                 listing = served.finder.begin_listing(began)
-                served.finder.sift(listing, by_job[served.job.name])
+                served.finder.add_entries(listing, by_job[served.job.name])
                 served.finder.end_listing(listing, storage.now(), complete=True)
             else:
                 others.append(served)
         urgent, self._unlisted = self._unlisted, set()
-        quota = JOBS_PER_POLL if self._hears else JOBS_PER_DEAF_POLL
+        quota = JOBS_PER_POLL if self._is_notified else JOBS_PER_UNNOTIFIED_POLL
         for place, served in enumerate(sorted(others, key=lambda each: each.finder.listed_at)):
             if place < quota or served.job.name in urgent:
                 served.list_now()
@@ -501,7 +501,7 @@ class JobDispatcher:
             served.dispatch()
 
     async def _clear_abandoned(self) -> None:
-        """Give up the claims of attempts that could not save how they ended, or whose claiming write got no answer."""
+        """Release the claims of attempts whose outcome could not be saved, or whose claim was never confirmed."""
         for claim in list(self._abandoned):
             key = (claim.run.job, claim.slot)
             if key in self.executing:
@@ -513,7 +513,7 @@ class JobDispatcher:
                 finally:
                     self.done_with(*key)
             else:
-                # The claim has ended with its lease, but this worker passed the run over while it was still executing it.
+                # The claim ended with its lease. Scan again, because this worker skipped the run while executing it.
                 self._workers_changed({claim.run.job: set()})
             self._abandoned.remove(claim)
 
@@ -524,7 +524,7 @@ class JobDispatcher:
                 if run.owner == claim.owner:
                     await storage.apply(run, states.abandoned(run))
                 elif run.owner is None and run.revision == claim.run.revision:
-                    # The claim may still arrive. A new version makes it fail.
+                    # The claiming write may still be in flight. Changing the run's version makes it fail.
                     await storage.apply(run, states.requeued(run))
                 elif run.revision == claim.run.revision:
                     await storage.save(run)
@@ -552,7 +552,7 @@ class JobDispatcher:
 
     async def _start_promoting(self) -> None:
         self._keep_running("promote", True, lambda: sweep.promote(self.storage))
-        if self.backend.limits_records and await self.storage.room_used() > sweep.CROWDED_AT:
+        if self.backend.limits_records and await self.storage.capacity_used() > sweep.CROWDED_AT:
             for served in self._served:
                 served.attempts = sweep.ARCHIVE_AFTER_ATTEMPTS
 
@@ -563,10 +563,10 @@ class JobDispatcher:
             served = min(due, key=lambda each: each.sweep_at)
             self._keep_running("sweep", served, lambda: self._sweep(served))
 
-    async def _sweep(self, served: Served) -> None:
+    async def _sweep(self, served: ServedJob) -> None:
         crowded, served.attempts = sweep.is_crowded(self.storage, served.attempts), 0
         served.sweep_at = self.storage.earliest() + min(sweep.interval(served.job), sweep.RETRY_S)
         await sweep.sweep_if_due(served.job, self.storage, early=crowded)
-        served.sweep_at = await sweep.next_turn(served.job, self.storage)
-        # Another job may be due, too.
+        served.sweep_at = await sweep.next_sweep_at(served.job, self.storage)
+        # Wake the main loop, because another job may also be due for a sweep.
         self._alarm.set()

@@ -1,7 +1,7 @@
-"""Which run of a job this worker claims next. Nothing here does I/O.
+"""Chooses which run of a job this worker should claim next. This module does no I/O.
 
-A hash spreads the queue's entries over the live workers, so they rarely compete for a run. A worker takes its own share in the order of
-the queue. When that is exhausted, it takes what another worker has left lying for a moment.
+Queue entries are distributed over the live workers by hash, so workers rarely compete for a run. A worker processes its
+own share in queue order. When that is empty, it steals runs that other workers have not picked up promptly.
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ from typing import Final, NamedTuple
 from tenure.jobs.records import Entry, Owner
 from tenure.jobs.storage import Ready
 
-# The worker that is next in line takes over a run after this long, the one after it after twice as long, and so on.
+# The second worker in a run's ranking may steal it after this delay, the third after twice the delay, and so on.
 STEAL_AFTER_S: Final = 0.1
-# Workers that are further back in line leave it to their next poll. So the cost of a run does not grow with the number of workers.
+# Lower-ranked workers wait for their next poll, so that the cost of a run does not grow with the number of workers.
 STEALERS: Final = 4
-# A listing ends when it has found so many runs of this worker's share, or so many in all.
+# A listing stops after finding ``ENOUGH_OWN`` runs for this worker, or ``ENOUGH`` runs in total.
 ENOUGH_OWN: Final = 200
 ENOUGH: Final = 2000
 OWN_MAX: Final = 10_000
-# If the oldest run of another worker's share has not moved for this long, the whole share is adopted.
+# If the oldest run in another worker's share stays queued for this long, this worker takes over the whole share.
 STALLED_S: Final = 2.0
-# How long an entry is ignored after this worker has considered it, because a listing in progress may still show it.
+# How long an entry is ignored after this worker has handled it, because a listing in progress may still include it.
 SETTLED_S: Final = 1.0
 OWNED_S: Final = 600.0
 
 Rank = Callable[[Ready], int | None]
-"""This worker's place in line for a run, where 0 is the first. None: it must not claim the run."""
+"""Returns this worker's rank for a run, where 0 is the preferred worker, or None if it must not claim the run."""
 
 
 class _Ignored(NamedTuple):
@@ -38,7 +38,7 @@ class _Ignored(NamedTuple):
 
 
 class Listing:
-    """The runs that one pass over the queue has found for this worker."""
+    """The runs found by one scan of the queue, divided into this worker's share and the others."""
 
     def __init__(self, began: float) -> None:
         self.began = began
@@ -51,15 +51,15 @@ class Listing:
 
 
 class Finder:
-    """One job's runs that this worker knows of. All times are by the server's clock.
+    """Tracks the queued runs of one job that this worker knows about. All timestamps use the server's clock.
 
     Args:
-        is_held: whether this owner may still be executing the run.
-        random: draws from 0 to 1. None: the runs of other workers are taken in order, too.
+        is_held: returns whether the given owner may still be executing the run.
+        random: returns a number from 0 to 1, used to shuffle stolen runs. If None, they are taken in queue order.
 
     Attributes:
-        list_at: when the queue should be listed again, if the worker has a free slot and nothing to put into it.
-        listed_at: when the last listing began.
+        list_at: when to list the queue again, if the worker has spare capacity and no known runs.
+        listed_at: when the last listing started.
     """
 
     def __init__(self, rank: Rank, is_held: Callable[[Ready, Owner], bool], random: Callable[[], float] | None) -> None:
@@ -69,7 +69,7 @@ class Finder:
         self._others: list[Ready] = []
         self._stolen: set[str] = set()
         self._ignored: dict[str, _Ignored] = {}
-        # By rank, the oldest entry of that worker's share, and since when it has been.
+        # For each rank, the oldest entry in that worker's share and the time at which it became the oldest.
         self._oldest: dict[int, tuple[str, float]] = {}
         self._complete = True
         self.list_at = math.inf
@@ -77,7 +77,7 @@ class Finder:
 
     @property
     def next_at(self) -> float:
-        """When there will be something to take, or to list."""
+        """The next time at which a known run becomes due or the queue should be listed."""
         return min(self._order[0][0] if self._order else math.inf, self.list_at)
 
     def notified(self, run: Ready, now: float) -> None:
@@ -85,20 +85,20 @@ class Finder:
         if rank == 0 and len(self._own) < OWN_MAX and (self._complete or run.due > now):
             self._add(run, now, now)
         elif rank is not None:
-            # Older runs are still in the store, or it is another worker's turn.
+            # Older runs have not been listed yet, or the run is assigned to another worker.
             self._list_after(run, max(run.due, now), rank)
 
     def put_back(self, run: Ready, now: float) -> None:
         self._add(run, now, now)
 
     def _add(self, run: Ready, added: float, now: float) -> None:
-        """A retry takes its place in the queue when it is due. A ready run has had its place since it was submitted."""
+        """Add a run to this worker's share. Retries are ordered by due time, and ready runs by submission time."""
         if run.entry not in self._own:
             self._own[run.entry] = (run, added)
             heapq.heappush(self._order, (run.due or min(run.queued_at, now), run.entry))
 
     def _list_after(self, run: Ready, ready_since: float, rank: int) -> None:
-        # Another worker's retry can wait for the next poll. During an outage of a service there are very many of them.
+        # Other workers' retries are left to the next poll, because an outage of an external service produces many.
         if rank <= (0 if run.due else STEALERS):
             self.list_at = min(self.list_at, ready_since + rank * STEAL_AFTER_S)
 
@@ -115,20 +115,20 @@ class Finder:
         return run
 
     def considered(self, run: Ready, now: float, *, attempted: bool, owner: Owner | None) -> None:
-        """Note what has become of a run that was taken."""
+        """Record the result of trying to execute a run returned by ``take``."""
         self._ignored[run.entry] = _Ignored(now + SETTLED_S, owner)
         if run.entry in self._stolen and not attempted:
-            # What this worker knows about the other shares is out of date.
+            # Stealing the run failed, so the cached view of the other workers' shares is stale.
             self._others.clear()
             self.list_at = min(self.list_at, now + STEAL_AFTER_S)
         self._stolen.discard(run.entry)
 
     def forget(self) -> None:
-        """The workers or the operators' wishes have changed, so every run must be judged again."""
+        """Stop ignoring recently handled runs, because the set of workers or the job's pause state has changed."""
         self._ignored = {key: _Ignored(0.0, each.owner) for key, each in self._ignored.items() if each.owner}
 
     def forget_owners(self) -> None:
-        """The store may have lost writes, so a run may no longer belong to the worker that had it."""
+        """Discard cached run owners, which may be wrong after the store has lost writes."""
         self._ignored.clear()
 
     # Listings.
@@ -140,7 +140,7 @@ class Finder:
         }
         return Listing(now)
 
-    def sift(self, listing: Listing, entries: Iterable[Entry]) -> None:
+    def add_entries(self, listing: Listing, entries: Iterable[Entry]) -> None:
         for entry in entries:
             run, ignored = Ready.of(entry.key, entry.run), self._ignored.get(entry.key)
             owners = (entry.claimed_by, ignored and ignored.owner)
@@ -152,7 +152,7 @@ class Finder:
                 listing.others.append((rank, run, max(run.due, min(entry.run.updated, listing.began))))
 
     def end_listing(self, listing: Listing, now: float, *, complete: bool) -> None:
-        """Replace what this worker knew by what it has found, and by the notifications that have arrived meanwhile."""
+        """Replace the known runs with the listing's results, keeping those announced while it was in progress."""
         kept = [(run, added) for run, added in self._own.values() if added >= listing.began or not complete]
         self._own, self._order, self._others, self._complete = {}, [], [], complete
         stalled = self._stalled(listing, now)

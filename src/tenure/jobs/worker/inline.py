@@ -1,4 +1,4 @@
-"""A worker without threads or notifications, which does everything that is due when it is called. ``JobDriver`` is built on it."""
+"""A worker without threads or notifications that executes all due work when called. Used by ``JobDriver``."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import math
 from tenure.core.limits import LEASE_MAX_MS
 from tenure.jobs import states, sweep
 from tenure.jobs.attempt.claim import owner_of
-from tenure.jobs.client import Caller
+from tenure.jobs.client import DirectWorker
 from tenure.jobs.definition import Definition
 from tenure.jobs.executor import work_on
 from tenure.jobs.records import WorkerRecord
@@ -17,31 +17,31 @@ from tenure.jobs.times import ms_of
 
 
 class InlineWorker:
-    """``attempts`` rises whenever it has made an attempt."""
+    """Executes one job's due runs on demand. ``attempts`` increases whenever it has made an attempt."""
 
     def __init__(self, job: Definition) -> None:
         self._job, self._storage = job, job.storage
         self.attempts = 0
-        self._caller: Caller | None = None
+        self._caller: DirectWorker | None = None
         self._advertised: str | None = None
         self._registered = False
         self._sweep_at = math.inf
         self._waiting_since_ms = ms_of(job.storage.earliest())
         job.started_at = job.storage.monotonic()
 
-    async def start(self) -> Caller:
-        """Register the job and take a lease, unless that has happened already."""
+    async def start(self) -> DirectWorker:
+        """Register the job and acquire a worker lease, unless that has already been done."""
         job, storage = self._job, self._storage
         if not self._registered:
             await register(job, storage, first=True)
-            self._registered, self._sweep_at = True, await sweep.next_turn(job, storage)
+            self._registered, self._sweep_at = True, await sweep.next_sweep_at(job, storage)
         if self._caller is None or self._caller.lease.confidence == "lost":
             self.stop()
-            # A long lease needs few renewals while a test moves the clock.
+            # Use the longest lease time, so that few renewals are needed when a test advances the clock.
             lease = await storage.acquire(storage.new_worker_name(), LEASE_MAX_MS / 1000)
             assert lease is not None
-            lease.lost.on_set(lease.release_soon)
-            self._caller = Caller(lease)
+            lease.lost.on_set(lease._release_soon)
+            self._caller = DirectWorker(lease)
             self._caller.controls_age_s = 0.0
             await storage.advertise(WorkerRecord(owner_of(lease), lease.node_id, {job.name: job.version}))
             previous, self._advertised = self._advertised, lease.name
@@ -50,13 +50,13 @@ class InlineWorker:
         return self._caller
 
     def stop(self) -> None:
-        """Give up the lease, and with it every claim."""
+        """Release the worker lease, which also ends all of its claims."""
         if self._caller is not None:
-            self._caller.lease.release_soon()
+            self._caller.lease._release_soon()
         self._caller = None
 
     async def work(self) -> float:
-        """Work until nothing is due. Returns when something will be, in seconds since 1970."""
+        """Execute runs until none is due, and return the Unix time at which the next one will be."""
         try:
             await self.start()
             while (next_at := await self._once()) is None:
@@ -72,7 +72,7 @@ class InlineWorker:
         return next_at
 
     async def _once(self) -> float | None:
-        """Returns None if anything has changed."""
+        """Make one pass over the due work. Return None if an attempt was made, or else the next due time."""
         job, storage = self._job, self._storage
         next_at, changed = math.inf, False
         for entry in sorted(

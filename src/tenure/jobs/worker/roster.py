@@ -1,7 +1,8 @@
-"""The live workers, as one of them sees them.
+"""Tracks which workers are alive.
 
-Each worker waits for the lease of the next one in the order of their names. So a death is noticed as soon as the lease ends, at the
-cost of one waiter per worker, and whoever notices it tells the others.
+Workers form a ring ordered by lease name, and each waits to acquire the lease of the next one. A worker's death is
+therefore detected as soon as its lease ends, with only one waiter per worker. The worker that detects it notifies the
+others.
 """
 
 from __future__ import annotations
@@ -20,10 +21,11 @@ WATCH_S: Final = 3600.0
 
 
 class Roster:
-    """Only ``is_alive`` may be called from other threads.
+    """This worker's view of the live workers. Only ``is_alive`` may be called from other threads.
 
     Args:
-        changed: called when workers have come or gone, with the jobs that have lost a worker and their fingerprints there.
+        changed: called when workers join or leave. It receives the names of the jobs that lost workers, mapped to those
+            workers' definition fingerprints.
 
     Attributes:
         own: the name of this worker's lease.
@@ -41,27 +43,27 @@ class Roster:
         return True if owner.name in self._alive else False if owner.name in self._dead else None
 
     def rank(self, job: str, version: int, spread_by: str) -> int:
-        """This worker's place in line among those that have at least this version of the job."""
+        """Return this worker's rank for the key ``spread_by``, among the workers with at least this job version."""
         if (line := self._lines.get((job, version))) is None:
             able = {name for name, worker in self._alive.items() if worker.jobs.get(job, 0) >= version}
             line = self._lines[job, version] = sorted({*able, self.own})
         return 0 if len(line) == 1 else (line.index(self.own) - zlib.crc32(spread_by.encode())) % len(line)
 
     def next_worker(self) -> str | None:
-        """The worker that this one watches."""
+        """Return the lease name of the next worker in the ring, which this worker monitors."""
         others = sorted(self._alive.keys() - {self.own})
         return next((name for name in others if name > self.own), others[0] if others else None)
 
     def joined(self, name: str) -> None:
-        """This worker has a new lease."""
+        """Record that this worker has acquired a new lease."""
         self.own, self._lines = name, {}
 
     async def refresh(self) -> bool:
-        """Read the workers again, and remove those that have died. Returns whether this worker's own record was there."""
+        """Reload the workers and remove dead ones. Return whether this worker's own record still exists."""
         records, live = await self._storage.workers(), await self._storage.live_workers()
         for name in sorted(records.keys() - live - {self.own}):
             if is_worker_lease(name) and (name in self._dead or await has_ended(self._storage, records[name].lease)):
-                await self._bury(name)
+                await self._remove_dead(name)
         alive = {name: worker for name, worker in records.items() if name in live and name not in self._dead}
         if alive != self._alive:
             left: dict[str, set[int]] = {}
@@ -80,15 +82,15 @@ class Roster:
         """
         while (lease := await self._storage.acquire(name, lease_time, WATCH_S)) is None:
             pass
-        lease.release_soon()
-        await self._bury(name)
+        lease._release_soon()
+        await self._remove_dead(name)
 
-    async def _bury(self, name: str) -> None:
+    async def _remove_dead(self, name: str) -> None:
         self.died(name)
         await self._storage.remove_worker(name)
 
     def died(self, name: str) -> None:
-        """The lease has certainly ended, and its name is never used again."""
+        """Mark a worker as dead. Its lease must be known to have ended, and lease names are never reused."""
         if name not in self._dead:
             self._dead[name] = None
             if len(self._dead) > DEAD_KEPT:

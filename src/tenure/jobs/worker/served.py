@@ -1,4 +1,4 @@
-"""One started job in its dispatcher: it fills the job's slots with runs and ticks. Everything here runs on the I/O thread."""
+"""Dispatches the queued and scheduled runs of one started job, up to its concurrency. Runs on the I/O thread."""
 
 from __future__ import annotations
 
@@ -25,33 +25,34 @@ from tenure.jobs.worker.roster import Roster
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-# Each worker further back in line looks at a scheduled time this much later, up to the second time.
+# Workers check a schedule at staggered times to avoid contention. These are the delay per rank and its maximum.
 TICK_STAGGER_S: Final = 0.05
 TICK_STAGGER_MAX_S: Final = 1.0
-# The pause after an error, or while another worker holds the job, doubles between these bounds.
+# The minimum and maximum backoff after an error, or while another worker holds the job's leases.
 PAUSE_MIN_S: Final = 0.1
 PAUSE_MAX_S: Final = 2.0
-# A listing does not go on to runs that are due later than this.
+# A listing stops at the first run that is due more than this many seconds from now.
 LOOK_AHEAD_S: Final = 30.0
-# After a scheduled run, queued runs may go before the next one for as long as it took, but at most this long.
+# After a scheduled run, queued runs have priority for as long as that run took, up to this limit.
 TURN_MAX_S: Final = 15.0
-COMPLAIN_EVERY_S: Final = 10.0
+RETRY_LOG_INTERVAL_S: Final = 10.0
 
 
 class Runner(Protocol):
-    """The threads or the event loop on which a job's function runs."""
+    """Executes a job's attempts on its thread pool or event loop."""
 
     @property
     def alive(self) -> bool: ...
     def spawn(self, work: Callable[[], Coroutine[Any, Any, None]], skipped: Callable[[], object]) -> None:
-        """Run ``work`` soon, or call ``skipped`` if that is no longer possible."""
+        """Schedule ``work`` to run, or call ``skipped`` if the runner has shut down."""
 
 
 class Host(Protocol):
-    """What a job needs from its dispatcher.
+    """The interface that a started job needs from its dispatcher.
 
     Attributes:
-        executing: by job and slot, the entry of each run that this process is working on, and what to call when it has finished.
+        executing: the runs that this process is working on, keyed by job name and run key segment. Each value holds the
+            run's queue entry and the callbacks to call when the attempt ends.
     """
 
     storage: JobStorage
@@ -60,21 +61,21 @@ class Host(Protocol):
 
     @property
     def worker(self) -> Worker | None:
-        """None while the dispatcher has no lease."""
+        """The current worker, or None while the dispatcher has no lease."""
 
     def spawn(self, work: Coroutine[Any, Any, object]) -> object: ...
     def done_with(self, job: str, run_slot: str) -> None: ...
-    def idle(self, served: Served) -> None:
-        """A job has finished a run or a tick."""
+    def idle(self, served: ServedJob) -> None:
+        """Called when a job has finished an attempt or a check of its schedule."""
 
 
-class Served:
-    """A job and what its dispatcher knows about it.
+class ServedJob:
+    """The dispatcher's state for one started job.
 
     Attributes:
-        registered: whether the job is in the list of all jobs. None: it has never been, since it was started.
-        attempts: how many it has made since its last sweep.
-        gone: done when the dispatcher no longer serves the job.
+        registered: whether the job's registration is up to date, or None until it is first registered.
+        attempts: the number of attempts made since the last sweep.
+        gone: a future that completes when the dispatcher has removed the job.
     """
 
     host: Host
@@ -98,7 +99,7 @@ class Served:
         self._tick_pause_s = 0.0
         self._ticked_last = False
         self._tick_began = self._runs_until = 0.0
-        # A due time keeps its turn until it gets the job's name. Otherwise the queued runs of several workers could starve it.
+        # A due scheduled run keeps priority until it acquires the job's leases, or queued runs could starve it.
         self._tick_blocked = False
         self._waiting_since_ms = 0
 
@@ -112,12 +113,16 @@ class Served:
         job = self.job
         if run.version > job.version or self._control.holds_back(job.version, run.bypassed_pause):
             return None
-        # Runs that exclude each other go to the same worker, which keeps them in order.
+        # Runs that share resources are mutually exclusive, so assign them all to one worker, which keeps them in order.
         spread_by = job.name if job.resources else run.entry
         return self.host.roster.rank(job.name, max(run.version, self._control.below), spread_by)
 
     def _is_held(self, run: Ready, owner: Owner) -> bool:
-        """A loss of writes can bring back a claim that this worker has ended. Only this worker can tell, so it must take the run."""
+        """Return whether ``owner`` may still be executing the run.
+
+        Lost writes can restore a claim that this worker has already ended. Other workers cannot detect that, so this
+        worker must treat such a run as free.
+        """
         worker = self.host.worker
         if worker is not None and owner.name == worker.lease.name:
             return (self.job.name, run.slot) in self.host.executing
@@ -129,7 +134,7 @@ class Served:
 
     @property
     def wants_runs(self) -> bool:
-        """Only a scheduled job can have a run that bypasses a pause."""
+        """Whether to look for runs. A paused job with a schedule still does, because ``run_now`` bypasses the pause."""
         held_back = self.job.version < self._control.below or (self._control.paused and self.job.plan is None)
         return self.registered is not None and not self.stopping and not held_back and not self.job.abandoned.is_full
 
@@ -153,7 +158,7 @@ class Served:
         self.dispatch()
 
     def stop(self) -> None:
-        """Tell the dispatcher that ``job.stopping`` is set. Any thread may call this."""
+        """Notify the dispatcher that ``job.stopping`` has been set. Thread-safe."""
 
         def tell() -> None:
             if not self.gone.done():
@@ -166,7 +171,7 @@ class Served:
             self._timer.cancel()
             self._timer = None
 
-    # Filling the slots.
+    # Dispatching.
 
     def dispatch(self) -> None:
         self.stop_timer()
@@ -187,7 +192,7 @@ class Served:
             self._timer = storage.backend.loop.call_later(max(0.001, pause_s), self.dispatch)
 
     def _start_one(self, worker: Worker) -> bool:
-        """Ticks and queued runs take turns, so neither can starve the other."""
+        """Start a queued run or a schedule check, alternating so that neither starves. Return False if none is due."""
         ticks = self._tick_at <= self.host.storage.earliest()
         now = self.host.storage.monotonic()
         run = (
@@ -213,12 +218,12 @@ class Served:
             if (executing := self.host.executing.get((self.job.name, run.slot))) is None:
                 return run
             if executing[0] != run.entry:
-                # The attempt that has written this entry is about to return.
+                # The attempt that wrote this new entry has not returned yet, so reconsider the run when it does.
                 executing[1].append(lambda run=run: self.notified(run))  # type: ignore[misc]  # mypy cannot infer a default
         return None
 
     def _execute(self, work: Callable[[], Awaitable[T]], done: Callable[[T | None], object]) -> None:
-        """Run ``work`` in one of the job's slots. ``done`` gets None if it has raised."""
+        """Pass ``work`` to the job's runner, then call ``done`` with its result, or with None if it raised."""
         post = self._post
 
         def finish(result: T | None) -> None:
@@ -232,7 +237,7 @@ class Served:
             try:
                 result = await work()
             except Exception as error:
-                complain(self.job.storage, self.job.name, error)
+                log_retry(self.job.storage, self.job.name, error)
             finally:
                 post(finish, result)
 
@@ -242,11 +247,11 @@ class Served:
     def _worked(self, run: Ready, outcome: Disposition | None) -> None:
         now = self.host.storage.now()
         if outcome is None or outcome.kind == "blocked":
-            # A job that shares a resource has waited in line, and must get back in line to have its turn.
+            # A job with shared resources retries after the minimum delay, so that it rejoins their wait queue quickly.
             self._pause(0.0 if outcome is not None and self.job.queues else self._pause_s)
             self.finder.considered(run, now, attempted=False, owner=None)
             if outcome is not None:
-                # It keeps its turn, as a blocked tick does.
+                # The blocked run keeps its priority over the next schedule check.
                 self._ticked_last = True
                 self.finder.put_back(run, now)
             else:
@@ -276,7 +281,7 @@ class Served:
         elif at := result.again_at:
             self._tick_pause_s = 0.0
             at += plan.jitter_ms / 1000 * storage.random() + self._stagger_s(ms_of(at))
-        # An operator's request may have arrived meanwhile.
+        # A ``run_now`` request may have set an earlier time in the meantime.
         self._tick_at = min(self._tick_at, at)
 
     def _stagger_s(self, time_ms: int) -> float:
@@ -298,7 +303,7 @@ class Served:
         try:
             if self.wants_runs:
                 async for entries, last in storage.queue(self.job.name):
-                    finder.sift(listing, entries)
+                    finder.add_entries(listing, entries)
                     if not last and listing.has_enough:
                         complete = False
                         break
@@ -306,7 +311,7 @@ class Served:
                         break
             finder.end_listing(listing, storage.now(), complete=complete)
         except CoordinationError as error:
-            complain(storage, self.job.name, error)
+            log_retry(storage, self.job.name, error)
             finder.list_at = storage.now() + PAUSE_MAX_S
         finally:
             self._listing = False
@@ -317,12 +322,12 @@ def _longer(pause_s: float) -> float:
     return min(PAUSE_MAX_S, max(PAUSE_MIN_S, 2 * pause_s))
 
 
-def complain(storage: JobStorage, name: str, error: Exception) -> None:
+def log_retry(storage: JobStorage, name: str, error: Exception) -> None:
     if storage.coordinator.closed:
         return
-    complained_at, now = storage.shared.complained_at, storage.monotonic()
-    if now - complained_at.get(name, -math.inf) >= COMPLAIN_EVERY_S:
-        complained_at[name] = now
+    retry_logged_at, now = storage.shared.retry_logged_at, storage.monotonic()
+    if now - retry_logged_at.get(name, -math.inf) >= RETRY_LOG_INTERVAL_S:
+        retry_logged_at[name] = now
         log.warning(
             "job.retry name=%s error=%s", name, error, exc_info=None if isinstance(error, CoordinationError) else error
         )

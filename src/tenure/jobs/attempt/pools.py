@@ -1,4 +1,4 @@
-"""Where the user's code runs: on threads that belong to one attempt, in tasks, or in the caller's own thread."""
+"""Pools that execute user code for one attempt: on dedicated threads, in asyncio tasks or in the current thread."""
 
 from __future__ import annotations
 
@@ -16,35 +16,35 @@ from tenure.core.runtime.env import boot_clock
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs.attempt.invocation import Invocation
 
-# How long a cancelled task gets to run its ``finally`` blocks, and a thread to close its connections.
+# How long to wait for a cancelled task to run its ``finally`` blocks, or for a thread to close its connections.
 UNWIND_S: Final = 1.0
 
 Around = Callable[[], AbstractContextManager[object]]
 
 
-class Lanes(Protocol):
-    """Only ``wake`` may be called from other threads."""
+class CallPool(Protocol):
+    """Executes the invocations of one attempt. Only ``wake`` may be called from other threads."""
 
     def clock(self) -> float: ...
     def start(self, invocation: Invocation) -> None: ...
     def wake(self) -> None: ...
     async def wait(self, seconds: float) -> None:
-        """Return when an invocation has finished, after ``wake``, or after this long."""
+        """Wait until an invocation finishes, ``wake`` is called or ``seconds`` have passed."""
 
     def collect(self, invocation: Invocation) -> None:
-        """Forget an invocation. If it has not finished, its lane is not used again."""
+        """Stop tracking an invocation. If it is still running, its thread is not reused."""
 
     async def interrupt(self, invocation: Invocation, withdraw: Callable[[], object]) -> None:
-        """Call ``withdraw``, and stop the user's code if that is possible."""
+        """Call ``withdraw``, and cancel the user code if possible."""
 
     def stop(self) -> None:
-        """Let all lanes end, without waiting."""
+        """Tell all threads or tasks to stop, without waiting for them."""
 
     async def join(self) -> None:
-        """Wait for the lanes to end, except for those whose invocations were abandoned."""
+        """Wait for the threads or tasks to stop, except for those running an abandoned call."""
 
 
-class _LaneThread:
+class _PoolThread:
     def __init__(self, name: str, around: Around, finished: Callable[[], object]) -> None:
         self.mailbox: queue.SimpleQueue[Invocation | None] = queue.SimpleQueue()
         self.thread = threading.Thread(target=self._serve, args=(around, finished), name=name, daemon=True)
@@ -52,7 +52,8 @@ class _LaneThread:
 
     def _serve(self, around: Around, finished: Callable[[], object]) -> None:
         with contextlib.ExitStack() as stack:
-            # The framework surrounds each call too, so that an error of this kind fails the call.
+            # A setup error can be ignored here, because the framework integration repeats its setup around each call,
+            # where the error fails the attempt.
             with contextlib.suppress(Exception):
                 stack.enter_context(around())
             while (invocation := self.mailbox.get()) is not None:
@@ -60,13 +61,13 @@ class _LaneThread:
                 finished()
 
 
-class ThreadLanes:
-    """Each attempt has new threads, so a run sees no thread-local state of another."""
+class ThreadCallPool:
+    """Executes invocations on threads that are created for each attempt, so runs never share thread-local state."""
 
     def __init__(self, name: str, around: Around) -> None:
         self._name, self._around = name, around
-        self._idle: list[_LaneThread] = []
-        self._busy: dict[Invocation, _LaneThread] = {}
+        self._idle: list[_PoolThread] = []
+        self._busy: dict[Invocation, _PoolThread] = {}
         self._woken: queue.SimpleQueue[None] = queue.SimpleQueue()
 
     def clock(self) -> float:
@@ -74,14 +75,15 @@ class ThreadLanes:
 
     def start(self, invocation: Invocation) -> None:
         try:
-            lane = self._idle.pop() if self._idle else _LaneThread(self._name, self._around, self.wake)
+            pool_thread = self._idle.pop() if self._idle else _PoolThread(self._name, self._around, self.wake)
         except RuntimeError as error:
-            # The process cannot start a thread. As a failed attempt, that is shown and retried after a backoff.
+            # The process cannot start another thread. Failing the attempt makes that visible and retries it after a
+            # backoff.
             invocation.finish(invocation.failure(error))
             return
-        self._busy[invocation] = lane
-        invocation.stack = lambda: _stack_of(lane.thread.ident or 0)
-        lane.mailbox.put(invocation)
+        self._busy[invocation] = pool_thread
+        invocation.stack = lambda: _stack_of(pool_thread.thread.ident or 0)
+        pool_thread.mailbox.put(invocation)
 
     def wake(self) -> None:
         self._woken.put(None)
@@ -91,19 +93,19 @@ class ThreadLanes:
             self._woken.get(timeout=seconds)
 
     def collect(self, invocation: Invocation) -> None:
-        if (lane := self._busy.pop(invocation, None)) is None:
+        if (pool_thread := self._busy.pop(invocation, None)) is None:
             return
         if invocation.finished:
-            self._idle.append(lane)
+            self._idle.append(pool_thread)
         else:
-            lane.mailbox.put(None)
+            pool_thread.mailbox.put(None)
 
     async def interrupt(self, invocation: Invocation, withdraw: Callable[[], object]) -> None:
         withdraw()
 
     def stop(self) -> None:
-        for lane in (*self._idle, *self._busy.values()):
-            lane.mailbox.put(None)
+        for pool_thread in (*self._idle, *self._busy.values()):
+            pool_thread.mailbox.put(None)
 
     async def join(self) -> None:
         until = self.clock() + UNWIND_S
@@ -111,8 +113,11 @@ class ThreadLanes:
             self._idle.pop().thread.join(max(0.0, until - self.clock()))
 
 
-class InlineLanes(ThreadLanes):
-    """The caller's own thread. A call that hangs cannot be given up, so its timeout takes effect at its next step, or when it returns."""
+class InlineCallPool(ThreadCallPool):
+    """Executes invocations in the current thread.
+
+    A call cannot be abandoned here, so its timeout only takes effect when it reaches its next step or returns.
+    """
 
     def __init__(self, around: Around) -> None:
         super().__init__("", around)
@@ -129,8 +134,8 @@ class InlineLanes(ThreadLanes):
         self._stack.close()
 
 
-class TaskLanes:
-    """A task for each invocation. Create it in the event loop."""
+class TaskCallPool:
+    """Executes each invocation in its own asyncio task. Must be created inside the event loop."""
 
     def __init__(self, name: str) -> None:
         self._name, self._loop = name, asyncio.get_running_loop()
@@ -143,7 +148,7 @@ class TaskLanes:
     def start(self, invocation: Invocation) -> None:
         def finished(task: asyncio.Task[None]) -> None:
             if not invocation.finished:
-                # It was cancelled before it began.
+                # The task was cancelled before it started.
                 invocation.finish(asyncio.CancelledError())
             self._woken.set()
 

@@ -1,4 +1,4 @@
-"""A Raft group has little room for records, so it archives finished runs, and refuses new ones before it is full."""
+"""Tests that a Raft group, whose capacity is limited, archives finished runs and rejects new ones before it is full."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def ran() -> list[str]:
 
 @pytest.fixture
 def job(tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, ran: list[str]) -> Job:
-    """A job that keeps the details of one finished run, and whose archive has one bucket."""
+    """Provide a job that keeps the full record of only one finished run, and whose archive has a single bucket."""
     monkeypatch.setattr(sweep, "DETAILS_KEPT", 1)
     monkeypatch.setattr(keys, "ARCHIVE_BUCKETS", 1)
     return tenure.job(tenure_fake, "job", retention=DAY)(lambda run: ran.append(run.id))
@@ -122,16 +122,14 @@ def test_started_worker_does_not_run_an_archived_id_that_an_operator_retries(
         eventually(lambda: "c" in ran, 20)
         before_write(monkeypatch, lambda key, value: key == "job/run/job/a" and not value, kill)
         crash(job)
-        # The worker may have found it by a poll already.
+        # The worker may already have found and discarded the run by polling.
         with contextlib.suppress(tenure.UsageError):
             tenure_local.jobs.retry("job", "a")
         eventually(lambda: not entries(tenure_local), 20)
     assert ran == ["a", "b", "c"]
 
 
-def test_crash_of_a_sweep_forgets_no_id(
-    tenure_fake: FakeCoordinator, job: Job, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_sweep_crash_loses_no_run_id(tenure_fake: FakeCoordinator, job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     finish(tenure_fake, job, "ab")
     before_write(monkeypatch, lambda key, _: key.startswith("job/archive/"), kill)
     with pytest.raises(Killed):
@@ -139,7 +137,7 @@ def test_crash_of_a_sweep_forgets_no_id(
     assert not job.submit("a")
 
 
-def test_loop_is_not_archived_while_an_item_of_it_is_open(tenure_fake: FakeCoordinator, job: Job) -> None:
+def test_loop_is_not_archived_while_it_has_open_items(tenure_fake: FakeCoordinator, job: Job) -> None:
     loop = tenure.job(tenure_fake, "job", each=pages([1]))(lambda run, item: run.attempt > 1 or 1 / 0)
     finish(tenure_fake, loop, "a")
     finish(tenure_fake, job, "bc")

@@ -1,4 +1,4 @@
-"""Ways in which a job could lose or repeat work without a crash, and without anybody being told."""
+"""Tests for situations in which a job could silently lose or repeat work without any crash."""
 
 from __future__ import annotations
 
@@ -17,9 +17,7 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("nothing", [False, []], ids=repr)
-def test_lookup_with_an_empty_answer_neither_loses_nor_repeats_the_call(
-    tenure_fake: FakeCoordinator, nothing: object
-) -> None:
+def test_falsy_lookup_result_neither_loses_nor_repeats_call(tenure_fake: FakeCoordinator, nothing: object) -> None:
     calls: list[str] = []
     job = tenure.job(tenure_fake, "job")(
         lambda run: run.step("charge", calls.append, lookup=lambda key: nothing, repeat_after=1)
@@ -93,7 +91,7 @@ def test_run_that_fails_after_it_was_cancelled_stays_cancelled(coordinator: tenu
     assert (job.run("a").state, states(coordinator)) == ("cancelled", {})
 
 
-def test_cancel_that_comes_too_late_says_so(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancel_of_just_finished_run_raises(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     job = stepping(coordinator, str)
     job.submit("a")
     before_write(monkeypatch, lambda key, _: key == "job/run/job/a", lambda: job.run("a"))
@@ -145,7 +143,7 @@ def test_changed_schedule_counts_from_its_deployment(tenure_fake: FakeCoordinato
     assert ran[before:] == [3]
 
 
-def test_changed_schedule_catches_up_if_a_time_of_the_old_one_was_missed(tenure_fake: FakeCoordinator) -> None:
+def test_changed_schedule_catches_up_after_missed_run(tenure_fake: FakeCoordinator) -> None:
     ran: list[int] = []
     tenure_fake.clock.advance(to_noon(tenure_fake))
     hours(tenure_fake, ran, 2).advance(DAY)

@@ -1,4 +1,4 @@
-"""How a loop, its split-off items, the next scheduled time and other jobs take turns with the same resources."""
+"""Tests that loops, split-off items, scheduled runs and other jobs get fair access to shared resources."""
 
 from __future__ import annotations
 
@@ -36,9 +36,7 @@ def test_loop_with_slow_pages_makes_progress_although_an_item_is_always_due(tenu
 
 
 @pytest.mark.parametrize(("backoff", "state"), [(0, "ready"), (DAY, "done")])
-def test_loop_yields_only_to_an_item_that_is_due_even_if_it_is_another_loops(
-    tenure_fake: FakeCoordinator, backoff: int, state: str
-) -> None:
+def test_loop_yields_only_to_due_items_of_any_loop(tenure_fake: FakeCoordinator, backoff: int, state: str) -> None:
     @tenure.job(tenure_fake, "job", each=pages(range(3)), backoff=(backoff, backoff), **SHARED)
     def job(run: Run, item: int) -> None:
         if run.id == "first":
@@ -65,7 +63,7 @@ def test_loop_does_not_wait_for_a_slow_item_in_order_to_yield(tenure_fake: FakeC
     assert (job.run("a").state, list(states(tenure_fake))) == ("done", ["a:1"])
 
 
-def test_loop_that_was_asked_to_wait_keeps_later_times_from_piling_up(tenure_fake: FakeCoordinator) -> None:
+def test_rate_limited_loop_keeps_scheduled_runs_from_piling_up(tenure_fake: FakeCoordinator) -> None:
     calls: list[tuple[str, int]] = []
 
     @tenure.job(tenure_fake, "job", every=10, each=pages(range(3)))
@@ -79,7 +77,7 @@ def test_loop_that_was_asked_to_wait_keeps_later_times_from_piling_up(tenure_fak
     assert (calls == sorted(calls), len(calls) >= 6, len(states(tenure_fake)) <= 1) == (True, True, True)
 
 
-def test_queued_runs_share_the_time_with_a_schedule_that_is_always_due(tenure_fake: FakeCoordinator) -> None:
+def test_always_due_schedule_does_not_starve_queued_runs(tenure_fake: FakeCoordinator) -> None:
     order: list[str] = []
 
     @tenure.job(tenure_fake, "job", every=1, lease_time=3600)
@@ -98,7 +96,7 @@ def test_queued_runs_share_the_time_with_a_schedule_that_is_always_due(tenure_fa
 
 
 @pytest.mark.parametrize(
-    ("rivals", "late"),
+    ("competitors", "late"),
     [
         ([[(0, 100)], [(101, math.inf)]], False),
         ([[(0, 100)], [(101 + LATE_S, math.inf)]], True),
@@ -106,13 +104,15 @@ def test_queued_runs_share_the_time_with_a_schedule_that_is_always_due(tenure_fa
     ],
     ids=["in line", "the resource was free", "starved"],
 )
-def test_waiting_while_other_jobs_take_their_turns_is_no_problem(rivals: Any, late: bool) -> None:
-    job = JobStatus(Registration("job", "job"), open=[StoredRun("a", "a", 1.0, 1, updated=1.0)], rivals=rivals)
+def test_waiting_behind_other_jobs_is_not_overdue(competitors: Any, late: bool) -> None:
+    job = JobStatus(
+        Registration("job", "job"), open=[StoredRun("a", "a", 1.0, 1, updated=1.0)], competitors=competitors
+    )
     assert ("overdue" in [each.kind for each in findings(job, 200.0)]) == late
 
 
 @pytest.mark.parametrize("cause", ["rollback", "pause"])
-def test_waiting_loop_that_may_not_continue_does_not_block_later_runs(tenure_fake: FakeCoordinator, cause: str) -> None:
+def test_waiting_loop_that_cannot_continue_does_not_block_later_runs(tenure_fake: FakeCoordinator, cause: str) -> None:
     ran: list[str] = []
 
     def declare(version: int) -> Any:
@@ -136,7 +136,7 @@ def test_waiting_loop_that_may_not_continue_does_not_block_later_runs(tenure_fak
         assert cause == "rollback" or tenure_fake.jobs.problems() == []
 
 
-def test_schedule_that_usually_waits_for_its_slow_loop_is_no_problem(tenure_fake: FakeCoordinator) -> None:
+def test_schedule_with_usually_slow_loop_is_healthy(tenure_fake: FakeCoordinator) -> None:
     @tenure.job(tenure_fake, "job", every=10, each=pages(range(6)))
     def job(run: Run, item: int) -> None:
         if run.attempt == 1:
@@ -151,7 +151,7 @@ def test_schedule_that_usually_waits_for_its_slow_loop_is_no_problem(tenure_fake
 
 @pytest.mark.parametrize("command", ["pause", "cancel"])
 @pytest.mark.parametrize("coordinator", ["local", "memory"], indirect=True)
-def test_run_that_is_no_longer_wanted_leaves_the_line_for_its_resources(
+def test_paused_or_cancelled_run_stops_waiting_for_resources(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     monkeypatch.setattr("tenure.jobs.executor.WAITING_POLL_S", 0.0)
@@ -169,7 +169,7 @@ def test_run_that_is_no_longer_wanted_leaves_the_line_for_its_resources(
 @pytest.mark.parametrize(
     ("parent", "misses", "reported"), [("loop", 0, False), ("loop", 5, True), ("other", 0, True), (None, 0, True)]
 )
-def test_first_retry_that_waits_for_its_turn_is_a_problem_unless_its_loop_succeeds(
+def test_pending_first_retry_is_reported_unless_its_loop_is_healthy(
     parent: str | None, misses: int, reported: bool
 ) -> None:
     loop = StoredRun("loop", "a", 1.0, 1, "running", 99.0, loop=True, owner=Owner("worker", 1), items=9, misses=misses)
@@ -181,7 +181,7 @@ def test_first_retry_that_waits_for_its_turn_is_a_problem_unless_its_loop_succee
 
 
 @pytest.mark.parametrize("both_waits", [True, False])
-def test_job_with_another_resource_delays_this_one_only_through_a_job_that_waits_for_both(
+def test_unrelated_resource_excuses_delay_only_via_job_waiting_for_both(
     tenure_fake: FakeCoordinator, both_waits: bool
 ) -> None:
     late: list[str] = []

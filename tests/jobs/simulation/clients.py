@@ -1,4 +1,4 @@
-"""The processes that use the engine from outside while faults happen: submitters, and operators who give commands at random."""
+"""Simulated clients that are active during the faults: submitters, and operators who issue random commands."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from tests.jobs.simulation.world import World
 
 RESUBMIT_S = 15.0
-# The longest is more than the shorter retention, and keeps a run out of the queue at first.
+# The longest delay exceeds both the shorter retention and ``SOON_S``, so that run starts outside the queue.
 DELAYS_S = (0.5, 3.0, 3.0, 10.0, 10.0, 30.0, 30.0, 125.0)
 
 
@@ -33,7 +33,7 @@ async def submit_runs(world: World, coordinator: tenure.aio.Coordinator) -> None
 
 
 async def _submit(world: World, job: AsyncJob, id: str) -> None:
-    """Submit one id until that is confirmed, and sometimes again after that."""
+    """Submit a run until the submission is confirmed, and sometimes submit it again afterwards."""
     process: Any = asyncio.get_running_loop()
     timeline, draw, run = world.timeline, process.random, (job.name, id)
     began, when = timeline.now, _choose_delay(world, run) if world.application.specs[job.name].delays else {}
@@ -52,7 +52,7 @@ async def _submit(world: World, job: AsyncJob, id: str) -> None:
 
 
 def _choose_delay(world: World, run: tuple[str, str]) -> dict[str, Any]:
-    """The arguments for ``submit``. A ``delay`` counts from the store's time, so it is as wrong as that clock."""
+    """Return random ``at`` or ``delay`` arguments. ``delay`` is avoided when the store's clock is faulty."""
     delay_s = world.random.choice(DELAYS_S)
     due = world.due[run] = world.application.limits.due[run] = world.timeline.now + delay_s
     if world.fault != "store's clock" and world.random.random() < 0.5:
@@ -92,7 +92,10 @@ async def _command(world: World, coordinator: tenure.aio.Coordinator) -> None:
 
 
 async def resolve_truthfully(world: World, coordinator: tenure.aio.Coordinator, run: RunState) -> None:
-    """Ask the service about a run's doubt. The worker that made the call is not stopped first, although the docs advise that."""
+    """Resolve an in-doubt run according to what the service actually received.
+
+    Contrary to the advice in the docs, the worker that made the call is not stopped first.
+    """
     if (doubt := run.doubt) is not None:
         done = world.service.has_seen(doubt.key)
         world.timeline.note(f"resolve {doubt} done={done}")
