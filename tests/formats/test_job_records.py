@@ -192,7 +192,7 @@ def test_job_with_records_of_format_1_does_no_work_until_they_are_deleted(
         with pytest.raises(tenure.UsageError, match=r"format 1, .* delete the records"):
             attempt("night")
     with job:
-        eventually(lambda: "format 1 of a development version" in caplog.text, 20)
+        eventually(lambda: "format 1, which was written by a development version" in caplog.text, 20)
         (problem,) = tenure_local.jobs.problems()
         assert (problem.id, "format 1" in problem.message, ran) == ("billing:unreadable", True, [])
     for key in ("job/open/billing/night", "job/about/billing"):
