@@ -1,4 +1,4 @@
-"""Fixtures of the tests of commands that work on files."""
+"""Fixtures for the tests of commands that operate on files."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.cli.support_backup import backup
 
 
 @pytest.fixture
-def own_logging() -> Iterator[None]:
-    """The command line sets up logging for its process, which is this one here."""
+def restore_logging() -> Iterator[None]:
+    """Restore the root logger afterward, because the command runs in the test process and configures logging."""
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     yield
@@ -26,7 +26,7 @@ def own_logging() -> Iterator[None]:
 
 @pytest.fixture
 def saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A backup's file, in a directory that commands run in."""
+    """Write a backup file to a temporary working directory and return its path."""
     monkeypatch.chdir(tmp_path)
     path = tmp_path / "backup"
     path.write_bytes(encode(backup()))

@@ -1,4 +1,4 @@
-"""A command that does not hear TERM and writes the machine's monotonic time to a file again and again: a sign of life."""
+"""A command that ignores SIGTERM and keeps appending the monotonic time to a file as a heartbeat."""
 
 from __future__ import annotations
 
@@ -11,5 +11,5 @@ with open(sys.argv[1], "a") as file:
     while True:
         file.write(f"{time.monotonic()!r}\n")
         file.flush()
-        # It is to run until it is killed, and leave the processor to others.
+        # Sleep between writes, so that the loop does not use a whole CPU.
         time.sleep(0.005)

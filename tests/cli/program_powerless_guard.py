@@ -1,4 +1,8 @@
-"""The guard, where it may signal the command alone, or not even that: as with another user's. Called as the guard is, after one word."""
+"""Run the guard process without permission to signal a process group, as if it belonged to another user.
+
+If the first argument is "command", the guard can still signal the command itself. Otherwise it cannot signal anything.
+The remaining arguments are the guard's normal command line.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,6 @@ def refuse(group: int, number: int) -> None:
 
 
 os.killpg = os.kill if sys.argv[1] == "command" else refuse
-# What stands before the guard's own path are options for Python.
+# Drop the interpreter options that precede the path of the guard script.
 del sys.argv[: sys.argv.index("-S") + 1]
 runpy.run_path(sys.argv[0], run_name="__main__")

@@ -1,4 +1,4 @@
-"""The guard, where it takes a second to look through /proc, as among many thousands of processes. Called as the guard is."""
+"""Run the guard process with a scan of /proc that takes a second, as on a machine with thousands of processes."""
 
 from __future__ import annotations
 
@@ -16,6 +16,6 @@ def slowly(path: str) -> list[str]:
 
 
 os.listdir = slowly  # type: ignore[assignment]
-# What stands before the guard's own path are options for Python.
+# Drop the interpreter options that precede the path of the guard script.
 del sys.argv[: sys.argv.index("-S") + 1]
 runpy.run_path(sys.argv[0], run_name="__main__")

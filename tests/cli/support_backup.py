@@ -1,4 +1,4 @@
-"""What the tests of backups have in common: a group, and a backup of it."""
+"""The Raft group addresses and the sample backup that the backup and recovery tests share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs the command line as a user does: in a process of its own, in another directory."""
+"""Helpers that run the CLI as a user would: in a subprocess, outside the source directory."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 
 
 def environ(extra: Mapping[str, str] | None = None) -> dict[str, str]:
-    """This process's environment with this checkout on the path."""
+    """Return the current environment with this checkout on ``PYTHONPATH``."""
     return {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "src")]), **(extra or {})}
 
 
@@ -24,7 +24,7 @@ def tenure(
     timeout_s: float = 30.0,
     module: str = "cluster",
 ) -> subprocess.CompletedProcess[str]:
-    """Run ``python -m cluster ARGUMENTS`` to its end."""
+    """Run ``python -m cluster ARGUMENTS`` and wait for it to exit."""
     return subprocess.run(
         [sys.executable, "-m", module, *arguments],
         cwd=cwd,
@@ -45,7 +45,7 @@ def start(
     stdout: int = subprocess.PIPE,
     stderr: int = subprocess.PIPE,
 ) -> subprocess.Popen[str]:
-    """Start ``python -m cluster ARGUMENTS``; its output comes through pipes, if nothing else is given."""
+    """Start ``python -m cluster ARGUMENTS``, capturing its output in pipes by default."""
     return subprocess.Popen(
         [sys.executable, "-m", "cluster", *arguments],
         cwd=cwd,
@@ -58,7 +58,7 @@ def start(
 
 
 def fill(pipe: int) -> None:
-    """Until one more byte would block."""
+    """Fill the pipe's buffer, so that the next write blocks."""
     os.set_blocking(pipe, False)
     for size in (65536, 4096, 1):
         while True:
@@ -70,5 +70,5 @@ def fill(pipe: int) -> None:
 
 
 def is_one_line(text: str) -> bool:
-    """Whether a complaint is one line that begins with the program's name."""
+    """Return whether an error message is a single line that starts with the program name."""
     return text.startswith("tenure: ") and text.endswith("\n") and text.count("\n") == 1 and "Traceback" not in text

@@ -1,4 +1,4 @@
-"""``snapshot`` on files: what it says, what it refuses, and that it changes nothing when it refuses; which wrong calls are refused."""
+"""Tests for ``tenure snapshot`` on local files: its output, its errors, and that an error changes nothing."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.cli.support_cli import is_one_line
 pytestmark = [pytest.mark.fast, pytest.mark.usefixtures("own_logging")]
 
 
-def test_inspect_says_what_is_in_it(saved: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_inspect_prints_backup_summary(saved: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["snapshot", "inspect", str(saved), "--json"], prog="tenure") == 0
     said = json.loads(capsys.readouterr().out)
     expected = {
@@ -43,7 +43,7 @@ def changed(at: int) -> bytes:
     return bytes(data)
 
 
-WHOLE = len(encode(backup()))
+BACKUP_SIZE = len(encode(backup()))
 
 
 @pytest.mark.parametrize(
@@ -54,9 +54,9 @@ WHOLE = len(encode(backup()))
         (b"something else entirely, and long enough", "does not start with a backup header"),
         (changed(8), "has backup format 0, but this release reads format 1"),
         (changed(60), "checksum does not match"),
-        (changed(WHOLE - 1), "checksum does not match"),
-        (encode(backup())[:-1], f"has {WHOLE - 1} bytes, expected {WHOLE}"),
-        (encode(backup()) + b"\0", f"has {WHOLE + 1} bytes, expected {WHOLE}"),
+        (changed(BACKUP_SIZE - 1), "checksum does not match"),
+        (encode(backup())[:-1], f"has {BACKUP_SIZE - 1} bytes, expected {BACKUP_SIZE}"),
+        (encode(backup()) + b"\0", f"has {BACKUP_SIZE + 1} bytes, expected {BACKUP_SIZE}"),
         (encode(backup(b"no state")), "state cannot be loaded"),
         (encode(replace(backup(), made_ms=float("inf"))), "its header cannot be read"),  # type: ignore[arg-type]
         (encode(replace(backup(), backup_id=3 << 30)), "its header cannot be read"),  # type: ignore[arg-type]
@@ -67,7 +67,7 @@ WHOLE = len(encode(backup()))
         (None, "No such file"),
     ],
 )
-def test_a_bad_file_is_named_in_one_line(
+def test_invalid_file_gives_one_line_error(
     tmp_path: Path, data: bytes | None, complaint: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "bad"
@@ -82,7 +82,7 @@ def test_a_bad_file_is_named_in_one_line(
     assert not (tmp_path / "made").exists()
 
 
-def test_every_flipped_byte_and_every_length_is_noticed() -> None:
+def test_corruption_and_truncation_are_detected_at_every_offset() -> None:
     data = encode(backup())
     for at in range(len(data)):
         spoiled = bytearray(data)
@@ -92,7 +92,7 @@ def test_every_flipped_byte_and_every_length_is_noticed() -> None:
                 decode(bad, "x.file")
 
 
-def test_restore_makes_a_directory_that_a_node_can_start_with(
+def test_restore_creates_usable_data_directory(
     saved: Path, tmp_path: Path, env: RealEnv, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["snapshot", "restore", str(saved), *GROUP, "--json"], prog="tenure") == 0
@@ -107,8 +107,8 @@ def test_restore_makes_a_directory_that_a_node_can_start_with(
     storage.close()
 
 
-def test_the_new_cluster_id_is_that_of_the_state_and_the_members() -> None:
-    """So nodes that were restored apart from each other know each other, and nobody else."""
+def test_new_cluster_id_is_derived_from_state_and_members() -> None:
+    """Nodes that are restored separately from the same backup accept each other and reject any other group."""
     first = new_group_state(backup(), MEMBERS)
     assert new_group_state(backup(), tuple(reversed(MEMBERS))) == first
     others = [
@@ -121,7 +121,7 @@ def test_the_new_cluster_id_is_that_of_the_state_and_the_members() -> None:
     assert new_group_state(backup(), MEMBERS, LEASE_MAX_MS).wait_ms == LEASE_MAX_MS
 
 
-WRONG = [
+USAGE_ERRORS = [
     (["snapshot"], "needs an action"),
     (["snapshot", "keep"], "save, inspect, restore"),
     (["snapshot", "save", "file"], "TENURE_CONNECT"),
@@ -136,8 +136,8 @@ WRONG = [
 ]
 
 
-@pytest.mark.parametrize(("arguments", "complaint"), WRONG)
-def test_a_wrong_call_is_one_line_and_status_2(
+@pytest.mark.parametrize(("arguments", "complaint"), USAGE_ERRORS)
+def test_usage_error_prints_one_line_and_exits_2(
     saved: Path, arguments: list[str], complaint: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(arguments, prog="tenure") == 2
@@ -146,7 +146,7 @@ def test_a_wrong_call_is_one_line_and_status_2(
     assert complaint in said
 
 
-def test_help_lists_the_actions_and_each_explains_itself(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_lists_actions_and_each_has_an_example(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["snapshot", "--help"], prog="tenure") == 0
     listed = capsys.readouterr().out
     assert all(action in listed for action in ("save", "inspect", "restore"))
@@ -157,7 +157,7 @@ def test_help_lists_the_actions_and_each_explains_itself(capsys: pytest.CaptureF
         assert "example" in capsys.readouterr().out
 
 
-def test_a_directory_that_is_not_empty_or_in_use_is_left_alone(
+def test_restore_rejects_nonempty_or_locked_directory(
     saved: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     full = tmp_path / "full"
@@ -174,7 +174,7 @@ def test_a_directory_that_is_not_empty_or_in_use_is_left_alone(
     assert os.listdir(tmp_path / "used") == ["lock"]
 
 
-def test_save_does_not_replace_a_file_unless_told(saved: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_save_does_not_overwrite_without_force(saved: Path, capsys: pytest.CaptureFixture[str]) -> None:
     before = saved.read_bytes()
     assert run(["snapshot", "save", str(saved), "--connect", "127.0.0.1:1"], prog="tenure") == 2
     assert "--force" in capsys.readouterr().err

@@ -1,4 +1,4 @@
-"""``bench``: it measures a group, is careful with one in use, and gives everything back."""
+"""Tests for ``tenure bench``, which measures a Raft group without overloading it or leaving leases behind."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeGroup]:
 
 @pytest.fixture
 def measured(
-    group: NodeGroup, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], own_logging: None
+    group: NodeGroup, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], restore_logging: None
 ) -> Any:
-    """Run a short measurement, and return what it prints."""
+    """Return a function that runs a short benchmark and returns its output."""
     monkeypatch.setattr(bench, "STAGE_S", 0.3)
     program, *words = at_ports(typed("docs/cli.md", "tenure bench"), ports_of(group)).split()
 
@@ -41,10 +41,10 @@ def measured(
     return run
 
 
-def test_it_measures_an_idle_group_and_gives_everything_back(group: NodeGroup, measured: Any) -> None:
+def test_bench_measures_idle_group_and_releases_its_leases(group: NodeGroup, measured: Any) -> None:
     stages = json.loads(measured("--json"))["stages"]
     assert [stage["callers"] for stage in stages] == [1, 1, 16, 256]
-    assert stages[0]["names_per_s"] <= bench.GENTLE_PER_S * 1.2
+    assert stages[0]["names_per_s"] <= bench.FIRST_STAGE_PER_S * 1.2
     for stage in stages:
         assert 0 < stage["acquire_ms"]["p50"] <= stage["acquire_ms"]["p99"] <= stage["acquire_ms"]["max"]
         assert sum(count for _, count in stage["acquire_histogram"]) >= stage["callers"]
@@ -53,7 +53,7 @@ def test_it_measures_an_idle_group_and_gives_everything_back(group: NodeGroup, m
         assert not list(coordinator.leases())
 
 
-def test_a_group_in_use_is_loaded_only_on_request(group: NodeGroup, measured: Any) -> None:
+def test_busy_group_gets_full_load_only_with_in_use_flag(group: NodeGroup, measured: Any) -> None:
     stop = threading.Event()
 
     def work() -> None:
@@ -75,7 +75,7 @@ def test_a_group_in_use_is_loaded_only_on_request(group: NodeGroup, measured: An
         other.join()
 
 
-def test_interrupted_it_gives_everything_back(group: NodeGroup, tmp_path: Path) -> None:
+def test_interrupted_bench_releases_its_leases(group: NodeGroup, tmp_path: Path) -> None:
     process = start(["bench", "--connect", group.endpoints, "--in-use"], tmp_path)
     with tenure.connect(group.endpoints) as coordinator:
         eventually(lambda: bool(list(coordinator.leases("tenure-bench/"))), 20.0, "it holds a name")

@@ -1,4 +1,4 @@
-"""Nodes and commands in containers: signals from the first moment on, and replicas that start one by one."""
+"""Tests for running in containers: signal handling as PID 1, and replicas that start one at a time."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def _can_make_one() -> bool:
 @pytest.mark.parametrize(
     "command", [["lock", "job", "--connect", "127.0.0.1:1", "--", "true"], ["status", "--connect", "127.0.0.1:1"]]
 )
-def test_term_ends_a_command_from_the_beginning(command: list[str], tmp_path: Path) -> None:
-    """Linux passes on only signals that the first process of a container handles."""
+def test_sigterm_stops_command_running_as_pid_1(command: list[str], tmp_path: Path) -> None:
+    """Linux delivers a signal to a container's PID 1 only if the process has installed a handler for it."""
     at = command.index("--") if "--" in command else len(command)
     line = [*command[:at], "--timeout", "60", *command[at:]]
     outside = subprocess.Popen([*IN_CONTAINER, sys.executable, "-m", "cluster", *line], cwd=tmp_path, env=environ())
@@ -55,7 +55,7 @@ def test_term_ends_a_command_from_the_beginning(command: list[str], tmp_path: Pa
 
 @pytest.mark.shows("H9")
 def test_replicas_that_start_one_by_one_form_a_group(tmp_path: Path) -> None:
-    """As an orchestrator starts them, each when the one before is ready: its port accepts connections before there is a group."""
+    """An orchestrator waits for each replica to be ready, so a node must listen before the group has formed."""
     group = NodeGroup(tmp_path)
     try:
         for node in group.nodes:
@@ -64,7 +64,7 @@ def test_replicas_that_start_one_by_one_form_a_group(tmp_path: Path) -> None:
             if node is group.nodes[0]:
                 alone = tenure(["status", "--connect", node.address], tmp_path)
                 assert alone.returncode == 69
-                assert "none: this node has not joined a raft group yet" in alone.stdout
+                assert "none: this node has not joined a Raft group yet" in alone.stdout
         group.wait_ready()
     finally:
         group.close()

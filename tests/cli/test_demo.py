@@ -1,4 +1,4 @@
-"""``demo``: tells the story, comes out well, and leaves nothing behind."""
+"""Tests for ``tenure demo``: its output, its result, and that it cleans up after itself."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from tests.support import eventually
 
 @pytest.fixture
 def scratch(tmp_path: Path) -> dict[str, str]:
-    """An environment whose temporary files land where the test can see them."""
+    """Return environment variables that put temporary files in the test's own directory."""
     return {"TMPDIR": str(tmp_path)}
 
 
 def processes_of(directory: Path) -> list[str]:
-    """Command lines of processes that work below ``directory``."""
+    """Return the command lines of all processes that mention ``directory``."""
     listed = subprocess.run(["ps", "-A", "-ww", "-o", "args="], capture_output=True, text=True, check=True)
     return [line for line in listed.stdout.splitlines() if str(directory) in line]
 
 
 @pytest.mark.fast
-def test_service_counts_doubles_and_losses() -> None:
+def test_service_counts_duplicate_and_missed_charges() -> None:
     calls = [
         ChargeRequest(customer, key, "worker 1", 0.0)
         for customer, key in ((1, "a"), (1, "a"), (2, "b"), (2, "c"), (4, "d"))
@@ -42,7 +42,7 @@ def test_service_counts_doubles_and_losses() -> None:
 
 
 def test_every_customer_is_charged_once_through_both_kills(tmp_path: Path, scratch: dict[str, str]) -> None:
-    # The store of a real service is none of the demo's business.
+    # The demo must ignore TENURE_CONNECT, which could point to a production store.
     result = tenure(
         ["demo", "--customers", "60", "--json"],
         tmp_path,
@@ -54,14 +54,14 @@ def test_every_customer_is_charged_once_through_both_kills(tmp_path: Path, scrat
     assert (summary["ok"], summary["once"], summary["twice"], summary["missed"]) == (True, 60, 0, 0)
     assert summary["repeats"] >= 1
     assert set(summary["takeover_ms"]) == {"raft_leader_killed", "worker_killed"}
-    for told in ("kill -9 of the Raft leader", "is back", "resumes at customer 40, with the same idempotency key"):
+    for told in ("Killing the Raft leader", "is back", "resumes at customer 40, with the same idempotency key"):
         assert told in result.stderr
     assert "\x1b" not in result.stderr, "plain where it is no terminal"
     assert list(tmp_path.iterdir()) == []
     assert processes_of(tmp_path) == []
 
 
-def test_demo_on_a_store_stays_with_its_page_and_removes_its_namespace(tmp_path: Path, scratch: dict[str, str]) -> None:
+def test_demo_on_store_serves_dashboard_and_removes_its_namespace(tmp_path: Path, scratch: dict[str, str]) -> None:
     httpx = pytest.importorskip("httpx")
     pytest.importorskip("uvicorn")
     with connect(f"sqlite:///{tmp_path}/shop.db?namespace=shop") as own:
@@ -90,7 +90,7 @@ def test_demo_on_a_store_stays_with_its_page_and_removes_its_namespace(tmp_path:
 @pytest.mark.parametrize(
     "number", [signal.SIGINT, signal.SIGTERM, pytest.param(signal.SIGHUP, marks=pytest.mark.long), signal.SIGKILL]
 )
-def test_nothing_is_left_of_a_demo_that_was_called_off(tmp_path: Path, scratch: dict[str, str], number: int) -> None:
+def test_interrupted_demo_cleans_up(tmp_path: Path, scratch: dict[str, str], number: int) -> None:
     demo = start(["demo"], tmp_path, env=scratch)
     try:
         assert demo.stdout is not None

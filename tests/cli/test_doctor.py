@@ -1,4 +1,4 @@
-"""``doctor``: each trouble is found, with its remedy, and a healthy group is left in peace."""
+"""Tests that ``tenure doctor`` finds each kind of problem, and reports nothing for a healthy Raft group."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ADDRESSES = ["10.0.0.1:7101", "10.0.0.2:7101", "10.0.0.3:7101"]
 
 
 def found(changes: dict[str, Any], members: list[str] = ADDRESSES) -> list[tuple[str, str]]:
-    """The findings if the last node is like that."""
+    """Return the findings for a healthy group after applying ``changes`` to its last node."""
     nodes = dict.fromkeys(members, HEALTHY)
     nodes[members[-1]] = {**HEALTHY, **changes}
     return [(finding.severity, finding.text) for check in CHECKS for finding in check(Facts(members, nodes, []))]
@@ -42,35 +42,35 @@ def test_a_healthy_group_has_no_findings() -> None:
 @pytest.mark.parametrize(
     ("changes", "severity", "text"),
     [
-        ({"sync_s": 150.0}, "warning", "takes 150 ms, with an election timeout of 300 ms"),
+        ({"sync_s": 150.0}, "warning", "takes 150 ms, which is too slow for an election timeout of 300 ms"),
         ({"clock_ahead_s": 90.0}, "warning", "10.0.0.3:7101 is 90.0 s ahead"),
-        ({"descriptors_max": 1024}, "notice", "can open 1024 files"),
+        ({"descriptors_max": 1024}, "notice", "limited to 1024 file descriptors"),
         ({"memory_bytes": 128 << 20}, "warning", "has 128 MiB of memory"),
         ({"records": 650_000}, "warning", "records use 62% of the available space"),
         ({"record_bytes": 60 << 20}, "warning", "records use 94% of the available space"),
         ({"tls": False}, "warning", "without TLS"),
     ],
 )
-def test_each_trouble_of_a_node_is_found(changes: dict[str, Any], severity: str, text: str) -> None:
+def test_each_node_problem_is_found(changes: dict[str, Any], severity: str, text: str) -> None:
     ((told, what),) = found(changes)
     assert told == severity
     assert text in what
 
 
-def test_the_number_of_members_is_judged() -> None:
+def test_too_few_members_are_reported() -> None:
     assert [severity for severity, _ in found({}, ADDRESSES[:1])] == ["notice"]
     ((severity, text),) = found({}, ADDRESSES[:2])
     assert (severity, "2 members" in text) == ("warning", True)
 
 
-def test_a_run_that_nears_the_end_of_its_lease_is_found() -> None:
+def test_nearly_expired_lease_is_reported() -> None:
     def lease(name: str, expires_in: float, session: int) -> tenure.types.LeaseInfo:
         return tenure.types.LeaseInfo(name, 0, 1, "web-1:1", expires_in, 60 - expires_in, 60.0, 1, session, False)
 
     leases = [lease("report", 5, 0), lease("poll", 5, 7), lease("import", 50, 0)]
     nodes = dict.fromkeys(ADDRESSES, HEALTHY)
     (finding,) = [finding for check in CHECKS for finding in check(Facts(ADDRESSES, nodes, leases))]
-    assert finding.text.startswith("report: more than 80 % of the lease is used")
+    assert finding.text.startswith("report: more than 80% of the lease time has passed")
 
 
 def test_doctor_examines_a_real_group(tmp_path: Path) -> None:
@@ -82,7 +82,7 @@ def test_doctor_examines_a_real_group(tmp_path: Path) -> None:
             return [finding["text"] for finding in json.loads(result.stdout)["findings"]]
 
         (same,) = texts()
-        assert same.endswith("run on one machine, and fail together")
+        assert same.endswith("run on the same machine, so they can fail together")
         short = coordinator.acquire("short", lease_time=2, auto_extend=True)
         holders = [
             coordinator.acquire("pool", max_leaders=2, metadata={"worker_version": version})
@@ -93,8 +93,8 @@ def test_doctor_examines_a_real_group(tmp_path: Path) -> None:
         killed = group.followers()[0]
         killed.kill()
         said = "\n".join(texts())
-        assert f"node {killed.address} does not answer" in said
-        assert "short: shorter than 3 s" in said
-        assert "pool is held by different releases: 1.4.1, 1.4.2" in said
+        assert f"node {killed.address} is not responding" in said
+        assert "short: the lease time is shorter than 3 s" in said
+        assert "pool is held by workers with different versions: 1.4.1, 1.4.2" in said
         shown = command(["doctor", "--connect", group.endpoints], tmp_path).stdout
-        assert f"error: node {killed.address} does not answer\n    start it" in shown
+        assert f"error: node {killed.address} is not responding\n    start it" in shown

@@ -1,4 +1,4 @@
-"""The guard: whatever happens to ``lock``, nothing of the command's process group outlives the deadline."""
+"""Tests for the guard process, which stops the command by the lease deadline even if ``tenure lock`` fails."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from tenure.core.runtime.env import boot_clock
 from tests.cli.support_cli import fill
 from tests.support import eventually
 
-# A shell that does not hear TERM, and says when it is ready not to.
-DEAF = "trap '' TERM; echo ready; while :; do sleep 0.05; done"
-HEARS = "trap 'echo heard; exit 3' TERM; echo ready; while :; do sleep 0.05; done"
+# A shell script that ignores SIGTERM, and prints "ready" once the trap is installed.
+IGNORES_TERM = "trap '' TERM; echo ready; while :; do sleep 0.05; done"
+HANDLES_TERM = "trap 'echo heard; exit 3' TERM; echo ready; while :; do sleep 0.05; done"
 
 
 class Guarded:
-    """A guard with a command, and this test in the place of ``lock``."""
+    """A guard process and its command. The test plays the role of ``tenure lock``."""
 
     def __init__(
         self,
         directory: Path,
         *command: str,
-        lasts: float = 30.0,
+        lease_s: float = 30.0,
         term_lead: float = 0.4,
         kill_lead: float = 0.1,
         grace: float = 0.3,
@@ -40,7 +40,7 @@ class Guarded:
         self.output = directory / "output"
         control_read, self.control = os.pipe()
         self.status, status_write = os.pipe()
-        self.deadline = boot_clock() + lasts
+        self.deadline = boot_clock() + lease_s
         numbers = (control_read, status_write, self.deadline, term_lead, kill_lead, grace)
         with self.output.open("wb") as output:
             self.process = subprocess.Popen(
@@ -55,11 +55,11 @@ class Guarded:
         os.close(status_write)
         self._text = b""
 
-    def say(self, line: str) -> None:
+    def send(self, line: str) -> None:
         os.write(self.control, line.encode() + b"\n")
 
-    def let_go(self) -> None:
-        """What the system does when ``lock`` is killed."""
+    def close_control(self) -> None:
+        """Close the control pipe, as the kernel does when ``tenure lock`` is killed."""
         os.close(self.control)
         self.control = -1
 
@@ -67,7 +67,7 @@ class Guarded:
         eventually(lambda: b"ready" in self.output.read_bytes(), 5.0, "the command runs")
 
     def report(self, word: str) -> str:
-        """Read reports until one begins with ``word``; returns the rest of it."""
+        """Read status lines until one starts with ``word``, and return the rest of that line."""
         while True:
             for line in self._text.decode().splitlines():
                 if line.startswith(word):
@@ -118,17 +118,17 @@ def guarded(tmp_path: Path) -> Iterator[Make]:
     ("command", "code"),
     [("exit 0", 0), ("exit 7", 7), ("kill -9 $$", 137), ("kill -TERM $$", 143)],
 )
-def test_the_commands_status_is_reported(guarded: Make, command: str, code: int) -> None:
+def test_exit_status_is_reported(guarded: Make, command: str, code: int) -> None:
     assert guarded("sh", "-c", command).report("exited") == str(code)
 
 
-def test_a_program_that_is_not_there_is_reported(guarded: Make) -> None:
+def test_missing_program_is_reported(guarded: Make) -> None:
     assert guarded("/no/such/program").report("failed") == "2"
 
 
 @pytest.mark.shows("I8")
 def test_term_then_kill_before_the_deadline(guarded: Make) -> None:
-    run = guarded("sh", "-c", DEAF, lasts=1.0)
+    run = guarded("sh", "-c", IGNORES_TERM, lease_s=1.0)
     pid = run.pid
     run.ready()
     assert run.report("ending") == "lease"
@@ -137,122 +137,124 @@ def test_term_then_kill_before_the_deadline(guarded: Make) -> None:
     assert not group_lives(pid)
 
 
-def test_a_command_that_hears_term_ends_by_itself(guarded: Make) -> None:
-    run = guarded("sh", "-c", HEARS, lasts=1.0)
+def test_command_that_handles_sigterm_is_not_killed(guarded: Make) -> None:
+    run = guarded("sh", "-c", HANDLES_TERM, lease_s=1.0)
     run.ready()
     assert run.report("exited") == "3"
     assert b"heard" in run.output.read_bytes()
     assert boot_clock() < run.deadline - 0.1, "it was not the KILL"
 
 
-def test_the_deadline_can_be_moved_on(guarded: Make) -> None:
-    run = guarded("sh", "-c", "sleep 0.9; exit 5", lasts=0.6)
-    run.say(f"deadline {boot_clock() + 30!r}")
+def test_deadline_can_be_extended(guarded: Make) -> None:
+    run = guarded("sh", "-c", "sleep 0.9; exit 5", lease_s=0.6)
+    run.send(f"deadline {boot_clock() + 30!r}")
     assert run.report("exited") == "5"
 
 
-def test_the_end_of_lock_is_the_end_of_the_command(guarded: Make) -> None:
-    run = guarded("sh", "-c", DEAF, grace=0.2)
+def test_command_is_killed_when_lock_dies(guarded: Make) -> None:
+    run = guarded("sh", "-c", IGNORES_TERM, grace=0.2)
     pid = run.pid
     run.ready()
-    run.let_go()
+    run.close_control()
     assert run.report("ending") == "orphaned"
     assert run.report("exited") == "137"
     assert not group_lives(pid)
-    assert b"was killed: ending its command" in run.output.read_bytes()
+    assert b"was killed; terminating its command" in run.output.read_bytes()
 
 
-def test_grandchildren_end_too(guarded: Make) -> None:
-    run = guarded("sh", "-c", f"({DEAF}) & (sleep 100) & wait", grace=0.2)
+def test_grandchildren_are_killed(guarded: Make) -> None:
+    run = guarded("sh", "-c", f"({IGNORES_TERM}) & (sleep 100) & wait", grace=0.2)
     pid = run.pid
     run.ready()
-    run.let_go()
+    run.close_control()
     run.report("exited")
     assert not group_lives(pid)
 
 
-def test_what_the_command_leaves_behind_ends_before_the_end_is_reported(guarded: Make) -> None:
-    run = guarded("sh", "-c", f"({DEAF}) & exit 4", grace=0.2)
+def test_leftover_processes_are_killed_before_exit_is_reported(guarded: Make) -> None:
+    run = guarded("sh", "-c", f"({IGNORES_TERM}) & exit 4", grace=0.2)
     pid = run.pid
     assert run.report("ending") == "leftovers"
     assert run.report("exited") == "4"
     assert not group_lives(pid)
 
 
-ONLY_LINUX_TELLS = pytest.mark.skipif(
+LINUX_ONLY = pytest.mark.skipif(
     not sys.platform.startswith("linux"), reason="only Linux tells who belongs to a session"
 )
 
 
-@ONLY_LINUX_TELLS
+@LINUX_ONLY
 @pytest.mark.parametrize(("lasts", "why"), [(30.0, "signal"), (1.5, "lease")])
 @pytest.mark.shows("I8")
-def test_what_made_a_process_group_of_its_own_ends_too(guarded: Make, lasts: float, why: str) -> None:
-    # GNU timeout is the leader of a group of its own, and so is each job of a shell with ``set -m``.
-    run = guarded("sh", "-c", 'timeout 100 sh -c "$1"; exit 1', "sh", DEAF, lasts=lasts, grace=0.2)
+def test_descendant_in_another_process_group_is_killed(guarded: Make, lease_s: float, why: str) -> None:
+    # GNU timeout creates its own process group, as does each job of a shell that uses ``set -m``.
+    run = guarded("sh", "-c", 'timeout 100 sh -c "$1"; exit 1', "sh", IGNORES_TERM, lease_s=lease_s, grace=0.2)
     pid = run.pid
     run.ready()
     assert len(set((guard_program.running(pid) or {}).values())) == 2, "the case is one"
     if why == "signal":
-        run.say("end 15")
+        run.send("end 15")
     assert run.report("ending") == why
     run.report("exited")
     assert guard_program.running(pid) == {}
     assert boot_clock() < run.deadline
 
 
-POWERLESS = (sys.executable, str(Path(__file__).with_name("program_powerless_guard.py")))
+UNPRIVILEGED_GUARD = (sys.executable, str(Path(__file__).with_name("program_powerless_guard.py")))
 
 
-@ONLY_LINUX_TELLS
-def test_a_command_that_cannot_be_killed_is_waited_for_and_said(guarded: Make) -> None:
-    run = guarded("sh", "-c", DEAF, grace=0.1, program=(*POWERLESS, "nothing"))
+@LINUX_ONLY
+def test_unkillable_command_is_reported_and_awaited(guarded: Make) -> None:
+    run = guarded("sh", "-c", IGNORES_TERM, grace=0.1, program=(*UNPRIVILEGED_GUARD, "nothing"))
     run.ready()
-    run.say("end 15")
+    run.send("end 15")
     assert int(run.report("survived")) == run.pid
     os.kill(run.pid, signal.SIGKILL)
     assert run.report("exited") == "137"
 
 
-@ONLY_LINUX_TELLS
+@LINUX_ONLY
 @pytest.mark.shows("I8")
-def test_a_machine_with_many_processes_is_not_looked_through_before_the_command_is_killed(guarded: Make) -> None:
+def test_slow_proc_scan_does_not_delay_kill(guarded: Make) -> None:
     slow = (sys.executable, str(Path(__file__).with_name("program_slow_guard.py")))
-    run = guarded("sh", "-c", DEAF, lasts=6.0, term_lead=4.0, kill_lead=0.6, grace=30.0, program=slow)
+    run = guarded("sh", "-c", IGNORES_TERM, lease_s=6.0, term_lead=4.0, kill_lead=0.6, grace=30.0, program=slow)
     pid = run.pid
     run.ready()
     eventually(lambda: not guard_program.running(pid), 10.0, "the end of the command")
     assert boot_clock() < run.deadline
 
 
-@ONLY_LINUX_TELLS
+@LINUX_ONLY
 @pytest.mark.shows("I8")
-def test_a_command_whose_first_thread_has_ended_ends_too(guarded: Make) -> None:
-    # It looks like a zombie, and works on.
+def test_command_whose_main_thread_exited_is_killed(guarded: Make) -> None:
+    # The process looks like a zombie, although its other thread is still running.
     code = "import ctypes, threading, time; threading.Thread(target=time.sleep, args=(100,)).start(); ctypes.CDLL(None).pthread_exit(None)"
-    run = guarded(sys.executable, "-c", code, lasts=1.5)
+    run = guarded(sys.executable, "-c", code, lease_s=1.5)
     run.report("exited")
     assert boot_clock() < run.deadline
 
 
 @pytest.mark.shows("I8")
-def test_whoever_kills_lock_while_its_command_ends_waits_for_no_grace(guarded: Make) -> None:
-    # So does the guard of a ``lock`` around it, whose name is given back next.
-    run = guarded("sh", "-c", DEAF, grace=25.0)
+def test_killing_lock_during_shutdown_skips_grace_period(guarded: Make) -> None:
+    # With nested ``tenure lock`` commands, the outer guard kills the inner one and the outer lease is then released.
+    run = guarded("sh", "-c", IGNORES_TERM, grace=25.0)
     run.ready()
-    run.say("end 15")
+    run.send("end 15")
     assert run.report("ending") == "signal"
     begun = boot_clock()
-    run.let_go()
+    run.close_control()
     assert run.report("exited") == "137"
     assert boot_clock() < begun + 10.0
 
 
-@ONLY_LINUX_TELLS
+@LINUX_ONLY
 @pytest.mark.parametrize("ends", [True, False])
 @pytest.mark.shows("I8")
-def test_the_end_is_not_reported_while_something_runs_that_cannot_be_killed(guarded: Make, ends: bool) -> None:
-    run = guarded("sh", "-c", f"({DEAF}) & exit 4", lasts=4.0, grace=0.1, program=(*POWERLESS, "command"))
+def test_exit_is_not_reported_while_unkillable_process_runs(guarded: Make, ends: bool) -> None:
+    run = guarded(
+        "sh", "-c", f"({IGNORES_TERM}) & exit 4", lease_s=4.0, grace=0.1, program=(*UNPRIVILEGED_GUARD, "command")
+    )
     survivor = int(run.report("survived"))
     assert survivor in (guard_program.running(run.pid) or {})
     if ends:
@@ -266,12 +268,12 @@ def test_the_end_is_not_reported_while_something_runs_that_cannot_be_killed(guar
 
 @pytest.mark.parametrize("told", [None, {}], ids=["nothing", "not of this one"])
 @pytest.mark.shows("I8")
-def test_where_the_system_does_not_tell_the_process_group_is_what_ends(
+def test_guard_falls_back_to_process_group_when_proc_is_hidden(
     told: dict[int, int] | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With ``hidepid``, as of a service with ``ProtectProc=``, /proc does not show a program that may be run and not read."""
+    """With ``hidepid`` (systemd's ``ProtectProc=``), /proc hides a program that is executable but not readable."""
     monkeypatch.setattr(guard_program, "running", lambda session: told)
-    monkeypatch.setattr(guard_program, "hides", lambda: told is not None)
+    monkeypatch.setattr(guard_program, "proc_hides_processes", lambda: told is not None)
     with subprocess.Popen(["sleep", "100"], start_new_session=True) as process:
         assert guard_program.anything_runs(process.pid)
         guard_program.signal_all(process.pid, signal.SIGKILL)
@@ -279,25 +281,25 @@ def test_where_the_system_does_not_tell_the_process_group_is_what_ends(
     assert not guard_program.anything_runs(process.pid)
 
 
-def test_a_stopped_command_ends_too(guarded: Make) -> None:
-    run = guarded("sh", "-c", "kill -STOP $$; exit 1", lasts=0.8)
+def test_stopped_command_is_terminated(guarded: Make) -> None:
+    run = guarded("sh", "-c", "kill -STOP $$; exit 1", lease_s=0.8)
     assert run.report("exited") == "143"
     assert boot_clock() < run.deadline
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGUSR1])
-def test_signals_are_passed_on_without_a_kill(guarded: Make, number: int) -> None:
+def test_signals_are_forwarded_without_kill(guarded: Make, number: int) -> None:
     run = guarded("sh", "-c", f"trap 'echo got; exit 6' {int(number)}; echo ready; while :; do sleep 0.05; done")
     run.ready()
-    run.say(f"signal {int(number)}")
+    run.send(f"signal {int(number)}")
     assert run.report("exited") == "6"
 
 
-def test_end_kills_when_the_grace_is_over(guarded: Make) -> None:
-    run = guarded("sh", "-c", DEAF, grace=0.2)
+def test_command_is_killed_after_grace_period(guarded: Make) -> None:
+    run = guarded("sh", "-c", IGNORES_TERM, grace=0.2)
     run.ready()
     begun = time.monotonic()
-    run.say("end 15")
+    run.send("end 15")
     assert run.report("exited") == "137"
     assert 0.15 < time.monotonic() - begun < 3.0
 
@@ -310,15 +312,15 @@ def test_the_command_dies_with_its_guard(guarded: Make) -> None:
     eventually(lambda: not group_lives(pid), 5.0, "the command died with its guard")
 
 
-# A member of the group that nothing but the guard ends, and a leader that would end by the death of its guard alone.
-FAMILY = f"({DEAF}) & wait"
+# The shell would die with the guard, but its background child stops only if the guard kills it.
+WITH_CHILD = f"({IGNORES_TERM}) & wait"
 
 
-def ends_in_time(run: Guarded) -> None:
-    """``lock`` is killed: its command is dead before the deadline, and all of it, and the guard does not stay either."""
+def assert_stops_by_deadline(run: Guarded) -> None:
+    """Simulate the death of ``tenure lock``. The command's processes must die by the deadline, and the guard exit."""
     pid = run.pid
     run.ready()
-    run.let_go()
+    run.close_control()
     assert run.report("ending") == "orphaned"
     assert run.report("exited") == "143"
     assert boot_clock() < run.deadline, "dead before the deadline"
@@ -327,47 +329,47 @@ def ends_in_time(run: Guarded) -> None:
 
 
 @pytest.mark.shows("I8")
-def test_a_stderr_whose_reader_is_gone_does_not_keep_the_guard_from_its_work(guarded: Make) -> None:
+def test_guard_works_when_stderr_is_a_broken_pipe(guarded: Make) -> None:
     read, write = os.pipe()
-    run = guarded("sh", "-c", FAMILY, grace=0.2, stderr=write)
+    run = guarded("sh", "-c", WITH_CHILD, grace=0.2, stderr=write)
     os.close(write)
     os.close(read)
-    ends_in_time(run)
+    assert_stops_by_deadline(run)
 
 
 @pytest.mark.shows("I8")
-def test_nor_does_a_stderr_that_nobody_reads(guarded: Make) -> None:
+def test_guard_works_when_stderr_is_full(guarded: Make) -> None:
     read, write = os.pipe()
-    run = guarded("sh", "-c", FAMILY, grace=0.2, stderr=write)
+    run = guarded("sh", "-c", WITH_CHILD, grace=0.2, stderr=write)
     fill(write)
     try:
-        ends_in_time(run)
+        assert_stops_by_deadline(run)
     finally:
         os.close(read)
         os.close(write)
 
 
 @pytest.mark.shows("I8")
-def test_nor_does_a_stderr_that_is_closed(guarded: Make) -> None:
+def test_guard_works_when_stderr_is_closed(guarded: Make) -> None:
     program = ("sh", "-c", 'exec "$@" 2>&-', "sh", sys.executable)
-    ends_in_time(guarded("sh", "-c", FAMILY, grace=0.2, program=program))
+    assert_stops_by_deadline(guarded("sh", "-c", WITH_CHILD, grace=0.2, program=program))
 
 
 @pytest.mark.shows("I8")
-def test_a_guard_that_breaks_kills_the_command_first(guarded: Make) -> None:
-    run = guarded("sh", "-c", FAMILY)
+def test_guard_kills_command_on_internal_error(guarded: Make) -> None:
+    run = guarded("sh", "-c", WITH_CHILD)
     pid = run.pid
     run.ready()
-    run.say("deadline soon")
+    run.send("deadline soon")
     assert run.report("exited") == "137"
     assert not group_lives(pid)
     assert run.process.wait(10) == 0
-    assert b"the guard broke" in run.output.read_bytes()
+    assert b"the guard process failed" in run.output.read_bytes()
 
 
 @pytest.mark.shows("I8")
-def test_when_it_is_time_to_end_nothing_is_started(guarded: Make) -> None:
-    run = guarded("sh", "-c", "echo ran", lasts=0.0)
+def test_command_is_not_started_after_deadline(guarded: Make) -> None:
+    run = guarded("sh", "-c", "echo ran", lease_s=0.0)
     assert run.report("late") == ""
     assert run.process.wait(10) == 1
     assert run.output.read_bytes() == b""

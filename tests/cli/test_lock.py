@@ -1,4 +1,8 @@
-"""``lock`` against a real raft group: exit statuses, signals, and that a command is dead before the name passes on (A3)."""
+"""Tests for ``tenure lock`` against a real Raft group.
+
+They cover exit statuses and signals, and check that the command is dead before another process can acquire the lease
+(scenario A3).
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ from tests.cli.support_cli import environ, fill, is_one_line, start, tenure
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
 
-STUBBORN = (sys.executable, str(Path(__file__).with_name("program_ignores_term.py")))
+IGNORES_TERM = (sys.executable, str(Path(__file__).with_name("program_ignores_term.py")))
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +34,7 @@ def group(tenure_group: NodeGroup) -> NodeGroup:
 
 
 class Locks:
-    """Starts ``lock`` processes; none is left."""
+    """Starts ``tenure lock`` processes, and kills any that are still running on ``close``."""
 
     def __init__(self, group: NodeGroup, directory: Path) -> None:
         self.endpoints = group.endpoints
@@ -74,7 +78,7 @@ def lines(path: Path) -> list[str]:
     return path.read_text().splitlines() if path.exists() else []
 
 
-def test_the_command_runs_with_name_token_and_slot_and_its_status_comes_back(locks: Locks) -> None:
+def test_command_gets_lease_variables_and_exit_status_is_returned(locks: Locks) -> None:
     first = locks.run("env", "--", "sh", "-c", "echo $TENURE_NAME $TENURE_TOKEN $TENURE_SLOT; exit 7")
     second = locks.run("env", "--", "sh", "-c", "echo $TENURE_NAME $TENURE_TOKEN $TENURE_SLOT")
     assert (first.returncode, second.returncode) == (7, 0), first.stderr + second.stderr
@@ -84,7 +88,7 @@ def test_the_command_runs_with_name_token_and_slot_and_its_status_comes_back(loc
     assert first.stderr == second.stderr == ""
 
 
-def test_the_version_of_the_command_is_shown_with_the_lease(locks: Locks, coordinator: api.Coordinator) -> None:
+def test_worker_version_is_shown_with_lease(locks: Locks, coordinator: api.Coordinator) -> None:
     locks.start("versioned", "--worker-version", "1.4.2", "--", "sleep", "60")
     eventually(lambda: [lease.worker_version for lease in coordinator.leases("versioned")] == ["1.4.2"], 20.0)
     refused = locks.run("versioned", "--worker-version", "x" * 65, "--", "true")
@@ -114,7 +118,7 @@ def test_the_lease_is_extended_for_as_long_as_the_command_runs(locks: Locks, coo
     lease.release()
 
 
-def test_a_signal_that_ends_the_command_is_128_plus_n(locks: Locks) -> None:
+def test_command_killed_by_signal_exits_128_plus_n(locks: Locks) -> None:
     assert locks.run("sig", "--", "sh", "-c", "kill -9 $$").returncode == 137
 
 
@@ -129,14 +133,14 @@ def test_a_second_contender_exits_75_and_names_the_holder(locks: Locks, coordina
     assert str(holder_token(coordinator, "busy")) in second.stderr
 
 
-def test_max_leaders_gives_each_a_slot(locks: Locks, coordinator: api.Coordinator) -> None:
+def test_max_leaders_assigns_separate_slots(locks: Locks, coordinator: api.Coordinator) -> None:
     locks.start("pool", "--max-leaders", "2", "--", "sleep", "100")
     eventually(lambda: holder_token(coordinator, "pool"), 10.0)
     second = locks.run("pool", "--max-leaders", "2", "--", "sh", "-c", "echo $TENURE_SLOT")
     assert (second.returncode, second.stdout) == (0, "1\n")
 
 
-def test_wait_stands_in_line(locks: Locks, coordinator: api.Coordinator, tmp_path: Path) -> None:
+def test_wait_option_waits_for_release(locks: Locks, coordinator: api.Coordinator, tmp_path: Path) -> None:
     locks.start("line", "--", "sh", "-c", f"sleep 1; echo first >> {tmp_path}/order")
     eventually(lambda: holder_token(coordinator, "line"), 10.0)
     second = locks.run("line", "--wait", "20", "--", "sh", "-c", f"echo second >> {tmp_path}/order")
@@ -144,7 +148,7 @@ def test_wait_stands_in_line(locks: Locks, coordinator: api.Coordinator, tmp_pat
     assert lines(tmp_path / "order") == ["first", "second"]
 
 
-def test_term_ends_the_command_and_frees_the_name_within_a_second(
+def test_sigterm_stops_command_and_releases_lease_within_a_second(
     locks: Locks, coordinator: api.Coordinator, tmp_path: Path
 ) -> None:
     first = locks.start(
@@ -159,15 +163,15 @@ def test_term_ends_the_command_and_frees_the_name_within_a_second(
     assert not group_lives(int(lines(tmp_path / "pid")[0]))
 
 
-def test_term_becomes_kill_when_the_grace_is_over(locks: Locks, tmp_path: Path) -> None:
-    first = locks.start("deaf", "--grace", "0.3", "--", *STUBBORN, str(tmp_path / "beats"))
+def test_sigkill_follows_sigterm_after_grace_period(locks: Locks, tmp_path: Path) -> None:
+    first = locks.start("deaf", "--grace", "0.3", "--", *IGNORES_TERM, str(tmp_path / "beats"))
     eventually(lambda: lines(tmp_path / "beats"), 10.0)
     first.terminate()
     assert first.wait(5) == 137
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGUSR1, signal.SIGQUIT])
-def test_signals_are_passed_on_and_the_command_decides(locks: Locks, tmp_path: Path, number: int) -> None:
+def test_signals_are_forwarded_to_command(locks: Locks, tmp_path: Path, number: int) -> None:
     script = f"trap 'exit 9' {int(number)}; echo $$ > {tmp_path}/pid; while :; do sleep 0.05; done"
     first = locks.start(f"signal-{int(number)}", "--", "sh", "-c", script)
     eventually(lambda: lines(tmp_path / "pid"), 10.0)
@@ -175,7 +179,7 @@ def test_signals_are_passed_on_and_the_command_decides(locks: Locks, tmp_path: P
     assert first.wait(5) == 9
 
 
-def test_interrupted_while_waiting_leaves_nothing(locks: Locks, coordinator: api.Coordinator) -> None:
+def test_interrupted_wait_leaves_queue(locks: Locks, coordinator: api.Coordinator) -> None:
     lease = coordinator.acquire("queue", lease_time=30.0)
     assert lease is not None
     waiting = locks.start("queue", "--wait", "100", "--", "echo", "ran")
@@ -191,7 +195,7 @@ def test_interrupted_while_waiting_leaves_nothing(locks: Locks, coordinator: api
     again.release()
 
 
-def test_a_terminal_that_changes_its_size_ends_no_waiting(locks: Locks, coordinator: api.Coordinator) -> None:
+def test_sigwinch_does_not_interrupt_wait(locks: Locks, coordinator: api.Coordinator) -> None:
     lease = coordinator.acquire("resized", lease_time=30.0)
     assert lease is not None
     waiting = locks.start("resized", "--wait", "100", "--", "echo", "ran")
@@ -202,7 +206,7 @@ def test_a_terminal_that_changes_its_size_ends_no_waiting(locks: Locks, coordina
     assert (waiting.returncode, out, err) == (0, "ran\n", "")
 
 
-def test_the_command_has_the_descriptors_that_lock_was_started_with(group: NodeGroup, tmp_path: Path) -> None:
+def test_command_inherits_file_descriptors(group: NodeGroup, tmp_path: Path) -> None:
     (tmp_path / "given").write_text("through the third\n")
     lock = [sys.executable, "-m", "cluster", "lock", "third", "--connect", group.endpoints, "--", "cat", "/dev/fd/3"]
     shell = ["sh", "-c", 'exec "$@" 3<given', "sh", *lock]
@@ -210,7 +214,7 @@ def test_the_command_has_the_descriptors_that_lock_was_started_with(group: NodeG
     assert (result.stdout, result.stderr) == ("through the third\n", "")
 
 
-def test_no_nodes_is_69(tmp_path: Path) -> None:
+def test_unreachable_nodes_exit_69(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     result = tenure(["lock", "x", "--connect", f"127.0.0.1:{port}", "--timeout", "1", "--", "echo", "ran"], tmp_path)
     assert result.returncode == 69
@@ -219,7 +223,7 @@ def test_no_nodes_is_69(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("program", "status"), [("/no/such/program", 127), ("/etc/passwd", 126)])
-def test_a_command_that_cannot_be_run_locks_nothing(
+def test_unrunnable_command_leaves_lock_free(
     locks: Locks, coordinator: api.Coordinator, program: str, status: int
 ) -> None:
     result = locks.run("unrunnable", "--", program)
@@ -228,8 +232,8 @@ def test_a_command_that_cannot_be_run_locks_nothing(
     assert holder_token(coordinator, "unrunnable") is None
 
 
-def test_a_short_command_keeps_the_name_for_the_least_time(locks: Locks, coordinator: api.Coordinator) -> None:
-    """As from cron on several machines, whose clocks are a little apart."""
+def test_short_command_holds_lease_for_min_lease_time(locks: Locks, coordinator: api.Coordinator) -> None:
+    """This simulates cron starting the same command on several machines whose clocks differ slightly."""
     times = ("--lease-time", "100", "--min-lease-time", "100")
     first, second = (locks.run("cron", *times, "--", "echo", "ran") for _ in range(2))
     assert (first.returncode, first.stdout) == (0, "ran\n"), first.stderr
@@ -237,7 +241,7 @@ def test_a_short_command_keeps_the_name_for_the_least_time(locks: Locks, coordin
     assert coordinator.acquire("cron") is None
 
 
-def test_a_command_that_never_ran_keeps_no_name_for_the_least_time(
+def test_min_lease_time_is_ignored_if_command_never_ran(
     locks: Locks, coordinator: api.Coordinator, tmp_path: Path
 ) -> None:
     program = tmp_path / "program"
@@ -249,7 +253,7 @@ def test_a_command_that_never_ran_keeps_no_name_for_the_least_time(
     lease.release()
 
 
-def test_nor_does_one_that_was_ended_in_the_moment_of_its_grant(coordinator: api.Coordinator) -> None:
+def test_min_lease_time_is_ignored_if_signaled_during_grant(coordinator: api.Coordinator) -> None:
     async def ended_when_granted() -> None:
         signals: asyncio.Queue[int] = asyncio.Queue()
 
@@ -266,15 +270,15 @@ def test_nor_does_one_that_was_ended_in_the_moment_of_its_grant(coordinator: api
     assert coordinator.acquire("ended") is not None
 
 
-def test_a_least_time_above_the_lease_time_is_refused(locks: Locks) -> None:
+def test_min_lease_time_above_lease_time_is_rejected(locks: Locks) -> None:
     result = locks.run("least", "--lease-time", "30", "--min-lease-time", "31", "--", "true")
     assert (result.returncode, "--min-lease-time 31" in result.stderr) == (2, True), result.stderr
 
 
-def test_what_the_command_left_running_is_gone_before_the_name_is_free(locks: Locks, tmp_path: Path) -> None:
+def test_leftover_processes_are_killed_before_release(locks: Locks, tmp_path: Path) -> None:
     beats = tmp_path / "beats"
     script = f'"$0" "$1" {beats} & until [ -s {beats} ]; do sleep 0.02; done'
-    first = locks.run("leftover", "--grace", "0.2", "--", "sh", "-c", script, *STUBBORN)
+    first = locks.run("leftover", "--grace", "0.2", "--", "sh", "-c", script, *IGNORES_TERM)
     assert first.returncode == 0
     count = len(lines(beats))
     assert count
@@ -291,47 +295,48 @@ def group_lives(pid: int) -> bool:
     return True
 
 
-def last_beat_and_next_start(locks: Locks, tmp_path: Path, name: str, hurt: int) -> tuple[float, float, float]:
-    """A stubborn command under a lease of 2 s, its ``lock`` hurt by a signal, another one waiting for the name.
+def last_beat_and_next_start(locks: Locks, tmp_path: Path, name: str, signum: int) -> tuple[float, float, float]:
+    """Send a signal to a ``tenure lock`` process while a second one waits for its two-second lease.
 
-    Returns the first one's last sign of life, the second one's first, and when the signal was sent, all on one clock.
+    The first command ignores SIGTERM. Returns three monotonic times: the first command's last heartbeat, the start of
+    the second command, and when the signal was sent.
     """
     beats = tmp_path / "beats"
     options = ("--lease-time", "2", "--grace", "0.3")
-    first = locks.start(name, *options, "--", *STUBBORN, str(beats))
+    first = locks.start(name, *options, "--", *IGNORES_TERM, str(beats))
     eventually(lambda: len(lines(beats)) > 10, 10.0)
     program = "import sys, time; open(sys.argv[1], 'w').write(repr(time.monotonic()))"
     second = locks.start(name, *options, "--wait", "20", "--", sys.executable, "-c", program, str(tmp_path / "second"))
-    hurt_at = time.monotonic()
-    first.send_signal(hurt)
+    signaled_at = time.monotonic()
+    first.send_signal(signum)
     try:
         assert second.wait(20) == 0, second.communicate()
     finally:
-        if hurt == signal.SIGSTOP:
+        if signum == signal.SIGSTOP:
             first.send_signal(signal.SIGCONT)
     last = float(lines(beats)[-1])
     started = float((tmp_path / "second").read_text())
-    if hurt == signal.SIGSTOP:
+    if signum == signal.SIGSTOP:
         assert first.wait(10) != 0, "a run that was cut short is no success"
-    return last, started, hurt_at
+    return last, started, signaled_at
 
 
 @pytest.mark.shows("A3", "I8")
-def test_a_stopped_locks_command_is_dead_before_the_next_starts(locks: Locks, tmp_path: Path) -> None:
+def test_command_of_paused_lock_dies_before_next_starts(locks: Locks, tmp_path: Path) -> None:
     last, started, _ = last_beat_and_next_start(locks, tmp_path, "stopped", signal.SIGSTOP)
     assert last < started
 
 
 @pytest.mark.shows("A3")
-def test_a_killed_locks_command_dies_with_it(locks: Locks, tmp_path: Path) -> None:
-    last, started, hurt_at = last_beat_and_next_start(locks, tmp_path, "killed", signal.SIGKILL)
+def test_command_dies_when_lock_is_killed(locks: Locks, tmp_path: Path) -> None:
+    last, started, signaled_at = last_beat_and_next_start(locks, tmp_path, "killed", signal.SIGKILL)
     assert last < started
-    assert last - hurt_at < 1.0, "not at the deadline, but at once"
+    assert last - signaled_at < 1.0, "not at the deadline, but at once"
 
 
-def test_a_revoked_lease_ends_the_command(locks: Locks, coordinator: api.Coordinator, tmp_path: Path) -> None:
+def test_revoked_lease_stops_command(locks: Locks, coordinator: api.Coordinator, tmp_path: Path) -> None:
     beats = tmp_path / "beats"
-    first = locks.start("called-in", "--lease-time", "600", "--grace", "0.2", "--", *STUBBORN, str(beats))
+    first = locks.start("called-in", "--lease-time", "600", "--grace", "0.2", "--", *IGNORES_TERM, str(beats))
     eventually(lambda: lines(beats), 10.0)
     result = tenure(["revoke", "called-in"], tmp_path, env={"TENURE_CONNECT": locks.endpoints})
     assert result.returncode == 0, result.stderr
@@ -344,7 +349,7 @@ def test_a_revoked_lease_ends_the_command(locks: Locks, coordinator: api.Coordin
 
 @pytest.mark.parametrize("reader", ["gone", "stopped"])
 @pytest.mark.shows("A3")
-def test_a_revoked_lease_ends_the_command_whoever_reads_stderr(
+def test_revoked_lease_stops_command_when_stderr_is_unwritable(
     locks: Locks, coordinator: api.Coordinator, tmp_path: Path, reader: str
 ) -> None:
     beats = tmp_path / "beats"
@@ -355,7 +360,7 @@ def test_a_revoked_lease_ends_the_command_whoever_reads_stderr(
         fill(write)
     options = ("--lease-time", "600", "--grace", "0.2", "--log-level", "info")
     script = f'"$0" "$1" {beats} & wait'
-    first = locks.start(f"unheard-{reader}", *options, "--", "sh", "-c", script, *STUBBORN, stderr=write)
+    first = locks.start(f"unheard-{reader}", *options, "--", "sh", "-c", script, *IGNORES_TERM, stderr=write)
     os.close(write)
     try:
         eventually(lambda: lines(beats), 20.0)
@@ -373,12 +378,12 @@ def test_a_revoked_lease_ends_the_command_whoever_reads_stderr(
 
 
 @pytest.mark.shows("A3")
-def test_without_a_majority_the_command_ends_inside_its_lease(tmp_path: Path) -> None:
+def test_command_stops_before_lease_expires_without_majority(tmp_path: Path) -> None:
     with NodeGroup(tmp_path) as group:
         own = Locks(group, tmp_path)
         try:
             beats = tmp_path / "beats"
-            first = own.start("cut-off", "--lease-time", "3", "--grace", "0.3", "--", *STUBBORN, str(beats))
+            first = own.start("cut-off", "--lease-time", "3", "--grace", "0.3", "--", *IGNORES_TERM, str(beats))
             eventually(lambda: lines(beats), 10.0)
             for node in group.nodes:
                 node.pause()
@@ -390,11 +395,11 @@ def test_without_a_majority_the_command_ends_inside_its_lease(tmp_path: Path) ->
             own.close()
 
 
-def test_a_killed_guard_takes_the_command_along_and_the_name_is_free(
+def test_killing_guard_stops_command_and_releases_lease(
     locks: Locks, coordinator: api.Coordinator, tmp_path: Path
 ) -> None:
     beats = tmp_path / "beats"
-    first = locks.start("guardless", "--lease-time", "600", "--", *STUBBORN, str(beats))
+    first = locks.start("guardless", "--lease-time", "600", "--", *IGNORES_TERM, str(beats))
     eventually(lambda: lines(beats), 10.0)
     listed = subprocess.run(["ps", "-A", "-o", "ppid=,pid="], capture_output=True, text=True, check=True).stdout
     (guard,) = [int(pid) for parent, pid in map(str.split, listed.splitlines()) if int(parent) == first.pid]

@@ -1,4 +1,4 @@
-"""``lock`` under a lease that is over before its command could be started."""
+"""Tests for ``tenure lock`` when the lease expires before the command can be started."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tenure.core.lease import AsyncLease
 from tenure.core.values import Outcome
 
 
-class OverAtOnce:
-    """A lease that ended while ``lock`` was stopped, before it could start its command."""
+class ExpiredLease:
+    """A fake lease that expired while ``tenure lock`` was paused, before the command was started."""
 
     name, token, slot = "late", 1, 0
     _state = SimpleNamespace(granted_ms=60_000)
@@ -40,8 +40,8 @@ class OverAtOnce:
 
 @pytest.mark.parametrize("known", [True, False], ids=["before the start", "in the guard"])
 @pytest.mark.shows("I8")
-def test_nothing_is_started_under_a_lease_that_is_over(tmp_path: Path, known: bool) -> None:
-    lease = OverAtOnce(known)
+def test_command_is_not_started_under_expired_lease(tmp_path: Path, known: bool) -> None:
+    lease = ExpiredLease(known)
     args = argparse.Namespace(lease_time=60.0, grace=1.0, rest=["touch", str(tmp_path / "ran")])
 
     async def run() -> int:

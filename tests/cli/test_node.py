@@ -1,4 +1,4 @@
-"""``node``, ``status``, ``leases`` and ``revoke`` as operators use them (E13)."""
+"""Tests for the operator commands ``node``, ``status``, ``leases`` and ``revoke`` (scenario E13)."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ TIME = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ"
 def running(
     arguments: list[str], directory: Path, env: dict[str, str] | None = None
 ) -> Iterator[subprocess.Popen[str]]:
-    """A node process that has said that it serves."""
+    """Start a node process and wait until it reports that it is ready."""
     process = start(["node", *arguments], directory, env=env)
     try:
         assert process.stdout is not None
         line = process.stdout.readline()
-        assert re.fullmatch(r"tenure: node \S+ serves\n", line), (line, process.communicate())
+        assert re.fullmatch(r"tenure: node \S+ is ready\n", line), (line, process.communicate())
         yield process
     finally:
         process.kill()
@@ -93,7 +93,7 @@ def test_options_come_from_the_environment(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir()), "ephemeral keeps nothing"
 
 
-def test_a_secret_lets_in_who_knows_it(tmp_path: Path) -> None:
+def test_node_accepts_only_clients_with_correct_secret(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     address = f"127.0.0.1:{port}"
     (tmp_path / "secret").write_text("correct horse battery staple")
@@ -121,7 +121,7 @@ def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeGroup]:
 
 @pytest.mark.parametrize("told", ["--single", "--peers"])
 @pytest.mark.shows("I1")
-def test_a_member_that_is_told_of_other_members_goes_by_its_own_log(tmp_path: Path, told: str) -> None:
+def test_stored_membership_overrides_command_line(tmp_path: Path, told: str) -> None:
     with NodeGroup(tmp_path) as group:
         node = group.nodes[0]
         node.kill()
@@ -134,18 +134,18 @@ def test_a_member_that_is_told_of_other_members_goes_by_its_own_log(tmp_path: Pa
             assert all(member.address in said for member in group.nodes), said
             members = {member.address for member in group.nodes}
 
-            def has_its_place() -> bool:
+            def has_rejoined() -> bool:
                 found = json.loads(tenure(["status", "--connect", node.address, "--json"], tmp_path).stdout or "{}")
                 return bool(found) and found["has_quorum"] and {each["node_id"] for each in found["members"]} == members
 
-            eventually(has_its_place, 20.0, "it is a member of its group as before")
+            eventually(has_rejoined, 20.0, "it is a member of its group as before")
         finally:
             process.terminate()
             process.communicate(timeout=20)
 
 
 @pytest.mark.shows("I1")
-def test_a_node_that_comes_back_empty_with_another_list_takes_its_groups(tmp_path: Path) -> None:
+def test_empty_node_with_different_peers_adopts_group_membership(tmp_path: Path) -> None:
     with NodeGroup(tmp_path) as group:
         node = group.nodes[0]
         node.kill()
@@ -155,17 +155,17 @@ def test_a_node_that_comes_back_empty_with_another_list_takes_its_groups(tmp_pat
         try:
             members = {member.address for member in group.nodes}
 
-            def has_its_place() -> bool:
+            def has_rejoined() -> bool:
                 found = json.loads(tenure(["status", "--connect", node.address, "--json"], tmp_path).stdout or "{}")
                 return bool(found) and found["has_quorum"] and {each["node_id"] for each in found["members"]} == members
 
-            eventually(has_its_place, 30.0, "it counts the members of its group, and nobody else")
+            eventually(has_rejoined, 30.0, "it counts the members of its group, and nobody else")
         finally:
             process.terminate()
             process.communicate(timeout=20)
 
 
-def test_a_node_that_waits_for_its_group_says_for_whom(tmp_path: Path) -> None:
+def test_waiting_node_logs_missing_peers(tmp_path: Path) -> None:
     one, two, three = (f"127.0.0.1:{port}" for port in free_ports(3))
     process = start(["node", "--listen", one, "--ephemeral", "--peers", f"{one},{two},{three}"], tmp_path)
     try:
@@ -181,7 +181,7 @@ def test_status_shows_members_leader_and_quorum(group: NodeGroup, tmp_path: Path
     text = tenure(["status", "--connect", group.endpoints], tmp_path)
     assert text.returncode == 0, text.stderr
     leader = group.leader().address
-    assert f"raft leader   {leader}" in text.stdout
+    assert f"Raft leader   {leader}" in text.stdout
     assert "quorum        yes" in text.stdout
     assert all(node.address in text.stdout for node in group.nodes)
     found = json.loads(tenure(["status", "--connect", group.endpoints, "--json"], tmp_path).stdout)
@@ -217,7 +217,7 @@ def test_leases_shows_who_holds_what(group: NodeGroup, tmp_path: Path) -> None:
         waiting.result().release()
 
 
-def test_leases_watch_tells_what_happens_until_interrupted(group: NodeGroup, tmp_path: Path) -> None:
+def test_leases_watch_prints_events_until_interrupted(group: NodeGroup, tmp_path: Path) -> None:
     command = ["leases", "--connect", group.endpoints, "--prefix", "watched", "--watch", "--json"]
     watching = start(command, tmp_path)
     try:
@@ -251,7 +251,7 @@ def test_leases_watch_tells_what_happens_until_interrupted(group: NodeGroup, tmp
         again.communicate()
 
 
-def test_leases_history_says_who_held_a_name_and_why_it_changed(group: NodeGroup, tmp_path: Path) -> None:
+def test_leases_history_shows_holders_and_end_reasons(group: NodeGroup, tmp_path: Path) -> None:
     command = ["leases", "--connect", group.endpoints, "--history", "nightly-report"]
     with api.connect(group.endpoints) as coordinator:
         first = coordinator.acquire("nightly-report", node_id="web-1:1", metadata={"worker_version": "1.4.2"})
@@ -266,7 +266,7 @@ def test_leases_history_says_who_held_a_name_and_why_it_changed(group: NodeGroup
         )
         assert tenure(["revoke", "nightly-report", "--connect", group.endpoints], tmp_path).returncode == 0
         listed = tenure(command, tmp_path).stdout.splitlines()[1]
-        assert re.search(rf"revoked: free when its holder confirms, at the latest at {TIME}", listed)
+        assert re.search(rf"revoked: free once the holder releases it, or at {TIME}", listed)
         found = json.loads(tenure([*command, "--json"], tmp_path).stdout)["history"]
         assert [(each["node_id"], each["over"], each["end"]) for each in found] == [
             ("web-2:2", False, "revoked"),
@@ -281,12 +281,12 @@ def test_the_history_and_its_times_survive_a_restart_of_each_node(tmp_path: Path
             lease = coordinator.acquire("job", node_id=holder)
             assert lease is not None
             lease.release()
-        # An idle group: its next leader counts cluster time from here.
+        # Let the group sit idle. The next Raft leader resumes cluster time from the last log entry.
         until = time.monotonic() + 2.0
         eventually(lambda: time.monotonic() > until)
         before = coordinator.lease_history("job")
         for node in group.nodes:
-            # Each of them, so that the one that leads at the end has read all of it from its disk.
+            # Restart every node, so that the final Raft leader has loaded the whole history from disk.
             node.kill()
             node.start()
             eventually(lambda: coordinator.status().has_quorum, 20.0)
@@ -301,18 +301,18 @@ def test_the_history_and_its_times_survive_a_restart_of_each_node(tmp_path: Path
             assert abs(now.since - then.since).total_seconds() < 0.5
 
 
-def test_leases_watch_says_what_it_cannot_tell(group: NodeGroup, tmp_path: Path) -> None:
+def test_leases_watch_reports_gap_in_events(group: NodeGroup, tmp_path: Path) -> None:
     watching = start(["leases", "--connect", group.endpoints, "--prefix", "gap", "--watch", "--after", "5"], tmp_path)
     try:
         assert watching.stdout is not None
-        assert "gap: events after 5 are not known any more" in watching.stdout.readline()
+        assert "gap: events after 5 are no longer available" in watching.stdout.readline()
         assert watching.stdout.readline().startswith("name")
     finally:
         watching.kill()
         watching.communicate()
 
 
-def test_revoke_marks_or_frees(group: NodeGroup, tmp_path: Path) -> None:
+def test_revoke_frees_lease_immediately_only_with_force(group: NodeGroup, tmp_path: Path) -> None:
     with api.connect(group.endpoints) as coordinator:
         lease = coordinator.acquire("revoked", lease_time=100.0)
         assert lease is not None
@@ -327,7 +327,7 @@ def test_revoke_marks_or_frees(group: NodeGroup, tmp_path: Path) -> None:
         again.release()
 
 
-def test_status_without_a_majority_is_69(tmp_path: Path) -> None:
+def test_status_without_majority_exits_69(tmp_path: Path) -> None:
     with NodeGroup(tmp_path) as group:
         alive, *others = group.nodes
         eventually(lambda: getattr(alive.status(), "cluster_id", ""), 20.0, "it knows its group")
@@ -350,7 +350,7 @@ def test_status_without_a_majority_is_69(tmp_path: Path) -> None:
         )
 
 
-def test_whoever_reads_a_nodes_log_and_stops_does_not_stop_the_node(tmp_path: Path) -> None:
+def test_full_stderr_pipe_does_not_block_node(tmp_path: Path) -> None:
     (port,) = free_ports(1)
     read, write = os.pipe()
     fill(write)
@@ -359,9 +359,9 @@ def test_whoever_reads_a_nodes_log_and_stops_does_not_stop_the_node(tmp_path: Pa
     os.close(write)
     try:
         assert process.stdout is not None
-        assert re.fullmatch(r"tenure: node \S+ serves\n", process.stdout.readline())
+        assert re.fullmatch(r"tenure: node \S+ is ready\n", process.stdout.readline())
         for number in range(5):
-            # Each connection has its lines.
+            # Each connection writes more lines to the debug log.
             with api.connect(f"127.0.0.1:{port}") as coordinator:
                 lease = coordinator.acquire(f"job-{number}", lease_time=60)
                 assert lease is not None
@@ -375,7 +375,7 @@ def test_whoever_reads_a_nodes_log_and_stops_does_not_stop_the_node(tmp_path: Pa
 
 
 @pytest.mark.parametrize("trouble", ["full disk", "reader gone", "reader stopped"])
-def test_a_node_serves_whatever_has_become_of_its_stdout(tmp_path: Path, trouble: str) -> None:
+def test_node_serves_when_stdout_is_unwritable(tmp_path: Path, trouble: str) -> None:
     (port,) = free_ports(1)
     read, write = os.pipe()
     if trouble == "full disk":
@@ -398,7 +398,7 @@ def test_a_node_serves_whatever_has_become_of_its_stdout(tmp_path: Path, trouble
             lease = coordinator.acquire("job", lease_time=60)
             assert lease is not None
             lease.release()
-            # It is said a moment after a raft leader is known.
+            # The node prints its "ready" line shortly after a Raft leader is elected, so make another request.
             eventually(lambda: coordinator.acquire("another", lease_time=0.1) is not None, 5.0, "it serves on")
         process.send_signal(signal.SIGTERM)
         assert process.wait(20) == 0, (tmp_path / "log").read_text()

@@ -1,4 +1,4 @@
-"""``once`` against a real raft group: one of many runs the command, and everybody knows when it is done."""
+"""Tests for ``tenure once`` against a real Raft group: one process runs the command while the others wait."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support_cluster import NodeGroup, free_ports
 
 
 class Machine:
-    """Calls ``once`` as several machines would, with a command that writes a line to one file."""
+    """Runs ``tenure once`` as several machines would, with a command that appends a line to a shared file."""
 
     def __init__(self, group: NodeGroup, directory: Path) -> None:
         self.env = {"TENURE_CONNECT": group.endpoints}
@@ -40,26 +40,26 @@ def machine(tenure_group: NodeGroup, tmp_path: Path) -> Machine:
     return Machine(tenure_group, tmp_path)
 
 
-def test_of_many_that_start_together_one_runs_the_command_and_all_succeed(machine: Machine) -> None:
+def test_concurrent_calls_run_command_once_and_all_succeed(machine: Machine) -> None:
     started = [machine.start("schema-v3", then="sleep 0.3") for _ in range(4)]
-    # On a busy machine the others wait long enough to say for whom.
+    # On a busy machine, the other processes wait long enough to print a "waiting for" message.
     said = "".join(process.communicate(timeout=30)[1] for process in started)
     assert [line for line in said.splitlines() if not line.startswith("tenure: waiting for ")] == []
     assert [process.returncode for process in started] == [0] * 4
     assert len(machine.ran()) == 1
-    # Whoever comes later has nothing to do.
+    # A later call does not run the command.
     assert machine.run("schema-v3", then="exit 9").returncode == 0
     assert len(machine.ran()) == 1
 
 
-def test_after_a_failure_the_next_one_tries(machine: Machine) -> None:
+def test_failed_command_is_run_again_by_next_call(machine: Machine) -> None:
     assert machine.run("fails-first", then="exit 3").returncode == 3
     assert machine.run("fails-first").returncode == 0
     assert machine.run("fails-first", then="exit 3").returncode == 0
     assert len(machine.ran()) == 2
 
 
-def test_when_the_machine_dies_the_next_one_finishes(machine: Machine) -> None:
+def test_next_call_takes_over_when_first_is_killed(machine: Machine) -> None:
     first = machine.start("dies", "--lease-time", "1", then="sleep 60")
     eventually(lambda: len(machine.ran()) == 1, 20.0, "the first one runs")
     second = machine.start("dies", "--lease-time", "1")
@@ -72,7 +72,7 @@ def test_when_the_machine_dies_the_next_one_finishes(machine: Machine) -> None:
     assert tokens[0] < tokens[1]
 
 
-def test_who_waits_learns_for_whom_and_gets_75_when_its_time_is_over(machine: Machine) -> None:
+def test_waiting_call_names_holder_and_exits_75_on_timeout(machine: Machine) -> None:
     first = machine.start("slow", then="sleep 60")
     eventually(lambda: len(machine.ran()) == 1, 20.0, "the first one runs")
     late = machine.run("slow", "--timeout", "1.5")
@@ -85,8 +85,8 @@ def test_who_waits_learns_for_whom_and_gets_75_when_its_time_is_over(machine: Ma
     assert first.returncode == 128 + 15
 
 
-def test_a_command_that_exits_with_0_after_term_is_not_done(machine: Machine) -> None:
-    """As many programs do that stop in good order: a deployment that ends one in the middle of a migration must not skip the rest."""
+def test_exit_0_after_sigterm_does_not_count_as_done(machine: Machine) -> None:
+    """Many programs exit with 0 after a graceful shutdown, but an interrupted migration must still be completed."""
     script = f"trap 'exit 0' TERM; echo ready >> {machine.log}; while :; do sleep 0.05; done"
     first = machine.start("graceful", "--lease-time", "1", then=script)
     eventually(lambda: "ready" in machine.ran(), 20.0, "the first one runs")
@@ -97,7 +97,7 @@ def test_a_command_that_exits_with_0_after_term_is_not_done(machine: Machine) ->
     assert len(machine.ran()) == 3
 
 
-def test_the_history_says_how_each_command_ended(machine: Machine) -> None:
+def test_history_records_outcome_of_each_command(machine: Machine) -> None:
     assert machine.run("tried", then="exit 3").returncode == 3
     stopped = machine.start("tried", "--lease-time", "1", then="sleep 60")
     eventually(lambda: len(machine.ran()) == 2, 20.0, "the second one runs")
@@ -112,7 +112,7 @@ def test_the_history_says_how_each_command_ended(machine: Machine) -> None:
         ]
 
 
-def test_again_runs_what_was_done_before(machine: Machine) -> None:
+def test_again_option_reruns_completed_command(machine: Machine) -> None:
     assert machine.run("repeat").returncode == 0
     assert machine.run("repeat", "--again").returncode == 0
     assert len(machine.ran()) == 2
@@ -120,7 +120,7 @@ def test_again_runs_what_was_done_before(machine: Machine) -> None:
     assert len(machine.ran()) == 2
 
 
-def test_a_record_that_cannot_be_read_is_not_taken_for_undone(machine: Machine) -> None:
+def test_unreadable_record_does_not_rerun_command(machine: Machine) -> None:
     with api.connect(machine.env["TENURE_CONNECT"]) as coordinator:
         coordinator.records.put("once/odd", b"?")
     refused = machine.run("odd")
@@ -130,7 +130,7 @@ def test_a_record_that_cannot_be_read_is_not_taken_for_undone(machine: Machine) 
     assert machine.ran() == []
 
 
-def test_the_name_is_free_after_an_error_between_the_grant_and_the_command(machine: Machine) -> None:
+def test_lease_is_released_after_error_before_command_starts(machine: Machine) -> None:
     with api.connect(machine.env["TENURE_CONNECT"]) as coordinator:
         held = coordinator.acquire("odd-later")
         assert held is not None
@@ -143,7 +143,7 @@ def test_the_name_is_free_after_an_error_between_the_grant_and_the_command(machi
         assert coordinator.state("odd-later", consistent=True).status == "free"
 
 
-def test_a_name_that_leaves_no_room_for_its_record_is_refused(machine: Machine) -> None:
+def test_name_too_long_for_its_record_is_rejected(machine: Machine) -> None:
     assert machine.run("n" * 250).returncode == 0
     refused = machine.run("n" * 251)
     assert refused.returncode == 2
@@ -163,7 +163,7 @@ def test_ephemeral_nodes_are_refused_unless_allowed(tmp_path: Path) -> None:
         )
 
 
-def test_term_ends_a_call_that_waits(machine: Machine) -> None:
+def test_sigterm_stops_waiting_call(machine: Machine) -> None:
     with api.connect(machine.env["TENURE_CONNECT"]) as coordinator, api.LeaderElector(coordinator).leading("taken"):
         waits = machine.start("taken")
         eventually(lambda: coordinator.state("taken").waiters == 1, 20.0, "it waits")

@@ -1,4 +1,4 @@
-"""Options: from the command line, else from the environment, else the default; bad ones in one line that says what to do."""
+"""Tests for option parsing: the precedence of arguments, environment variables and defaults, and error messages."""
 
 from __future__ import annotations
 
@@ -29,22 +29,22 @@ def parse(options: tuple[Option, ...], argv: list[str], environ: dict[str, str] 
     return parser.finish(parser.parse_args(argv), environ or {})
 
 
-def test_the_command_line_wins_over_the_environment_and_that_over_the_default() -> None:
+def test_argument_overrides_environment_which_overrides_default() -> None:
     assert parse((LEASE,), ["--lease-time", "2"], {"TENURE_LEASE_TIME": "3"}).lease_time == 2.0
     assert parse((LEASE,), [], {"TENURE_LEASE_TIME": "3"}).lease_time == 3.0
     assert parse((LEASE,), []).lease_time == 60.0
 
 
 @pytest.mark.parametrize(("text", "value"), [("1", True), ("yes", True), ("0", False), ("", False), ("OFF", False)])
-def test_a_switch_from_the_environment(text: str, value: bool) -> None:
+def test_flag_can_be_set_by_environment_variable(text: str, value: bool) -> None:
     assert parse((JSON,), [], {"TENURE_JSON": text}).json is value
 
 
-def test_a_file_of_variables_may_have_the_line_ends_of_windows() -> None:
+def test_trailing_carriage_return_in_variable_is_ignored() -> None:
     assert parse((MODE,), [], {"TENURE_MODE": "slow\r"}).mode == "slow"
 
 
-def test_an_empty_variable_is_as_good_as_none() -> None:
+def test_empty_variable_counts_as_unset() -> None:
     assert parse((LEASE,), [], {"TENURE_LEASE_TIME": ""}).lease_time == 60.0
     with pytest.raises(UsageError, match="--connect is required"):
         parse((CONNECT,), [], {"TENURE_CONNECT": ""})
@@ -52,19 +52,19 @@ def test_an_empty_variable_is_as_good_as_none() -> None:
 
 @pytest.mark.parametrize(("variable", "forced"), [("TENURE_FORCE", False), ("TENURE_REVOKE_FORCE", True)])
 @pytest.mark.shows("I1")
-def test_what_lets_a_backup_be_replaced_frees_no_name_of_a_running_holder(variable: str, forced: bool) -> None:
+def test_revoke_force_ignores_generic_tenure_force_variable(variable: str, forced: bool) -> None:
     parser = Parser(prog="t")
     revoke.declare(parser)
     found = parser.finish(parser.parse_args(["nightly"]), {variable: "1", "TENURE_CONNECT": "127.0.0.1:7101"})
     assert found.force is forced
 
 
-def test_a_bad_value_names_where_it_came_from() -> None:
+def test_invalid_value_error_names_its_source() -> None:
     with pytest.raises(UsageError, match=r"TENURE_LEASE_TIME 'soon': it must be a number of seconds"):
         parse((LEASE,), [], {"TENURE_LEASE_TIME": "soon"})
     with pytest.raises(UsageError, match=r"--lease-time '-1': it must be between 1 and 100 seconds"):
         parse((LEASE,), ["--lease-time=-1"])
-    with pytest.raises(UsageError, match=r"TENURE_JSON 'perhaps'"):
+    with pytest.raises(UsageError, match=r"TENURE_JSON must be a boolean, got 'perhaps'"):
         parse((JSON,), [], {"TENURE_JSON": "perhaps"})
     with pytest.raises(UsageError, match=r"--mode 'odd': it must be fast or slow"):
         parse((MODE,), ["--mode", "odd"])
@@ -75,24 +75,24 @@ def test_a_missing_value_names_option_and_variable() -> None:
         parse((CONNECT,), [])
 
 
-def test_abbreviations_are_refused_since_they_change_meaning_with_new_options() -> None:
+def test_abbreviated_options_are_rejected() -> None:
     with pytest.raises(UsageError, match="unrecognized arguments"):
         parse((LEASE,), ["--lease", "2"])
 
 
 @pytest.mark.parametrize("text", ["nan", "inf", "-inf", "1e999", "1m", "", "0x10"])
-def test_what_is_no_duration(text: str) -> None:
+def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="it must be"):
         seconds()(text)
 
 
 @pytest.mark.parametrize("text", ["1.5", "many", "", "0", "17"])
-def test_what_is_no_count(text: str) -> None:
+def test_invalid_count_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="it must be"):
         count(1, 16)(text)
 
 
-def test_addresses_are_checked_one_by_one_and_kept_once() -> None:
+def test_addresses_are_validated_and_deduplicated() -> None:
     assert addresses("a:1, [::1]:2,a:1,unix:/x") == ("a:1", "[::1]:2", "unix:/x")
     with pytest.raises(UsageError, match="has no port"):
         addresses("a:1,b")
@@ -114,7 +114,7 @@ def test_a_secret_file_is_read_and_never_shown(tmp_path: Path) -> None:
         read_secrets(str(tmp_path / "none"))
 
 
-def test_a_secret_file_that_is_too_long_is_refused_and_never_cut(tmp_path: Path) -> None:
+def test_oversized_secret_file_is_rejected_not_truncated(tmp_path: Path) -> None:
     path = tmp_path / "secret"
     last = b"\nadmin: " + b"a" * 32
     fill = b"peer: " + b"p" * 16 + b"\n#"
@@ -130,7 +130,7 @@ def test_a_secret_file_that_is_too_long_is_refused_and_never_cut(tmp_path: Path)
 
 @pytest.mark.shows("H6")
 @pytest.mark.parametrize("encoding", ["ascii", "cp437"])
-def test_output_is_shown_by_a_terminal_without_its_letters(encoding: str) -> None:
+def test_output_replaces_characters_that_terminal_cannot_encode(encoding: str) -> None:
     program = "from tenure.cli import main; main.COMMANDS['status'] = 'and so on…'; main.run(['--help'], prog='tenure')"
     variables = environ({"PYTHONIOENCODING": encoding})
     shown = subprocess.run([sys.executable, "-c", program], env=variables, capture_output=True, text=True, check=True)

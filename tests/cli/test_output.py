@@ -1,4 +1,4 @@
-"""Tables, durations and plain data."""
+"""Tests for CLI output: tables, durations, JSON, log formats and non-blocking error messages."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from tests.cli.support_cli import fill
 pytestmark = pytest.mark.fast
 
 
-def test_columns_are_as_wide_as_needed_and_numbers_stand_right() -> None:
+def test_columns_fit_content_and_numbers_are_right_aligned() -> None:
     text = table(("name", "token"), [("a", 5), ("longer", 12345)])
     assert text == "name    token\na           5\nlonger  12345\n"
 
 
-def test_an_empty_table_is_its_head() -> None:
+def test_empty_table_prints_only_header() -> None:
     assert table(("name", "token"), []) == "name  token\n"
 
 
-def test_nothing_reaches_the_terminal_that_it_would_act_on() -> None:
+def test_control_characters_are_replaced() -> None:
     assert printable("a\x1b[2Jb\r") == "a?[2Jb?"
     assert "\x1b" not in table(("x",), [("\x1b[31m",)])
 
 
-def test_an_error_of_several_lines_reads_as_one_line() -> None:
+def test_multiline_error_is_printed_on_one_line() -> None:
     assert table(("error",), [("500 for /charge/7\nSee the manual",)]) == "error\n500 for /charge/7 See the manual\n"
 
 
@@ -52,7 +52,7 @@ class _Thing:
     parts: tuple[int, ...]
 
 
-def test_plain_data_is_what_json_can_say() -> None:
+def test_plain_returns_json_serializable_data() -> None:
     assert json.loads(json.dumps(plain({"a": _Thing(b"\x01\xff", (1, 2))}))) == {"a": {"id": "01ff", "parts": [1, 2]}}
 
 
@@ -65,26 +65,26 @@ def test_a_json_log_record_is_one_object_with_its_event() -> None:
 
 @contextmanager
 def pipe() -> Iterator[tuple[int, int]]:
-    """Stderr is a pipe."""
+    """Replace stderr with a pipe, and yield its read and write ends."""
     read, write = os.pipe()
     with os.fdopen(read, "rb"), os.fdopen(write, "w") as stream, pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "stderr", stream)
         yield read, write
-        # Whatever was still being written to it has been given up.
+        # Drain the pipe until the background writer has finished.
         os.set_blocking(read, False)
         while not background_stderr.finish(0.01):
             with suppress(BlockingIOError):
                 os.read(read, 1 << 20)
 
 
-def test_a_complaint_is_heard() -> None:
+def test_error_is_written_to_stderr() -> None:
     with pipe() as (read, _):
         assert report_error(ValueError("one\ntwo"), 7) == 7
         assert background_stderr.finish(10.0)
         assert os.read(read, 100) == b"tenure: one two\n"
 
 
-def test_a_complaint_that_nobody_reads_is_not_waited_for_and_heard_later() -> None:
+def test_error_on_full_pipe_is_written_later_without_blocking() -> None:
     with pipe() as (read, write):
         fill(write)
         report_error(ValueError("late"), 1)
@@ -94,7 +94,7 @@ def test_a_complaint_that_nobody_reads_is_not_waited_for_and_heard_later() -> No
             heard += os.read(read, 1 << 16)
 
 
-def test_no_complaint_raises_where_nobody_can_hear_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_report_error_does_not_raise_without_usable_stderr(monkeypatch: pytest.MonkeyPatch) -> None:
     read, write = os.pipe()
     os.close(read)
     with os.fdopen(write, "w") as stream:
@@ -107,7 +107,7 @@ def test_no_complaint_raises_where_nobody_can_hear_it(monkeypatch: pytest.Monkey
     assert background_stderr.finish(10.0)
 
 
-def test_few_texts_wait_and_dropped_ones_are_counted() -> None:
+def test_output_queue_is_bounded_and_counts_dropped_lines() -> None:
     with pipe() as (read, write):
         fill(write)
         own = BackgroundWriter()
@@ -120,7 +120,7 @@ def test_few_texts_wait_and_dropped_ones_are_counted() -> None:
         own.write("<again>\n")
         while not heard.endswith(b"<again>\n"):
             heard += os.read(read, 1 << 16)
-        # One more may have been on its way already.
+        # The writer thread may already have taken one line off the queue.
         assert heard.splitlines()[-2].decode() in [
-            f"tenure: {count} lines before this one are missing: nobody read them" for count in (2, 3)
+            f"tenure: {count} lines were dropped because the output was not being read" for count in (2, 3)
         ]

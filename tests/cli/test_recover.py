@@ -1,4 +1,8 @@
-"""``recover`` on files: what it says, what it refuses, what it leaves behind; and what nobody begins with after it was interrupted."""
+"""Tests for ``tenure recover`` on local files.
+
+They cover its output, its errors and the resulting directories, and check that no node starts with empty state after an
+interrupted recovery.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +38,8 @@ from tests.support_cluster import free_ports
 pytestmark = [pytest.mark.fast, pytest.mark.usefixtures("own_logging")]
 
 
-def survivor(env: RealEnv, directory: Path) -> None:
-    """What a node of a group leaves behind: two batches in its log, one of which may not have been acknowledged."""
+def write_survivor(env: RealEnv, directory: Path) -> None:
+    """Write the data directory of a surviving node, with two batches in its log that may not be committed."""
     storage = open_storage(env, str(directory), "process")
     storage.meta.save(term=3, joined=True, formed=dict.fromkeys(MEMBERS, b"i" * 16))
     journal = storage.journal
@@ -46,12 +50,12 @@ def survivor(env: RealEnv, directory: Path) -> None:
     storage.close()
 
 
-def test_recover_says_first_and_acts_only_when_told(
+def test_recover_is_dry_run_without_yes(
     tmp_path: Path, env: RealEnv, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     directory = tmp_path / "data"
-    survivor(env, directory)
+    write_survivor(env, directory)
     before = {path.name: path.read_bytes() for path in directory.iterdir()}
     call = ["recover", "--listen", MEMBERS[0], "--single", "--data-dir", "data"]
     assert run(call, prog="tenure") == 0
@@ -76,12 +80,12 @@ def test_recover_says_first_and_acts_only_when_told(
 
 
 @pytest.mark.shows("I9")
-def test_of_a_log_that_a_start_would_replace_nothing_is_recovered(
+def test_log_that_conflicts_with_snapshot_is_not_recovered(
     tmp_path: Path, env: RealEnv, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A snapshot of a later term is durable, and the log that disagrees with it is still there: a deposed leader's entries."""
+    """The disk has a snapshot from a later term, and still has conflicting log entries from a deposed leader."""
     directory = tmp_path / "data"
-    survivor(env, directory)
+    write_survivor(env, directory)
     storage = open_storage(env, str(directory), "process")
     storage.meta.save(term=5)
     storage.close()
@@ -96,11 +100,11 @@ def test_of_a_log_that_a_start_would_replace_nothing_is_recovered(
     assert said["wait"] < 8.0, "the lease was of an entry that does not count"
 
 
-def test_recover_for_several_saves_the_state_for_the_others(
+def test_recover_with_peers_saves_state_for_other_nodes(
     tmp_path: Path, env: RealEnv, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    survivor(env, tmp_path / "data")
+    write_survivor(env, tmp_path / "data")
     call = ["recover", *GROUP, "--data-dir", "data", "--yes", "--json"]
     assert run(call, prog="tenure") == 2
     assert "--save is required" in capsys.readouterr().err
@@ -117,7 +121,7 @@ def test_recover_for_several_saves_the_state_for_the_others(
 
 
 @pytest.mark.parametrize("longest", [(), ("--longest-lease", "700.25")])
-def test_who_does_what_recover_says_next_makes_the_same_group(
+def test_suggested_restore_command_gives_same_cluster_id(
     longest: tuple[str, ...],
     tmp_path: Path,
     env: RealEnv,
@@ -125,10 +129,10 @@ def test_who_does_what_recover_says_next_makes_the_same_group(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    survivor(env, tmp_path / "data")
+    write_survivor(env, tmp_path / "data")
     assert run(["recover", *GROUP, "--data-dir", "data", "--save", "for-others", *longest, "--yes"], prog="tenure") == 0
     said = capsys.readouterr().out
-    (restore,) = re.findall(r"^next +'(.*?)'", said, re.MULTILINE)
+    (restore,) = re.findall(r"^next +run '(.*?)'", said, re.MULTILINE)
     other = ["--listen", MEMBERS[1], "--peers", ",".join(MEMBERS), "--data-dir", "second"]
     assert run([*restore.split(), *other], prog="tenure") == 0
     of_one, of_another = (
@@ -141,7 +145,7 @@ def test_recover_does_not_touch_a_directory_in_use(
     tmp_path: Path, env: RealEnv, capsys: pytest.CaptureFixture[str]
 ) -> None:
     directory = tmp_path / "data"
-    survivor(env, directory)
+    write_survivor(env, directory)
     other = RealDisk(str(directory))
     call = ["recover", "--listen", MEMBERS[0], "--single", "--data-dir", str(directory), "--yes"]
     assert run(call, prog="tenure") == 2
@@ -150,12 +154,10 @@ def test_recover_does_not_touch_a_directory_in_use(
 
 
 @pytest.mark.shows("I9")
-def test_no_node_starts_with_it_while_recover_works(
-    tmp_path: Path, env: RealEnv, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """What it did until it stopped again would not be in the new directory."""
+def test_node_cannot_start_during_recover(tmp_path: Path, env: RealEnv, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Anything that such a node wrote would be missing from the recovered directory."""
     directory = tmp_path / "data"
-    survivor(env, directory)
+    write_survivor(env, directory)
     begin = recovery.write_directory
 
     def begin_slowly(env: Env, path: str, beginning: NewGroupState) -> None:
@@ -171,7 +173,7 @@ def test_no_node_starts_with_it_while_recover_works(
 
 def test_an_interrupted_recover_is_explained(tmp_path: Path, env: RealEnv, capsys: pytest.CaptureFixture[str]) -> None:
     directory = tmp_path / "data"
-    survivor(env, directory)
+    write_survivor(env, directory)
     directory.rename(tmp_path / "data.before-recover")
     call = ["recover", "--listen", MEMBERS[0], "--single", "--data-dir", str(directory), "--yes"]
     assert run(call, prog="tenure") == 1
@@ -181,13 +183,13 @@ def test_an_interrupted_recover_is_explained(tmp_path: Path, env: RealEnv, capsy
 
 
 @pytest.mark.parametrize("given", ["data", "data/", "./elsewhere/../data//", "link", "link/"])
-def test_however_its_directory_is_named_recover_replaces_it(
+def test_recover_accepts_any_spelling_of_directory_path(
     given: str, tmp_path: Path, env: RealEnv, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "elsewhere").mkdir()
     (tmp_path / "link").symlink_to(tmp_path / "data")
-    survivor(env, tmp_path / "data")
+    write_survivor(env, tmp_path / "data")
     assert run(["recover", *GROUP, "--data-dir", given, "--save", "for-others", "--yes", "--json"], prog="tenure") == 0
     assert json.loads(capsys.readouterr().out)["data_dir"] == str(tmp_path / "data")
     assert sorted(os.listdir()) == ["data", "data.before-recover", "elsewhere", "for-others", "link"]
@@ -196,12 +198,12 @@ def test_however_its_directory_is_named_recover_replaces_it(
     storage.close()
 
 
-def test_a_directory_that_cannot_be_replaced_is_refused_before_anything_is_made(
+def test_unmovable_directory_is_rejected_before_any_change(
     tmp_path: Path, env: RealEnv, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     directory = tmp_path / "data"
-    survivor(env, directory)
+    write_survivor(env, directory)
     before = sorted(tmp_path.rglob("*"))
 
     def busy(old: str, new: str) -> None:
@@ -218,14 +220,17 @@ def test_a_directory_that_cannot_be_replaced_is_refused_before_anything_is_made(
     assert sorted(tmp_path.rglob("*")) == before
 
 
-def test_what_cannot_be_renamed_is_found_out_by_the_system() -> None:
+def test_real_mount_point_is_detected_as_unmovable() -> None:
     with pytest.raises(UsageError, match="'/dev' cannot be replaced: "):
         refuse_unmovable("/dev")
 
 
-def gap(env: RealEnv, directory: Path, empty: bool) -> None:
-    """What an end between the two renames leaves; and then, maybe, whoever makes a node's directory before it starts the node."""
-    survivor(env, directory)
+def interrupt_recovery(env: RealEnv, directory: Path, empty: bool) -> None:
+    """Simulate a crash between the two renames of ``recover``.
+
+    With ``empty``, also recreate the data directory, as a service manager might before it starts the node.
+    """
+    write_survivor(env, directory)
     directory.rename(f"{directory}.before-recover")
     Path(f"{directory}.recovered").mkdir()
     if empty:
@@ -238,12 +243,12 @@ def is_untouched(directory: Path) -> bool:
 
 @pytest.mark.parametrize(("end", "empty"), [("", False), ("/", False), ("", True)])
 @pytest.mark.shows("I8")
-def test_a_node_does_not_begin_anew_where_a_recover_was_interrupted(
+def test_node_refuses_to_start_after_interrupted_recover(
     end: str, empty: bool, tmp_path: Path, env: RealEnv, capsys: pytest.CaptureFixture[str]
 ) -> None:
     directory = tmp_path / "data"
-    gap(env, directory, empty)
-    # Nobody has this address: a node that went on would end for that.
+    interrupt_recovery(env, directory, empty)
+    # This address cannot be bound, so a node that wrongly continued would exit instead of hanging the test.
     call = ["node", "--listen", "192.0.2.1:7101", "--insecure", "--single", "--data-dir", f"{directory}{end}"]
     assert run(call, prog="tenure") == 1
     said = capsys.readouterr().err
@@ -257,11 +262,11 @@ def test_a_node_does_not_begin_anew_where_a_recover_was_interrupted(
 @pytest.mark.slow
 @pytest.mark.parametrize(("end", "empty"), [("", False), ("/", False), ("", True)])
 @pytest.mark.shows("I8")
-def test_nor_does_a_process_that_joins_nor_a_restore(
+def test_join_and_restore_refuse_after_interrupted_recover(
     end: str, empty: bool, saved: Path, tmp_path: Path, env: RealEnv, capsys: pytest.CaptureFixture[str]
 ) -> None:
     directory = tmp_path / "data"
-    gap(env, directory, empty)
+    interrupt_recovery(env, directory, empty)
     (port,) = free_ports(1)
     with pytest.raises(CoordinationError, match="was interrupted"):
         tenure.join(f"127.0.0.1:{port}", single=True, data_dir=f"{directory}{end}")
@@ -279,7 +284,7 @@ def recover(directory: Path) -> int:
 
 
 def snapshot_of(env: RealEnv, directory: Path) -> int:
-    """Start with the directory; which state is there."""
+    """Open the data directory as a starting node would, and return the index of its snapshot."""
     storage = open_storage(env, str(directory), "process")
     index = storage.snapshots.index
     storage.close()
@@ -287,10 +292,10 @@ def snapshot_of(env: RealEnv, directory: Path) -> int:
 
 
 @pytest.mark.shows("I8")
-def test_nor_where_the_recovered_directory_was_moved_into_an_empty_one(tmp_path: Path, env: RealEnv) -> None:
-    """Whoever renames it to a name that has been made again meanwhile does that: ``mv data.recovered data``."""
+def test_node_refuses_recovered_directory_nested_in_empty_one(tmp_path: Path, env: RealEnv) -> None:
+    """``mv data.recovered data`` nests the directory if ``data`` has been recreated in the meantime."""
     directory = tmp_path / "data"
-    survivor(env, directory)
+    write_survivor(env, directory)
     assert recover(directory) == 0
     directory.rename(tmp_path / "data.recovered")
     directory.mkdir()
@@ -307,11 +312,9 @@ def test_nor_where_the_recovered_directory_was_moved_into_an_empty_one(tmp_path:
     assert os.listdir(directory) == ["data.recovered"]
 
 
-def test_a_recovered_node_that_is_emptied_on_purpose_begins_anew_when_the_old_directory_is_moved_away(
-    tmp_path: Path, env: RealEnv
-) -> None:
+def test_deliberately_wiped_node_starts_once_old_directory_is_moved(tmp_path: Path, env: RealEnv) -> None:
     directory = tmp_path / "data"
-    survivor(env, directory)
+    write_survivor(env, directory)
     assert recover(directory) == 0
     shutil.rmtree(directory)
     with pytest.raises(CoordinationError) as refused:
@@ -322,12 +325,12 @@ def test_a_recovered_node_that_is_emptied_on_purpose_begins_anew_when_the_old_di
 
 
 @pytest.mark.shows("I8")
-def test_a_node_that_starts_between_the_renames_of_recover_begins_nothing(
+def test_node_starting_between_renames_refuses_to_start(
     tmp_path: Path, env: RealEnv, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """It has looked for the gap before the first rename, and makes its directory before the second."""
+    """The node checks for an interrupted recovery before the first rename, and creates ``data`` before the second."""
     directory = tmp_path / "data"
-    survivor(env, directory)
+    write_survivor(env, directory)
     rename = os.rename
 
     def rename_meanwhile(old: str, new: str) -> None:
@@ -357,12 +360,15 @@ def test_a_node_that_starts_between_the_renames_of_recover_begins_nothing(
 
 
 @pytest.mark.shows("I8")
-def test_nor_does_one_run_on_the_directory_that_recover_has_put_away(
+def test_node_does_not_run_on_directory_that_recover_moved_away(
     tmp_path: Path, env: RealEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It has opened the lock before recover began, and locks it after recover has ended: another node could have the new one, too."""
+    """The node opens the lock file before ``recover`` starts, and locks it after ``recover`` has finished.
+
+    That lock belongs to the old directory, so it would not stop a second node from using the new one.
+    """
     directory = tmp_path / "data"
-    survivor(env, directory)
+    write_survivor(env, directory)
     flock = fcntl.flock
 
     def flock_late(fd: int, how: int) -> None:

@@ -1,5 +1,6 @@
-"""A raft group of real processes with TLS and a secret for each role, used from the command line: who may do what, what is said to whom
-may not, and that no secret is in any log or error (G3, G6).
+"""Tests for the CLI against a real Raft group with TLS and a secret for each role (scenarios G3 and G6).
+
+They check what each role may do, the errors for rejected clients, and that no secret appears in a log or an error.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ SECRETS = {
 }
 
 
-class Place:
-    """A group, and the files of those who want something of it."""
+class SecuredGroup:
+    """A secured Raft group, with the certificates and secret files of its clients."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -66,73 +67,73 @@ class Place:
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
-    place = Place(tmp_path_factory.mktemp("secured"))
-    with place.group:
-        yield place
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredGroup]:
+    cluster = SecuredGroup(tmp_path_factory.mktemp("secured"))
+    with cluster.group:
+        yield cluster
 
 
 @pytest.mark.shows("G6")
-def test_each_role_may_do_its_own(place: Place) -> None:
-    assert place.run("lock", "job", "--", "true", secrets=place.user, tls=place.client)[0] == 0
-    status, out, _ = place.run("status", "--json", secrets=place.user, tls=place.client)
+def test_each_role_can_run_its_commands(cluster: SecuredGroup) -> None:
+    assert cluster.run("lock", "job", "--", "true", secrets=cluster.user, tls=cluster.client)[0] == 0
+    status, out, _ = cluster.run("status", "--json", secrets=cluster.user, tls=cluster.client)
     assert status == 0
     assert json.loads(out)["has_quorum"]
-    status, out, err = place.run("revoke", "job", secrets=place.operator, tls=place.client)
+    status, out, err = cluster.run("revoke", "job", secrets=cluster.operator, tls=cluster.client)
     assert (status, out) == (0, "0 leases of job revoked\n"), err
 
 
 @pytest.mark.shows("G6")
-def test_who_may_not_is_told_in_one_line(place: Place) -> None:
-    theirs = Authority(place.directory, "theirs").issue("client", ca=place.authority.ca)
-    expired = place.authority.issue("expired", ends_in=timedelta(seconds=-60))
-    wrong = place.directory / "wrong.secrets"
+def test_rejected_client_gets_one_line_error(cluster: SecuredGroup) -> None:
+    theirs = Authority(cluster.directory, "theirs").issue("client", ca=cluster.authority.ca)
+    expired = cluster.authority.issue("expired", ends_in=timedelta(seconds=-60))
+    wrong = cluster.directory / "wrong.secrets"
     wrong.write_text("hunter2hunter2hunter2hunter2")
-    as_admin = place.directory / "pretender.secrets"
+    as_admin = cluster.directory / "pretender.secrets"
     as_admin.write_text(f"admin: {SECRETS['client']}\n")
     cases: list[tuple[tuple[str, ...], str | None, Tls | None, int, str]] = [
-        (("status",), place.user, theirs, 1, "rejected this side's certificate or TLS settings"),
-        (("status",), place.user, expired, 1, "certificate expired"),
-        (("status",), place.user, None, 1, "requires TLS"),
-        (("status",), None, place.client, 1, "requires a secret"),
-        (("status",), str(wrong), place.client, 1, "different secrets for the role client"),
-        (("revoke", "job"), place.user, place.client, 2, "no secret for the role admin"),
-        (("revoke", "job"), str(as_admin), place.client, 1, "different secrets for the role admin"),
+        (("status",), cluster.user, theirs, 1, "rejected this side's certificate or TLS settings"),
+        (("status",), cluster.user, expired, 1, "certificate expired"),
+        (("status",), cluster.user, None, 1, "requires TLS"),
+        (("status",), None, cluster.client, 1, "requires a secret"),
+        (("status",), str(wrong), cluster.client, 1, "different secrets for the role client"),
+        (("revoke", "job"), cluster.user, cluster.client, 2, "no secret for the role admin"),
+        (("revoke", "job"), str(as_admin), cluster.client, 1, "different secrets for the role admin"),
     ]
     for arguments, secrets, tls, status, text in cases:
-        returned, out, err = place.run(*arguments, "--timeout", "8", secrets=secrets, tls=tls)
+        returned, out, err = cluster.run(*arguments, "--timeout", "8", secrets=secrets, tls=tls)
         assert (returned, out) == (status, ""), err
         assert is_one_line(err), err
         assert text in err
-    assert place.run("status", secrets=place.user, tls=place.client)[0] == 0, "the group is unharmed"
+    assert cluster.run("status", secrets=cluster.user, tls=cluster.client)[0] == 0, "the group is unharmed"
 
 
 @pytest.mark.shows("G3")
-def test_no_secret_and_no_key_is_in_any_log_or_error(place: Place) -> None:
-    """After all of the above, at the most talkative level."""
+def test_no_secret_and_no_key_is_in_any_log_or_error(cluster: SecuredGroup) -> None:
+    """Check the debug logs and the command output that the earlier tests in this module produced."""
     keys = [
         line
-        for tls in (place.node, place.client)
+        for tls in (cluster.node, cluster.client)
         for line in Path(tls.key).read_text().splitlines()
         if "-----" not in line
     ]
     hidden = [*SECRETS.values(), *(secret.encode().hex() for secret in SECRETS.values()), "hunter2", *keys]
-    logs = [node.log() for node in place.group.nodes]
+    logs = [node.log() for node in cluster.group.nodes]
     assert all("handshake.refused" in log for log in logs) or len("".join(logs)) > 1000
-    for text in (*logs, *place.said):
+    for text in (*logs, *cluster.said):
         assert not [secret for secret in hidden if secret in text]
         assert "Traceback" not in text
 
 
-def test_the_environment_says_the_same(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_credentials_can_come_from_environment(cluster: SecuredGroup, monkeypatch: pytest.MonkeyPatch) -> None:
     variables = {
-        "TENURE_CONNECT": place.group.endpoints,
-        "TENURE_SECRET_FILE": place.user,
-        "TENURE_TLS_CERT": place.client.cert,
-        "TENURE_TLS_KEY": place.client.key,
-        "TENURE_TLS_CA": place.client.ca,
+        "TENURE_CONNECT": cluster.group.endpoints,
+        "TENURE_SECRET_FILE": cluster.user,
+        "TENURE_TLS_CERT": cluster.client.cert,
+        "TENURE_TLS_KEY": cluster.client.key,
+        "TENURE_TLS_CA": cluster.client.ca,
     }
-    result = tenure(["status"], place.directory, env=variables)
+    result = tenure(["status"], cluster.directory, env=variables)
     assert result.returncode == 0, result.stderr
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
@@ -141,7 +142,7 @@ def test_the_environment_says_the_same(place: Place, monkeypatch: pytest.MonkeyP
     with pytest.raises(AuthenticationError, match="different secrets"):
         connect(secret="an argument counts first", timeout=30)
     with pytest.raises(AuthenticationError, match=r"requires a secret.*secret= or --secret-file"):
-        connect(place.group.endpoints, tls=place.client, timeout=30)
+        connect(cluster.group.endpoints, tls=cluster.client, timeout=30)
     monkeypatch.delenv("TENURE_TLS_KEY")
     with pytest.raises(UsageError, match="TENURE_TLS_KEY is not set"):
         connect()

@@ -1,4 +1,4 @@
-"""Programs with replaced threads, clocks or interpreters: the client works there, or says at once why it cannot."""
+"""Tests that the client either works or fails with a clear error under monkey-patching and unusual interpreters."""
 
 from __future__ import annotations
 
@@ -21,21 +21,22 @@ except tenure.CoordinationError as error:
 
 
 @pytest.mark.parametrize("after_import", [False, True])
-def test_replaced_threads_are_refused(after_import: bool) -> None:
+def test_monkey_patched_threading_is_rejected(after_import: bool) -> None:
     patch = """
 import _thread
 def start_new_thread(function, args=(), kwargs=None):
     return 1
-_thread.start_new_thread = threading._start_new_thread = _thread.start_joinable_thread = threading._start_joinable_thread = start_new_thread
+_thread.start_new_thread = threading._start_new_thread = start_new_thread
+_thread.start_joinable_thread = threading._start_joinable_thread = start_new_thread
 """
     status, out, _, took_s = run(f"{patch if after_import else ''}import tenure\n{patch}{PRINT_REFUSAL}")
     assert status == 0
-    assert out.startswith("UsageError __main__ has replaced the threads")
+    assert out.startswith("UsageError __main__ has monkey-patched threading")
     assert "gthread" in out
     assert took_s < 5
 
 
-def test_replaced_selectors_are_refused_where_they_would_be_used() -> None:
+def test_monkey_patched_selectors_are_rejected_without_uvloop() -> None:
     patch = """
 import selectors
 sys.modules["uvloop"] = None
@@ -45,11 +46,11 @@ selectors.DefaultSelector = Selector
 """
     status, out, _, _ = run(patch + PRINT_REFUSAL)
     assert status == 0
-    assert out.startswith("UsageError __main__ has replaced the selectors")
+    assert out.startswith("UsageError __main__ has monkey-patched the selectors")
 
 
 @pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
-def test_timeouts_end_while_a_tool_stops_the_clocks(loop: str) -> None:
+def test_timeouts_work_when_time_module_is_frozen(loop: str) -> None:
     patch = f"""
 import time
 if {loop == "asyncio"}:
@@ -69,7 +70,7 @@ with tenure.local() as coordinator:
     assert took_s < 8
 
 
-def test_a_second_interpreter_is_refused() -> None:
+def test_subinterpreter_is_rejected() -> None:
     program = f"""
 import sys
 try:
@@ -92,10 +93,10 @@ sys.stdout.flush()
         timeout=30,
         check=False,
     )
-    assert done.stdout.startswith("UsageError this is not the process's main interpreter"), done.stderr
+    assert done.stdout.startswith("UsageError tenure cannot run in a subinterpreter"), done.stderr
 
 
-def test_commands_are_refused_in_a_program_frozen_into_one_file() -> None:
+def test_lock_command_is_rejected_in_frozen_executable() -> None:
     status, _, err, _ = run(
         """
         from tenure.cli.main import run
@@ -104,4 +105,4 @@ def test_commands_are_refused_in_a_program_frozen_into_one_file() -> None:
         """
     )
     assert status == 2
-    assert "frozen into one file" in err
+    assert "inside a frozen executable" in err

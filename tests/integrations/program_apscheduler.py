@@ -1,6 +1,7 @@
-"""One of several processes on one job store. Each run writes its line into a file.
+"""One of several APScheduler processes that share a job store. Each run appends a line to a file.
 
-Arguments: the nodes, the database, the file, ``background`` or ``asyncio``, seconds between two runs.
+The arguments are the node addresses, the database path, the output file, ``background`` or ``asyncio``, and the
+interval in seconds.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Runs and items of Django jobs leave no state behind. Django's settings are global, so this is a program of its own."""
+"""Check that runs and items of Django jobs do not leak state to each other.
+
+This is a separate program because Django's settings are global.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from django.utils import timezone, translation
 
 from tenure.integrations.django import _project, coordinator, job
 from tenure.testing import eventually
-from tests.integrations.support_job_options import PATIENCE_S, Options, wait_until_done
+from tests.integrations.support_job_options import TIMEOUT_S, Options, wait_until_done
 from tests.jobs.support_jobs import QUICK, pages
 
 CLEAN = ("de", "Europe/Berlin", True, False, 0)
@@ -35,8 +38,11 @@ def is_closed(raw: Any) -> bool:
         return True
 
 
-def look_and_soil(run: Any, item: int = 1) -> None:
-    """The first attempt leaves a transaction open: a plain one, a broken one, or one without ``atomic``."""
+def check_and_pollute(run: Any, item: int = 1) -> None:
+    """Record the thread's Django state, then change it.
+
+    The first attempt also leaves a transaction open: a normal one, a broken one, or one started without ``atomic``.
+    """
     with connection.cursor() as cursor:
         (rows,) = cursor.execute("SELECT count(*) FROM uncommitted").fetchone()
     language, zone = translation.get_language(), timezone.get_current_timezone_name()
@@ -50,8 +56,8 @@ def look_and_soil(run: Any, item: int = 1) -> None:
             transaction.set_rollback(True)
 
 
-async def look_and_soil_async(run: Any, item: int = 1) -> None:
-    await sync_to_async(look_and_soil)(run, item)
+async def check_and_pollute_async(run: Any, item: int = 1) -> None:
+    await sync_to_async(check_and_pollute)(run, item)
 
 
 def main() -> None:
@@ -68,10 +74,10 @@ def main() -> None:
     connection.cursor().execute("CREATE TABLE uncommitted (value integer)")
     connection_created.connect(note_connection)
     shared = {"concurrency": 1, "on_error": lambda run, error: errors.append(str(error)), **QUICK}
-    functions = (look_and_soil, look_and_soil_async)
+    functions = (check_and_pollute, check_and_pollute_async)
     plain = [job(each.__name__, **shared)(each) for each in functions]
     loops = [job(f"{each.__name__}_loop", each=pages([1, 2, 3, 4]), **shared)(each) for each in functions]
-    barrier = threading.Barrier(4, timeout=PATIENCE_S)
+    barrier = threading.Barrier(4, timeout=TIMEOUT_S)
 
     @job("parallel", each=pages(range(8), 8), item_concurrency=4)
     def parallel(run: Any, item: int) -> None:
@@ -94,7 +100,7 @@ def main() -> None:
     before = len(opened)
     wait_until_done(coordinator, parallel, "a")
     assert len(opened) - before == 4, "each thread keeps one connection for all of its items"
-    eventually(lambda: all(map(is_closed, opened)), PATIENCE_S)
+    eventually(lambda: all(map(is_closed, opened)), TIMEOUT_S)
 
 
 if __name__ == "__main__":

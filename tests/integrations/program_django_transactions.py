@@ -1,4 +1,7 @@
-"""Jobs in Django's transactions, as tests of Django's own kind. The arguments are ``DATABASES["default"]`` as JSON, and tenure's store."""
+"""Tests for jobs in Django transactions, run with unittest and Django's ``TestCase``.
+
+The arguments are ``DATABASES["default"]`` as JSON, and the URL of tenure's store.
+"""
 
 from __future__ import annotations
 
@@ -102,7 +105,7 @@ def commits(run: Any) -> None:
 
 
 def submit_three(submit: Any, prefix: str) -> None:
-    """Only the first id is committed."""
+    """Submit three runs, two of them in transactions that are rolled back."""
     with transaction.atomic():
         submit(f"{prefix}kept")
         with contextlib.suppress(LookupError), transaction.atomic():

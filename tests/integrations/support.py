@@ -1,4 +1,4 @@
-"""Runs the programs and the servers of the integrations' pages."""
+"""Helpers that run the example programs and servers from the documentation of the integrations."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support import eventually
 
 
 def lose_a_reply(monkeypatch: pytest.MonkeyPatch, which: int) -> None:
-    """A record is written, and the writer never learns it: the write under a lease with this number, from 0 on."""
+    """Apply the fenced record write number ``which`` (counting from 0), but raise as if its reply had been lost."""
     put, writes = Records.put, itertools.count()
 
     def put_without_reply(records: Records, *arguments: Any, **options: Any) -> Record:
@@ -36,8 +36,8 @@ def lose_a_reply(monkeypatch: pytest.MonkeyPatch, which: int) -> None:
     monkeypatch.setattr(Records, "put", put_without_reply)
 
 
-def stand_ins(program: str) -> str:
-    """A page's leader, which prints more often, and says in which process it runs."""
+def with_pid_output(program: str) -> str:
+    """Patch an example's leader function to print more often and to include its process id."""
     line = '__import__("os").write(1, b"prices refreshed by %d\\n" % __import__("os").getpid())'
     return (
         program.replace('print("prices refreshed", flush=True)', line)
@@ -46,15 +46,15 @@ def stand_ins(program: str) -> str:
     )
 
 
-# Append this to ``wsgi.py``. A start of the work returns only when its thread runs.
-SAY_IF_WORKING = """
+# Append this to ``wsgi.py``. The check has no race, because starting the background work waits for its thread.
+PRINT_IF_WORKING = """
 import threading
 print("working:", "tenure application" in [thread.name for thread in threading.enumerate()], flush=True)
 """
 
 
 class Servers:
-    """A directory with these files, and the lines that a reader types there. All that they start writes to one log."""
+    """Writes ``files`` to a directory and runs documented commands there. Started processes share one log file."""
 
     def __init__(self, directory: Path, files: Mapping[str, str], **variables: str) -> None:
         self._directory = directory
@@ -99,13 +99,13 @@ class Servers:
         eventually(lambda: text in self.log(), 40.0, f"the log says {text!r}")
 
     def leaders(self) -> set[int]:
-        """The processes of ``stand_ins`` that refresh the prices from now on."""
+        """Return the pids of the processes that print "prices refreshed" from now on (see ``with_pid_output``)."""
         since = self.log().count("refreshed by") + 1
         eventually(lambda: self.log().count("refreshed by") >= since + 5, 40.0, "the leader works")
         return set(map(int, re.findall(r"refreshed by (\d+)\n", self.log())[since:]))
 
     def stop(self) -> list[int]:
-        """Send TERM, and return the exit statuses."""
+        """Send SIGTERM to all started processes and return their exit statuses."""
         for process in self._started:
             process.terminate()
         return [process.wait(30) for process in self._started]
@@ -122,10 +122,10 @@ class Servers:
             sys.stderr.write(self.log())
 
 
-def run_page(page: str, directory: Path, line: str) -> None:
-    """Run the page's first program on a laptop, until it has printed ``line`` twice."""
+def run_documented_example(page: str, directory: Path, line: str) -> None:
+    """Run the first example of a documentation page on SQLite until it has printed ``line`` twice."""
     program = next(iter(examples(page).values()))
-    # On a busy machine, three seconds may be too short.
+    # The example sleeps for three seconds, which may be too short on a busy machine.
     patient = program.replace("time.sleep(3)", "while not __import__('os').path.exists('may-end'): time.sleep(0.02)")
     with Servers(directory, {"program.py": patient}, TENURE_CONNECT="sqlite:///tenure.db") as servers:
         process = servers.start("python -u program.py")

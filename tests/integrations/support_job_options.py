@@ -12,16 +12,16 @@ import tenure
 from tenure.testing import JobDriver, eventually
 from tests.jobs.support_jobs import pages
 
-PATIENCE_S = 60
+TIMEOUT_S = 60
 
 
 def wait_until_done(coordinator: tenure.Coordinator, job: Any, ids: str, split: Sequence[int] = ()) -> None:
-    """Let the started workers execute one run after the other, with the runs of the items that a loop splits off."""
-    eventually(lambda: job.name in coordinator.jobs.names(), PATIENCE_S)
+    """Submit runs one at a time, and wait until the workers have finished each run and its split-off items."""
+    eventually(lambda: job.name in coordinator.jobs.names(), TIMEOUT_S)
     for id in ids:
         coordinator.jobs.submit(job.name, id)
         for each in (id, *(f"{id}:{item}" for item in split)):
-            eventually(functools.partial(_is_done, coordinator, job.name, each), PATIENCE_S)
+            eventually(functools.partial(_is_done, coordinator, job.name, each), TIMEOUT_S)
 
 
 def _is_done(coordinator: tenure.Coordinator, name: str, id: str) -> bool:
@@ -29,12 +29,15 @@ def _is_done(coordinator: tenure.Coordinator, name: str, id: str) -> bool:
 
 
 class Options:
-    """A blocking and an asyncio job for each option. ``context`` fails outside the framework's context."""
+    """Defines a blocking and an asyncio job for each option under test.
+
+    ``context`` is a function that raises if it is called outside the framework's application context.
+    """
 
     def __init__(self, job: Any, coordinator: tenure.Coordinator, context: Callable[[], object] = lambda: None) -> None:
         self._coordinator, self._context = coordinator, context
         self._errors: list[str] = []
-        self._released, self._barrier = threading.Event(), threading.Barrier(3, timeout=PATIENCE_S)
+        self._released, self._barrier = threading.Event(), threading.Barrier(3, timeout=TIMEOUT_S)
         self._arrived: list[int] = []
         self._all_arrived = asyncio.Event()
         options: dict[str, dict[str, Any]] = {
@@ -54,7 +57,7 @@ class Options:
         self._errors.append(str(error))
 
     def hang(self, run: Any) -> None:
-        self._released.wait(PATIENCE_S)
+        self._released.wait(TIMEOUT_S)
 
     async def hang_async(self, run: Any) -> None:
         await asyncio.Event().wait()
@@ -95,13 +98,13 @@ class Options:
 
     def check_with_workers(self) -> None:
         jobs = self._coordinator.jobs
-        eventually(lambda: set(self.jobs) <= set(jobs.names()), PATIENCE_S)
+        eventually(lambda: set(self.jobs) <= set(jobs.names()), TIMEOUT_S)
         for name in self.jobs.keys() - {"chain", "chain_async"}:
             jobs.submit(name, "a")
         jobs.submit("chain", "a", 0.05)
         try:
-            eventually(lambda: len(list(jobs.runs(state="done"))) == 6, PATIENCE_S)
-            eventually(lambda: len(list(jobs.runs(state="failed"))) == 4 and len(self._errors) == 2, PATIENCE_S)
+            eventually(lambda: len(list(jobs.runs(state="done"))) == 6, TIMEOUT_S)
+            eventually(lambda: len(list(jobs.runs(state="failed"))) == 4 and len(self._errors) == 2, TIMEOUT_S)
         finally:
             self._released.set()
         assert sorted(self._errors) == ["asyncio", "blocking"]

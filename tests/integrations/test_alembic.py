@@ -1,7 +1,4 @@
-"""``tenure once`` as the entry point of replicas: alembic, gunicorn and PostgreSQL are real.
-
-Knows: alembic's command, SQL, processes. Must not know: how ``once`` works.
-"""
+"""Tests for ``tenure once`` as a container entry point, with real Alembic, Gunicorn and PostgreSQL."""
 
 from __future__ import annotations
 
@@ -62,7 +59,7 @@ def application(environ, start_response):
 
 
 class Replicas:
-    """Start as a container would: first the migration, then the application."""
+    """Starts replicas as a container would: the migration first, then the application."""
 
     def __init__(self, group: NodeGroup, postgres: str, directory: Path) -> None:
         url = postgres.replace("postgresql:", "postgresql+psycopg:")
@@ -78,7 +75,7 @@ class Replicas:
         return self.reader.start(typed("docs/once.md", "schema-v3").replace("schema-v3", f"{name} --lease-time 1"))
 
     def calls(self) -> int:
-        """How often alembic was called."""
+        """Return how many times Alembic was run."""
         calls = self.reader.directory / "calls"
         return len(calls.read_text().split()) if calls.exists() else 0
 
@@ -104,9 +101,7 @@ def test_three_replicas_start_together_and_alembic_runs_once(replicas: Replicas)
     assert replicas.calls() == 1
 
 
-def test_a_replica_dies_in_the_middle_of_the_migration_and_the_next_one_finishes(
-    replicas: Replicas, postgres: str
-) -> None:
+def test_next_replica_finishes_migration_after_first_is_killed(replicas: Replicas, postgres: str) -> None:
     with psycopg.connect(postgres) as connection:
         connection.execute("SELECT pg_advisory_xact_lock(1)")
         first = replicas.start("schema-interrupted")

@@ -1,4 +1,7 @@
-"""The three decorators that all web frameworks share, in one process. Starlette's ``Tenure`` stands for all."""
+"""Tests for the ``job``, ``scheduled`` and ``leader`` decorators that all web integrations share.
+
+They run in one process and use Starlette's ``Tenure`` class to represent every framework.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ def no_setting(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def during_lifespan(jobs: Tenure, *steps: Callable[[], object]) -> None:
-    """Wait on a thread until each step has returned something true."""
+    """Run the lifespan, and poll each of ``steps`` in a thread until it returns a true value."""
 
     async def main() -> None:
         async with jobs.lifespan():
@@ -39,10 +42,10 @@ def during_lifespan(jobs: Tenure, *steps: Callable[[], object]) -> None:
 
 
 async def idle() -> None:
-    """It only leads."""
+    """A leader function that does nothing."""
 
 
-def test_declaring_opens_nothing_and_nothing_falls_back_to_local() -> None:
+def test_declaring_does_not_connect_and_there_is_no_default_backend() -> None:
     before, jobs = set(threading.enumerate()), Tenure()
     jobs.job("a", every=1)(lambda run: None)
     jobs.scheduled("b", every=1)(lambda due: None)
@@ -80,7 +83,7 @@ def test_each_kind_of_work_runs_in_each_lifespan(target: str, tmp_path: Path, mo
 
 @pytest.mark.parametrize("kind", ["job", "scheduled"])
 @pytest.mark.parametrize("framework", ["starlette", "flask", "django"])
-def test_decorator_takes_the_keywords_of_the_plain_one(framework: str, kind: str) -> None:
+def test_framework_decorator_has_same_keywords_as_core_decorator(framework: str, kind: str) -> None:
     pytest.importorskip(framework)
     module = pytest.importorskip(f"tenure.integrations.{framework}")
     decorator = getattr(module if framework == "django" else module.Tenure(), kind)
@@ -101,7 +104,7 @@ def test_job_can_be_run_and_driven_after_a_lifespan() -> None:
     assert seen == [1, 2, 1, 2]
 
 
-def test_plain_each_of_an_async_job_does_not_block_the_loop() -> None:
+def test_blocking_each_of_async_job_runs_outside_event_loop() -> None:
     threads = []
 
     def each(run: object, after: object) -> Iterator[int]:
@@ -124,7 +127,7 @@ def test_application_starts_and_stops_although_its_store_is_down() -> None:
     during_lifespan(jobs)
 
 
-def test_function_opens_an_embedded_node_in_the_lifespan() -> None:
+def test_coordinator_factory_can_start_embedded_node() -> None:
     address = f"127.0.0.1:{free_ports(1)[0]}"
     jobs = Tenure(lambda: tenure.join(address, single=True, ephemeral=True))
     jobs.leader("prices")(idle)
@@ -132,10 +135,10 @@ def test_function_opens_an_embedded_node_in_the_lifespan() -> None:
         during_lifespan(jobs, lambda: jobs.coordinator.state("prices").leader)
 
 
-def test_plain_leader_is_told_to_stop_and_keeps_its_name_until_it_has(tenure_group: NodeGroup) -> None:
+def test_blocking_leader_holds_lease_until_it_has_stopped(tenure_group: NodeGroup) -> None:
     tenure_group.start()
     jobs, seen = Tenure(tenure_group.endpoints), []
-    # The page's admin must be able to revoke.
+    # The coordinator must be able to revoke leases, as it would for a dashboard admin.
     jobs.page(admin_password="secret")
 
     @jobs.leader("told")
@@ -151,13 +154,13 @@ def test_plain_leader_is_told_to_stop_and_keeps_its_name_until_it_has(tenure_gro
     assert seen == ["began", "ended"] * 2
 
 
-def test_leader_that_returns_keeps_its_name() -> None:
+def test_leader_function_that_returns_keeps_lease() -> None:
     jobs, returned = Tenure("local"), threading.Event()
     jobs.leader("prices")(lambda stop: returned.set())
     during_lifespan(jobs, returned.is_set, lambda: jobs.coordinator.acquire("prices", wait_time=0.3) is None)
 
 
-def test_work_that_awaited_something_cancelled_begins_again() -> None:
+def test_leader_restarts_after_awaiting_cancelled_future() -> None:
     jobs, calls = Tenure("local"), []
 
     @jobs.leader("prices")
@@ -171,7 +174,7 @@ def test_work_that_awaited_something_cancelled_begins_again() -> None:
     during_lifespan(jobs, lambda: len(calls) == 2)
 
 
-def test_the_lease_carries_the_url_also_with_options() -> None:
+def test_lease_uses_url_as_node_id_even_with_options() -> None:
     jobs = Tenure("local", url="http://web-1")
     jobs.leader("prices", lease_time=3)(idle)
     during_lifespan(
@@ -181,7 +184,7 @@ def test_the_lease_carries_the_url_also_with_options() -> None:
 
 
 @pytest.mark.shows("J9")
-def test_pause_after_failed_work_grows(caplog: pytest.LogCaptureFixture) -> None:
+def test_leader_restart_backoff_grows(caplog: pytest.LogCaptureFixture) -> None:
     jobs, errors, ended = Tenure("local"), [OSError(), SystemExit(), OSError()], threading.Event()
 
     @jobs.leader("prices")
@@ -206,7 +209,7 @@ def test_exit_in_an_async_function_does_not_end_the_event_loop(kind: str) -> Non
     during_lifespan(jobs, lambda: len(calls) >= 2)
 
 
-def test_second_lifespan_that_begins_at_the_same_time_leaves_the_first_alone() -> None:
+def test_concurrent_second_lifespan_is_rejected_without_affecting_first() -> None:
     jobs = Tenure("local")
     job = jobs.job("a")(lambda run: None)
 
@@ -221,7 +224,7 @@ def test_second_lifespan_that_begins_at_the_same_time_leaves_the_first_alone() -
 
     first, second = asyncio.run(main())
     assert first is True
-    assert "runs already" in str(second)
+    assert "is already running" in str(second)
 
 
 def generator(*_: object) -> Iterator[None]:

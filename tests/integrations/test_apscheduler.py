@@ -1,4 +1,4 @@
-"""APScheduler in several real processes on one job store, killed again and again: each run happens once."""
+"""Tests that APScheduler instances sharing a job store execute each run once, even when the leader is killed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import pytest
 import tenure
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples
-from tests.integrations.support import lose_a_reply, run_page
+from tests.integrations.support import lose_a_reply, run_documented_example
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 from tests.testing.support_plugin import run_pytest
@@ -51,12 +51,12 @@ class Processes:
         return process
 
     def ticks(self) -> list[tuple[float, int]]:
-        """When each run happened, and in which process."""
+        """Return the timestamp and pid of each run."""
         lines = self.file.read_text().splitlines() if self.file.exists() else []
         return [(float(at), int(pid)) for at, pid in map(str.split, lines)]
 
     def leader(self, since: int = 0) -> int:
-        """The process of the latest run, once there are more than ``since``."""
+        """Wait until there are more than ``since`` runs, and return the pid of the latest."""
         eventually(lambda: len(self.ticks()) > since, 20.0, "a job runs")
         return self.ticks()[-1][1]
 
@@ -75,8 +75,8 @@ def processes(tenure_group: NodeGroup, tmp_path: Path, request: pytest.FixtureRe
 
 
 @pytest.mark.parametrize("kills", [1, pytest.param(3, marks=pytest.mark.long)])
-def test_each_time_runs_in_one_process_also_when_the_leader_is_killed(processes: Processes, kills: int) -> None:
-    # Not the first run: on a busy machine the first leader begins late, and makes up for several times at once.
+def test_each_run_executes_in_one_process_even_if_leader_is_killed(processes: Processes, kills: int) -> None:
+    # Measure from here, because on a busy machine the first leader starts late and catches up on several runs.
     began = time.time()
     for _ in range(3):
         processes.start()
@@ -90,13 +90,13 @@ def test_each_time_runs_in_one_process_also_when_the_leader_is_killed(processes:
     processes.leader(since=len(processes.ticks()) + 5)
     ticks = processes.ticks()
     assert len({pid for _, pid in ticks}) > kills
-    # Two processes that both ran the job would leave two lines for one time.
+    # If two processes executed the same run, they would write two lines with almost the same timestamp.
     for (at, pid), (later, other) in itertools.pairwise(sorted(ticks)):
         assert pid == other or later - at > EVERY_S / 2, (at, pid, later, other)
     assert len(ticks) <= (ticks[-1][0] - began) / EVERY_S + 2
 
 
-def test_a_job_that_another_process_adds_is_run_by_the_leader(tenure_group: NodeGroup, tmp_path: Path) -> None:
+def test_job_added_by_follower_is_run_by_leader(tenure_group: NodeGroup, tmp_path: Path) -> None:
     tenure_group.start()
     processes = Processes(tenure_group, tmp_path, "background")
     try:
@@ -116,8 +116,8 @@ def test_a_job_that_another_process_adds_is_run_by_the_leader(tenure_group: Node
             processes.close()
 
 
-def test_a_job_that_has_run_for_the_last_time_leaves_no_record(tmp_path: Path) -> None:
-    """The nodes keep a limited number of records. Beyond it, no job would run any more."""
+def test_finished_job_leaves_no_record(tmp_path: Path) -> None:
+    """A backend can store only a limited number of records, and jobs would stop running at that limit."""
     from apscheduler.events import EVENT_JOB_EXECUTED
 
     from tenure.integrations.apscheduler import BackgroundScheduler
@@ -135,7 +135,7 @@ def test_a_job_that_has_run_for_the_last_time_leaves_no_record(tmp_path: Path) -
         assert not list(coordinator.records.list())
 
 
-def test_a_broken_job_store_and_a_job_without_its_executor_hold_up_no_other_job() -> None:
+def test_broken_job_store_or_missing_executor_does_not_block_other_jobs() -> None:
     from apscheduler.jobstores.memory import MemoryJobStore
 
     from tenure.integrations.apscheduler import BackgroundScheduler
@@ -160,7 +160,7 @@ ENDED = threading.Event()
 NOTED: list[str] = []
 
 
-def last_a_while() -> None:
+def slow_job() -> None:
     ENDED.wait(20)
 
 
@@ -168,7 +168,7 @@ def note() -> None:
     NOTED.append("late")
 
 
-def test_what_is_due_while_the_last_jobs_end_is_left_to_the_next_leader(tmp_path: Path) -> None:
+def test_job_due_during_shutdown_is_left_to_next_leader(tmp_path: Path) -> None:
     from tenure.integrations.apscheduler import BackgroundScheduler
 
     def start() -> BackgroundScheduler:
@@ -179,7 +179,7 @@ def test_what_is_due_while_the_last_jobs_end_is_left_to_the_next_leader(tmp_path
 
     with tenure.local() as coordinator:
         first = start()
-        first.add_job(last_a_while, "date", id="slow")
+        first.add_job(slow_job, "date", id="slow")
         eventually(lambda: first.get_job("slow") is None, 10.0, "it was handed out")
         due = time.time() + 1
         first.add_job(note, "date", run_date=datetime.fromtimestamp(due, timezone.utc))
@@ -195,7 +195,7 @@ def test_what_is_due_while_the_last_jobs_end_is_left_to_the_next_leader(tmp_path
         second.shutdown()
 
 
-def test_a_job_runs_once_although_the_reply_to_its_record_was_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_runs_once_when_reply_to_record_write_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     from tenure.integrations.apscheduler import BackgroundScheduler
 
     lose_a_reply(monkeypatch, 0)
@@ -258,7 +258,7 @@ def test_leader_whose_store_or_executor_fails_steps_down(fault: str, monkeypatch
 
 
 @pytest.mark.parametrize("stop", ["pause", "shutdown"])
-def test_name_is_kept_until_the_running_jobs_have_ended(stop: str) -> None:
+def test_lease_is_held_until_running_jobs_finish(stop: str) -> None:
     from tenure.integrations.apscheduler import BackgroundScheduler
 
     began, may_end = threading.Event(), threading.Event()
@@ -275,7 +275,7 @@ def test_name_is_kept_until_the_running_jobs_have_ended(stop: str) -> None:
             scheduler.shutdown()
 
 
-def test_name_is_kept_for_a_job_that_runs_before_its_executor_has_counted_it() -> None:
+def test_lease_is_held_for_job_not_yet_counted_by_executor() -> None:
     from apscheduler.executors.debug import DebugExecutor
 
     from tenure.integrations.apscheduler import BackgroundScheduler
@@ -287,7 +287,7 @@ def test_name_is_kept_for_a_job_that_runs_before_its_executor_has_counted_it() -
         may_end.wait(20)
 
     with tenure.local() as coordinator:
-        # Every executor counts a job after it has started it. This one does so only when the job has ended.
+        # Executors count a job only after starting it. DebugExecutor runs it inline, so the job stays uncounted.
         scheduler = BackgroundScheduler(coordinator=coordinator, executors={"default": DebugExecutor()})
         scheduler.add_job(slow, id="slow")
         scheduler.start()
@@ -303,7 +303,7 @@ def test_name_is_kept_for_a_job_that_runs_before_its_executor_has_counted_it() -
 @pytest.mark.shows("J15", "J16")
 @pytest.mark.parametrize("trouble", ["store", "pause"])
 @pytest.mark.parametrize("kind", ["BackgroundScheduler", "AsyncIOScheduler"])
-def test_long_job_holds_up_no_other_after_a_short_trouble(
+def test_long_job_does_not_block_others_after_store_error_or_pause(
     kind: str, trouble: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from tenure.integrations import apscheduler
@@ -343,7 +343,7 @@ def test_long_job_holds_up_no_other_after_a_short_trouble(
         asyncio.run(main())
 
 
-def test_run_that_was_claimed_but_not_handed_out_goes_to_the_next_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_claimed_but_undispatched_run_goes_to_next_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     from tenure.integrations.apscheduler import BackgroundScheduler
 
     lose_a_reply(monkeypatch, 0)
@@ -367,11 +367,11 @@ def test_run_that_was_claimed_but_not_handed_out_goes_to_the_next_leader(monkeyp
         assert len(ran) == 1
 
 
-def test_the_program_of_the_page_runs(tmp_path: Path) -> None:
-    run_page("docs/integrations/apscheduler.md", tmp_path, "report written")
+def test_documented_example_runs(tmp_path: Path) -> None:
+    run_documented_example("docs/integrations/apscheduler.md", tmp_path, "report written")
 
 
-def test_unit_test_of_the_page_passes(tmp_path: Path) -> None:
+def test_documented_unit_test_passes(tmp_path: Path) -> None:
     result = run_pytest(
         tmp_path, {f"{name}.py": text for name, text in examples("docs/integrations/apscheduler.md").items()}
     )
@@ -390,7 +390,7 @@ def test_record_of_a_removed_job_is_deleted(tmp_path: Path, monkeypatch: pytest.
         eventually(lambda: len(list(coordinator.records.list("apscheduler/"))) == 2, 10.0, "both have run")
         scheduler.remove_all_jobs()
         monkeypatch.setattr(apscheduler, "SWEEP_S", 0.1)
-        # Other processes still have their copies of the job in memory.
+        # The in-memory job's record must stay, because other processes may still have their own copy of that job.
         eventually(
             lambda: len(list(coordinator.records.list("apscheduler/"))) == 1,
             5.0,
@@ -426,10 +426,10 @@ def test_forked_worker_can_shut_down_the_scheduler_of_its_master(tenure_group: N
     assert printed == "the worker has stopped\nTrue\n"
 
 
-def test_apscheduler_without_the_hook_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every process would hand out the jobs."""
+def test_apscheduler_without_process_jobs_method_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without ``_process_jobs`` to override, every process would dispatch the jobs."""
     from tenure.integrations.apscheduler import BackgroundScheduler
 
     monkeypatch.delattr("apscheduler.schedulers.base.BaseScheduler._process_jobs")
-    with tenure.local() as coordinator, pytest.raises(tenure.UsageError, match="release of APScheduler"):
+    with tenure.local() as coordinator, pytest.raises(tenure.UsageError, match="version of APScheduler"):
         BackgroundScheduler(coordinator=coordinator)

@@ -1,4 +1,7 @@
-"""The same program with APScheduler alone and with tenure, on a simulated clock: the runs, events and settings are the same."""
+"""Check that APScheduler produces the same runs, events and job settings with and without tenure.
+
+The tests use a simulated clock.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ import pytest
 import tenure
 from tests.support import eventually
 
-# Older releases of APScheduler import what newer releases of setuptools deprecate.
+# Older APScheduler releases import modules that newer setuptools releases deprecate.
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 pytest.importorskip("apscheduler")
 pytest.importorskip("sqlalchemy")
@@ -30,10 +33,10 @@ from apscheduler.triggers.cron import CronTrigger  # noqa: E402
 from tenure.integrations import apscheduler as integration  # noqa: E402
 
 ZONE = "Europe/Berlin"
-# A day before the clocks change in Berlin.
+# One day before each daylight saving time change in Berlin.
 SPRING, AUTUMN = (datetime(2025, month, day, 0, 7, tzinfo=timezone.utc) for month, day in ((3, 29), (10, 25)))
-# Hours since the first start: from when to when a process runs.
-LIVES = [(0, 20), (20, 36), (49, 62)]
+# The start and end of each scheduler process, in hours since the first start.
+UPTIMES = [(0, 20), (20, 36), (49, 62)]
 Release = Callable[[Any, str], None]
 
 
@@ -101,7 +104,7 @@ def configured(scheduler: Any, url: str) -> None:
 def one_job(function: str, trigger: str, **options: Any) -> Release:
     def release(scheduler: Any, url: str) -> None:
         scheduler.add_jobstore("sqlalchemy", url=url)
-        # Only the function of this release exists.
+        # Simulate a rename by defining only the function name that this release uses.
         globals().pop("old_name", None), globals().pop("new_name", None)
         globals()[function] = work
         scheduler.add_job(f"{__name__}:{function}", trigger, id="job", replace_existing=True, **options)
@@ -109,7 +112,7 @@ def one_job(function: str, trigger: str, **options: Any) -> Release:
     return release
 
 
-# The releases of each program. They take turns, one for each start.
+# The releases of each application. Each restart deploys the next release in the list.
 PROGRAMS: dict[str, list[Release]] = {
     "memory": [in_memory],
     "database": [in_a_database, in_a_database, only_stored],
@@ -122,7 +125,7 @@ PROGRAMS: dict[str, list[Release]] = {
 
 @contextmanager
 def started(scheduler: Any, kind: str) -> Iterator[None]:
-    """Runs a scheduler of any kind beside the test."""
+    """Run a scheduler of any kind in the background for the duration of the block."""
     stop = threading.Event()
 
     async def on_a_loop() -> None:
@@ -146,14 +149,14 @@ def started(scheduler: Any, kind: str) -> Iterator[None]:
 
 
 class History:
-    """Makes schedulers, moves the clock from run to run, and notes the events."""
+    """Creates schedulers, advances the clock from one run to the next, and records their events."""
 
     def __init__(self, clock: Any, kind: str, directory: Path, coordinator: tenure.Coordinator | None) -> None:
         self.clock, self.kind, self.coordinator = clock, kind, coordinator
         self.url = f"sqlite:///{directory}/{coordinator is None}.sqlite"
         self.seen: list[str] = []
         self.lock = threading.Lock()
-        # Runs that were submitted, less those that have ended.
+        # The number of runs that have been submitted but have not finished.
         self.open = 0
 
     def make(self, release: Release) -> Any:
@@ -168,7 +171,7 @@ class History:
 
     def note(self, event: Any) -> None:
         fields = {name: str(value) for name, value in vars(event).items() if name != "traceback"}
-        # Ids that APScheduler makes up are random.
+        # Strip the random ids that APScheduler generates.
         fields["job_id"] = fields.get("job_id", "")[:31].rstrip("0123456789abcdef")
         if event.code == events.EVENT_JOB_SUBMITTED and self.kind == "AsyncIO":
             fields["on_the_loop"] = str(asyncio._get_running_loop() is not None)
@@ -194,7 +197,7 @@ class History:
         self.clock.move_to(until)
 
     def of(self, releases: list[Release], first: datetime) -> list[str]:
-        for number, (begin, end) in enumerate(LIVES):
+        for number, (begin, end) in enumerate(UPTIMES):
             self.clock.move_to(first + timedelta(hours=begin))
             scheduler = self.make(releases[number % len(releases)])
             with started(scheduler, self.kind):
@@ -230,7 +233,7 @@ CASES += [("Blocking", "memory", SPRING), ("AsyncIO", "memory", AUTUMN), ("Async
 @pytest.mark.parametrize(
     ("kind", "program", "first"), CASES, ids=lambda value: f"{value:%b}" if isinstance(value, datetime) else value
 )
-def test_scheduler_does_what_it_does_alone(
+def test_scheduler_behaves_like_plain_apscheduler(
     kind: str, program: str, first: datetime, clock: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     alone = History(clock, kind, tmp_path, None).of(PROGRAMS[program], first)
@@ -242,7 +245,7 @@ def test_scheduler_does_what_it_does_alone(
 
 @pytest.mark.shows("J14")
 @pytest.mark.parametrize("kind", ["Background", "AsyncIO"])
-def test_next_leader_repeats_no_job_of_the_memory_store(kind: str, clock: Any, tmp_path: Path) -> None:
+def test_next_leader_does_not_repeat_in_memory_jobs(kind: str, clock: Any, tmp_path: Path) -> None:
     ran: list[str] = []
 
     def release(scheduler: Any, url: str) -> None:
@@ -273,7 +276,7 @@ def test_next_leader_repeats_no_job_of_the_memory_store(kind: str, clock: Any, t
 
 
 @pytest.mark.parametrize(("options", "runs"), [({}, 1), ({"misfire_grace_time": 2}, 0)], ids=["default", "given"])
-def test_run_that_waited_for_a_leader_is_missed_only_if_you_say_so(
+def test_run_delayed_by_failover_misfires_only_with_explicit_grace_time(
     options: dict[str, int], runs: int, clock: Any, tmp_path: Path
 ) -> None:
     ran: list[int] = []

@@ -1,4 +1,4 @@
-"""Celery's workers and beats on several "machines": a task does not overlap itself, and is sent once for each of its times."""
+"""Tests with several Celery workers and beat processes: tasks never overlap, and each one is sent once when due."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def tick():
 
 
 class Beats:
-    """``celery beat`` as on several machines, with one broker."""
+    """Runs several ``celery beat`` processes that share one broker, as if on different machines."""
 
     def __init__(self, group: NodeGroup, directory: Path) -> None:
         self.reader = Reader(directory, ports_of(group), PYTHONUNBUFFERED="1")
@@ -59,11 +59,11 @@ class Beats:
         self.running.append(self.reader.start(typed("docs/integrations/celery.md", "export") + " -l info"))
 
     def sent(self) -> list[float]:
-        """When each message was sent, in order."""
+        """Return the sorted timestamps of the messages sent so far."""
         return sorted(path.stat().st_mtime for path in self.messages.iterdir())
 
     def leader(self) -> int | None:
-        """Which of those that run wrote last that it leads."""
+        """Return the index of the running beat process that logged the highest fencing token, if any."""
         leads = {}
         for number, beat in enumerate(self.running):
             found = re.findall(r"celery\.leads name=celery-beat token=(\d+)", beat.printed())
@@ -80,7 +80,7 @@ def beats(tenure_group: NodeGroup, tmp_path: Path) -> Iterator[Beats]:
         yield made
 
 
-def test_without_addresses_beat_ends_and_names_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_beat_without_backend_names_missing_setting(monkeypatch: pytest.MonkeyPatch) -> None:
     from celery import Celery
 
     from tenure.integrations.celery import Scheduler
@@ -90,7 +90,7 @@ def test_without_addresses_beat_ends_and_names_what_is_missing(monkeypatch: pyte
         Scheduler(app=Celery(), lazy=True).tick()
 
 
-def test_a_task_is_sent_once_although_the_reply_to_its_record_was_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_is_sent_once_when_reply_to_record_write_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     from celery import Celery
 
     from tenure.integrations.celery import Scheduler
@@ -101,7 +101,7 @@ def test_a_task_is_sent_once_although_the_reply_to_its_record_was_lost(monkeypat
         def apply_entry(self, entry: Any, producer: object = None) -> None:
             sent.append(entry.name)
 
-    # The first write is made when the schedule is read.
+    # Lose the reply to the second write, because the first one happens when the schedule is loaded.
     lose_a_reply(monkeypatch, 1)
     app = Celery("app", broker="memory://", set_as_current=False)
     app.conf.beat_schedule = {"hourly": {"task": "app.hourly", "schedule": 3600.0}}
@@ -115,7 +115,7 @@ def test_a_task_is_sent_once_although_the_reply_to_its_record_was_lost(monkeypat
         beat.close()
 
 
-def test_a_beat_that_ends_while_it_waits_for_the_broker_leaves_the_task_to_the_next(
+def test_beat_that_exits_while_connecting_to_broker_leaves_task_to_next_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     from celery import Celery
@@ -141,7 +141,7 @@ def test_a_beat_that_ends_while_it_waits_for_the_broker_leaves_the_task_to_the_n
     assert sent == ["hourly"]
 
 
-def test_one_machine_sends_and_another_goes_on_when_it_is_killed(beats: Beats) -> None:
+def test_another_beat_takes_over_when_leader_is_killed(beats: Beats) -> None:
     for _ in range(3):
         beats.start()
     eventually(
@@ -192,7 +192,7 @@ def test_leader_without_its_broker_steps_down_and_loses_no_task(monkeypatch: pyt
 
 @pytest.mark.shows("J15", "J18")
 @pytest.mark.parametrize("command", ["beat", "worker --beat -c 1"])
-def test_term_releases_the_name_of_beat(command: str, beats: Beats, tenure_group: NodeGroup) -> None:
+def test_sigterm_releases_beat_lease(command: str, beats: Beats, tenure_group: NodeGroup) -> None:
     scheduler = "--scheduler tenure.integrations.celery:Scheduler"
     terminal = beats.reader.start(
         f"TENURE_CONNECT={tenure_group.endpoints} exec celery -A app {command} {scheduler} -l info"
@@ -211,7 +211,7 @@ app = Celery("app", broker="filesystem://", include=["tasks"])
 app.conf.broker_transport_options = {"data_folder_in": "messages", "data_folder_out": "messages", "control_folder": "control"}
 app.conf.worker_prefetch_multiplier = 1
 """
-# Parts of the page's program, and what stands there in the test.
+# Replacements that make the documented task use the test's nodes and take one second.
 SLOWLY = {
     "connect(": "connect('{nodes}', ",
     "    return f": "    import threading; threading.Event().wait(1)\n    return f",
@@ -252,13 +252,13 @@ def test_a_task_does_not_overlap_itself_on_two_prefork_workers(tenure_group: Nod
             worker.wait(30)
     ends = re.findall(r"^\[(\S+ \S+): .* succeeded in .*'rebuilt under token \d+'$", log.read_text(), re.MULTILINE)
     times = sorted(datetime.fromisoformat(end.replace(",", ".")) for end in ends)
-    # Each run takes a second. Every other task was skipped.
+    # Each run takes one second. All remaining tasks were skipped.
     assert len(times) > 1
     assert min(later - at for at, later in itertools.pairwise(times)) > timedelta(seconds=0.95), times
     assert log.read_text().count(": None") == 40 - len(times)
 
 
-def test_unit_tests_of_the_page_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_unit_tests_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_CONNECT", "local")
     result = run_pytest(
         tmp_path, {f"{name}.py": text for name, text in examples("docs/integrations/celery.md").items()}
@@ -266,7 +266,7 @@ def test_unit_tests_of_the_page_pass(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert "2 passed" in result.stdout, result.stdout + result.stderr
 
 
-# The first try fails. The retry ends only when the test lets it.
+# The first attempt fails, and the retry runs until the test creates the file "may-end".
 FAILS_ONCE = """\
     import os, threading
     if not rebuild_index.request.retries:
@@ -275,7 +275,7 @@ FAILS_ONCE = """\
     while not os.path.exists("may-end"):
         threading.Event().wait(0.02)
     return f"""
-# What the page advises if you need ``min_lease_time``.
+# The retry settings that the documentation recommends together with ``min_lease_time``.
 WITH_MINIMUM = {
     "wait_time=0": "wait_time=0, min_lease_time=1",
     "retry_backoff=True": "retry_backoff=1, retry_jitter=False",
@@ -286,7 +286,7 @@ WITH_MINIMUM = {
 @pytest.mark.parametrize(
     "changes", [{}, pytest.param(WITH_MINIMUM, marks=pytest.mark.long)], ids=["page", "min_lease_time"]
 )
-def test_retry_of_the_pages_task_runs_and_ends_before_its_worker(
+def test_documented_task_is_retried_and_finishes_during_warm_shutdown(
     changes: dict[str, str], tenure_group: NodeGroup, tmp_path: Path
 ) -> None:
     tenure_group.start()

@@ -1,4 +1,7 @@
-"""The same application under beat's own scheduler and under tenure's, on a simulated clock: both send the same messages."""
+"""Check that Celery beat sends the same messages with its default scheduler and with tenure's.
+
+The tests use a simulated clock.
+"""
 
 from __future__ import annotations
 
@@ -23,17 +26,20 @@ from celery.schedules import crontab, schedule  # noqa: E402
 
 from tenure.integrations import celery as integration  # noqa: E402
 
-# Older releases of Celery call what newer releases of Python deprecate.
+# Older Celery releases call functions that newer Python releases deprecate.
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 HOUR = 3600.0
-# Two days before the clocks change in Berlin.
+# Two days before each daylight saving time change in Berlin.
 SPRING, AUTUMN = (datetime(2025, month, day, 0, 7, tzinfo=timezone.utc) for month, day in ((3, 28), (10, 24)))
 Release = Callable[[Any], None]
 
 
 class Lazy(beat.BeatLazyFunc):  # type: ignore[misc]
-    """Equal to its copy in the schedule file. Otherwise beat alone plans afresh after each sync, which hides Celery 5.5's own delays."""
+    """A lazy argument that compares equal to its copy in the schedule file.
+
+    Without this, the default scheduler rebuilds its heap after each sync, which hides Celery 5.5's own delays.
+    """
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Lazy)
@@ -97,7 +103,7 @@ def with_more(**more: Any) -> Release:
     return release
 
 
-# The releases of each program. They take turns, one for each start.
+# The releases of each application. Each restart deploys the next release in the list.
 PROGRAMS: dict[str, list[Release]] = {
     "settings": [settings()],
     "utc": [settings(timezone=None)],
@@ -119,16 +125,18 @@ PROGRAMS: dict[str, list[Release]] = {
     "entry-comes-back": [settings(), without_the_morning],
     "changed-zone": [settings(), settings(timezone="Asia/Tokyo")],
 }
-# The oldest Celery alone sends a relative entry at varying times, and needs a moving clock after a deadline.
+# Even without tenure, older Celery releases send a relative entry at varying times, and need a running clock after a
+# missed starting deadline.
 if celery.VERSION >= (5, 7):
     PROGRAMS["relative"] = [with_more(round={"task": "shop.round", "schedule": timedelta(days=1), "relative": True})]
     PROGRAMS["deadline"] = [settings(beat_cron_starting_deadline=1800)]
-# Hours since the first start: from when to when beat runs. One restart is just before the clocks change, one after hours without beat.
-LIVES = [(0, 20), (20, 45), (45, 70), (83, 110)]
+# The start and end of each beat process, in hours since the first start. One restart is just before the daylight saving
+# time change, and another follows several hours of downtime.
+UPTIMES = [(0, 20), (20, 45), (45, 70), (83, 110)]
 
 
 class Beats:
-    """Runs one beat after the other, and notes what they publish."""
+    """Runs beat schedulers one after another, and records the messages that they publish."""
 
     def __init__(self, clock: Any, directory: Path) -> None:
         self.clock, self.file = clock, str(directory / "schedule")
@@ -156,7 +164,7 @@ class Beats:
 
     def history(self, releases: list[Release], scheduler: str, first: datetime) -> list[tuple[Any, ...]]:
         self.sent = []
-        for number, (begin, end) in enumerate(LIVES):
+        for number, (begin, end) in enumerate(UPTIMES):
             self.clock.move_to(first + timedelta(hours=begin))
             running = self.start(releases[number % len(releases)], scheduler)
             self.run(running, first + timedelta(hours=end))
@@ -165,14 +173,14 @@ class Beats:
         return sorted(self.sent, key=repr)
 
 
-ALONE, WITH_TENURE = "celery.beat:PersistentScheduler", "tenure.integrations.celery:Scheduler"
+DEFAULT_SCHEDULER, WITH_TENURE = "celery.beat:PersistentScheduler", "tenure.integrations.celery:Scheduler"
 
 
 @pytest.fixture
 def beats(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Beats]:
     with ExitStack() as stack:
         coordinator = stack.enter_context(tenure.local())
-        # Beat closes what it has opened, and the records must outlive it.
+        # Each beat closes its coordinator, so give it a wrapper that ignores close() and keeps the records.
         shared = type(
             "Shared", (), {"close": lambda self: None, "__getattr__": lambda self, name: getattr(coordinator, name)}
         )()
@@ -188,10 +196,10 @@ def beats(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Beats]:
 @pytest.mark.shows("J12", "J15", "J24")
 @pytest.mark.parametrize("first", [SPRING, AUTUMN], ids=["spring", "autumn"])
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_beat_sends_what_it_sends_alone(
+def test_beat_sends_same_messages_as_default_scheduler(
     program: str, first: datetime, beats: Beats, caplog: pytest.LogCaptureFixture
 ) -> None:
-    alone = beats.history(PROGRAMS[program], ALONE, first)
+    alone = beats.history(PROGRAMS[program], DEFAULT_SCHEDULER, first)
     assert len(alone) > 15
     assert beats.history(PROGRAMS[program], WITH_TENURE, first) == alone
     assert not [line for line in caplog.records if line.levelno >= logging.WARNING and line.name.startswith("tenure")]
@@ -199,10 +207,10 @@ def test_beat_sends_what_it_sends_alone(
 
 @pytest.mark.shows("J12", "J15")
 @pytest.mark.parametrize("first", [SPRING, AUTUMN], ids=["spring", "autumn"])
-def test_beats_that_take_over_send_what_one_beat_sends(first: datetime, beats: Beats) -> None:
-    ends = [first + timedelta(hours=end) for _, end in LIVES]
+def test_failovers_do_not_change_sent_messages(first: datetime, beats: Beats) -> None:
+    ends = [first + timedelta(hours=end) for _, end in UPTIMES]
     beats.clock.move_to(first)
-    only = beats.start(settings(), ALONE)
+    only = beats.start(settings(), DEFAULT_SCHEDULER)
     beats.run(only, ends[-1])
     only.close()
     alone, beats.sent = beats.sent, []

@@ -1,4 +1,4 @@
-"""All that leads for long has the same default lease, and renews it."""
+"""Check that every long-running API uses the same default lease time and renews its lease."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_default_lease_is_shared_and_renewed(way: str, tenure_fake: FakeCoordina
         may_end.wait()
 
     def leads() -> bool:
-        # A schedule follows the coordinator's clock.
+        # Schedules use the coordinator's clock, so it has to advance.
         tenure_fake.clock.advance(0.1)
         return bool(leases)
 

@@ -1,4 +1,4 @@
-"""The project of docs/integrations/django.md: its commands and its web server, as a user starts them."""
+"""Tests that run the management commands and web servers of the project in docs/integrations/django.md."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ import pytest
 import tenure
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples, typed
-from tests.integrations.support import Servers, stand_ins
+from tests.integrations.support import Servers, with_pid_output
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
 from tests.support_postgres import running_postgres
@@ -76,7 +76,7 @@ def start(project: Path, nodes: str, *arguments: str) -> subprocess.Popen[str]:
     )
 
 
-def test_a_command_runs_once_at_a_time(project: Path, tenure_group: NodeGroup) -> None:
+def test_command_runs_in_one_process_at_a_time(project: Path, tenure_group: NodeGroup) -> None:
     tenure_group.start()
     first = start(project, tenure_group.endpoints, "django", "slow")
     assert first.stdout is not None
@@ -94,18 +94,18 @@ def test_a_command_runs_once_at_a_time(project: Path, tenure_group: NodeGroup) -
     )
 
 
-def test_a_command_without_nodes_says_so(project: Path) -> None:
+def test_command_reports_unreachable_nodes(project: Path) -> None:
     command = start(project, f"127.0.0.1:{free_ports(1)[0]}", "django", "import_stock")
-    _, complaint = command.communicate(timeout=30)
+    _, stderr = command.communicate(timeout=30)
     assert command.returncode == 69
-    assert "Connection refused" in complaint
+    assert "Connection refused" in stderr
 
 
-def test_a_command_without_addresses_names_what_is_missing(project: Path) -> None:
+def test_command_without_backend_names_missing_setting(project: Path) -> None:
     command = start(project, "", "django", "import_stock")
-    _, complaint = command.communicate(timeout=30)
+    _, stderr = command.communicate(timeout=30)
     assert command.returncode == 69
-    assert complaint.startswith("CommandError: TENURE_CONNECT is not set. ")
+    assert stderr.startswith("CommandError: TENURE_CONNECT is not set. ")
 
 
 LATE = """
@@ -135,8 +135,8 @@ with tenure.local() as coordinator:
 
 def test_the_database_refuses_a_late_write(project: Path) -> None:
     (project / "late.py").write_text(LATE)
-    printed, complaint = start(project, "", "late").communicate(timeout=60)
-    assert printed == "11\nrefused 12\n", complaint
+    printed, stderr = start(project, "", "late").communicate(timeout=60)
+    assert printed == "11\nrefused 12\n", stderr
 
 
 def test_the_site_starts_without_nodes(project: Path) -> None:
@@ -145,7 +145,7 @@ def test_the_site_starts_without_nodes(project: Path) -> None:
     assert lonely.returncode == 0
 
 
-# The function ends only when the test lets it. Then it needs a thread pool.
+# The function runs until the test creates the file "may-end". It needs the thread pool during shutdown.
 HELD = """
 import asyncio, os
 from tenure.integrations.django import scheduled
@@ -180,7 +180,7 @@ SERVERS = {
 }
 
 
-def answers(port: int) -> bool:
+def responds(port: int) -> bool:
     with closing(HTTPConnection("127.0.0.1", port, timeout=10)) as connection, suppress(OSError):
         connection.request("GET", "/")
         return connection.getresponse().status == 404
@@ -189,7 +189,9 @@ def answers(port: int) -> bool:
 
 @pytest.mark.shows("J2", "J18", "J22")
 @pytest.mark.parametrize("name", SERVERS)
-def test_schedules_run_in_workers_and_end_before_these_do(name: str, project: Path, tenure_group: NodeGroup) -> None:
+def test_schedules_run_in_web_workers_and_finish_before_worker_exits(
+    name: str, project: Path, tenure_group: NodeGroup
+) -> None:
     port, runs, log = free_ports(1)[0], project / "runs", project / "log"
     program, *arguments = shlex.split(SERVERS[name].replace("PORT", str(port)))
     found = shutil.which(program, path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
@@ -208,9 +210,9 @@ def test_schedules_run_in_workers_and_end_before_these_do(name: str, project: Pa
         )
     try:
         eventually(lambda: runs.exists() and runs.read_text(), 30.0, "the function runs")
-        eventually(lambda: answers(port), 30.0, "the site answers")
+        eventually(lambda: responds(port), 30.0, "the site answers")
         if program == "uwsgi":
-            # A worker of uWSGI misses a signal that comes before it accepts, also without tenure.
+            # A uWSGI worker misses signals until it accepts connections, even without tenure.
             eventually(
                 lambda: log.read_text().count("(accepting)") == (4 if name == "uwsgi" else 1),
                 30.0,
@@ -272,9 +274,9 @@ def test_lifespan_of_the_application_runs_around_the_schedules(project: Path, te
     pytest.importorskip("httpx")
     tenure_group.start()
     (project / "own.py").write_text(OWN_LIFESPAN)
-    printed, complaint = start(project, tenure_group.endpoints, "own").communicate(timeout=30)
+    printed, stderr = start(project, tenure_group.endpoints, "own").communicate(timeout=30)
     printed = printed.replace("carts expired\n", "").replace("prices refreshed\n", "")
-    assert printed == "startup False\n{'pool': 'open'} True\nshutdown False\n", complaint
+    assert printed == "startup False\n{'pool': 'open'} True\nshutdown False\n", stderr
 
 
 IN_A_MASTER = """
@@ -286,11 +288,11 @@ WITHOUT_THE_HOOK = "from gunicorn.arbiter import Arbiter; del Arbiter.spawn_work
 
 @pytest.mark.parametrize(
     ("before", "every", "complaint"),
-    [(IN_A_MASTER, "every=0", "every"), (WITHOUT_THE_HOOK, "every=1", "release of gunicorn")],
+    [(IN_A_MASTER, "every=0", "every"), (WITHOUT_THE_HOOK, "every=1", "version of gunicorn")],
     ids=["bad-argument", "hook-is-gone"],
 )
 def test_schedules_that_would_never_start_are_refused_at_import(
-    before: str, every: str, complaint: str, project: Path
+    before: str, every: str, stderr: str, project: Path
 ) -> None:
     (project / "wsgi.py").write_text(before + FILES["wsgi"])
     (project / "shop" / "jobs.py").write_text(FILES["jobs"].replace("every=60", every))
@@ -298,14 +300,14 @@ def test_schedules_that_would_never_start_are_refused_at_import(
         start(project, f"127.0.0.1:{free_ports(1)[0]}", "wsgi").communicate(timeout=30)[1].strip().rpartition("\n")[2]
     )
     assert "UsageError" in error
-    assert complaint in error
+    assert stderr in error
 
 
-def test_setting_of_none_is_not_set(project: Path, tenure_group: NodeGroup) -> None:
+def test_setting_of_none_counts_as_unset(project: Path, tenure_group: NodeGroup) -> None:
     tenure_group.start()
     (project / "settings.py").write_text(SETTINGS + 'TENURE = {"CONNECT": None, "SECRET_FILE": None}')
-    printed, complaint = start(project, tenure_group.endpoints, "django", "import_stock").communicate(timeout=30)
-    assert printed == "stock imported\n", complaint
+    printed, stderr = start(project, tenure_group.endpoints, "django", "import_stock").communicate(timeout=30)
+    assert printed == "stock imported\n", stderr
 
 
 JOB = """
@@ -338,21 +340,19 @@ eventually(lambda: not list(coordinator.jobs.runs()), 20)
 """
 
 
-def test_job_runs_on_a_callers_connection_and_in_a_worker(project: Path) -> None:
+def test_job_runs_inline_on_callers_connection_and_in_worker(project: Path) -> None:
     (project / "shop" / "jobs.py").write_text(JOB)
     (project / "counting.py").write_text(COUNT)
-    printed, complaint = start(project, "local", "counting").communicate(timeout=60)
-    assert printed.splitlines() == [f"{id} {pk}" for id in ("here", "iterating", "worker") for pk in (1, 2, 3)], (
-        complaint
-    )
+    printed, stderr = start(project, "local", "counting").communicate(timeout=60)
+    assert printed.splitlines() == [f"{id} {pk}" for id in ("here", "iterating", "worker") for pk in (1, 2, 3)], stderr
 
 
 def reader(project: Path, more: str = "") -> Servers:
     return Servers(project, {"settings.py": SETTINGS + FILES["settings"] + more}, DJANGO_SETTINGS_MODULE="settings")
 
 
-def test_laptop_works_on_its_own_database_in_its_own_time_zone(project: Path) -> None:
-    (project / "shop" / "jobs.py").write_text(stand_ins(FILES["jobs"]))
+def test_development_setup_uses_project_database_and_time_zone(project: Path) -> None:
+    (project / "shop" / "jobs.py").write_text(with_pid_output(FILES["jobs"]))
     with reader(project, 'TIME_ZONE = "Asia/Tokyo"\nTENURE["NAMESPACE"] = "shop"') as servers:
         stock = "from shop.models import Stock; Stock.objects.create(amount=0)"
         servers.run("python manage.py migrate --run-syncdb")
@@ -370,7 +370,7 @@ def test_laptop_works_on_its_own_database_in_its_own_time_zone(project: Path) ->
             assert coordinator.state("prices").leader is None
 
 
-def test_unit_tests_of_the_page_pass_and_leave_the_real_records_alone(project: Path) -> None:
+def test_documented_unit_tests_pass_without_touching_real_records(project: Path) -> None:
     more = "\n    def test_database(self):\n        import wsgi\n        self.assertTrue(reorder.submit('a'))\n"
     (project / "shop" / "tests.py").write_text(FILES["tests"] + more)
     with reader(project) as servers:
@@ -387,7 +387,7 @@ def test_work_that_only_the_views_import_runs_in_web_workers(project: Path) -> N
 
 
 def test_nothing_starts_while_pytest_django_collects(project: Path) -> None:
-    """The plugin is loaded by then, but sets up the test environment only for the first test."""
+    """During collection, pytest-django is loaded but has not yet set up the test environment."""
     (project / "pytest_django.py").touch()
     with reader(project) as servers:
         servers.run("""python -c 'import pytest_django, wsgi, shop.jobs; shop.jobs.reorder.submit("a")'""")
@@ -455,9 +455,9 @@ for setting in ({}, {"CONECT": "local"}, {"CONNECT": "nosuch://x"}, "local", {"C
 
 def test_system_checks_find_bad_settings(project: Path) -> None:
     (project / "checking.py").write_text(CHECKS)
-    printed, complaint = start(project, "", "checking").communicate(timeout=60)
+    printed, stderr = start(project, "", "checking").communicate(timeout=60)
     assert printed.splitlines() == ["tenure.W001", "tenure.E001", "tenure.E001", "tenure.E001", "tenure.W002", ""], (
-        complaint
+        stderr
     )
 
 
@@ -513,7 +513,7 @@ def test_database_becomes_a_url(vendor: str, given: dict[str, object], url: str 
     usual = {"NAME": "shop", "USER": "ada", "PASSWORD": "", "HOST": "", "PORT": "", "OPTIONS": {}}
     connection = SimpleNamespace(vendor=vendor, display_name=vendor, settings_dict={**usual, **given})
     if url is None:
-        with pytest.raises(tenure.UsageError, match="give the URL"):
+        with pytest.raises(tenure.UsageError, match="set CONNECT to the URL"):
             url_of(connection)
     else:
         assert url_of(connection) == url

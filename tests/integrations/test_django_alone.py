@@ -1,4 +1,4 @@
-"""The same management commands on Django's base class and on tenure's: output, errors, options and signals are the same."""
+"""Check that ``LeaderCommand`` gives the same output, errors, options and signals as Django's ``BaseCommand``."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ for made, arguments in CASES:
 
 
 @pytest.mark.shows("J15")
-def test_commands_do_what_they_do_alone(tenure_group: NodeGroup, tmp_path: Path) -> None:
+def test_leader_command_behaves_like_base_command(tenure_group: NodeGroup, tmp_path: Path) -> None:
     tenure_group.start()
     alone, with_tenure = (
         subprocess.check_output(

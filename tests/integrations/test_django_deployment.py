@@ -1,4 +1,4 @@
-"""Django in production: the deployment check, commands that must start no work, and the connections of a loop."""
+"""Tests for Django in production: ``check --deploy``, which commands start jobs, and connection reuse in loops."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integrations.support import SAY_IF_WORKING, Servers
-from tests.integrations.test_django import FILES, SETTINGS, answers, project, reader
+from tests.integrations.support import PRINT_IF_WORKING, Servers
+from tests.integrations.test_django import FILES, SETTINGS, project, reader, responds
 from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_servers import Redis
 from tests.support import eventually
@@ -37,8 +37,8 @@ long = pytest.mark.long
 def test_command_that_only_loads_the_application_starts_no_work(line: str, project: Path) -> None:
     if line.startswith("uwsgi") and not shutil.which("uwsgi"):
         pytest.skip("needs uwsgi, of the dependency group servers")
-    (project / "wsgi.py").write_text(FILES["wsgi"] + SAY_IF_WORKING)
-    # Django's commands import wsgi.py only if something in the project does.
+    (project / "wsgi.py").write_text(FILES["wsgi"] + PRINT_IF_WORKING)
+    # Management commands do not import wsgi.py by themselves, so import it from the URLconf.
     (project / "urls.py").write_text("urlpatterns = []\nimport wsgi\n")
     with reader(project, 'ROOT_URLCONF = "urls"' if "manage.py" in line else "") as servers:
         assert "working: False" in servers.run(line)
@@ -64,7 +64,7 @@ def test_command_that_serves_the_application_starts_the_work(command: str, proje
     with reader(project, 'WSGI_APPLICATION = "wsgi.application"') as servers:
         servers.start(f"python manage.py {command.replace('PORT', str(port))}")
         if command == "own_server":
-            eventually(lambda: answers(port), 40.0, "the site answers")
+            eventually(lambda: responds(port), 40.0, "the site answers")
         servers.wait_for("prices refreshed")
 
 
@@ -79,7 +79,7 @@ scheduled("report", every=60)(print)
 
 def check_deployment(project: Path, url: str, jobs: str = JOBS) -> str:
     (project / "shop" / "jobs.py").write_text(jobs)
-    # The project's own database is SQLite, so it never has an outbox.
+    # The project's database is SQLite, which has no outbox, so silence that warning.
     settings = f'{SETTINGS}SILENCED_SYSTEM_CHECKS = ["tenure.W004"]'
     with Servers(project, {"settings.py": settings}, DJANGO_SETTINGS_MODULE="settings", TENURE_CONNECT=url) as servers:
         return servers.run("python manage.py check --deploy --tag tenure")
@@ -137,7 +137,7 @@ print([run.id for run in coordinator.jobs.runs()])
 """
 
 
-def test_loop_keeps_its_connection_until_it_is_too_old_or_broken_and_leaves_none_open(project: Path) -> None:
+def test_loop_reuses_connection_until_expired_or_broken_and_closes_it(project: Path) -> None:
     (project / "shop" / "jobs.py").unlink()
     files = {"settings.py": SETTINGS, "loop.py": LOOP}
     with Servers(project, files, DJANGO_SETTINGS_MODULE="settings", TENURE_CONNECT="local") as servers:

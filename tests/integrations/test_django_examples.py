@@ -1,4 +1,4 @@
-"""The billing job and the welcome mail of docs/integrations/django.md, with the real Stripe package and SMTP."""
+"""Tests for the billing and welcome email examples in docs/integrations/django.md, using Stripe's SDK and SMTP."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_customers_are_billed_and_a_reminder_follows_the_welcome_mail_after_thre
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_5000_customers_are_billed_once_through_a_kill_and_a_lower_rate_limit(project: Path) -> None:
+def test_5000_customers_are_billed_once_despite_kill_and_rate_limit(project: Path) -> None:
     psycopg = pytest.importorskip("psycopg")
     with running_postgres() as url, running_stripe() as stripe:
         parts = psycopg.conninfo.conninfo_to_dict(url)

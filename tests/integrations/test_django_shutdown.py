@@ -1,4 +1,4 @@
-"""``manage.py tenure work`` exits although calls that timed out are still running."""
+"""Check that ``manage.py tenure work`` exits even if calls that timed out are still running."""
 
 from __future__ import annotations
 

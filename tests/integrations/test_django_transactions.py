@@ -1,4 +1,4 @@
-"""Runs ``program_django_transactions.py`` on each of Django's databases."""
+"""Run ``program_django_transactions.py`` on SQLite, PostgreSQL and MariaDB."""
 
 from __future__ import annotations
 

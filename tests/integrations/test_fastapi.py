@@ -1,4 +1,4 @@
-"""The application of docs/integrations/fastapi.md under real servers, with several workers that are killed."""
+"""Tests that run the application in docs/integrations/fastapi.md under real servers with several workers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.markdown import examples, typed
-from tests.integrations.support import Servers, stand_ins
+from tests.integrations.support import Servers, with_pid_output
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
 from tests.support_services import CONFIGURE_STRIPE, MailServer, running_stripe, stripe_variables
@@ -39,7 +39,7 @@ def serve(servers: Servers, command: str, connect: str) -> str:
     return url
 
 
-def test_laptop_runs_the_job_in_one_worker_and_shows_it(tmp_path: Path) -> None:
+def test_development_setup_runs_job_once_and_shows_it_in_dashboard(tmp_path: Path) -> None:
     port = free_ports(1)[0]
     url = f"http://127.0.0.1:{port}/tenure"
     with MailServer() as mail, Servers(tmp_path, FILES, MAIL_SERVER=mail.address) as servers:
@@ -57,9 +57,9 @@ def test_laptop_runs_the_job_in_one_worker_and_shows_it(tmp_path: Path) -> None:
         assert mail.recipients() == [f"customer-{number}@example.com" for number in (1, 2, 3)]
 
 
-def test_unit_tests_of_the_page_pass_without_a_setting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_unit_tests_pass_without_configuration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("TENURE_CONNECT", raising=False)
-    # Starlette warns of its own test client's dependencies.
+    # Starlette emits a warning about the dependencies of its own test client.
     result = run_pytest(tmp_path, FILES, "-W", "ignore:::fastapi.testclient")
     assert "3 passed" in result.stdout, result.stdout + result.stderr
 
@@ -86,7 +86,7 @@ def check():
 """
 
 
-def test_async_job_of_the_page_needs_nobody_after_a_crash(tmp_path: Path) -> None:
+def test_documented_async_job_recovers_from_crashes_without_operator(tmp_path: Path) -> None:
     files = {**FILES, "services.py": CONFIGURE_STRIPE + ASYNC_TEST}
     with running_stripe() as stripe, Servers(tmp_path, files, **stripe_variables(stripe)) as servers:
         printed = servers.run("python -c 'import services; services.check()'")
@@ -103,11 +103,11 @@ def test_async_job_of_the_page_needs_nobody_after_a_crash(tmp_path: Path) -> Non
     ],
     ids=["uvicorn", "gunicorn"],
 )
-def test_the_work_runs_in_one_worker_and_goes_on_when_that_is_killed(
+def test_leader_runs_in_one_worker_and_fails_over_after_kill(
     command: str, tenure_group: NodeGroup, tmp_path: Path
 ) -> None:
     tenure_group.start()
-    with Servers(tmp_path, {**FILES, "shop.py": stand_ins(FILES["shop.py"])}) as servers:
+    with Servers(tmp_path, {**FILES, "shop.py": with_pid_output(FILES["shop.py"])}) as servers:
         url = serve(servers, command, tenure_group.endpoints)
         (first,) = servers.leaders()
         os.kill(first, signal.SIGKILL)
@@ -116,7 +116,7 @@ def test_the_work_runs_in_one_worker_and_goes_on_when_that_is_killed(
         eventually(lambda: status(f"{url}/readyz") == 200, 10.0, "it is ready")
 
 
-def test_work_runs_inside_a_lifespan_of_your_own(tmp_path: Path) -> None:
+def test_work_runs_inside_custom_lifespan(tmp_path: Path) -> None:
     with Servers(tmp_path, {**FILES, "shop.py": FILES["shop.py"].replace("every=60", "every=0.2")}) as servers:
         serve(servers, "uvicorn own:app --port PORT", "local")
         servers.wait_for("cleaned up")
@@ -125,7 +125,7 @@ def test_work_runs_inside_a_lifespan_of_your_own(tmp_path: Path) -> None:
         assert (lines[0], lines[-1]) == ("pool opened", "pool closed")
 
 
-def test_a_request_is_sent_on_to_the_leader(tenure_group: NodeGroup, tmp_path: Path) -> None:
+def test_request_is_redirected_to_leader(tenure_group: NodeGroup, tmp_path: Path) -> None:
     tenure_group.start()
     shop = FILES["shop.py"].replace("Tenure()", "Tenure(url=os.environ['URL'])")
     routes = FILES["routes.py"].replace('only_leader("prices")', 'only_leader("prices", redirect=True)')
@@ -146,13 +146,13 @@ def test_a_request_is_sent_on_to_the_leader(tenure_group: NodeGroup, tmp_path: P
         assert (sent_on.status_code, str(sent_on.url), sent_on.json()) == (200, leading + path, "done by the leader")
 
 
-def test_the_application_serves_although_no_node_answers_and_works_when_one_does(tmp_path: Path) -> None:
+def test_application_serves_without_backend_and_starts_work_when_it_appears(tmp_path: Path) -> None:
     node = f"127.0.0.1:{free_ports(1)[0]}"
     with Servers(tmp_path, FILES) as servers:
         url = serve(servers, "uvicorn routes:app --port PORT", node)
         refused = httpx.post(f"{url}/prices/reset")
         assert refused.status_code == 503
-        assert "does not lead" in refused.text
+        assert "is not the leader" in refused.text
         assert status(f"{url}/readyz") == 503
         assert httpx.get(f"{url}/healthz").json() == {"leads": []}
         servers.start(f"python -m tenure node --listen {node} --single")

@@ -1,4 +1,4 @@
-"""The application of docs/integrations/flask.md under gunicorn and under the ``flask`` command."""
+"""Tests that run the application in docs/integrations/flask.md under Gunicorn and the ``flask`` command."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.markdown import examples, typed
-from tests.integrations.support import SAY_IF_WORKING, Servers, stand_ins
+from tests.integrations.support import PRINT_IF_WORKING, Servers, with_pid_output
 from tests.support import eventually
 from tests.support_cluster import free_ports
 from tests.support_services import MailServer
@@ -19,7 +19,10 @@ pytest.importorskip("flask")
 httpx = pytest.importorskip("httpx")
 
 FILES = {f"{name}.py": text for name, text in examples("docs/integrations/flask.md").items()}
-QUICK = {**FILES, "shop.py": stand_ins(FILES["shop.py"]).replace('leader("prices")', 'leader("prices", lease_time=3)')}
+QUICK = {
+    **FILES,
+    "shop.py": with_pid_output(FILES["shop.py"]).replace('leader("prices")', 'leader("prices", lease_time=3)'),
+}
 
 
 def sign_up(port: int) -> bool:
@@ -29,7 +32,7 @@ def sign_up(port: int) -> bool:
         return False
 
 
-def test_work_runs_in_one_worker_of_gunicorn_and_goes_on_after_a_kill(tmp_path: Path) -> None:
+def test_leader_runs_in_one_gunicorn_worker_and_fails_over_after_kill(tmp_path: Path) -> None:
     port = free_ports(1)[0]
     with (
         MailServer() as mail,
@@ -50,7 +53,7 @@ def test_work_runs_in_one_worker_of_gunicorn_and_goes_on_after_a_kill(tmp_path: 
 
 
 @pytest.mark.long
-def test_flask_command_starts_the_work_only_where_it_is_wanted(tmp_path: Path) -> None:
+def test_only_run_and_work_commands_start_jobs(tmp_path: Path) -> None:
     port = free_ports(1)[0]
     with Servers(tmp_path, QUICK, TENURE_CONNECT="sqlite:///tenure.db") as servers:
         servers.run("flask routes")
@@ -73,7 +76,7 @@ def test_flask_command_starts_the_work_only_where_it_is_wanted(tmp_path: Path) -
     ],
 )
 def test_command_that_only_loads_the_application_starts_no_work(line: str, tmp_path: Path) -> None:
-    files = {**FILES, "wsgi.py": FILES["wsgi.py"] + SAY_IF_WORKING}
+    files = {**FILES, "wsgi.py": FILES["wsgi.py"] + PRINT_IF_WORKING}
     with Servers(tmp_path, files, TENURE_CONNECT="sqlite:///tenure.db") as servers:
         assert "working: False" in servers.run(line)
     assert not (tmp_path / "tenure.db").exists()
@@ -85,7 +88,7 @@ def test_work_that_is_declared_after_the_start_is_refused(tmp_path: Path) -> Non
         assert "would never run" in servers.run("python late.py", 1)
 
 
-def test_unit_tests_of_the_page_pass_without_a_setting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_unit_tests_pass_without_configuration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("TENURE_CONNECT", raising=False)
     result = run_pytest(tmp_path, FILES)
     assert "3 passed" in result.stdout, result.stdout + result.stderr

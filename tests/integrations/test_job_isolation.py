@@ -1,4 +1,4 @@
-"""In each framework, runs and items are isolated from each other as requests are, and the options of jobs work."""
+"""Check that each framework isolates runs and items as it does requests, and supports the job options."""
 
 from __future__ import annotations
 
@@ -76,18 +76,18 @@ def test_fastapi() -> None:
     of_task = extension.async_scoped_session(extension.async_sessionmaker(), asyncio.current_task)
     seen: list[object] = []
 
-    def look_and_soil(info: dict[str, str]) -> None:
+    def check_and_pollute(info: dict[str, str]) -> None:
         seen.append((user.get(), info.get("user")))
         user.set("ada")
         info["user"] = "ada"
 
     async def work_async(run: Any, item: int = 0) -> None:
-        look_and_soil(of_task.info)
+        check_and_pollute(of_task.info)
 
     declared = [
-        jobs.job("run", concurrency=1)(lambda run: look_and_soil(of_thread.info)),
-        # The items of a blocking loop share a thread, as the requests of a thread pool do.
-        jobs.job("loop", each=pages([1, 2]))(lambda run, item: look_and_soil({})),
+        jobs.job("run", concurrency=1)(lambda run: check_and_pollute(of_thread.info)),
+        # The items of a blocking loop share a thread, like requests in a thread pool, so skip the session check.
+        jobs.job("loop", each=pages([1, 2]))(lambda run, item: check_and_pollute({})),
         jobs.job("run_async", concurrency=1)(work_async),
         jobs.job("loop_async", each=pages([1, 2]))(work_async),
     ]

@@ -1,4 +1,4 @@
-"""The entries of another scheduler in the list of jobs. A plain list stands for the scheduler."""
+"""Tests for listing the entries of an external scheduler as jobs. A plain list replaces the scheduler."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ class Beat:
         self.jobs, self.sent = coordinator.jobs, list[int]()
         self.entries = [SchedulerEntry("report", "daily", None, lambda: self.sent.append(1))]
         self.polls = 0
-        self.listing = SchedulerListing(coordinator, "celery", "beat", self._entries, usual=True)
+        self.listing = SchedulerListing(coordinator, "celery", "beat", self._entries, default_name=True)
 
     def _entries(self, listed: list[str]) -> list[SchedulerEntry]:
         self.polls += 1
         return list(self.entries)
 
     def settle(self) -> None:
-        """Wait until a whole poll has begun and ended."""
+        """Wait until one complete poll has run."""
         goal = self.polls + 2
         eventually(lambda: self.listing.changed() or self.polls >= goal, 20)  # type: ignore[func-returns-value]  # changed() returns None
 
 
 @pytest.fixture
 def beat(tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> Iterator[Beat]:
-    monkeypatch.setattr(_listing, "LOOK_S", 0.01)
+    monkeypatch.setattr(_listing, "POLL_S", 0.01)
     made = Beat(tenure_local)
     with tenure_local.acquire("beat", auto_extend=True) or pytest.fail("not granted") as lease:
         made.listing.lead(lease)
@@ -41,13 +41,13 @@ def beat(tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> I
         made.listing.finish()
 
 
-def test_request_from_before_a_loss_of_writes_is_skipped_and_a_later_one_is_followed(beat: Beat) -> None:
+def test_run_request_from_before_lost_writes_is_skipped_but_later_one_runs(beat: Beat) -> None:
     entry = beat.entries[0]
     beat.entries[0] = entry._replace(run=None)
     beat.settle()
     beat.jobs.run_now("report")
     beat.jobs.declare_restore()
-    # This writes the record with the request again, after the loss.
+    # Pausing and resuming rewrites the record, including the old request, after the restore.
     beat.jobs.pause("report")
     beat.jobs.resume("report")
     beat.entries[0] = entry
@@ -59,7 +59,7 @@ def test_request_from_before_a_loss_of_writes_is_skipped_and_a_later_one_is_foll
     assert beat.sent == [1]
 
 
-def test_entry_that_comes_back_keeps_its_pause_but_does_not_repeat_a_request(beat: Beat) -> None:
+def test_readded_entry_stays_paused_and_does_not_repeat_request(beat: Beat) -> None:
     beat.jobs.pause("report")
     beat.jobs.run_now("report")
     beat.settle()
@@ -71,7 +71,7 @@ def test_entry_that_comes_back_keeps_its_pause_but_does_not_repeat_a_request(bea
     assert (beat.sent, beat.jobs.state("report").paused) == ([1], True)
 
 
-def test_failures_are_a_problem_without_passwords_until_a_task_is_sent(beat: Beat) -> None:
+def test_send_failures_are_reported_with_passwords_masked_until_success(beat: Beat) -> None:
     times = [datetime.now(timezone.utc) - timedelta(seconds=ago) for ago in (3, 2, 1)]
     for time in times[:2]:
         beat.listing.note("report", time, time, OSError("redis://user:secret@broker is down"), "sent")

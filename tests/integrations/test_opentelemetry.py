@@ -1,4 +1,4 @@
-"""Spans and metrics, collected by OpenTelemetry's own SDK."""
+"""Tests for spans and metrics, collected with the real OpenTelemetry SDK."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tenure.integrations.opentelemetry import OpenTelemetryMetrics, TracingListe
 pytestmark = pytest.mark.fast
 
 
-def test_each_run_is_a_span_with_its_ending() -> None:
+def test_each_run_creates_span_with_its_outcome() -> None:
     spans = InMemorySpanExporter()
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(spans))
@@ -141,7 +141,7 @@ def test_metrics_cover_jobs(tenure_local: tenure.Coordinator) -> None:
     assert found["tenure.job_steps"].attributes == {"job_name": "job", "step": "mail", "result": "done"}
 
 
-def test_the_program_of_the_page_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_documented_example_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     program = examples("docs/events.md")["opentelemetry"]
     (tmp_path / "program.py").write_text(program)
     runpy.run_path(str(tmp_path / "program.py"), run_name="__main__")

@@ -1,11 +1,11 @@
-"""The program with which any task queue gets periodic tasks."""
+"""Run the example in docs/integrations/others.md, which adds periodic tasks to any task queue."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from tests.integrations.support import run_page
+from tests.integrations.support import run_documented_example
 
 
-def test_the_program_of_the_page_runs(tmp_path: Path) -> None:
-    run_page("docs/integrations/others.md", tmp_path, "task sent")
+def test_documented_example_runs(tmp_path: Path) -> None:
+    run_documented_example("docs/integrations/others.md", tmp_path, "task sent")

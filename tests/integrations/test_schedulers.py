@@ -1,4 +1,4 @@
-"""The lines that run another library's scheduler under ``tenure lock``. The schedulers and Redis are real."""
+"""Run the documented commands that wrap other libraries' schedulers in ``tenure lock``, with a real Redis."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ huey = RedisHuey(port=7101)
 @huey.periodic_task(crontab())
 def refresh(): huey.storage.conn.set("refreshed", 1)
 """
-# The task is in the database only, where no other scheduler would find it.
+# The task is defined only in the database, so only django-celery-beat's scheduler can find it.
 CELERY = """
 import celery, django.conf, django.core.management
 django.conf.settings.configure(
@@ -59,7 +59,7 @@ app = celery.Celery(broker="redis://127.0.0.1:7101")
 from django_celery_beat.models import IntervalSchedule, PeriodicTask
 PeriodicTask.objects.create(name="refresh", task="refresh", interval=IntervalSchedule.objects.create(every=1, period="seconds"))
 """
-# By the name of the lock: the application's file, its text, and the key that a sent task leaves in Redis.
+# Maps each lock name to the application's file name, its source, and the Redis key that a sent task creates.
 APPLICATIONS = {
     "rq-cron": ("cron_config.py", RQ, "rq:queue:default"),
     "taskiq": ("app.py", TASKIQ, "taskiq"),
@@ -77,13 +77,13 @@ def reader(tenure_group: NodeGroup, tmp_path: Path) -> Iterator[Reader]:
         tmp_path, [port], TENURE_CONNECT=tenure_group.endpoints, RQ_REDIS_URL=f"redis://127.0.0.1:{port}"
     ) as reader:
         the_one_of([reader.start(f"redis-server --bind 127.0.0.1 --port {port}")], "Ready to accept connections")
-        # Two lines wait for the next minute. Here it is a second away.
+        # Two of the commands sleep until the next minute. This fake ``date`` makes that one second away.
         reader.save("date", "#!/bin/sh\necho 119")
         yield reader
 
 
 @pytest.mark.parametrize("line", LINES, ids=lambda line: line.split()[2])
-def test_the_scheduler_waits_for_the_name_and_then_sends(
+def test_scheduler_waits_for_lock_and_then_sends(
     line: str, reader: Reader, tenure_coordinator: tenure.Coordinator
 ) -> None:
     name = line.split()[2]

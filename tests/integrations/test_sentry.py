@@ -1,4 +1,4 @@
-"""Failures of jobs, as Sentry's own SDK sends them."""
+"""Tests for the events that the real Sentry SDK sends when a job fails."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ class Sent(Transport):
 
 
 def start(*integrations: Any) -> list[Any]:
-    """The default integrations are left out, because they would patch the standard library for all later tests."""
+    """Initialize Sentry and return the list that collects its events.
+
+    The default integrations are disabled, because they would patch the standard library for all later tests.
+    """
     sent, logs = Sent(), LoggingIntegration(event_level=logging.ERROR)
     options: Any = {"transport": sent, "default_integrations": False, "release": "1", "auto_session_tracking": False}
     sentry_sdk.init("http://key@127.0.0.1:1/1", integrations=[logs, *integrations], **options)
@@ -126,7 +129,7 @@ def test_timeout_shows_where_the_call_hangs(tenure_fake: FakeCoordinator, form: 
     assert (kind, "hang" in frames, tags(events[0])["step"]) == ("TimeoutError", True, "charge")
 
 
-def test_run_that_is_failed_by_a_dead_worker_is_sent(tenure_local: tenure.Coordinator, events: list[Any]) -> None:
+def test_run_that_fails_because_worker_died_is_reported(tenure_local: tenure.Coordinator, events: list[Any]) -> None:
     job = tenure.job(tenure_local, "job", max_attempts=1)(kill)
     crash(job)
     assert job.run("a").state == "failed"

@@ -1,4 +1,4 @@
-"""The same application without and with tenure's lifespan, however it is composed: it starts, answers and stops in the same way."""
+"""Check that Starlette and FastAPI applications start, respond and stop the same with and without tenure."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from starlette.routing import Mount, Route, Router  # noqa: E402
 
 from tenure.integrations.starlette import Tenure  # noqa: E402 - after the check for Starlette
 
-# FastAPI deprecates ``on_event``, and applications still use it.
+# FastAPI has deprecated ``on_event``, but applications still use it.
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
 class Parts:
-    """What the applications are made of. Without tenure, ``lifespan`` is None and nothing is guarded."""
+    """Building blocks for the test applications. Without tenure, there is no lifespan or leader check."""
 
     def __init__(self, with_tenure: bool) -> None:
         self.with_tenure = with_tenure
@@ -107,7 +107,7 @@ APPLICATIONS: dict[str, Callable[[Parts], Any]] = {
 
 
 async def serve(app: Any, parts: Parts) -> None:
-    """Starts the application as a server does, asks for one page, and stops it."""
+    """Start the application as an ASGI server would, send one request, and shut it down."""
     state: dict[str, object] = {}
     asked: asyncio.Queue[dict[str, str]] = asyncio.Queue()
     answered: asyncio.Queue[dict[str, str]] = asyncio.Queue()
@@ -140,7 +140,7 @@ async def serve(app: Any, parts: Parts) -> None:
 
 @pytest.mark.shows("J15")
 @pytest.mark.parametrize("name", APPLICATIONS)
-def test_application_does_what_it_does_alone(name: str) -> None:
+def test_application_behaves_the_same_with_tenure(name: str) -> None:
     async def history(with_tenure: bool) -> list[object]:
         parts = Parts(with_tenure)
         app = APPLICATIONS[name](parts)

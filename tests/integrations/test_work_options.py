@@ -1,4 +1,4 @@
-"""``work --only`` and ``--exclude``."""
+"""Tests for the ``--only`` and ``--exclude`` options of ``tenure work``."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_work_runs_only_the_selected_names(app: Any, options: str, monkeypatch: 
         ("mail", "unrecognized arguments: mail"),
     ],
 )
-def test_work_refuses_a_wrong_selection(app: Any, options: str, message: str) -> None:
+def test_work_rejects_invalid_selection(app: Any, options: str, message: str) -> None:
     result = app.test_cli_runner().invoke(args=f"tenure work {options}")
     assert result.exit_code == 1
     assert message in result.output

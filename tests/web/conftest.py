@@ -39,7 +39,7 @@ def driver(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 
 @pytest.fixture
 def browser(driver: Any) -> Iterator[Browser]:
-    """No script may fail, and nothing may break the content security policy."""
+    """Yield a browser, and fail the test if it logs a script error or a Content Security Policy violation."""
     opened = Browser(driver)
     opened.screen()
     yield opened

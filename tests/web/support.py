@@ -1,4 +1,4 @@
-"""The web application behind a real server, in a thread of this process."""
+"""Serves the dashboard with Uvicorn in a thread of the test process."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ VIEWER, ADMIN = ("viewer", "look"), ("admin", "may act")
 
 @contextmanager
 def serving(coordinator: tenure.Coordinator, prefix: str = "", metrics_names: Iterable[str] = ()) -> Iterator[str]:
-    """The application of ``coordinator``; yields its address. With a ``prefix``, FastAPI mounts it there."""
+    """Serve the dashboard for ``coordinator`` and yield its URL. A ``prefix`` mounts it in a FastAPI application."""
     from tenure.web import app
 
     port = free_ports(1)[0]

@@ -1,4 +1,4 @@
-"""A person in front of the page. With ``SCREENSHOTS=DIRECTORY`` the tests write their pictures there."""
+"""Drives the dashboard in a browser, as a user would. Set ``SCREENSHOTS=DIRECTORY`` to save screenshots there."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from tests.support import eventually
 
 WITHIN_S = 30.0
-# Only the uppermost dialog can be used.
+# Search only the topmost dialog, because a user could not click anything behind it.
 PRESS = """
     const [label, near] = arguments;
     const top = document.querySelector("#confirm[open]") || document.querySelector("dialog[open]") || document;
@@ -48,7 +48,7 @@ class Browser:
         return self.driver.execute_script(script, *arguments)
 
     def text(self, where: str) -> str:
-        """What is shown now in the first element that matches, with single spaces."""
+        """Return the visible text of the first element that matches the selector, with whitespace collapsed."""
         return " ".join(self.run("return document.querySelector(arguments[0])?.innerText ?? ''", where).split())
 
     def sees(self, where: str, *texts: str) -> None:
@@ -60,17 +60,17 @@ class Browser:
             ) from None
 
     def press(self, label: str, near: str = "") -> None:
-        """Press a button or follow a link, in the row that has the text ``near``."""
+        """Click the button or link with this label, in the row that contains the text ``near``."""
         eventually(lambda: self.run(PRESS, label, near), WITHIN_S, f"{label!r} is there")
 
     def type(self, *keys: str) -> None:
         self.driver.switch_to.active_element.send_keys(*keys)
 
-    def is_smooth(self) -> None:
+    def assert_smooth(self) -> None:
         frames_ms = self.driver.execute_async_script(FRAMES)
-        # A frame that takes longer than 100 ms is felt. Other tests on this machine cause a few.
+        # Users notice frames that take over 100 ms. Allow a few, because other tests share the machine.
         assert sorted(frames_ms)[-9] < 100, frames_ms
 
-    def picture(self, name: str) -> None:
+    def screenshot(self, name: str) -> None:
         if directory := os.environ.get("SCREENSHOTS"):
             self.driver.save_screenshot(str(Path(directory) / f"web-{name}.png"))

@@ -1,4 +1,7 @@
-"""The jobs of a small shop. Their past is written into the records. What is failing, in doubt or running is real."""
+"""Sample jobs of a small shop for the dashboard tests.
+
+Their history is written directly to the records, but the in-doubt run and the running loop are really executed.
+"""
 
 from __future__ import annotations
 
@@ -36,10 +39,10 @@ DAY_S = 86_400
 def past(
     coordinator: tenure.Coordinator, about: Registration, apart_s: int, takes_s: float, *, failed: tuple[int, ...] = ()
 ) -> None:
-    """Register a job with some finished runs. ``failed`` counts from the newest, which is 0."""
+    """Register a job with a history of finished runs. ``failed`` lists the failed ones by index, newest first."""
     storage, dice, history = JobStorage(coordinator), random.Random(about.name), JobHistory()
     newest = int(storage.now() - 1.4 * takes_s) // apart_s * apart_s
-    # No process runs these, and none may become overdue during a test.
+    # No worker runs these jobs, so use a large jitter to keep them from becoming overdue during a test.
     without_loop(storage.register(replace(about, jitter_ms=3_600_000)))
     for back in reversed(range(HISTORY_LENGTH)):
         began, took, node = newest - back * apart_s, takes_s * dice.uniform(0.6, 1.4), dice.choice(NODES)
@@ -48,7 +51,7 @@ def past(
         history.add(replace(run, state="failed", error=describe(ConnectionError(BANK))) if back in failed else run)
     earlier_ms = (newest - 30 * apart_s) * 1000
     skipped = [Skip(earlier_ms, earlier_ms + 2000 * apart_s, "paused")] if failed else []
-    # The next time lies in the future, even if the newest run would still be in progress.
+    # Keep the next scheduled time in the future, even if the latest run would still be in progress.
     last_ms = int(storage.now()) // apart_s * apart_s * 1000
     without_loop(storage.write(about.name, history))
     without_loop(storage.write(about.name, Cursor(last_ms, last_ms + apart_s * 1000, skipped=skipped)))
@@ -56,7 +59,7 @@ def past(
 
 @contextlib.contextmanager
 def idle_worker(coordinator: tenure.Coordinator, node_id: str, names: Iterable[str]) -> Iterator[None]:
-    """A worker that advertises these jobs, but executes nothing."""
+    """Register a worker that advertises these jobs but never executes them."""
     storage = JobStorage(coordinator)
     lease = coordinator.acquire(storage.new_worker_name(), lease_time=600)
     assert lease is not None

@@ -1,4 +1,4 @@
-"""What the dashboard and the metrics say about jobs, and what it costs to read that."""
+"""Tests for the job data in the dashboard's API responses and metrics, and for the cost of reading it."""
 
 from __future__ import annotations
 
@@ -19,28 +19,28 @@ from tests.support import eventually
 from tests.web.support_shop import idle_worker, past, timed
 
 pytest.importorskip("starlette")
-from tenure.web import words
-from tenure.web.answers import ROWS_MAX, details, failure_groups, gauges, overview
+from tenure.web import schedule_text
 from tenure.web.jobs import JobView, summarize
+from tenure.web.responses import ROWS_MAX, details, failure_groups, gauges, overview
 
 pytestmark = pytest.mark.fast
 
 
-def look(coordinator: tenure.Coordinator) -> list[JobView]:
+def job_views(coordinator: tenure.Coordinator) -> list[JobView]:
     storage = JobStorage(coordinator)
     return summarize(without_loop(read_status(storage)), storage.now(), ROWS_MAX)
 
 
-def shown(coordinator: tenure.Coordinator) -> Any:
-    """The details of the only job."""
-    (job,) = look(coordinator)
+def job_details(coordinator: tenure.Coordinator) -> Any:
+    """Return the dashboard's details for the only registered job."""
+    (job,) = job_views(coordinator)
     return details(job, JobStorage(coordinator).now(), None)
 
 
 def test_run_is_shown_as_retrying_from_its_first_failure(tenure_fake: FakeCoordinator) -> None:
     with idle_worker(tenure_fake, "web-1", ["job"]):
         tenure.job(tenure_fake, "job")(lambda run: 1 / 0).run("a")
-        job = shown(tenure_fake)
+        job = job_details(tenure_fake)
     (run,) = job["open"]
     assert (job["status"], job["problems"], job["counts"]) == ("will_retry", [], {"retrying": 1})
     assert (run["state"], run["attempts"]) == ("retrying", 1)
@@ -60,7 +60,7 @@ def test_scheduled_run_is_backlog_only_once_it_is_due(tenure_fake: FakeCoordinat
     assert f'tenure_job_oldest_run_timestamp_seconds{{name="job"}} {due:.15g}\n' in after
 
 
-def test_flood_of_equal_failures_hides_no_other_failure() -> None:
+def test_many_similar_failures_do_not_hide_other_failures() -> None:
     def failure(id: str, day: int, error: str) -> RunFailure:
         return RunFailure("job", id, "done", datetime(2026, 1, day, 23, tzinfo=timezone.utc), "web-1", error, "frames")
 
@@ -71,7 +71,7 @@ def test_flood_of_equal_failures_hides_no_other_failure() -> None:
     assert [each["id"] for each in failure_groups(failures, "keyerror", 0)["groups"]] == ["other"]
 
 
-def test_size_of_the_answers_does_not_grow_with_the_open_runs() -> None:
+def test_response_size_does_not_grow_with_open_runs() -> None:
     def size(count: int) -> int:
         runs = [StoredRun(f"{number:06}", "instance", 0.0, 1) for number in range(count)]
         jobs = summarize([JobStatus(Registration("job", "job"), open=runs)], 100.0, ROWS_MAX)
@@ -80,17 +80,17 @@ def test_size_of_the_answers_does_not_grow_with_the_open_runs() -> None:
     assert size(9000) == size(1000)
 
 
-def test_loop_is_not_drawn_as_done_while_one_of_its_items_fails(tenure_fake: FakeCoordinator) -> None:
+def test_loop_is_not_shown_as_done_while_an_item_is_failed(tenure_fake: FakeCoordinator) -> None:
     job = tenure.job(tenure_fake, "job", each=lambda run, after: [] if after else [1, 2], max_attempts=1)(
         lambda run, item: 1 / (item - 1)
     )
     assert job.run("a").state == "done"
-    assert [(run["id"], run["state"]) for run in shown(tenure_fake)["recent"]] == [("a:1", "failed")]
+    assert [(run["id"], run["state"]) for run in job_details(tenure_fake)["recent"]] == [("a:1", "failed")]
     tenure_fake.jobs.cancel("job", "a:1")
-    assert [(run["id"], run["state"]) for run in shown(tenure_fake)["recent"]] == [("a", "done")]
+    assert [(run["id"], run["state"]) for run in job_details(tenure_fake)["recent"]] == [("a", "done")]
 
 
-def test_failing_job_of_apscheduler_is_failed(tenure_local: tenure.Coordinator) -> None:
+def test_failing_apscheduler_job_is_shown_as_failed(tenure_local: tenure.Coordinator) -> None:
     pytest.importorskip("apscheduler")
     from tenure.integrations.apscheduler import BackgroundScheduler
 
@@ -100,7 +100,7 @@ def test_failing_job_of_apscheduler_is_failed(tenure_local: tenure.Coordinator) 
     try:
         eventually(
             lambda: (
-                [(job.label, words.times(job.status.about)) for job in look(tenure_local)]
+                [(job.label, schedule_text.describe(job.status.about)) for job in job_views(tenure_local)]
                 == [("failed", "Every 0.2 seconds")]
             ),
             30,
@@ -112,7 +112,7 @@ def test_failing_job_of_apscheduler_is_failed(tenure_local: tenure.Coordinator) 
 def test_any_name_is_a_valid_label(tenure_fake: FakeCoordinator) -> None:
     parser, name = pytest.importorskip("prometheus_client.parser"), 'a "b"\\\n'
     without_loop(JobStorage(tenure_fake).register(Registration(name, "celery", "freq: 1.00 hour", owner="beat")))
-    families = parser.text_string_to_metric_families(gauges(look(tenure_fake)))
+    families = parser.text_string_to_metric_families(gauges(job_views(tenure_fake)))
     assert {sample.labels.get("name") for family in families for sample in family.samples} == {None, name}
 
 
@@ -134,34 +134,36 @@ def test_requests_to_a_store_do_not_grow_with_the_jobs(tmp_path: Path, monkeypat
         for number in range(6):
             past(coordinator, timed(f"job-{number}", "job" if number < 2 else "schedule", 3600), 3600, 1)
         calls.clear()
-        assert [len(job.recent) for job in look(coordinator)] == [20] * 6
+        assert [len(job.recent) for job in job_views(coordinator)] == [20] * 6
     assert sorted(calls) == ["leases", *["records"] * 10]
 
 
-def test_no_answer_has_arguments_results_or_passwords(tenure_fake: FakeCoordinator) -> None:
+def test_responses_omit_arguments_results_and_passwords(tenure_fake: FakeCoordinator) -> None:
     @tenure.job(tenure_fake, "job")
     def job(run: Any, argument: str) -> None:
         run.step("first", lambda key: "hunter2")
         raise OSError("postgresql://app:hunter2@db/shop")
 
     job.run("a", "hunter2")
-    jobs = look(tenure_fake)
-    text = json.dumps([overview(jobs, 0.0, "", "all"), shown(tenure_fake)])
+    jobs = job_views(tenure_fake)
+    text = json.dumps([overview(jobs, 0.0, "", "all"), job_details(tenure_fake)])
     assert ("app:***@db" in text, "hunter2" in text) == (True, False)
 
 
-def test_times_in_words() -> None:
+def test_schedules_are_described_in_english() -> None:
     celery, triggers = pytest.importorskip("celery.schedules"), pytest.importorskip("apscheduler.triggers.cron")
 
     def of(schedule: object) -> str:
-        return words.times(Registration("job", "celery", str(schedule).strip("<>")))
+        return schedule_text.describe(Registration("job", "celery", str(schedule).strip("<>")))
 
-    assert [words.times(timed("job", "job", every)) for every in (1, 90, 7200)] == [
+    assert [schedule_text.describe(timed("job", "job", every)) for every in (1, 90, 7200)] == [
         "Every second",
         "Every 90 seconds",
         "Every 2 hours",
     ]
-    assert words.times(timed("job", "job", cron="@monthly")) == "At 00:00 on the first day of every month (UTC)"
+    assert (
+        schedule_text.describe(timed("job", "job", cron="@monthly")) == "At 00:00 on the first day of every month (UTC)"
+    )
     assert of(celery.schedule(5400)) == "Every 90 minutes"
     assert (
         of(celery.crontab(30, 4, "mon"))

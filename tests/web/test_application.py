@@ -1,4 +1,4 @@
-"""The JSON interface, and who may use it, over real HTTP."""
+"""Tests for the dashboard's JSON API and its access control, over real HTTP."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.web.support import ADMIN, VIEWER, serving
 
 httpx = pytest.importorskip("httpx")
 pytest.importorskip("starlette")
-ACTS = {"X-Tenure": "1"}
+ACTION_HEADERS = {"X-Tenure": "1"}
 
 
 @pytest.fixture(scope="module")
@@ -44,13 +44,13 @@ def test_everything_but_health_needs_a_password(url: str) -> None:
     assert httpx.get(url, auth=VIEWER).headers["content-security-policy"].startswith("default-src 'self'")
 
 
-def test_a_viewer_may_look_and_not_act(url: str, admin: tenure.Coordinator) -> None:
+def test_viewer_has_read_only_access(url: str, admin: tenure.Coordinator) -> None:
     lease = admin.acquire("web/looked-at", node_id="web-1", lease_time=30)
     assert lease is not None
     found = httpx.get(f"{url}/api/leases", params={"search": "LOOKED web-1"}, auth=VIEWER).json()
     assert [(row["name"], row["node_id"]) for row in found["leases"]] == [("web/looked-at", "web-1")]
     order = {"name": "web/looked-at", "token": lease.token, "force": True}
-    assert httpx.post(f"{url}/api/revoke", json=order, headers=ACTS, auth=VIEWER).status_code == 401
+    assert httpx.post(f"{url}/api/revoke", json=order, headers=ACTION_HEADERS, auth=VIEWER).status_code == 401
     assert httpx.post(f"{url}/api/revoke", json=order, auth=ADMIN).status_code == 403, (
         "as another site would make a browser do"
     )
@@ -59,10 +59,10 @@ def test_a_viewer_may_look_and_not_act(url: str, admin: tenure.Coordinator) -> N
 
 
 def test_other_sites_are_refused_although_the_host_application_allows_cors(url: str) -> None:
-    """With such a middleware, a browser lets another site send any header, and read the answer."""
+    """With permissive CORS middleware, a browser lets another site send any header and read the response."""
     order = {"name": "web/none", "token": 1, "force": True}
     for site, status in (("cross-site", 403), ("same-site", 403), ("same-origin", 200)):
-        headers = {**ACTS, "Sec-Fetch-Site": site, "Sec-Fetch-Mode": "cors"}
+        headers = {**ACTION_HEADERS, "Sec-Fetch-Site": site, "Sec-Fetch-Mode": "cors"}
         assert httpx.post(f"{url}/api/revoke", json=order, headers=headers, auth=ADMIN).status_code == status
         assert httpx.get(f"{url}/api/jobs", headers=headers, auth=ADMIN).status_code == status
     assert (
@@ -71,24 +71,24 @@ def test_other_sites_are_refused_although_the_host_application_allows_cors(url: 
     )
 
 
-def test_an_admin_revokes_on_local() -> None:
+def test_admin_can_revoke_on_local_backend() -> None:
     with tenure.connect("local", role="admin") as coordinator, serving(coordinator) as url:
         lease = coordinator.acquire("web/local")
         assert lease is not None
         answer = httpx.post(
             f"{url}/api/revoke",
             json={"name": lease.name, "token": lease.token, "force": True},
-            headers=ACTS,
+            headers=ACTION_HEADERS,
             auth=ADMIN,
         )
         assert answer.json().get("revoked") == 1, answer.text
 
 
-def test_an_admin_revokes_and_learns_when_the_name_is_free(url: str, admin: tenure.Coordinator) -> None:
+def test_revoke_reports_when_lock_will_be_free(url: str, admin: tenure.Coordinator) -> None:
     lease = admin.acquire("web/revoked", node_id="web-2", lease_time=30)
     assert lease is not None
     order = {"name": "web/revoked", "token": lease.token, "force": False}
-    answer = httpx.post(f"{url}/api/revoke", json=order, headers=ACTS, auth=ADMIN).json()
+    answer = httpx.post(f"{url}/api/revoke", json=order, headers=ACTION_HEADERS, auth=ADMIN).json()
     assert answer["revoked"] == 1
     assert 20 < answer["free_in"] <= 30
     assert lease.lost.wait(10)
@@ -99,10 +99,10 @@ def test_an_admin_revokes_and_learns_when_the_name_is_free(url: str, admin: tenu
     assert (period["node_id"], period["end"]) == ("web-2", "revoked")
 
 
-def test_draining_a_holder_ends_all_that_it_has(url: str, admin: tenure.Coordinator) -> None:
+def test_drain_revokes_all_leases_of_one_holder(url: str, admin: tenure.Coordinator) -> None:
     leases = [admin.acquire(f"web/drained-{number}", node_id="old-machine", lease_time=30) for number in range(3)]
     other = admin.acquire("web/kept", node_id="new-machine", lease_time=30)
-    answer = httpx.post(f"{url}/api/drain", json={"node_id": "old-machine"}, headers=ACTS, auth=ADMIN).json()
+    answer = httpx.post(f"{url}/api/drain", json={"node_id": "old-machine"}, headers=ACTION_HEADERS, auth=ADMIN).json()
     assert answer["revoked"] == 3
     for lease in leases:
         assert lease is not None
@@ -112,9 +112,12 @@ def test_draining_a_holder_ends_all_that_it_has(url: str, admin: tenure.Coordina
     other.release()
 
 
-def test_bad_requests_say_what_to_send(url: str) -> None:
-    refused = httpx.post(f"{url}/api/revoke", json={"name": "x"}, headers=ACTS, auth=ADMIN)
-    assert (refused.status_code, refused.text) == (400, "send JSON with name (str), token (int), force (bool)")
+def test_bad_request_explains_expected_input(url: str) -> None:
+    refused = httpx.post(f"{url}/api/revoke", json={"name": "x"}, headers=ACTION_HEADERS, auth=ADMIN)
+    assert (refused.status_code, refused.text) == (
+        400,
+        "the body must be a JSON object with name (str), token (int), force (bool)",
+    )
     bad = httpx.get(f"{url}/api/name", params={"name": "no name"}, auth=VIEWER)
     assert bad.status_code == 400
     assert "no name" in bad.json()["error"]
@@ -122,7 +125,7 @@ def test_bad_requests_say_what_to_send(url: str) -> None:
         assert httpx.get(f"{url}/api/events", params={"after": after}, auth=VIEWER).status_code == 400
 
 
-def test_events_come_as_they_happen(url: str, admin: tenure.Coordinator) -> None:
+def test_events_are_streamed(url: str, admin: tenure.Coordinator) -> None:
     def next_event(lines: Iterator[str]) -> Any:
         return json.loads(next(line for line in lines if line.startswith("data: "))[6:])
 
@@ -133,7 +136,7 @@ def test_events_come_as_they_happen(url: str, admin: tenure.Coordinator) -> None
         assert [next_event(lines)["kind"] for _ in range(2)] == ["granted", "released"]
 
 
-def test_it_can_be_mounted_in_an_application(admin: tenure.Coordinator) -> None:
+def test_dashboard_can_be_mounted_in_application(admin: tenure.Coordinator) -> None:
     from starlette.applications import Starlette
 
     from tenure.web import app
@@ -151,34 +154,34 @@ def test_it_can_be_mounted_in_an_application(admin: tenure.Coordinator) -> None:
 
 
 @pytest.mark.parametrize("access", ["--insecure", "--viewer-password=secret"])
-def test_the_command_says_where_its_page_is(tenure_group: NodeGroup, tmp_path: Path, access: str) -> None:
+def test_web_command_prints_dashboard_url(tenure_group: NodeGroup, tmp_path: Path, access: str) -> None:
     tenure_group.start()
     address = f"127.0.0.1:{free_ports(1)[0]}"
     process = start(["web", "--connect", tenure_group.endpoints, "--listen", address, access], tmp_path)
     try:
         assert process.stdout is not None
         assert process.stdout.readline() == f"tenure: the dashboard is at http://{address}\n"
-        eventually(lambda: answers(f"http://{address}/healthz"), 20.0, "it serves")
+        eventually(lambda: responds(f"http://{address}/healthz"), 20.0, "it serves")
     finally:
         process.terminate()
         process.communicate(timeout=30)
 
 
-def answers(url: str) -> bool:
+def responds(url: str) -> bool:
     try:
         return bool(httpx.get(url).status_code == 200)
     except httpx.TransportError:
         return False
 
 
-def test_without_a_password_it_must_be_said() -> None:
+def test_dashboard_without_password_requires_insecure_flag() -> None:
     from tenure.web import app
 
     with tenure.local() as coordinator, pytest.raises(tenure.UsageError, match="insecure=True"):
         app(coordinator)
 
 
-def test_an_outage_is_an_answer() -> None:
+def test_backend_outage_is_reported_in_responses_and_metrics() -> None:
     with tenure.connect("127.0.0.1:1", wait=False, timeout=0.2) as coordinator, serving(coordinator) as url:
         assert httpx.get(f"{url}/readyz").status_code == 503
         failed = httpx.get(f"{url}/api/leases", auth=VIEWER)
@@ -190,7 +193,7 @@ def test_an_outage_is_an_answer() -> None:
         eventually(lambda: httpx.get(f"{url}/healthz").status_code == 200, 5.0)
 
 
-def test_doubt_is_shown_counted_and_answered_by_the_admin(url: str, admin: tenure.Coordinator) -> None:
+def test_in_doubt_run_is_shown_counted_and_resolved_by_admin(url: str, admin: tenure.Coordinator) -> None:
     job = tenure.job(admin, "web-mail", max_attempts=1)(lambda run: run.step("send", lambda key: 1 / 0))
     job.run("a")
 
@@ -216,5 +219,8 @@ def test_doubt_is_shown_counted_and_answered_by_the_admin(url: str, admin: tenur
         (ADMIN, {"command": "names"}, 400),
         (ADMIN, {}, 200),
     ):
-        assert httpx.post(f"{url}/api/job", json={**answer, **changes}, auth=auth, headers=ACTS).status_code == status
+        assert (
+            httpx.post(f"{url}/api/job", json={**answer, **changes}, auth=auth, headers=ACTION_HEADERS).status_code
+            == status
+        )
     assert job.run("a").state == "done"

@@ -1,4 +1,4 @@
-"""The dashboard exports the same metrics about holders on every backend."""
+"""Check that the dashboard exports the same lease holder metrics on every backend."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def scrape(url: str) -> str:
 
 
 def test_dashboard_shows_current_and_former_holders_of_listed_names(coordinator: tenure.Coordinator) -> None:
-    # All of this happens before the dashboard starts, so a restart of the dashboard loses nothing.
+    # Do this before the dashboard starts, to show that restarting the dashboard would not lose these metrics.
     with pytest.raises(ZeroDivisionError):
         tenure.LeaderElector(coordinator).run_if_leader("report", lambda: 1 / 0)
     for node_id in ("web-1", "web-2"):

@@ -1,4 +1,4 @@
-"""The dashboard behind the login of a Django, FastAPI or Flask application, as docs/dashboard.md sets it up."""
+"""Tests for the dashboard behind a Django, FastAPI or Flask login, configured as in docs/dashboard.md."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ httpx = pytest.importorskip("httpx")
 pytest.importorskip("starlette")
 
 EXAMPLES = examples("docs/dashboard.md")
-PAUSE, ACTS = {"command": "pause", "name": "mail"}, {"X-Tenure": "1"}
+PAUSE, ACTION_HEADERS = {"command": "pause", "name": "mail"}, {"X-Tenure": "1"}
 DJANGO = {
     "urls.py": EXAMPLES["django_urls"],
     "settings.py": """
@@ -125,7 +125,10 @@ def test_fastapi_dependency_guards_the_dashboard(fastapi_client: Any, caplog: py
     def statuses(name: str) -> list[int]:
         fastapi_client.cookies.set("name", name)
         reads = [fastapi_client.get(f"/ops{path}") for path in ("", "/page.js", "/api/jobs")]
-        return [each.status_code for each in (*reads, fastapi_client.post("/ops/api/job", json=PAUSE, headers=ACTS))]
+        return [
+            each.status_code
+            for each in (*reads, fastapi_client.post("/ops/api/job", json=PAUSE, headers=ACTION_HEADERS))
+        ]
 
     assert statuses("") == [401] * 4
     assert statuses("customer") == [403] * 4
@@ -149,11 +152,11 @@ def test_flask_session_guards_the_dashboard(url: str, monkeypatch: pytest.Monkey
     app.register_blueprint(jobs.dashboard(lambda: "anonymous"), name="mistaken", url_prefix="/mistaken")
     try:
         assert [client.get(f"/{path}/").status_code for path in ("ops", "other", "mistaken")] == [403, 302, 500]
-        assert client.post("/ops/api/job", json=PAUSE, headers=ACTS).status_code == 403
+        assert client.post("/ops/api/job", json=PAUSE, headers=ACTION_HEADERS).status_code == 403
         with client.session_transaction() as session:
             session.update(name="ada", is_staff=True)
         assert "<title>tenure</title>" in client.get("/ops", follow_redirects=True).text
-        assert client.post("/ops/api/job", json=PAUSE, headers=ACTS).status_code == 200
+        assert client.post("/ops/api/job", json=PAUSE, headers=ACTION_HEADERS).status_code == 200
         assert client.get("/ops/api/job?name=mail").json["paused"]
     finally:
         jobs.coordinator.close()
@@ -193,11 +196,11 @@ def test_staff_user_logs_in_to_django_and_presses_a_button(browser: Browser, tmp
         browser.driver.find_element("name", "username").send_keys("ada")
         browser.driver.find_element("name", "password").send_keys("secret\n")
         browser.sees("#health", "ada")
-        # This test serves no static files, which the login page has asked for.
+        # Discard the errors for the login page's static files, which this test does not serve.
         browser.driver.get_log("browser")
         browser.press("mail")
         browser.press("Pause")
-        browser.press("Pause it")
+        browser.press("Pause job")
         browser.sees("#news", "mail is paused")
         servers.wait_for('web.command user="ada"')
         browser.driver.delete_all_cookies()
@@ -217,12 +220,12 @@ def test_admin_logs_in_to_the_first_fastapi_example(browser: Browser, tmp_path: 
         eventually(lambda: serves(url), 60)
         browser.driver.get(url)
         browser.sees("header", "viewer", "Log in")
-        # The address answers the password prompt, which a headless browser does not show.
+        # Pass the credentials in the URL, because a headless browser does not show the password prompt.
         browser.open(browser.run("return document.getElementById('login').href"), ("admin", "try-it"))
         browser.driver.get(url)
         browser.sees("#health", "admin")
         assert "Log in" not in browser.text("header")
-        for label in ("billing", "Run now", "Run it"):
+        for label in ("billing", "Run now", "Start run"):
             browser.press(label)
-        browser.sees("#news", "is requested")
+        browser.sees("#news", "Requested a run of")
         eventually(lambda: len(mail.mails) == 3, 60, "the invoices arrive")

@@ -1,4 +1,4 @@
-"""No client and no stranger keeps a server of ours from answering the others, or from ending."""
+"""Check that a misbehaving client cannot stop tenure's servers from serving other clients or from shutting down."""
 
 from __future__ import annotations
 
@@ -58,14 +58,14 @@ def get(port: int, path: str) -> bytes:
         return body
 
 
-def answers(port: int, path: str) -> bool:
+def responds(port: int, path: str) -> bool:
     with suppress(OSError):
         return bool(get(port, path))
     return False
 
 
 def call(port: int, data: bytes) -> socket.socket:
-    """A connection that sends this, and then neither sends nor reads."""
+    """Open a connection that sends ``data`` and then neither writes nor reads."""
     connection = socket.create_connection(("127.0.0.1", port), WITHIN_S)
     with suppress(ConnectionError):
         connection.sendall(data)
@@ -87,7 +87,7 @@ def page(group: NodeGroup, directory: Path) -> Iterator[tuple[int, subprocess.Po
     ]
     with support_cli.start(arguments, directory) as process:
         try:
-            eventually(lambda: answers(port, "/readyz"), WITHIN_S, "the page answers")
+            eventually(lambda: responds(port, "/readyz"), WITHIN_S, "the page answers")
             yield port, process
         finally:
             process.kill()
@@ -140,27 +140,27 @@ def test_listings_work_whatever_a_client_has_stored(group: NodeGroup, tmp_path: 
 
 @pytest.mark.shows("J26")
 def test_silent_connections_do_not_block_metrics_and_probes(group: NodeGroup, metrics_port: int) -> None:
-    with ExitStack() as strangers:
+    with ExitStack() as idle_clients:
         for _ in range(SCRAPERS_MAX + 10):
-            strangers.enter_context(call(metrics_port, b"GET /"))
+            idle_clients.enter_context(call(metrics_port, b"GET /"))
         assert b"tenure_has_quorum 1" in get(metrics_port, "/metrics")
         assert get(metrics_port, "/ready") == b"caught up\n"
 
 
 @pytest.mark.shows("J26")
-def test_page_closes_the_oldest_silent_connection_when_it_is_full(group: NodeGroup, tmp_path: Path) -> None:
+def test_dashboard_closes_oldest_idle_connection_when_full(group: NodeGroup, tmp_path: Path) -> None:
     from tenure.web.server import CONNECTIONS_MAX
 
     allow_descriptors(2 * CONNECTIONS_MAX)
     with page(group, tmp_path) as (port, _), ExitStack() as stack:
-        strangers = [stack.enter_context(call(port, b"GET /")) for _ in range(CONNECTIONS_MAX + 10)]
+        idle_clients = [stack.enter_context(call(port, b"GET /")) for _ in range(CONNECTIONS_MAX + 10)]
         assert strict(get(port, "/readyz")) == {"ready": True}
         with suppress(ConnectionResetError):
-            assert strangers[0].recv(1) == b""
+            assert idle_clients[0].recv(1) == b""
 
 
 @pytest.mark.shows("J19")
-def test_servers_end_on_term_whatever_their_clients_do(group: NodeGroup, tmp_path: Path, metrics_port: int) -> None:
+def test_servers_exit_on_sigterm_despite_stalled_clients(group: NodeGroup, tmp_path: Path, metrics_port: int) -> None:
     (node,) = group.nodes
     node_port = int(node.address.split(":")[1])
     hello = frame(DialerHandshake(Hello("client", "deaf", b"I" * 16), None, b"N" * 32).start()) + frame(pack([b""]))
@@ -175,9 +175,9 @@ def test_servers_end_on_term_whatever_their_clients_do(group: NodeGroup, tmp_pat
 
         clients.enter_context(call(metrics_port, b"GET /"))
         clients.enter_context(call(node_port, hello[:9]))
-        deaf = clients.enter_context(call(node_port, hello))
-        deaf.recv(1)
-        deaf.sendall(frame(pack([1, 0, [int(Op.STATUS)]])) * 10_000)
+        non_reading = clients.enter_context(call(node_port, hello))
+        non_reading.recv(1)
+        non_reading.sendall(frame(pack([1, 0, [int(Op.STATUS)]])) * 10_000)
         assert node.status() is not None
         os.kill(node.pid, signal.SIGTERM)
         eventually(lambda: not node.alive, ENDS_WITHIN_S, "the node ends")

@@ -1,4 +1,4 @@
-"""The page of jobs in a real browser, on SQLite, mounted below a path of a FastAPI application."""
+"""Browser tests for the dashboard's job views, on SQLite and mounted under a path of a FastAPI application."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FITS = "return document.documentElement.scrollWidth <= innerWidth"
 
 @pytest.fixture(scope="module")
 def busy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The address of the shop's page. Tests only look at it."""
+    """Yield the URL of the sample shop's dashboard. It is shared, so tests must not change anything."""
     with (
         shop(f"sqlite:///{tmp_path_factory.mktemp('shop')}/shop.db") as coordinator,
         serving(coordinator, "/ops/tenure") as url,
@@ -44,9 +44,9 @@ def row(name: str) -> str:
     return f"#jobs [data-key='{name}']"
 
 
-def test_first_screen_says_whether_the_jobs_ran(browser: Browser, busy: str) -> None:
+def test_overview_shows_whether_jobs_ran(browser: Browser, busy: str) -> None:
     browser.open(busy, ADMIN)
-    browser.sees("#headline.bad", "2 of 7 jobs need you", "1 failed · 1 in doubt · 1 running · 4 OK")
+    browser.sees("#headline.bad", "2 of 7 jobs need attention", "1 failed · 1 in doubt · 1 running · 4 OK")
     browser.sees(
         "#problems",
         "exchange-rates",
@@ -59,19 +59,19 @@ def test_first_screen_says_whether_the_jobs_ran(browser: Browser, busy: str) -> 
     browser.sees(row("billing"), "At 00:00 every day (UTC)", "Running", "74 of about 120 items", "web-2:")
     browser.sees(row("expire-sessions"), "Every 10 minutes · APScheduler", "OK")
     browser.screen(height=790)
-    browser.picture("jobs")
+    browser.screenshot("jobs")
     light = browser.run("return getComputedStyle(document.documentElement).backgroundColor")
     browser.screen(height=790, dark=True)
     assert browser.run("return getComputedStyle(document.documentElement).backgroundColor") != light
-    browser.picture("dark")
+    browser.screenshot("dark")
     browser.screen(390, 1300)
     assert browser.run(FITS)
-    browser.picture("phone")
+    browser.screenshot("phone")
     browser.press("Store")
-    browser.sees("main", "SQLite answers", *tenure.types.Promises("sqlite").sentences()[-2:])
+    browser.sees("main", "SQLite is available", *tenure.types.Promises("sqlite").sentences()[-2:])
     assert browser.run(FITS)
     browser.screen(height=520)
-    browser.picture("store")
+    browser.screenshot("store")
 
 
 def test_next_run_that_is_not_late_is_shown_as_due(browser: Browser, own: tuple[tenure.Coordinator, str]) -> None:
@@ -98,7 +98,7 @@ def test_viewer_opens_a_job_and_its_runs_with_the_keyboard(browser: Browser, bus
     browser.sees("#workers", "web-1:811", "web-3:92")
     browser.sees("#skipped", "The job was paused")
     browser.screen(height=1000)
-    browser.picture("job")
+    browser.screenshot("job")
     browser.run("document.querySelectorAll('#recent a')[11].focus()")
     browser.type(ENTER)
     browser.sees("#run-error", "ConnectionError: 502 Bad Gateway")
@@ -109,16 +109,16 @@ def test_viewer_opens_a_job_and_its_runs_with_the_keyboard(browser: Browser, bus
     assert not browser.run("return document.querySelectorAll('main button').length"), "a viewer cannot act"
 
 
-def test_run_opens_to_its_error_attempts_and_steps(browser: Browser, busy: str) -> None:
+def test_run_details_show_error_attempts_and_steps(browser: Browser, busy: str) -> None:
     browser.open(busy, ADMIN)
     browser.press("Open run", "receipts")
     browser.sees("#steps", "Done render", "In doubt send-mail Called by web-2:", "Idempotency key")
     browser.sees("#attempts", "TimeoutError: the mail server did not answer")
     browser.screen(height=560)
-    browser.picture("run")
-    browser.press("It did not")
-    browser.sees("#confirm", "Stop the worker web-2:", "happens twice")
-    browser.picture("confirm")
+    browser.screenshot("run")
+    browser.press("Mark as not done")
+    browser.sees("#confirm", "Stop the worker web-2:", "will happen twice")
+    browser.screenshot("confirm")
     browser.type(ENTER)
     assert browser.text("#news") == "", "Enter goes back"
 
@@ -138,32 +138,32 @@ def test_admin_commands_ask_for_confirmation_and_explain_their_effect(
     def confirm(label: str, message: str, confirm_label: str, news: str, near: str = "") -> None:
         browser.press(label, near)
         browser.sees("#confirm-text", message)
-        if label == "It happened":
+        if label == "Mark as done":
             browser.driver.find_element("id", "result").send_keys('"id-7"')
         browser.press(confirm_label)
         browser.sees("#news", news)
 
-    # Only a worker registers a schedule, which "Run now" needs.
+    # "Run now" needs a registered schedule. Normally a worker registers it, but this test starts none.
     without_loop(JobStorage(coordinator).register(timed("mail", "job", cron="0 0 1 1 *")))
     assert (mail.run("a", True).state, mail.run(hostile, False).state) == ("in_doubt", "failed")
     browser.sees("#problems", f"invalid literal for int() with base 10: '{hostile}'")
     assert not browser.run("return document.images.length")
-    confirm("It happened", "this step is lost", "Yes, continue", "Run a continues")
+    confirm("Mark as done", "it never will", "Yes, continue", "Run a continues")
     assert (mail.run("a", True).state, results) == ("done", ["id-7"])
-    confirm("Retry", "Code outside a step runs again", "Retry it", "will be retried")
+    confirm("Retry", "code outside a step runs again", "Retry run", "will be retried")
     assert coordinator.jobs.run("mail", hostile).state == "ready"
     browser.press("mail")
-    confirm("Pause", "are skipped", "Pause it", "mail is paused")
-    confirm("Run now", "one more run", "Run it", "is requested")
+    confirm("Pause", "are skipped", "Pause job", "mail is paused")
+    confirm("Run now", "an extra run", "Start run", "Requested a run of mail")
     assert (coordinator.jobs.state("mail").paused, coordinator.jobs.state("mail").requested) == (True, True)
-    confirm("Resume", "stay skipped", "Resume it", "mail is resumed")
+    confirm("Resume", "are not made up", "Resume job", "Resumed mail")
     browser.press(hostile)
-    confirm("Cancel run", "never done", "Cancel it permanently", "is cancelled")
+    confirm("Cancel run", "work is abandoned", "Cancel permanently", "is cancelled")
     browser.sees("#details", "Cancelled")
     assert not coordinator.jobs.state("mail").paused
     browser.type(ESCAPE)
     assert [mail.run(id, False).state for id in "xy"] == ["failed"] * 2
-    confirm("Cancel all", "never done", "Cancel them permanently", "2 runs cancelled", "Failed")
+    confirm("Cancel all", "work is abandoned", "Cancel all permanently", "2 runs cancelled", "Failed")
     browser.sees("#job-title", "No worker")
 
 
@@ -181,22 +181,22 @@ def test_admin_clears_a_suspect_run_and_dismisses_a_duplicate(
     browser.sees(row("mail"), "1 suspect run")
     browser.press("mail")
     browser.sees("#duplicates", "send key-17 web-1")
-    browser.picture("duplicate")
+    browser.screenshot("duplicate")
     browser.press("Dismiss")
-    browser.press("Dismiss them")
+    browser.press("Dismiss all")
     eventually(lambda: not coordinator.jobs.duplicates(), 30)
     browser.press("Open run")
     browser.sees("#suspect", "may have lost writes")
     browser.press("Retry")
     browser.driver.find_element("id", "clear-suspect").click()
-    browser.picture("suspect")
-    browser.press("Retry it")
+    browser.screenshot("suspect")
+    browser.press("Retry run")
     browser.sees("#news", "will be retried")
     assert coordinator.jobs.run("mail", "a").suspect_since is None
     assert job.run("a").state == "done"
 
 
-def test_schedule_that_starts_to_fail_turns_the_page_red_and_an_outage_grey(browser: Browser, tmp_path: Path) -> None:
+def test_dashboard_turns_red_on_failure_and_gray_on_outage(browser: Browser, tmp_path: Path) -> None:
     divisors = [1]
     with tenure.connect(f"sqlite:///{tmp_path}/own.db") as coordinator:
         schedule = tenure.scheduled(coordinator, "report", every=0.5)(lambda due: 1 / divisors[-1])
@@ -204,7 +204,7 @@ def test_schedule_that_starts_to_fail_turns_the_page_red_and_an_outage_grey(brow
             browser.open(url, VIEWER)
             browser.sees("#headline.good", "Your job ran")
             divisors.append(0)
-            browser.sees("#headline.bad", "1 of 1 job needs you")
+            browser.sees("#headline.bad", "1 of 1 job needs attention")
             browser.sees("#problems", "ZeroDivisionError")
-    browser.sees("#outage", "does not reach its server", "out of date")
+    browser.sees("#outage", "Cannot reach the dashboard server", "out of date")
     assert browser.text("main.stale")

@@ -1,4 +1,4 @@
-"""The tabs of leases and of the raft group in a real browser: what a person sees, and does."""
+"""Browser tests for the dashboard's tabs for leases and the Raft group."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def url(admin: tenure.Coordinator) -> Iterator[str]:
         yield address
 
 
-def test_who_leads_since_when_and_who_before(browser: Browser, url: str, admin: tenure.Coordinator) -> None:
+def test_lease_details_show_current_and_previous_holders(browser: Browser, url: str, admin: tenure.Coordinator) -> None:
     for node in ("web-1:811", "web-3:92"):
         tenure.LeaderElector(admin, tenure.ElectionOptions(node_id=node)).run_if_leader("nightly-report", lambda: None)
     holders = {"nightly-report": "web-2:4711", "price-list": "web-1:811", "mail/outbox": "web-3:92"}
@@ -42,9 +42,9 @@ def test_who_leads_since_when_and_who_before(browser: Browser, url: str, admin: 
     browser.sees("#health", "Raft leader")
     browser.press("nightly-report")
     browser.sees("#history", "Released web-3:92")
-    browser.sees("#details-now", "web-2:4711 holds it")
+    browser.sees("#details-now", "web-2:4711 holds the lease")
     assert "Revoke" not in browser.text("#details"), "a viewer cannot act"
-    browser.picture("leases")
+    browser.screenshot("leases")
     assert all(lease and lease.release() for lease in leases)
 
 
@@ -55,14 +55,14 @@ def test_revocation_asks_for_confirmation_and_explains_its_effect(
     assert lease is not None
     browser.open(f"{url}/#/leases/stuck", ADMIN)
     browser.press("Revoke")
-    browser.sees("#confirm-text", "worker-7 is told now to stop", "at the latest in")
-    browser.press("Revoke it")
+    browser.sees("#confirm-text", "worker-7 will be notified to stop", "once it has stopped, within")
+    browser.press("Revoke lease")
     assert lease.lost.wait(10)
     browser.sees("#news", "Revoked.")
     lease.release()
 
 
-def test_a_confirmation_counts_for_the_holder_that_it_names(
+def test_revoke_confirmation_applies_only_to_named_holder(
     browser: Browser, url: str, admin: tenure.Coordinator
 ) -> None:
     alice = admin.acquire("changes", node_id="alice")
@@ -73,7 +73,7 @@ def test_a_confirmation_counts_for_the_holder_that_it_names(
     bob = admin.acquire("changes", node_id="bob")
     assert bob is not None
     browser.run("document.getElementById('force').click()")
-    browser.press("Revoke it")
+    browser.press("Revoke lease")
     browser.sees("#news", "Nothing was revoked")
     assert bob.release(), "nobody was asked about bob"
 
@@ -93,7 +93,7 @@ def test_a_group_shows_each_holder_and_its_candidates(browser: Browser, url: str
         first.verify()
 
 
-def test_the_keyboard_keeps_its_place_and_opens_a_free_name(
+def test_search_keeps_focus_during_updates_and_opens_free_lock(
     browser: Browser, url: str, admin: tenure.Coordinator
 ) -> None:
     browser.open(f"{url}/#/leases", ADMIN)
@@ -106,19 +106,19 @@ def test_the_keyboard_keeps_its_place_and_opens_a_free_name(
     browser.sees("#history", "Released web-9")
 
 
-def test_a_killed_raft_leader_shows(
+def test_killed_raft_leader_is_shown_as_unreachable(
     browser: Browser, url: str, admin: tenure.Coordinator, tenure_group: NodeGroup
 ) -> None:
     leader = admin.status().leader
     browser.screen(height=620)
     browser.open(f"{url}/#/store", ADMIN)
-    browser.sees("#members", f"{leader} Leader", "Make it the leader")
+    browser.sees("#members", f"{leader} Leader", "Make leader")
     browser.sees("#promises", *admin.promises.sentences())
     (node,) = [node for node in tenure_group.nodes if node.address == leader]
     node.kill()
     eventually(lambda: f"Raft leader {leader}" not in browser.text("#health"), 4.0, "the page has changed")
-    browser.sees("#members", f"{leader} Not reached", "Leader")
-    browser.picture("group")
+    browser.sees("#members", f"{leader} Unreachable", "Leader")
+    browser.screenshot("group")
     tenure_group.start()
 
 
@@ -154,14 +154,14 @@ def test_thousand_jobs_and_ten_thousand_leases(browser: Browser, url: str, admin
     try:
         with idle_worker(admin, "web-1", [f"report-{number}" for number in range(1000)]):
             browser.open(url, VIEWER)
-            browser.sees("#headline", "25 of 1,000 jobs need you")
-        browser.is_smooth()
+            browser.sees("#headline", "25 of 1,000 jobs need attention")
+        browser.assert_smooth()
         browser.type("/")
         browser.type("report-777")
         eventually(lambda: browser.text("#jobs").startswith("report-777"), 10.0, "it finds one")
         browser.press("Leases")
         browser.sees("#found", "are shown")
-        browser.is_smooth()
+        browser.assert_smooth()
         browser.type("/")
         browser.type("tenant/4242")
         browser.sees("#found", "1 of 10,00")

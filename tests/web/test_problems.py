@@ -1,4 +1,4 @@
-"""The exit status, the dashboard and the gauges report the same problems as ``coordinator.jobs.problems()``."""
+"""Check that ``jobs list``, the dashboard and the gauges all agree with ``coordinator.jobs.problems()``."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ parser = pytest.importorskip("prometheus_client.parser")
 
 WITHIN_S = 20.0
 NAME = "work"
-# With a long lease, moving the clock takes few renewals.
+# Use a long lease, so that advancing the clock triggers few renewals.
 LEASE_S = 600.0
 
 
@@ -139,7 +139,7 @@ def damaged_record(fake: FakeCoordinator, stack: ExitStack) -> None:
     fake.records.put(f"job/cursor/{NAME}", b"[]")
 
 
-# Each situation comes with the problems that it causes, and how many runs or calls have each.
+# Maps each situation to its setup function and the expected number of affected runs or calls per kind of problem.
 SITUATIONS: dict[str, tuple[Callable[[FakeCoordinator, ExitStack], None], dict[str, int]]] = {
     "healthy": (healthy, {}),
     "paused": (paused_without_a_worker, {}),
@@ -162,7 +162,7 @@ SITUATIONS: dict[str, tuple[Callable[[FakeCoordinator, ExitStack], None], dict[s
 def jobs_list(
     tenure_fake: FakeCoordinator, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> Callable[..., tuple[int, str]]:
-    """Runs ``tenure jobs list`` on the fake coordinator, and returns its exit status and output."""
+    """Return a function that runs ``tenure jobs list`` on the fake coordinator and returns its status and output."""
     monkeypatch.setattr(main, "configure_logging", lambda *args: None)
     monkeypatch.setattr(command, "open_coordinator", lambda args: contextlib.nullcontext(tenure_fake))
 

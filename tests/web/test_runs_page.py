@@ -1,4 +1,4 @@
-"""Failures, commands for many runs, and the less common states of a run, in a real browser."""
+"""Browser tests for the failure list, bulk commands and the less common run states."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_earlier_traceback_is_two_clicks_away(browser: Browser, site: Site) -> N
     browser.press("Failures")
     browser.sees("main", "9 runs with a failure", "And 7 more like it", "in parse_row KeyError: 'sku'")
     browser.screen(height=660)
-    browser.picture("failures")
+    browser.screenshot("failures")
     browser.screen(390, 900)
     assert browser.run("return document.documentElement.scrollWidth <= innerWidth")
     browser.screen()
@@ -60,7 +60,7 @@ def test_earlier_traceback_is_two_clicks_away(browser: Browser, site: Site) -> N
     browser.sees("#details", "Traceback of the last failed attempt", "in parse_row")
 
 
-def test_all_doubts_about_a_step_are_resolved_and_errors_are_listed(browser: Browser, site: Site) -> None:
+def test_bulk_resolve_applies_to_one_step_and_lists_errors(browser: Browser, site: Site) -> None:
     coordinator, url = site
     job = tenure.job(coordinator, "mail", max_attempts=1)(lambda run, step: run.step(step, lambda key: 1 / 0))
     for number in range(105):
@@ -69,19 +69,19 @@ def test_all_doubts_about_a_step_are_resolved_and_errors_are_listed(browser: Bro
     browser.open(url, ADMIN)
     browser.press("Show all")
     browser.sees("#bulk", "104 runs at step “send”", "1 run at step “charge”", "Scheduled 1 run")
-    browser.picture("bulk")
-    browser.press("None happened", "send")
+    browser.screenshot("bulk")
+    browser.press("Mark all as not done", "send")
     browser.sees("#confirm", "Call “send” again in 104 runs?", coordinator.node_id)
     coordinator.jobs.cancel("mail", 7)
     assert job.run("late", "send").state == "in_doubt"
-    browser.press("Call again")
+    browser.press("Repeat step")
     browser.sees("#news", "103 of 104 runs resolved")
     browser.sees("#bulk-errors", "has no open run '7'")
-    browser.picture("bulk-errors")
+    browser.screenshot("bulk-errors")
     assert [run.id for run in coordinator.jobs.runs("mail", state="in_doubt")] == ["0", "late"]
     browser.press("7", "has no open run")
     browser.sees("#details", "its outcome is unknown", "Unknown send", "Idempotency key")
-    browser.picture("cancelled")
+    browser.screenshot("cancelled")
 
 
 def test_scheduled_run_is_started_and_its_missing_result_supplied(browser: Browser, site: Site) -> None:
@@ -97,16 +97,16 @@ def test_scheduled_run_is_started_and_its_missing_result_supplied(browser: Brows
     browser.sees("#open", "Scheduled", "Due in ")
     browser.press("a")
     browser.sees("#details", "Start now")
-    browser.picture("scheduled")
+    browser.screenshot("scheduled")
     browser.press("Start now")
-    browser.press("Start it")
+    browser.press("Start run")
     browser.sees("#news", "starts now")
     assert job.run("a").state == "failed"
     browser.sees("#details", "Its result could not be stored", "Traceback")
-    browser.picture("missing")
+    browser.screenshot("missing")
     browser.press("Supply result")
     browser.driver.find_element("id", "result").send_keys('"ch_1"')
-    browser.press("Store it and continue")
+    browser.press("Save and continue")
     browser.sees("#news", "Run a continues")
     assert (job.run("a").state, got) == ("done", ["CH_1"])
 
@@ -125,11 +125,11 @@ def test_parallel_items_share_one_progress_bar(browser: Browser, site: Site) -> 
             billing.submit("night")
             browser.open(url, VIEWER)
             browser.sees("#jobs", "4 items", "3 in progress")
-            browser.picture("parallel-list")
+            browser.screenshot("parallel-list")
             browser.press("billing")
             browser.press("night")
             browser.sees("#steps", *(f'charge for item ["{key}","eu"]' for key, _ in items[4:7]))
             assert browser.run("return document.querySelectorAll('#details progress').length") == 1
-            browser.picture("parallel")
+            browser.screenshot("parallel")
         finally:
             over.set()

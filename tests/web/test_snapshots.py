@@ -1,4 +1,4 @@
-"""How old a picture of the raft group may be."""
+"""Tests for how long the dashboard caches the status of the Raft group."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 pytest.importorskip("starlette")
 
 
-def test_a_status_that_came_slowly_as_during_an_election_is_soon_asked_for_again() -> None:
+def test_slow_status_response_is_not_cached_for_long() -> None:
     from tenure.web import snapshots
 
     now_s = 0.0

@@ -1,1 +1,1 @@
-"""The command line. Each command is a module here, or in ``group`` if it needs a raft group."""
+"""The command line. Each command is a module in this package, or in ``group`` if it needs a Raft group."""

@@ -1,4 +1,4 @@
-"""``bench``: what this raft group does, measured from here."""
+"""``tenure bench``: measure lease throughput and latency from this process."""
 
 from __future__ import annotations
 
@@ -10,17 +10,18 @@ from bisect import bisect_left
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from tenure.cli.options import CLIENT, JSON, Option, Parser, open_coordinator_async
+from tenure._options import CLIENT, JSON, Option, Parser, open_coordinator_async
 from tenure.cli.output import background_stderr, emit, emit_json, table
 
 if TYPE_CHECKING:
     from tenure.core.coordinator import AsyncCoordinator
 
 DESCRIPTION = """
-Measure how fast this raft group grants and frees names for one client process, in about 15 seconds.
+Measure how fast one client process can acquire and release leases. This takes about 15 seconds.
 
-It takes names that begin with 'tenure-bench/', and gives all of them back, also when you interrupt it. It begins with 50 names a second. If
-others use the group, it stops there, unless you say --in-use: the full load makes them wait.
+The benchmark uses names that start with 'tenure-bench/', and releases them even if you interrupt
+it. The first stage is limited to 50 leases per second. Because the later stages slow down other
+clients, they run only on an idle Raft group, or if you pass --in-use.
 """
 EXAMPLE = """
 examples:
@@ -28,20 +29,25 @@ examples:
   {prog} bench --connect 127.0.0.1:7101 --json
 """
 
-LOOK_S: Final = 1.0
+IDLE_CHECK_S: Final = 1.0
 STAGE_S: Final = 4.0
-GENTLE_PER_S: Final = 50
+FIRST_STAGE_PER_S: Final = 50
 CALLERS: Final = (1, 16, 256)
-# The log of a group that nobody uses hardly grows.
+# A Raft group whose log grows no faster than this is considered idle.
 IDLE_ENTRIES_PER_S: Final = 2.0
-# Of a killed process, leases end after this long at the latest.
+# If the benchmark is killed, its leases expire within this time.
 LEASE_S: Final = 5.0
 BOUNDS_MS: Final = (0.2, 0.5, 1, 2, 5, 10, 20, 50, 100, 200, 500, 1000)
 
 
 @dataclass(slots=True)
 class Stage:
-    """What some callers measured, each with a name of its own. ``rate``: names a second at most; 0: no limit."""
+    """The settings and measurements of one benchmark stage.
+
+    Attributes:
+        callers: the number of concurrent tasks, each of which uses its own lease name.
+        rate: the maximum number of leases per second, or 0 for no limit.
+    """
 
     callers: int
     rate: int = 0
@@ -51,11 +57,11 @@ class Stage:
 
     @property
     def title(self) -> str:
-        callers = f"{self.callers} caller{'' if self.callers == 1 else 's'}"
-        return f"{callers}, {self.rate} a second" if self.rate else callers
+        callers = f"{self.callers} task{'' if self.callers == 1 else 's'}"
+        return f"{callers}, {self.rate} per second" if self.rate else callers
 
     def counts(self) -> list[int]:
-        """How many acquisitions took up to each of ``BOUNDS_MS``, and how many took longer."""
+        """Return a histogram of acquire latencies: one bucket per entry of ``BOUNDS_MS``, plus an overflow bucket."""
         found = [0] * (len(BOUNDS_MS) + 1)
         for took in self.acquire_s:
             found[bisect_left(BOUNDS_MS, took * 1000)] += 1
@@ -84,7 +90,9 @@ def declare(parser: Parser) -> None:
     parser.add_options(
         (
             *CLIENT,
-            Option("--in-use", "measure the full load although others use the raft group", named="TENURE_BENCH_IN_USE"),
+            Option(
+                "--in-use", "run all stages even if other clients are using the backend", named="TENURE_BENCH_IN_USE"
+            ),
             JSON,
         )
     )
@@ -110,7 +118,7 @@ def execute(args: argparse.Namespace) -> int:
 
 
 def _histogram(stages: list[Stage]) -> list[tuple[str, ...]]:
-    """A row for each bound that was reached, with the share of each stage."""
+    """Return one table row per non-empty latency bucket, with each stage's percentage in that bucket."""
     columns = [stage.counts() for stage in stages]
     titles = [*(f"up to {bound:g} ms" for bound in BOUNDS_MS), "longer"]
     rows = []
@@ -122,27 +130,27 @@ def _histogram(stages: list[Stage]) -> list[tuple[str, ...]]:
 
 
 async def _measure(args: argparse.Namespace) -> tuple[float, list[Stage]]:
-    """Returns how many log entries a second others made, and the stages."""
+    """Run the benchmark. Return the Raft log entries per second caused by other clients, and the stages."""
     async with await open_coordinator_async(args) as coordinator:
         raft, others = coordinator.promises.raft_group, 0.0
         if raft:
-            background_stderr.write("tenure: looking whether others use this raft group\n")
+            background_stderr.write("tenure: checking whether other clients are using this Raft group\n")
             before = (await coordinator.status()).commit_index
-            await asyncio.sleep(LOOK_S)
-            others = ((await coordinator.status()).commit_index - before) / LOOK_S
-        stages = [Stage(1, GENTLE_PER_S)]
+            await asyncio.sleep(IDLE_CHECK_S)
+            others = ((await coordinator.status()).commit_index - before) / IDLE_CHECK_S
+        stages = [Stage(1, FIRST_STAGE_PER_S)]
         if (raft and others <= IDLE_ENTRIES_PER_S) or args.in_use:
             stages += map(Stage, CALLERS)
         for number, stage in enumerate(stages, 1):
-            background_stderr.write(f"tenure: {number} of {len(stages)}: {stage.title}, for {STAGE_S:g} s\n")
+            background_stderr.write(f"tenure: stage {number} of {len(stages)}: {stage.title}, for {STAGE_S:g} s\n")
             await _run(coordinator, stage)
         if len(stages) == 1:
             why = (
-                f"others use this raft group ({others:.0f} log entries a second)"
+                f"other clients are using this Raft group ({others:.0f} log entries per second)"
                 if raft
-                else "others may use this store"
+                else "other clients may be using this backend"
             )
-            background_stderr.write(f"tenure: {why}, so this was all. Give --in-use to load it fully\n")
+            background_stderr.write(f"tenure: {why}, so only the first stage ran. Pass --in-use to run all stages\n")
         return others, stages
 
 
@@ -156,7 +164,7 @@ async def _run(coordinator: AsyncCoordinator, stage: Stage) -> None:
     try:
         await asyncio.gather(*callers)
     finally:
-        # After an error or an interruption, the others give back what they hold before the connection closes.
+        # After an error or an interrupt, let the remaining tasks release their leases before the connection closes.
         for caller in callers:
             caller.cancel()
         await asyncio.gather(*callers, return_exceptions=True)
@@ -168,7 +176,7 @@ async def _call(coordinator: AsyncCoordinator, stage: Stage, name: str, until: f
     while (began := clock()) < until:
         lease = await coordinator.acquire(name, lease_time=LEASE_S)
         granted = clock()
-        assert lease is not None, "nobody else knows this name"
+        assert lease is not None, "the name is random, so no other client can hold it"
         async with lease:
             freeing = clock()
         stage.acquire_s.append(granted - began)

@@ -1,6 +1,7 @@
-"""Child processes that end with their parent, however it ends: their standard input is a pipe that closes then.
+"""Child processes that exit when their parent does, even if the parent is killed.
 
-``python -m tenure.cli.child_process ARGUMENTS`` runs the command line as such a child.
+The child's standard input is a pipe from the parent, and the child exits when that pipe closes. ``python -m
+tenure.cli.child_process ARGUMENTS`` runs the tenure command line as such a child.
 """
 
 from __future__ import annotations
@@ -20,16 +21,17 @@ EXIT_PARENT_GONE = 99
 
 
 class ChildProcess:
-    """A process that runs ``python -m MODULE ARGUMENTS`` with this process's own ``tenure``. It can be started again.
+    """A restartable process that runs ``python -m MODULE ARGUMENTS`` with the parent's copy of ``tenure``.
 
     The module must call ``end_with_parent``.
 
     Attributes:
-        log_path: the file with the output of all its lives.
-        directory: where it runs. By default, beside that file.
-        prefix: a command that runs the process, such as ``nsenter``.
-        environ: variables besides those of this process. It does not inherit ``TENURE_…``, which is meant for other commands.
-        paused: the process is frozen.
+        log_path: the file that collects the output of the process, across restarts.
+        directory: the working directory. Defaults to the directory of the log file.
+        prefix: a wrapper command that runs the process, such as ``nsenter``.
+        environ: additional environment variables. The parent's ``TENURE_*`` variables are not inherited, because they
+            are meant for other commands.
+        paused: whether the process is currently stopped with SIGSTOP.
     """
 
     def __init__(self, module: str, arguments: Sequence[str], log_path: Path) -> None:
@@ -43,9 +45,10 @@ class ChildProcess:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start the process. If it runs already, it is killed first."""
+        """Start the process. If it is already running, kill it first."""
         self.kill()
-        # The directory with the package "tenure". Not resolved: in a checkout, "cluster" is a link there.
+        # The directory that contains the "tenure" package. Symlinks are not resolved, because "cluster" is a symlink in
+        # a source checkout.
         package = str(Path(__file__).absolute().parents[2])
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("TENURE_")}
         path = os.pathsep.join(filter(None, (package, inherited.get("PYTHONPATH"))))
@@ -57,7 +60,7 @@ class ChildProcess:
                 stderr=output,
                 cwd=self.directory,
                 env={**inherited, "PYTHONPATH": path, "PYTHONUNBUFFERED": "1", **self.environ},
-                # Ctrl-C at the terminal is for the parent.
+                # A new session keeps Ctrl-C in the terminal from reaching the child.
                 start_new_session=True,
             )
 
@@ -67,12 +70,12 @@ class ChildProcess:
 
     @property
     def pid(self) -> int:
-        """The process id of the last start. Raises AssertionError if there was none."""
+        """The PID of the most recently started process. Raises AssertionError if it was never started."""
         assert self._process is not None, f"{self.log_path.stem} was never started"
         return self._process.pid
 
     def kill(self) -> None:
-        """Kill the process (SIGKILL) and wait until it is gone."""
+        """Kill the process with SIGKILL and wait for it to exit."""
         self.paused = False
         if self._process is not None:
             self._process.kill()
@@ -81,7 +84,10 @@ class ChildProcess:
             self._process.stdin.close()
 
     def stop(self, within_s: float = 10.0) -> int:
-        """Ask the process to end (SIGTERM) and return its exit status. Raises AssertionError if it had to be killed."""
+        """Send SIGTERM and return the exit status.
+
+        If the process does not exit within ``within_s`` seconds, it is killed and AssertionError is raised.
+        """
         self.resume()
         assert self._process is not None, f"{self.log_path.stem} was never started"
         self._process.terminate()
@@ -89,31 +95,31 @@ class ChildProcess:
             return self._process.wait(within_s)
         except subprocess.TimeoutExpired:
             raise AssertionError(
-                f"{self.log_path.stem} did not end within {within_s:g} s of SIGTERM\n{self.log()}"
+                f"{self.log_path.stem} did not exit within {within_s:g} s of SIGTERM\n{self.log()}"
             ) from None
         finally:
             self.kill()
 
     def pause(self) -> None:
-        """Freeze the process (SIGSTOP). Raises AssertionError if it does not run."""
-        # The process id may belong to another process once this one has ended.
+        """Pause the process with SIGSTOP. Raises AssertionError if it is not running."""
+        # After the process has exited, its PID may have been reused by an unrelated process.
         assert self.alive, f"{self.log_path.stem} is not running"
         os.kill(self.pid, signal.SIGSTOP)
         self.paused = True
 
     def resume(self) -> None:
-        """Resume a frozen process (SIGCONT)."""
+        """Resume a paused process with SIGCONT."""
         if self.paused and self.alive:
             os.kill(self.pid, signal.SIGCONT)
         self.paused = False
 
     def log(self) -> str:
-        """Return everything that the process has written, in all its lives."""
+        """Return all output of the process, across restarts."""
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
 
 def end_with_parent() -> None:
-    """End this process at once when its standard input ends."""
+    """Start a thread that exits this process as soon as its standard input is closed."""
     threading.Thread(target=_wait_for_end, name="tenure-parent", daemon=True).start()
 
 
@@ -124,7 +130,7 @@ def _wait_for_end() -> None:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return different ports of the loopback interface that were free a moment ago.
+    """Return distinct loopback ports that were unused at the time of the call.
 
     >>> len(set(free_ports(3)))
     3

@@ -1,4 +1,4 @@
-"""``doctor``: find what will go wrong, before it does."""
+"""``tenure doctor``: check a Raft group or a store for configuration problems."""
 
 from __future__ import annotations
 
@@ -7,17 +7,20 @@ from collections.abc import Iterator
 from datetime import datetime, timezone
 from typing import Final
 
+from tenure._options import CLIENT, JSON, Parser
 from tenure.cli.findings import CLOCKS_APART_MAX_S, Finding
-from tenure.cli.options import CLIENT, JSON, Parser
 from tenure.cli.output import emit, emit_json, printable
 from tenure.core.errors import UsageError
 from tenure.core.plain import plain
 
 DESCRIPTION = """
-Look for what will go wrong, before it does: in the raft group, on its machines, and in the leases that are held now. Each finding comes
-with its remedy. Give any node: the others are asked, too. With the URL of a store, it checks the store's settings and its clock.
+Check the backend for configuration problems, and suggest a fix for each one.
 
-exit status: 0 nothing to do; 1 there is a warning or an error; 69 no node can be reached.
+For a Raft group, pass the address of any node. The command checks all nodes, their machines and the
+current leases. For a store, pass its URL. The command checks the store's settings and its clock.
+
+exit status: 0 if no action is needed; 1 if there is a warning or an error; 69 if the backend is
+unreachable.
 """
 EXAMPLE = """
 examples:
@@ -32,7 +35,7 @@ def declare(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> int:
     if isinstance(args.connect, str):
-        findings = list(_of_store(args.connect, args.timeout))
+        findings = list(_check_store(args.connect, args.timeout))
     else:
         from tenure.cli.group import checks
 
@@ -59,11 +62,11 @@ def _utc(seconds: float) -> str:
     return f"{datetime.fromtimestamp(seconds, timezone.utc):%Y-%m-%d %H:%M:%S} UTC"
 
 
-def _of_store(url: str, timeout_s: float) -> Iterator[Finding]:
+def _check_store(url: str, timeout_s: float) -> Iterator[Finding]:
     from tenure.stores import connect, lookup
 
     if not lookup.is_url(url):
-        raise UsageError(f"there is nothing to examine in {url}", "give the addresses of nodes, or the URL of a store")
+        raise UsageError(f"doctor cannot check {url}", "pass the addresses of Raft nodes or the URL of a store")
     target = lookup.find(url)
     promises, grants_in_s, ahead_s, root = connect.examine(target, timeout_s)
     for warning in promises.warnings:
@@ -71,10 +74,14 @@ def _of_store(url: str, timeout_s: float) -> Iterator[Finding]:
         yield Finding("warning", text, remedy)
     if grants_in_s:
         remedy = "wait" if root.cause else "wait, or run tenure init if the store is new"
-        yield Finding("warning", f"nothing is granted for another {grants_in_s:.0f} s", remedy)
+        yield Finding(
+            "warning", f"the store is in its grace period and grants no leases for another {grants_in_s:.0f} s", remedy
+        )
     if abs(ahead_s) > CLOCKS_APART_MAX_S + target.provider.clock_step:
         yield Finding(
-            "warning", f"the store's clock and this machine's are {abs(ahead_s):.1f} s apart", "run NTP on both"
+            "warning",
+            f"the store's clock differs from this machine's by {abs(ahead_s):.1f} s",
+            "enable NTP on both machines",
         )
     if root.cause is not None:
         since = f"since {_utc(root.suspect_since)}" if root.suspect_since else "before that"
@@ -82,6 +89,6 @@ def _of_store(url: str, timeout_s: float) -> Iterator[Finding]:
         yield Finding(
             "notice",
             f"the store's last {_CAUSES[root.cause]} was at {_utc(root.began)}",
-            "it lost no confirmed writes" if trusted else f"writes {since} may have been lost",
+            "no acknowledged writes were lost" if trusted else f"writes {since} may have been lost",
         )
-    yield Finding("notice", f"what holds on {target.shown}", " ".join(promises.sentences()))
+    yield Finding("notice", f"guarantees of {target.shown}", " ".join(promises.sentences()))

@@ -1,4 +1,4 @@
-"""Where the command line begins. Imports little, since every ``--help`` waits for it."""
+"""The entry point of the command line. It imports very little, to keep ``--help`` fast."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ from collections.abc import Sequence
 
 
 def main(argv: Sequence[str] | None = None, *, prog: str | None = None) -> int:
-    """Run one command line and return its exit status.
+    """Run a command and return its exit status.
 
     Args:
-        argv: the arguments; None: those of this process.
-        prog: the program's name in help texts; None: found out from this process.
+        argv: the arguments. Defaults to ``sys.argv[1:]``.
+        prog: the program name shown in help output. By default it is derived from ``sys.argv[0]``.
     """
     if os.getpid() == 1:
-        # Linux ignores signals to the first process of a container unless it handles them. Commands may replace this later.
+        # Linux does not deliver a signal to PID 1 of a container unless it has a handler. Commands may install their
+        # own handler later.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
     from tenure.cli.main import run
 

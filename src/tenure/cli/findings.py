@@ -1,4 +1,4 @@
-"""What ``doctor`` reports, on a store and on a Raft group."""
+"""The findings that ``tenure doctor`` reports for stores and Raft groups."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Severity = Literal["error", "warning", "notice"]
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """``remedy``: a command where there is one, otherwise what to change."""
+    """A problem found by ``tenure doctor``. ``remedy`` is a command to run, or a description of the fix."""
 
     severity: Severity
     text: str

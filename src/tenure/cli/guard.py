@@ -1,27 +1,30 @@
-"""The guard: the process between ``lock`` and its command. It ends the command before the lease can pass to another.
+"""The guard process, which sits between ``tenure lock`` and its command and stops the command before the lease expires.
 
-It is a separate program, so that a stopped or killed ``lock`` does not leave the command running. All it needs is the control pipe, which
-closes when ``lock`` ends, and the lease's deadline on the machine's clock. It imports no other module of this project, because it runs
-without our packages on its path.
+The guard is a separate program, so that the command is stopped even if ``lock`` is paused or killed. It only depends on
+the lease's deadline and on the control pipe, which closes when ``lock`` exits. It must not import any other tenure
+module, because it runs without site-packages on its path.
 
-The guard ends the whole session of the command: its process group, and the groups that ``timeout`` or a shell's ``set -m`` make within it.
-Only Linux tells who belongs to a session. Elsewhere the guard ends the command's process group.
+The guard terminates the command's entire session, which includes the process groups that ``timeout`` or a shell's ``set
+-m`` create. Only Linux can list the members of a session, so on other systems the guard terminates just the command's
+process group.
 
 ``lock`` writes these lines to the control pipe:
 
-- ``deadline SECONDS``: the new deadline, by the boot clock
-- ``signal N``: pass a signal on
-- ``end N``: send the signal, and KILL after the grace period
+- ``deadline SECONDS``: set a new deadline, on the boot clock
+- ``signal N``: forward a signal to the command
+- ``end N``: send the signal, followed by SIGKILL after the grace period
 
 The guard writes these lines to the status pipe:
 
-- ``started PID``, or ``failed ERRNO``, or ``late``: the deadline came before the command could start, and nothing ran
-- ``ending WHY``
-- ``survived PID``: this process cannot be killed, because it belongs to another user or waits for a disk
-- ``exited CODE``: nothing of the session runs any more; or ``outlived CODE``: something does, and the deadline has come.
-  Or a signal has ended the command, and a process of another session is left
+- ``started PID`` or ``failed ERRNO``: the result of starting the command
+- ``late``: the deadline was too close to start the command, so nothing ran
+- ``ending REASON``: the guard has begun to terminate the command
+- ``survived PID``: this process cannot be killed, because it belongs to another user or is blocked on disk I/O
+- ``exited CODE``: all processes in the session have exited
+- ``outlived CODE``: a process is still running at the deadline, or the command was killed by a signal and left a
+  process behind in another session
 
-The guard never waits for stderr, whose reader may have stopped.
+The guard never blocks on stderr, because the process that reads it may have stalled.
 """
 
 from __future__ import annotations
@@ -37,10 +40,11 @@ import time
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
-# select's timeout does not count the time in which the machine sleeps. This bounds how late the guard acts afterwards.
-_LONGEST_NAP_S = 0.5
-_REAP_PATIENCE_S = 2.0
-_SAY_PATIENCE_S = 0.5
+# The timeout of select() does not count time during which the machine is suspended, so this limits how late the guard
+# reacts after a resume.
+_MAX_SLEEP_S = 0.5
+_REAP_TIMEOUT_S = 2.0
+_SHORT_WAIT_S = 0.5
 _LATE = -1
 
 
@@ -50,7 +54,7 @@ def clock() -> float:
 
 
 def prctl(option: int, value: int) -> bool:
-    """Set an option of this process on Linux. Returns whether that worked: the pipe alone has to do if not."""
+    """Call Linux's prctl() and return whether it succeeded. Without it, the guard relies on the pipe alone."""
     if not sys.platform.startswith("linux"):
         return False
     try:
@@ -62,10 +66,10 @@ def prctl(option: int, value: int) -> bool:
 
 
 def running(session: int) -> dict[int, int] | None:
-    """Return the running processes of a session: process id to process group, without zombies. None: this system does not tell."""
+    """Map the PID of each live process in a session to its process group. Return None if /proc is unusable."""
     found: dict[int, int] = {}
     try:
-        # In a container, /proc may show other processes than ours.
+        # In a container, /proc may belong to a different PID namespace.
         if os.readlink("/proc/self") != str(os.getpid()):
             return None
         processes = [int(entry) for entry in os.listdir("/proc") if entry.isdecimal()]
@@ -74,19 +78,19 @@ def running(session: int) -> dict[int, int] | None:
     for process in processes:
         try:
             with open(f"/proc/{process}/stat", "rb") as file:
-                # The program's name is in brackets, and may contain any characters.
+                # The program name is in parentheses and may contain any character, so parse from the last ")".
                 fields = file.read().rpartition(b")")[2].split()
             group, its_session, threads = int(fields[2]), int(fields[3]), int(fields[17])
         except (OSError, ValueError, IndexError):
-            continue  # It has just ended.
-        # A program looks like a zombie if its first thread has ended, even while others run.
+            continue  # The process has just exited.
+        # A process whose main thread has exited looks like a zombie, even if its other threads are still running.
         if its_session == session and (fields[0] not in (b"Z", b"X") or threads > 1):
             found[process] = group
     return found
 
 
 @functools.cache
-def hides() -> bool:
+def proc_hides_processes() -> bool:
     """Return whether /proc hides some processes (``hidepid``)."""
     with contextlib.suppress(OSError), open("/proc/self/mounts", "rb") as file:
         return any(b"hidepid=" in line for line in file if line.split()[1] == b"/proc")
@@ -94,19 +98,19 @@ def hides() -> bool:
 
 
 def signal_all(session: int, *numbers: int) -> None:
-    """Send signals to every process group of a session, as far as this user may."""
+    """Send signals to every process group in a session, skipping those that this user may not signal."""
     members = running(session)
-    for group in {*(members or {}).values(), *([session] if members is None or hides() else [])}:
+    for group in {*(members or {}).values(), *([session] if members is None or proc_hides_processes() else [])}:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             for number in numbers:
                 os.killpg(group, number)
 
 
 def anything_runs(session: int) -> bool:
-    """Return whether anything of a session runs."""
+    """Return whether any process in the session is still running."""
     members = running(session)
-    if members is None or (not members and hides()):
-        # The system does not reuse the group's number while a member is left.
+    if members is None or (not members and proc_hides_processes()):
+        # Probing the group is safe, because the kernel does not reuse its id while it still has a member.
         try:
             os.killpg(session, 0)
         except ProcessLookupError:
@@ -114,24 +118,24 @@ def anything_runs(session: int) -> bool:
         except PermissionError:
             return True
         return True
-    # One look can miss the child of a process that forks and ends meanwhile. Two looks in a row cannot.
+    # A single scan can miss the child of a process that forks and exits during the scan, so scan twice.
     return bool(members or running(session))
 
 
 class Guard:
-    """One command and the deadline it must not outlive.
+    """Runs one command, and makes sure that it does not outlive a deadline.
 
     Args:
-        control: read end of the pipe from ``lock``.
-        status: write end of the pipe to ``lock``.
-        deadline: boot-clock seconds at which nothing of the command may run any more.
-        term_lead: seconds before the deadline at which TERM is sent.
-        kill_lead: seconds before the deadline at which KILL is sent.
-        grace: seconds between a requested end and KILL, if the deadline leaves them.
+        control: the read end of the pipe from ``lock``.
+        status: the write end of the pipe to ``lock``.
+        deadline: the time, in boot-clock seconds, by which all of the command's processes must have exited.
+        term_lead: how many seconds before the deadline SIGTERM is sent.
+        kill_lead: how many seconds before the deadline SIGKILL is sent.
+        grace: the seconds between a termination request and SIGKILL, if the deadline allows that long.
 
     Attributes:
-        code: the command's exit status, as a shell reports it; None while it runs.
-        outlived: something of the session could not be killed and may still run.
+        code: the command's exit status as a shell would report it, or None while it is running.
+        outlived: whether a process could not be killed and may still be running.
     """
 
     def __init__(
@@ -148,49 +152,51 @@ class Guard:
         self.ending_at: float | None = None
         self.killed_at: float | None = None
         self.outlived = False
-        self.asked = 0
+        self.stop_signal = 0
         self._pending = b""
-        self._early: list[int] = []
-        self._adopts = False
+        self._queued_signals: list[int] = []
+        self._is_subreaper = False
         self._childless = False
-        self._look_s = 0.0
+        self._scan_s = 0.0
         self._survivor = 0
-        self._saying: threading.Thread | None = None
+        self._stderr_thread: threading.Thread | None = None
         self._wake_read, self._wake_write = os.pipe()
         for fd in (control, status):
             os.set_inheritable(fd, False)
         for fd in (self._wake_read, self._wake_write):
             os.set_blocking(fd, False)
 
-    def tell(self, line: str) -> None:
-        """Write a line to the status pipe, if ``lock`` still runs."""
+    def report(self, line: str) -> None:
+        """Write a line to the status pipe. Errors are ignored, because ``lock`` may have exited."""
         with contextlib.suppress(OSError):
             os.write(self.status, line.encode() + b"\n")
 
-    def say(self, text: str) -> None:
-        """Write a line to stderr without waiting. Other processes share stderr, so it cannot be made non-blocking."""
+    def warn(self, text: str) -> None:
+        """Write a line to stderr from a thread. Other processes share stderr, so it cannot be made non-blocking."""
         if sys.stderr is None:
             return
-        self._saying = threading.Thread(target=_write_to_stderr, args=(f"tenure: {text}\n".encode(),), daemon=True)
+        self._stderr_thread = threading.Thread(
+            target=_write_to_stderr, args=(f"tenure: {text}\n".encode(),), daemon=True
+        )
         try:
-            self._saying.start()
+            self._stderr_thread.start()
         except RuntimeError:
-            self._saying = None  # The system refused a thread.
+            self._stderr_thread = None  # No thread could be started, so the message is dropped.
 
     def finish(self) -> None:
-        """Wait a moment until the last line is written."""
-        if self._saying is not None:
-            self._saying.join(_SAY_PATIENCE_S)
+        """Wait briefly for the last message to be written to stderr."""
+        if self._stderr_thread is not None:
+            self._stderr_thread.join(_SHORT_WAIT_S)
 
     def start(self, command: list[str]) -> int:
-        """Run the command in a session of its own. Returns 0, the errno of a failure, or ``_LATE``."""
+        """Start the command in a new session. Return 0 on success, an errno on failure, or ``_LATE``."""
         signal.set_wakeup_fd(self._wake_write, warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
         # Signals that ``lock`` ignored (``nohup``) stay ignored here and in the command.
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
             if signal.getsignal(number) != signal.SIG_IGN:
-                signal.signal(number, self._asked_to_end)
-        self._adopts = prctl(_PR_SET_CHILD_SUBREAPER, 1)
+                signal.signal(number, self._on_stop_signal)
+        self._is_subreaper = prctl(_PR_SET_CHILD_SUBREAPER, 1)
         error_read, error_write = os.pipe()
         own = os.getpid()
         # ``lock`` may have sent a newer deadline by now.
@@ -199,39 +205,39 @@ class Guard:
             return _LATE
         self.pid = os.fork()
         if self.pid == 0:
-            self._become(command, own, error_write)
+            self._exec_command(command, own, error_write)
         os.close(error_write)
         problem = b""
-        # A program on a slow disk may take long to start. It is ended at the deadline like one that runs.
+        # exec() can be slow on a slow disk, so the deadline also applies to a command that is still starting.
         while not self._time_is_over():
-            if select.select([error_read], [], [], _LONGEST_NAP_S)[0]:
+            if select.select([error_read], [], [], _MAX_SLEEP_S)[0]:
                 break
-        # Look once more: the machine may have slept while the child reported a failure.
+        # Check once more, because the child may have reported a failure while the machine was suspended.
         if select.select([error_read], [], [], 0)[0]:
             problem = os.read(error_read, 16)
         os.close(error_read)
-        for early in self._early:
+        for early in self._queued_signals:
             self._send(early)
         return int(problem) if problem else 0
 
     def _time_is_over(self) -> bool:
         return clock() >= self.deadline - self.term_lead
 
-    def _asked_to_end(self, number: int, _frame: object) -> None:
-        self.asked = number
+    def _on_stop_signal(self, number: int, _frame: object) -> None:
+        self.stop_signal = number
 
-    def _become(self, command: list[str], guard: int, error_write: int) -> None:
-        """Replace this child process by the command. Does not return."""
+    def _exec_command(self, command: list[str], guard: int, error_write: int) -> None:
+        """Replace this child process with the command. Never returns."""
         try:
             os.setsid()
             signal.set_wakeup_fd(-1)
-            # Python ignores these two, and the command would inherit that.
+            # Python ignores these two signals, and the command would inherit that setting.
             signal.signal(signal.SIGPIPE, signal.SIG_DFL)
             signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
             prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
             if os.getppid() != guard:
                 os._exit(127)
-            # Check again: the machine may have slept, and the guard may have given up this process.
+            # Check the deadline again, because the machine may have been suspended since the fork.
             if self._time_is_over():
                 os.write(error_write, str(_LATE).encode())
                 os._exit(127)
@@ -242,88 +248,96 @@ class Guard:
             os._exit(127)
 
     def kill(self) -> int:
-        """Kill the session at once and wait for its end."""
+        """Kill all processes in the session immediately, wait for them, and return the command's exit status."""
         until: float | None = None
         while True:
             signal_all(self.pid, signal.SIGKILL)
             self._reap()
             now = clock()
             if self.code is not None:
-                until = now + _REAP_PATIENCE_S if until is None else until
+                until = now + _REAP_TIMEOUT_S if until is None else until
                 self.outlived = self._anything_runs()
                 if now >= until or not self.outlived:
                     return self.code
             time.sleep(0.005)
 
     def watch(self) -> int:
-        """Wait until nothing of the session runs or ``outlived`` is set. Returns the command's exit status (128 + n for signal n)."""
+        """Supervise the command until its session is empty or ``outlived`` is set.
+
+        Returns the command's exit status, which is 128 + n if it was killed by signal n.
+        """
         while True:
             begun = clock()
             self._reap()
             if self.code is not None and not self._anything_runs():
-                # ``su -c`` runs its command in another session, and leaves it behind when it is killed.
+                # ``su -c`` runs its command in another session, which keeps running if ``su`` is killed.
                 self.outlived = self.code > 128 and self._has_children()
                 return self.code
             now = clock()
             if self.code is not None and self.ending_at is None:
-                # The command has ended, but its children would go on without a lease.
+                # The command has exited. Stop its remaining children, which would otherwise run without a lease.
                 self._end(signal.SIGTERM, "leftovers")
             elif self.ending_at is None and self._time_is_over():
                 self._end(signal.SIGTERM, "lease")
-            elif self.asked and self.ending_at is None:
-                self._end(self.asked, "signal")
+            elif self.stop_signal and self.ending_at is None:
+                self._end(self.stop_signal, "signal")
             if self.ending_at is not None and now >= self._kill_at():
                 self.killed_at = now if self.killed_at is None else self.killed_at
                 if self.code is None:
-                    self._send(signal.SIGKILL)  # First, since reading /proc takes long among thousands of processes.
-                # Every time: a process may have made a new process group since the last KILL.
+                    # Kill the main process group first, because scanning /proc is slow when there are thousands of
+                    # processes.
+                    self._send(signal.SIGKILL)
+                # Repeat this on every pass, because a process may have created a new process group since the last one.
                 signal_all(self.pid, signal.SIGKILL)
-                if now >= self.killed_at + _REAP_PATIENCE_S and self._gives_up(now) and self.code is not None:
+                if now >= self.killed_at + _REAP_TIMEOUT_S and self._gives_up(now) and self.code is not None:
                     self.outlived = True
                     return self.code
-            self._look_s = clock() - begun
+            self._scan_s = clock() - begun
             self._sleep(clock())
 
     def _gives_up(self, now: float) -> bool:
-        """Report a process that cannot be killed. Returns whether to stop trying: ``lock`` keeps the name taken as long as it can."""
+        """Report a process that cannot be killed, and return whether to stop trying.
+
+        The guard keeps trying for as long as ``lock`` can renew the lease.
+        """
         members = running(self.pid)
         if members and not self._survivor:
             self._survivor = min(members)
-            self.tell(f"survived {self._survivor}")
-        # Where the system does not tell, it may be a zombie that stays for ever.
-        return members is None or (not members and hides()) or now >= self.deadline
+            self.report(f"survived {self._survivor}")
+        # Without a usable /proc, the remaining process may be a zombie that never goes away, so give up.
+        return members is None or (not members and proc_hides_processes()) or now >= self.deadline
 
     def _kill_at(self) -> float:
         assert self.ending_at is not None
         return min(self.ending_at + self.grace, self.deadline - self.kill_lead)
 
     def _sleep(self, now: float) -> None:
-        nap = _LONGEST_NAP_S
+        sleep_s = _MAX_SLEEP_S
         if self.killed_at is not None or self.code is not None:
-            # No event reports the end of the last process. Spend at most a tenth of the time on looking.
-            nap = min(max(0.02, 10 * self._look_s), nap)
+            # There is no notification when a session becomes empty, so poll, using at most 10% of the time.
+            sleep_s = min(max(0.02, 10 * self._scan_s), sleep_s)
         if self.killed_at is None:
             next_step = self.deadline - self.term_lead if self.ending_at is None else self._kill_at()
-            nap = min(max(next_step - now, 0.001), nap)
-        self._listen(nap)
+            sleep_s = min(max(next_step - now, 0.001), sleep_s)
+        self._listen(sleep_s)
 
-    def _listen(self, nap: float) -> None:
+    def _listen(self, sleep_s: float) -> None:
         watched = [self._wake_read] if self.control is None else [self._wake_read, self.control]
-        ready, _, _ = select.select(watched, [], [], nap)
+        ready, _, _ = select.select(watched, [], [], sleep_s)
         if self._wake_read in ready:
             os.read(self._wake_read, 512)
         if self.control is not None and self.control in ready:
-            self._hear(self.control)
+            self._read_control(self.control)
 
-    def _hear(self, control: int) -> None:
+    def _read_control(self, control: int) -> None:
         data = os.read(control, 4096)
         if not data:
             self.control = None
             if self.code is None and self.ending_at is None:
                 self._end(signal.SIGTERM, "orphaned")
-                self.say("the process that held the lease was killed: ending its command")
+                self.warn("the process that held the lease was killed; terminating its command")
             elif self.ending_at is not None:
-                # ``lock`` was killed while its command was ending. Whoever killed it waits for nothing any more.
+                # ``lock`` was killed while the command was already shutting down, so skip the rest of the grace period.
                 self.grace = 0.0
             return
         *lines, self._pending = (self._pending + data).split(b"\n")
@@ -338,18 +352,18 @@ class Guard:
 
     def _end(self, number: int, why: str) -> None:
         if not self.pid:
-            self._early.append(number)
+            self._queued_signals.append(number)
         else:
-            # A stopped process handles no signal but KILL until it continues.
+            # A stopped process handles no signal except SIGKILL until it is resumed, so also send SIGCONT.
             signal_all(self.pid, number, signal.SIGCONT)
         if self.ending_at is None:
             self.ending_at = clock()
-            self.tell(f"ending {why}")
+            self.report(f"ending {why}")
 
     def _send(self, number: int) -> None:
         """Send a signal to the command's own process group, as a terminal does."""
         if not self.pid:
-            self._early.append(number)
+            self._queued_signals.append(number)
             return
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, number)
@@ -359,25 +373,25 @@ class Guard:
             return False
         found = anything_runs(self.pid)
         if not found:
-            # A process that has just ended may still be a zombie. Collect it.
+            # Reap any process that has just exited and is still a zombie.
             self._reap()
         return found
 
     def _has_children(self) -> bool:
-        """Whether a child is left after a moment for those that are just ending."""
-        until = clock() + _SAY_PATIENCE_S
-        while self._adopts and not self._childless and clock() < until:
+        """Return whether any child process remains, after a short wait for those that are exiting."""
+        until = clock() + _SHORT_WAIT_S
+        while self._is_subreaper and not self._childless and clock() < until:
             time.sleep(0.005)
             self._reap()
-        return self._adopts and not self._childless
+        return self._is_subreaper and not self._childless
 
     def _reap(self) -> None:
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
             except ChildProcessError:
-                # Orphans become children of this process. Without children, nothing of the command is left.
-                self._childless = self._adopts
+                # As a subreaper, the guard inherits all orphans, so having no children means that the command is gone.
+                self._childless = self._is_subreaper
                 return
             if pid == 0:
                 return
@@ -398,17 +412,17 @@ def main(argv: list[str]) -> int:
     try:
         problem = guard.start(argv[6:])
         if problem:
-            guard.tell("late" if problem == _LATE else f"failed {problem}")
+            guard.report("late" if problem == _LATE else f"failed {problem}")
             return 1
-        guard.tell(f"started {guard.pid}")
+        guard.report(f"started {guard.pid}")
         code = guard.watch()
     except BaseException as error:
         if not guard.pid:
             raise
         # The command must not run without its guard.
         code = guard.kill()
-        guard.say(f"the guard broke and has killed its command: {error!r}")
-    guard.tell(f"{'outlived' if guard.outlived else 'exited'} {code}")
+        guard.warn(f"the guard process failed and killed its command: {error!r}")
+    guard.report(f"{'outlived' if guard.outlived else 'exited'} {code}")
     guard.finish()
     return 0
 

@@ -1,4 +1,4 @@
-"""The side of ``lock`` that starts a command under its guard (``src/tenure/cli/guard.py``) and talks to the guard over two pipes."""
+"""Starts a command under the guard process (``tenure.cli.guard``), and communicates with the guard over two pipes."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from collections.abc import Mapping, Sequence
 
 from tenure.cli import guard as guard_program
 
-_ORPHAN_PATIENCE_S = 5.0
+_KILL_TIMEOUT_S = 5.0
 
 
 class GuardedCommand:
-    """One command and its guard. Made on a running loop.
+    """A command and its guard process. It must be created inside a running event loop.
 
     Attributes:
-        reports: the guard's lines, as lists of words; ``[]`` when the guard has ended.
+        reports: the guard's status lines, each split into words. An empty list means that the guard has exited.
         ran: whether the command may have run.
-        interrupted: the signal that was passed on to end it; 0 for none.
+        interrupted: the terminating signal that was forwarded to the command, or 0.
     """
 
     def __init__(self) -> None:
@@ -38,8 +38,8 @@ class GuardedCommand:
         self._killed = False
 
     @property
-    def cut_off(self) -> bool:
-        """Whether the command was ended by a signal from here."""
+    def terminated(self) -> bool:
+        """Whether the command was terminated by the guard or by a forwarded signal."""
         return self._killed or self.interrupted != 0
 
     @property
@@ -59,9 +59,9 @@ class GuardedCommand:
         """Start the guard, which starts the command.
 
         Args:
-            argv: the command.
+            argv: the command and its arguments.
             environ: variables to add to the environment.
-            deadline: boot-clock seconds; this and the rest are explained at ``guard.Guard``.
+            deadline: in boot-clock seconds. See ``guard.Guard`` for this and the remaining arguments.
         """
         control_read, self._control = os.pipe()
         self._status, status_write = os.pipe()
@@ -71,10 +71,11 @@ class GuardedCommand:
         try:
             self._guard = subprocess.Popen(
                 [sys.executable, "-I", "-S", guard_program.__file__, *map(repr, numbers), *argv],
-                # The command inherits the descriptors of ``lock``, such as a shell's ``<(…)``. Python's own are not inheritable.
+                # Let the command inherit the descriptors passed to ``lock``, such as a shell's ``<(...)``. Descriptors
+                # that Python opened are not inheritable, so they do not leak.
                 close_fds=False,
                 env={**os.environ, **environ},
-                # Ctrl-C at the terminal reaches only this process, which passes it on once.
+                # In a new session, Ctrl-C reaches only this process, which forwards it exactly once.
                 start_new_session=True,
             )
         finally:
@@ -103,41 +104,43 @@ class GuardedCommand:
             self.reports.put_nowait([])
 
     def move_deadline(self, deadline: float) -> None:
-        """Tell the guard until when the command may run. Changes below a millisecond are ignored."""
+        """Send the guard a new deadline. Changes of less than a millisecond are ignored."""
         if abs(deadline - self._deadline) >= 0.001:
             self._deadline = deadline
-            self._tell(f"deadline {deadline!r}")
+            self._write_control(f"deadline {deadline!r}")
 
     def send(self, number: int) -> None:
-        """Pass a signal on to the command's process group."""
-        self._tell(f"signal {number}")
+        """Forward a signal to the command's process group."""
+        self._write_control(f"signal {number}")
 
     def end(self, number: int) -> None:
-        """Send ``number``, and KILL when the grace is over."""
-        self._tell(f"end {number}")
+        """Send the signal ``number``, followed by SIGKILL after the grace period."""
+        self._write_control(f"end {number}")
 
-    def _tell(self, line: str) -> None:
+    def _write_control(self, line: str) -> None:
         try:
             os.write(self._control, line.encode() + b"\n")
         except (BrokenPipeError, BlockingIOError):
-            return  # The guard has ended and reported it, or it is stopped and keeps the earlier deadline, which is safe.
+            # The guard has either exited, which is reported separately, or is paused and keeps the earlier deadline.
+            # Both cases are safe.
+            return
 
     def kill_orphan(self) -> bool:
-        """Kill the command after its guard has ended without a report. Returns whether it is gone."""
+        """Kill the command after its guard exited unexpectedly. Return whether all of its processes are gone."""
         self._killed = True
         if not self._pid:
             return True
-        until = time.monotonic() + _ORPHAN_PATIENCE_S
+        until = time.monotonic() + _KILL_TIMEOUT_S
         while time.monotonic() < until:
             guard_program.signal_all(self._pid, signal.SIGKILL)
             if not guard_program.anything_runs(self._pid):
                 return True
-            # The kernel sends no event for the end of a session.
+            # Poll, because the kernel does not report when a session becomes empty.
             time.sleep(0.005)
         return False
 
     def close(self) -> None:
-        """Close the pipes and wait for the guard. If it still runs, the closed pipe makes it end the command."""
+        """Close the pipes and wait for the guard. If the command is still running, the guard terminates it."""
         if self._guard is None:
             return
         self._loop.remove_reader(self._status)

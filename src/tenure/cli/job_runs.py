@@ -1,4 +1,4 @@
-"""The commands of ``tenure jobs`` that submit or change runs, one or many, and the list of a job's failures."""
+"""The ``tenure jobs`` commands that submit, resolve, retry and cancel runs, and that list failures."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def _from_json(text: str, what: str) -> Any:
     try:
         return json.loads(text)
     except ValueError:
-        raise UsageError(f"{what} {text!r} is not JSON", "a string needs quotes, as in '\"ch_123\"'") from None
+        raise UsageError(f"{what} {text!r} is not valid JSON", "a string needs quotes, as in '\"ch_123\"'") from None
 
 
 def traceback_text(traceback: str | None, error: str) -> str:
@@ -66,10 +66,13 @@ def failures(coordinator: Coordinator, args: argparse.Namespace) -> int:
         emit(printable(f"{newest.at:%A} {moment(newest.at)}  run {newest.id}{where}, now {newest.state}") + "\n")
         if others:
             more = ", ..." * (len(group) - 1 > len(others))
-            emit(printable(f"and {len(group) - 1} more like it that day: {', '.join(others)}{more}") + "\n")
+            emit(
+                printable(f"and {len(group) - 1} more with the same traceback that day: {', '.join(others)}{more}")
+                + "\n"
+            )
         emit(traceback_text(newest.traceback, newest.error) + "\n")
     if not found:
-        emit(f"no run of {printable(args.job)} has failed within its retention\n")
+        emit(f"no run of {printable(args.job)} has failed within its retention period\n")
     return 0
 
 
@@ -89,11 +92,14 @@ def submit(coordinator: Coordinator, args: argparse.Namespace) -> int:
 
 
 def _selected(coordinator: Coordinator, args: argparse.Namespace, *flags: str) -> list[RunState]:
-    """The runs that the ids or one of these flags name. All are read first, so that a wrong id changes nothing."""
+    """Return the runs selected by id or by one of ``flags``.
+
+    All runs are read before any is changed, so that an unknown id fails the command without side effects.
+    """
     given = [flag for flag in flags if getattr(args, flag)]
     if bool(args.ids) + len(given) != 1:
-        choices = ", ".join(f"--{flag}" for flag in flags)
-        raise UsageError("it is not clear which runs you mean", f"pass either their ids, {choices}")
+        choices = " or ".join(f"--{flag}" for flag in flags)
+        raise UsageError("select the runs in exactly one way", f"pass either run ids or {choices}")
     if args.ids:
         return [coordinator.jobs.run(args.job, id) for id in dict.fromkeys(args.ids)]
     runs = coordinator.jobs.state(args.job).open
@@ -111,7 +117,7 @@ def _apply(
     command: Callable[[RunState], Awaitable[object]],
     line: Callable[[RunState], str],
 ) -> int:
-    """Give the command for each run, and report which ones have refused it."""
+    """Apply ``command`` to each run, report the runs for which it failed, and return the exit status."""
     by_id = {run.id: run for run in runs}
 
     def progress(count: int) -> None:
@@ -126,7 +132,7 @@ def _apply(
     if args.json:
         emit_json({outcome: [run.id for run in done], "errors": {id: error.detail for id, error in errors.items()}})
     else:
-        emit("".join(printable(line(run)) + "\n" for run in done) if runs else "there are no such runs\n")
+        emit("".join(printable(line(run)) + "\n" for run in done) if runs else "no runs match\n")
         sys.stderr.writelines(printable(f"tenure: {id}: {error.detail}") + "\n" for id, error in errors.items())
         if errors:
             sys.stderr.write(f"tenure: {len(done)} of {len(runs)} runs were {outcome}\n")
@@ -135,14 +141,14 @@ def _apply(
 
 def resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
     if args.done == args.not_done:
-        raise UsageError("resolve needs exactly one answer", "pass either --done or --not-done")
+        raise UsageError("resolve needs exactly one outcome", "pass either --done or --not-done")
     result = None if args.result is None else _from_json(args.result, "--result")
     runs = _selected(coordinator, args, "all")
     calls = {run.id: run.doubt for run in runs if run.doubt is not None and args.step in (None, run.doubt.step)}
     if args.all:
         runs = [run for run in runs if run.id in calls]
     for run in runs:
-        # Without a doubt, the command can only supply a result that could not be stored.
+        # For a run that is not in doubt, the only valid use is to supply a result that could not be stored.
         if run.id not in calls and (args.result is None or args.token is not None):
             about = "" if args.step is None else f" about step {args.step!r}"
             hint = "nothing was changed; to supply a missing result, pass --step, --done and --result"
@@ -158,7 +164,7 @@ def resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
         if (call := calls.get(run.id)) is None:
             return f"{run.id}: the result is stored, and the run continues"
         stop = f". Make sure that the worker {call.node_id} has stopped" if call.node_id else ""
-        return f"{run.id}: step {call.step} {'is done' if args.done else 'will call again' + stop}"
+        return f"{run.id}: step {call.step} {'is marked as done' if args.done else 'will be repeated' + stop}"
 
     return _apply(coordinator, args, runs, "resolved", command, line)
 
@@ -169,7 +175,11 @@ def retry(coordinator: Coordinator, args: argparse.Namespace) -> int:
 
     def line(run: RunState) -> str:
         stays = run.state == "in_doubt" and not args.clear_suspect
-        note = ", but it stays in doubt unless its step can find out. See 'tenure jobs resolve'" if stays else ""
+        note = (
+            ", but it stays in doubt unless its step can look up the outcome. See 'tenure jobs resolve'"
+            if stays
+            else ""
+        )
         return f"{run.id} starts now" if run.state == "scheduled" else f"{run.id} will be retried{note}"
 
     runs = _selected(coordinator, args, "failed", "suspect", "state")

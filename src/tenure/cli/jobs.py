@@ -1,4 +1,4 @@
-"""``jobs``: show jobs and their problems, and run operator commands."""
+"""``tenure jobs``: show jobs and their problems, and run operator commands."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, get_args
 
+from tenure._options import CLIENT, JSON, Parser, open_coordinator
 from tenure.cli import job_runs
-from tenure.cli.options import CLIENT, JSON, Action, Parser, open_coordinator
+from tenure.cli.action import Action
 from tenure.cli.output import duration, emit, emit_json, moment, printable, table
 from tenure.core.coordinator import Coordinator
 from tenure.core.errors import UsageError
@@ -22,7 +23,7 @@ from tenure.jobs.storage import JobStorage
 from tenure.jobs.values import Item, item_text
 
 EXIT_PROBLEMS = 1
-# Tables that were not asked for are cut off after this many rows.
+# Secondary tables are truncated to this many rows.
 ROWS_MAX = 20
 STATES = get_args(State)
 OPEN_STATES = tuple(state for state in STATES if state not in ("done", "cancelled"))
@@ -32,7 +33,8 @@ def _flag(name: str, help: str) -> tuple[str, dict[str, Any]]:
     return name, {"action": "store_true", "help": help}
 
 
-# These must never come from the environment, so they are not instances of ``Option``.
+# These are plain argparse arguments rather than ``Option`` objects, because they must never be read from the
+# environment.
 ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
     "JOB": ("job", {"metavar": "JOB", "help": "the name of the job or schedule"}),
     "[JOB]": ("job", {"metavar": "JOB", "nargs": "?", "help": "list the runs and problems of this job"}),
@@ -40,11 +42,14 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
     "[ID]": ("id", {"metavar": "ID", "nargs": "?", "help": "show this run"}),
     "[JSON...]": ("arguments", {"metavar": "JSON", "nargs": "*", "help": "the arguments of the run, each as JSON"}),
     "--at": ("--at", {"metavar": "TIME", "help": "start no earlier than this, such as 2026-01-01T02:00:00Z"}),
-    "--delay": ("--delay", {"metavar": "DURATION", "help": "start after this long, such as 90, 15m, 12h or 3d"}),
+    "--delay": ("--delay", {"metavar": "DURATION", "help": "start after this delay, such as 90, 15m, 12h or 3d"}),
     "--all": _flag("--all", "all runs of the job that are in doubt, instead of ids"),
     "--step": (
         "--step",
-        {"metavar": "NAME", "help": "only doubts about this step; or the step whose missing result you supply"},
+        {
+            "metavar": "NAME",
+            "help": "only runs that are in doubt about this step; or the step whose missing result you supply",
+        },
     ),
     "--open-state": (
         "--state",
@@ -59,7 +64,8 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
     "--suspect": _flag("--suspect", "all suspect runs of the job that are not running, instead of ids"),
     "--clear-suspect": _flag(
         "--clear-suspect",
-        "confirm that the writes which the store may have lost hide no call of these runs, so their steps may call again",
+        "confirm that these runs made no calls in the period for which the store may have lost writes, so their "
+        "steps can safely run",
     ),
     "--state": (
         "--state",
@@ -67,10 +73,10 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
     ),
     "--done": _flag("--done", "the call took effect"),
     "--result": ("--result", {"metavar": "JSON", "help": "with --done: the value that the step returns"}),
-    "--not-done": _flag("--not-done", "the call did not take effect, so the step calls again"),
-    "--new-key": _flag("--new-key", "with --not-done: call with a new idempotency key"),
-    "--token": ("--token", {"type": int, "metavar": "N", "help": "resolve only the call with this token"}),
-    "--version": ("--version", {"type": int, "metavar": "N", "help": "hand the run to this version of the job"}),
+    "--not-done": _flag("--not-done", "the call did not take effect, so repeat the step"),
+    "--new-key": _flag("--new-key", "with --not-done: repeat the step with a new idempotency key"),
+    "--token": ("--token", {"type": int, "metavar": "N", "help": "resolve only the call with this fencing token"}),
+    "--version": ("--version", {"type": int, "metavar": "N", "help": "assign the run to this version of the job"}),
     "--below": (
         "--below",
         {"type": int, "metavar": "N", "help": "pause only the workers with a lower version of the job"},
@@ -79,8 +85,10 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
         "--since",
         {"metavar": "TIME", "help": "when the backup was taken, such as 2026-01-01T02:00:00Z (default: unknown)"},
     ),
-    "--force": _flag("--force", "start another run although a loop is half finished, which repeats its items"),
-    "--copy": _flag("--copy", "the original is still in use, so open runs wait here until you retry or cancel them"),
+    "--force": _flag("--force", "start a new run even though a loop is unfinished, which repeats its items"),
+    "--copy": _flag(
+        "--copy", "the original is still in use, so hold open runs in this copy until you retry or cancel them"
+    ),
 }
 
 Work = Callable[[Coordinator, argparse.Namespace], int]
@@ -164,7 +172,7 @@ def _job_row(job: JobState) -> tuple[object, ...]:
 
 
 def _current_error(job: JobState) -> str | None:
-    """``JobState.error``, unless it is about a scheduled run and a later one has succeeded."""
+    """Return ``JobState.error``, unless it came from a scheduled run and a later run has succeeded."""
     latest = next((run.outcome for run in job.runs if run.outcome in ("completed", "sent", "failed")), "failed")
     return job.error if latest == "failed" or any(run.error for run in job.open) else None
 
@@ -184,7 +192,7 @@ def _describe_job(job: JobState) -> str:
     paused = "paused" if job.paused else f"paused below version {job.below}" if job.below else "not paused"
     lines = [f"{job.name} is {paused}"]
     if job.requested:
-        lines.append("an extra run was requested, and has not begun yet")
+        lines.append("an extra run was requested, and has not started yet")
     if job.times:
         lines.append(f"schedule: {job.times}; next run: {moment(job.next_run)}")
     if job.workers:
@@ -193,7 +201,8 @@ def _describe_job(job: JobState) -> str:
         lines.append(f"last error: {error}")
     parts = ["".join(printable(line) + "\n" for line in lines)]
     if job.runs:
-        parts.append(table(("for", "began", "took", "outcome", "worker", "token"), [*map(_history_row, job.runs)]))
+        head = ("scheduled for", "started", "duration", "outcome", "worker", "token")
+        parts.append(table(head, [*map(_history_row, job.runs)]))
     if job.skipped:
         rows = [(moment(each.first), moment(each.last), each.reason) for each in job.skipped[-ROWS_MAX:]]
         parts.append(table(("skipped from", "to", "reason"), rows))
@@ -202,16 +211,16 @@ def _describe_job(job: JobState) -> str:
     return "\n".join(parts)
 
 
-# Commands that only read.
+# Read-only commands.
 
 
 def _read(coordinator: Coordinator, name: str | None) -> tuple[list[JobState], list[Problem], list[Doubt]]:
-    """The state, the problems and the possible duplicates of one job or of all, from the same reading."""
+    """Return the state, problems and possible duplicates of one job, or of all jobs, from a single read."""
     storage = JobStorage(coordinator)
     now = storage.now()
     found = without_loop(status.read_status(storage, name))
     if name is not None and not found:
-        raise UsageError(f"no job is registered as {name!r}", "'tenure jobs list' shows the names")
+        raise UsageError(f"no job is registered as {name!r}", "'tenure jobs list' shows the registered jobs")
     duplicates = [status.duplicate_call(each) for job in found for each in job.duplicates]
     return [status.job_state(job) for job in found], health.problems(found, now), duplicates
 
@@ -259,7 +268,7 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
     if args.id is None:
         return _show_job(coordinator, args)
     run = coordinator.jobs.run(args.job, args.id)
-    # An archived run has no record.
+    # An archived run no longer has a record, so use an empty one.
     record = without_loop(status.read_record(JobStorage(coordinator), args.job, run.id)) or StoredRun(run.id, "", 0, 0)
     items = [work.item for work in record.work if work.item is not None and not record.finished]
     missing = [name for name, step in record.current.steps.items() if step.result_missing]
@@ -280,35 +289,36 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
     emit(_runs_table([run]))
     if items:
         emit(f"\nItems in progress: {printable(', '.join(map(item_text, items)))}\n")
-    _section("Steps that it had begun when it was cancelled", begun and table(("item", "step", "outcome"), begun))
+    _section("Steps that had started when the run was cancelled", begun and table(("item", "step", "outcome"), begun))
     for failure in record.failures[-1:]:
-        title = f"Its last failed attempt, at {moment(status.moment(failure.at))}"
+        title = f"Last failed attempt, at {moment(status.moment(failure.at))}"
         _section(title, job_runs.traceback_text(record.traceback, failure.error))
     for name in missing:
         emit(f"\nStep {printable(name)} is done, but its result could not be stored. If the run needs it, supply it ")
         emit(f"with 'tenure jobs resolve JOB ID --step {printable(name)} --done --result JSON'.\n")
     if run.suspect_since is not None:
         emit(f"\nThe store may have lost writes about this run since {moment(run.suspect_since)}. ")
-        emit("If you have checked that it made no call since then, use 'tenure jobs retry --clear-suspect'.\n")
+        emit("If you have verified that it made no calls since then, use 'tenure jobs retry --clear-suspect'.\n")
     _section("Calls whose outcome is unknown", calls and _calls_table(calls))
     if calls and run.state == "cancelled":
-        emit("\nThe run is cancelled, so it will not call again. Ask the service whether the call took effect.\n")
+        emit("\nThe run is cancelled, so the call will not be repeated. Check whether it took effect.\n")
     elif run.doubt is not None:
-        emit("\nAsk the service whether it took effect, and record the answer with 'tenure jobs resolve'.\n")
+        emit("\nCheck whether the call took effect, and record the outcome with 'tenure jobs resolve'.\n")
         if run.doubt.node_id:
             emit(f"Before you pass --not-done, stop the worker {printable(run.doubt.node_id)}, ")
-            emit("because it may only be frozen and still make the call.\n")
+            emit("because it may only be paused and could still make the call.\n")
     return 0
 
 
-# Commands that change something.
+# Commands that modify jobs.
 
 
 def _run_now(coordinator: Coordinator, args: argparse.Namespace) -> int:
     stopped = [run for run in coordinator.jobs.state(args.job).open if run.after is not None and run.state != "running"]
     if stopped and not args.force:
         raise UsageError(
-            f"run {stopped[0].id} has stopped after item {_item(stopped[0].after)}, and a new run would repeat its items with new keys",
+            f"run {stopped[0].id} stopped after item {_item(stopped[0].after)}, and a new run would repeat its items "
+            "with new idempotency keys",
             "use 'resume' or 'retry' to finish that run, or pass --force",
         )
     coordinator.jobs.run_now(args.job)
@@ -337,7 +347,7 @@ def _declare_restore(coordinator: Coordinator, args: argparse.Namespace) -> int:
     since = None if args.since is None else job_runs.aware_time(args.since, "--since")
     coordinator.jobs.declare_restore(since=since, copy=args.copy)
     effect = "wait until you retry or cancel them" if args.copy else "are treated as suspect"
-    text = f"the {'copy' if args.copy else 'restore'} is recorded: runs that are open or due by now {effect}"
+    text = f"the {'copy' if args.copy else 'restore'} was recorded: runs that are open or already due {effect}"
     return _report(args, {"since": plain(since), "copy": args.copy}, text)
 
 
@@ -361,24 +371,24 @@ ACTIONS = {
     "list": _action(
         "[JOB] --state",
         "list jobs or runs, and their problems",
-        "List all jobs and schedules with their problems. With JOB or --state, list runs instead of jobs. The exit status is 1 if "
-        "any job has a problem, or with JOB if that job has one. The dashboard and the metrics report the same problems.",
+        "List all jobs and schedules with their problems. With JOB or --state, list runs instead of jobs. The exit "
+        "status is 1 if any of the jobs has a problem. The dashboard and the metrics report the same problems.",
         "list billing --state in_doubt",
         _list,
     ),
     "show": _action(
         "JOB [ID]",
         "show one job, or one run",
-        "Show a job's schedule, its workers, its 20 most recent scheduled runs and the times that were skipped. With ID, show that "
-        "run with the traceback of its last failure, and any call whose outcome is unknown.",
+        "Show a job's schedule, its workers, its 20 most recent scheduled runs and any skipped times. With ID, show "
+        "that run, the traceback of its last failure, and any call whose outcome is unknown.",
         "show billing",
         _show,
     ),
     "failures": _action(
         "JOB",
         "list a job's failures with their tracebacks",
-        "List the failures of a job within its retention, newest first, also those of runs that succeeded later. Failures of one "
-        "day (UTC) with the same traceback are printed once. --json lists every run.",
+        "List a job's failures within its retention period, newest first, including those of runs that later "
+        "succeeded. Failures with the same traceback on the same day (UTC) are grouped. --json lists every run.",
         "failures billing",
         job_runs.failures,
     ),
@@ -392,73 +402,74 @@ ACTIONS = {
     "resolve": _action(
         "JOB [ID...] --all --step --done --result --not-done --new-key --token",
         "record whether an in-doubt step took effect",
-        "Record whether an in-doubt step took effect. The run then continues. This also works for a failed run whose last call has "
-        "an unknown outcome. Before you pass --not-done, stop the worker that 'show' names, because it may only be frozen. With "
-        "--step, --done and --result, it also supplies a result that could not be stored.",
+        "Record whether an in-doubt step took effect, so that the run can continue. This also works for a failed run "
+        "whose last call has an unknown outcome. Before you pass --not-done, stop the worker that 'show' reports, "
+        "because it may only be paused and could still make the call. With --step, --done and --result, you can also "
+        "supply a result that could not be stored.",
         "resolve billing --all --step mail --not-done",
         job_runs.resolve,
     ),
     "retry": _action(
         "JOB [ID...] --failed --suspect --open-state --version --clear-suspect",
-        "retry runs, or start scheduled runs, now",
-        "Retry runs now, and reset their count of attempts. Steps that are done are not repeated. A run is suspect if the store may "
-        "have lost writes about it, as after a restore. Pass --clear-suspect only after you have checked with the services that it "
-        "calls, because otherwise a call can happen twice.",
+        "retry runs, or start delayed runs early",
+        "Retry runs now, and reset their attempt count. Completed steps are not repeated. A run is suspect if the "
+        "store may have lost writes about it, for example after a restore. Pass --clear-suspect only after you have "
+        "checked the external services that the run calls, because otherwise a call can happen twice.",
         "retry billing 2026-01-01T02:00:00Z:17",
         job_runs.retry,
     ),
     "cancel": _action(
         "JOB [ID...] --failed --open-state",
         "cancel runs permanently",
-        "Cancel open runs permanently. One that is running begins no further step or item.",
+        "Cancel open runs permanently. A running attempt does not start any further step or item.",
         "cancel billing 2026-01-01T02:00:00Z",
         job_runs.cancel,
     ),
     "pause": _action(
         "JOB --below",
-        "stop starting runs",
-        "Pause a job or a schedule in all workers. A loop stops after its current item, and submitted runs wait. Scheduled times "
-        "that fall into the pause are skipped.",
+        "stop starting new runs of a job",
+        "Pause a job or a schedule on all workers. A loop stops after its current item, and submitted runs wait. "
+        "Scheduled times that occur during the pause are skipped.",
         "pause billing",
         _then_show(lambda coordinator, args: coordinator.jobs.pause(args.job, below=args.below)),
     ),
     "resume": _action(
         "JOB",
-        "end a pause",
-        "End the pause of a job or a schedule. Scheduled times that fell into the pause stay skipped.",
+        "resume a paused job",
+        "Resume a paused job or schedule. Scheduled times that were skipped during the pause are not made up.",
         "resume billing",
         _then_show(lambda coordinator, args: coordinator.jobs.resume(args.job)),
     ),
     "run": _action(
         "JOB --force",
         "run a scheduled job now",
-        "Request an extra run of a scheduled job, even during a pause. It repeats all effects with new idempotency keys. "
-        "To finish a run that has failed, use 'retry' instead.",
+        "Request an extra run of a scheduled job, even if it is paused. The run uses new idempotency keys, so it "
+        "repeats all side effects. To finish a failed run, use 'retry' instead.",
         "run billing",
         _run_now,
     ),
     "dismiss": _action(
         "JOB",
         "clear the list of possible duplicates",
-        "Clear a job's list of calls that may have happened twice, after you have dealt with them. 'list' shows these calls, and "
-        "reports a problem until they are dismissed or the job's retention has passed.",
+        "Clear a job's list of calls that may have happened twice, after you have dealt with them. 'list' shows "
+        "these calls, and reports a problem until you dismiss them or the job's retention period has passed.",
         "dismiss billing",
         _dismiss,
     ),
     "forget": _action(
         "JOB",
         "remove a retired job from the list",
-        "Remove a retired job from the list, so that it is no longer reported as having no worker. This deletes its history, its "
-        "pause and the position of its schedule. The job must have no workers and no open runs.",
+        "Remove a retired job from the list, so that it is no longer reported as having no worker. This deletes its "
+        "history, its paused state and its position in the schedule. The job must have no workers and no open runs.",
         "forget old-report",
         _forget,
     ),
     "declare-restore": _action(
         "--since --copy",
         "report that the data was restored or copied",
-        "Tell tenure that its data was restored from a backup or copied from another system, in case it cannot notice that itself. "
-        "Run this before any worker starts. Runs that are open or due by now are then treated as suspect, so a step that may "
-        "already have made its call is repeated only if that is safe.",
+        "Tell tenure that its data was restored from a backup or copied from another system, in case it cannot "
+        "detect that itself. Run this before any worker starts. Runs that are open or already due are then treated "
+        "as suspect, which means that a step that may already have made its call is only repeated if that is safe.",
         "declare-restore --since 2026-01-01T02:00:00Z",
         _declare_restore,
     ),

@@ -1,4 +1,4 @@
-"""``leases``: show who holds what, and with ``--watch`` what happens to it."""
+"""``tenure leases``: list the current leases, show a lease's history, or watch for changes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from tenure.cli.options import CLIENT, JSON, Option, Parser, count, open_coordinator
+from tenure._options import CLIENT, JSON, Option, Parser, count, open_coordinator
 from tenure.cli.output import duration, emit, emit_json, moment, printable, table
 from tenure.core.errors import UsageError
 from tenure.core.plain import plain
@@ -16,10 +16,12 @@ if TYPE_CHECKING:
     from tenure.core.values import LeaseEvent, LeasePeriod, WatchGap
 
 DESCRIPTION = """
-List the live leases: name, slot, holder, token, the time until each expires without a renewal, the holder's version if it gave one, and who
-waits in line.
-With --history: who held one name, the newest first, from when to when, and why it changed. With --watch: what happens from now on.
-The list is for people. Never decide by it whether to run.
+List the current leases with their name, slot, holder, fencing token, remaining time, the holder's
+version and any waiting clients. --history lists the past holders of one name, newest first. --watch
+prints changes as they happen.
+
+The output is for monitoring only. It can be out of date by the time you read it, so never use it to
+decide whether to run something.
 """
 EXAMPLE = """
 examples:
@@ -33,12 +35,12 @@ def declare(parser: Parser) -> None:
     parser.add_options(
         (
             *CLIENT,
-            Option("--prefix", "list only names that begin with this", str, "", metavar="TEXT"),
-            Option("--history", "list who held this name", str, metavar="NAME"),
-            Option("--watch", "then print a line for each event, until you interrupt it"),
+            Option("--prefix", "list only names that start with this prefix", str, "", metavar="TEXT"),
+            Option("--history", "list the past holders of this name", str, metavar="NAME"),
+            Option("--watch", "after the list, print a line for each event until interrupted"),
             Option(
                 "--after",
-                "with --watch: no list, but the events after this number",
+                "with --watch: skip the list, and print the events after this sequence number",
                 count(0, (1 << 63) - 1),
                 metavar="N",
             ),
@@ -52,9 +54,9 @@ def execute(args: argparse.Namespace) -> int:
 
     arguments.prefix(args.prefix)
     if args.history is not None and (args.watch or args.prefix):
-        raise UsageError("--history is about one name", "leave out --watch and --prefix")
+        raise UsageError("--history cannot be combined with --watch or --prefix", "remove those options")
     if args.after is not None and not args.watch:
-        raise UsageError("--after is about --watch", "give both")
+        raise UsageError("--after requires --watch", "add --watch")
     with open_coordinator(args) as coordinator:
         if args.history is not None:
             _show_history(coordinator.lease_history(args.history), args)
@@ -62,7 +64,7 @@ def execute(args: argparse.Namespace) -> int:
         if not args.watch:
             _list(coordinator, args)
             return 0
-        # The watch begins before the list is made, so that nothing between them is missed.
+        # Start watching before listing, so that no event between the two is missed.
         with coordinator.watch(args.prefix, after=args.after) as watch:
             if args.after is None:
                 _list(coordinator, args)
@@ -117,7 +119,7 @@ def _show_history(periods: Sequence[LeasePeriod], args: argparse.Namespace) -> N
 
 def _why(period: LeasePeriod) -> str:
     if period.end == "revoked" and not period.over:
-        return f"revoked: free when its holder confirms, at the latest at {moment(period.until)}"
+        return f"revoked: free once the holder releases it, or at {moment(period.until)}"
     return f"{period.end}: {period.reason}" if period.reason else period.end
 
 
@@ -125,7 +127,7 @@ def _print(event: LeaseEvent | WatchGap, args: argparse.Namespace) -> None:
     if args.json:
         emit_json(plain(event))
     elif event.kind == "gap":
-        emit(f"{event.sequence} gap: events after {event.after} are not known any more\n")
+        emit(f"{event.sequence} gap: events after {event.after} are no longer available\n")
     else:
         why = f" ({event.reason})" if event.reason else ""
         lease = f"{event.name} slot={event.slot} token={event.token} holder={printable(event.node_id)}"

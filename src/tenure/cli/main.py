@@ -1,7 +1,7 @@
-"""Runs one command line: finds the command, and turns errors into one line on stderr and an exit status.
+"""Dispatches a command line to its command, and turns errors into one line on stderr and an exit status.
 
-A command is a module of this package with ``DESCRIPTION``, ``EXAMPLE``, ``declare`` and ``execute``, or with ``ACTIONS``. It is imported
-only when it is called, to keep ``--help`` quick.
+A command is a module that defines either ``DESCRIPTION``, ``EXAMPLE``, ``declare`` and ``execute``, or ``ACTIONS`` if
+it has subcommands. Commands are imported on demand, to keep ``--help`` fast.
 """
 
 from __future__ import annotations
@@ -10,10 +10,12 @@ import importlib
 import io
 import os
 import sys
+import textwrap
 from collections.abc import Sequence
 from typing import Any
 
-from tenure.cli.options import Action, Parser
+from tenure._options import Parser
+from tenure.cli.action import Action
 from tenure.cli.output import background_stderr, configure_logging
 from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError, with_hint
 from tenure.core.runtime import logs
@@ -25,43 +27,44 @@ EXIT_NOT_GRANTED = 75
 EXIT_INTERRUPTED = 130
 
 FLUSH_S = 1.0
+HELP_COLUMNS = 100
 
 COMMANDS: dict[str, str] = {
     "demo": "watch a job bill customers while its workers are killed",
     "node": "run one node of a Raft group",
-    "init": "prepare a store, such as PostgreSQL or Redis",
-    "lock": "run a command while holding a name",
-    "once": "run a command once in the life of the Raft group",
-    "status": "show the members, the Raft leader, and whether it has a majority",
-    "leases": "show who holds what",
+    "init": "set up a store, such as PostgreSQL or Redis",
+    "lock": "run a command while holding a lease",
+    "once": "run a command only once across all machines, such as a migration",
+    "status": "show the members, leader and quorum of a Raft group",
+    "leases": "list leases and their holders",
     "jobs": "show jobs and their problems; pause, retry, cancel or resolve runs",
-    "doctor": "find what will go wrong, and how to prevent it",
-    "bench": "measure how fast the Raft group grants names",
+    "doctor": "check the backend for configuration problems",
+    "bench": "measure lease throughput and latency",
     "web": "serve the dashboard for jobs and leases, and its metrics",
-    "revoke": "end a lease that someone else holds",
-    "members": "list, add or remove members of the Raft group",
-    "transfer": "let another member lead the Raft group",
-    "snapshot": "save, inspect or restore a backup",
-    "recover": "continue with a surviving node after the majority is lost for good",
+    "revoke": "revoke a lease that another process holds",
+    "members": "list, add or remove members of a Raft group",
+    "transfer": "transfer Raft leadership to another member",
+    "snapshot": "save, inspect or restore a backup of a Raft group",
+    "recover": "rebuild a Raft group from one node after losing the majority",
 }
-# These need a Raft group, and lie in the package ``group``.
-OF_RAFT_GROUP = ("node", "status", "members", "transfer", "snapshot", "recover")
-# These run a command of the user's, which follows "--".
+# These commands need a Raft group, and are defined in the ``group`` package.
+RAFT_COMMANDS = ("node", "status", "members", "transfer", "snapshot", "recover")
+# These commands run a user-supplied command, which follows "--".
 TAKES_COMMAND = ("lock", "once")
 
 _TOP_HELP = """\
 usage: {prog} COMMAND [OPTIONS]
 
-Leader election, leases and jobs that finish: on a Raft group of your own, or on your database.
+Leader election, leases and durable jobs, on an embedded Raft group or on your database.
 
 commands:
 {commands}
 
 options:
-  -h, --help   show this help, or with a command the command's help
+  -h, --help   show this help, or the help of a command
   --version    show the version
 
-Every option can also come from the environment: TENURE_LEASE_TIME for --lease-time.
+Options can also be set in the environment, such as TENURE_LEASE_TIME for --lease-time.
 
 example:
   {prog} demo
@@ -69,7 +72,7 @@ example:
 
 
 class Signalled(Exception):
-    """A signal ended the command. The exit status is that of a program that does not handle it."""
+    """Raised when a signal interrupts a command. The exit status is 128 plus the signal number."""
 
     def __init__(self, number: int) -> None:
         super().__init__(number)
@@ -87,17 +90,20 @@ def run(argv: Sequence[str], *, prog: str) -> int:
 
 
 def _prepare_streams() -> None:
-    """Open /dev/null for each standard stream that is closed. Otherwise the next socket would get its number, and receive our output."""
+    """Open /dev/null for each standard stream that is closed.
+
+    Otherwise the next socket would reuse the stream's file descriptor and receive our output.
+    """
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         try:
             os.fstat(number)
         except OSError:
-            # The system gives the lowest free number, which is this one.
+            # open() returns the lowest unused descriptor, which is the one that is closed.
             found = os.open(os.devnull, os.O_RDWR)
             os.set_inheritable(found, True)
             setattr(sys, name, os.fdopen(found, "w" if number else "r"))
     if isinstance(sys.stdout, io.TextIOWrapper):
-        # A terminal that lacks a letter shows a question mark instead of a traceback.
+        # Print "?" for characters that the terminal cannot encode, instead of raising an error.
         sys.stdout.reconfigure(errors="replace")
 
 
@@ -107,14 +113,14 @@ def _run(argv: list[str], prog: str) -> int:
     except UsageError as error:
         from tenure.stores.lookup import mask_urls
 
-        # The message may quote a URL that was passed in the wrong place.
+        # Mask passwords, because the message may quote a URL that was passed in the wrong place.
         return report_error(UsageError(mask_urls(error.detail), error.hint), EXIT_USAGE)
     except (Unavailable, Indeterminate) as error:
         return report_error(error, EXIT_UNAVAILABLE)
     except CoordinationError as error:
         return report_error(error, EXIT_FAILURE)
     except BrokenPipeError:
-        # The reader of stdout has gone. Python would report that again when it flushes at exit.
+        # The pipe on stdout is closed. Redirect it, or Python reports the error again when it flushes at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return EXIT_FAILURE
     except OSError as error:
@@ -137,8 +143,8 @@ def report_error(error: BaseException, status: int) -> int:
     return status
 
 
-def complain(text: str, hint: str, status: int = 0) -> int:
-    """``report_error`` for a problem that is no exception."""
+def report_problem(text: str, hint: str, status: int = 0) -> int:
+    """Like ``report_error``, but for a message and a hint instead of an exception."""
     return report_error(CoordinationError(text, hint), status)
 
 
@@ -149,9 +155,10 @@ def _columns(rows: dict[str, str]) -> str:
 
 def _dispatch(argv: list[str], prog: str) -> int:
     if getattr(sys, "frozen", False):
-        # ``sys.executable`` is the program itself, which would start itself again and again.
+        # In a frozen program, ``sys.executable`` is the program itself, so starting a child would loop forever.
         raise UsageError(
-            "commands need a Python interpreter, which a program frozen into one file lacks", "install tenure beside it"
+            "tenure's commands need a Python interpreter, and cannot run inside a frozen executable",
+            "install tenure in a regular Python environment",
         )
     if not argv or argv[0] in ("-h", "--help", "help"):
         sys.stdout.write(_TOP_HELP.format(prog=prog, commands=_columns(COMMANDS)))
@@ -167,11 +174,11 @@ def _dispatch(argv: list[str], prog: str) -> int:
 
         near = difflib.get_close_matches(command, COMMANDS, 1)
         guess = f"did you mean {near[0]!r}? " if near else ""
-        raise UsageError(f"there is no command {command!r}", f"{guess}'{prog} --help' lists the commands")
+        raise UsageError(f"unknown command {command!r}", f"{guess}'{prog} --help' lists the commands")
     name, action = _find_action(command, argv, prog)
     if action is None:
         return 0
-    # The words after the first "--" belong to the user's command.
+    # Everything after the first "--" belongs to the user's command.
     rest: list[str] | None = None
     if "--" in argv:
         at = argv.index("--")
@@ -179,13 +186,13 @@ def _dispatch(argv: list[str], prog: str) -> int:
     parser = make_parser(name, action, prog)
     args = parser.finish(parser.parse_args(argv))
     args.rest = rest
-    if command in OF_RAFT_GROUP and isinstance(getattr(args, "connect", None), str):
+    if command in RAFT_COMMANDS and isinstance(getattr(args, "connect", None), str):
         raise UsageError(
             f"{name} needs the addresses of Raft nodes", f"for a store, try '{prog} doctor' or '{prog} leases'"
         )
     if rest is not None and command not in TAKES_COMMAND:
-        raise UsageError(f"{name} takes no command after --", f"'{prog} {name} --help' shows what is accepted")
-    # ``lock`` must end its command in time, and a node must serve, even while nobody reads their stderr.
+        raise UsageError(f"{name} does not take a command after --", f"see '{prog} {name} --help'")
+    # Log in the background for these commands, so that a blocked stderr cannot stall lease renewal or a node.
     configure_logging(
         args.log_level, args.log_format, background_stderr if command in (*TAKES_COMMAND, "node") else sys.stderr
     )
@@ -195,16 +202,19 @@ def _dispatch(argv: list[str], prog: str) -> int:
 
 
 def actions_of(command: str) -> dict[str, Action]:
-    """Import a command and return its actions by name. A command without several actions has one, without a name."""
+    """Import a command and return its actions by name. A command without subcommands has one action, named ""."""
     module: Any = importlib.import_module(
-        f"tenure.cli.group.{command}" if command in OF_RAFT_GROUP else f"tenure.cli.{command}"
+        f"tenure.cli.group.{command}" if command in RAFT_COMMANDS else f"tenure.cli.{command}"
     )
     actions: dict[str, Action] = getattr(module, "ACTIONS", {})
     return actions or {"": Action("", module.DESCRIPTION, module.EXAMPLE, module.declare, module.execute)}
 
 
 def _find_action(command: str, argv: list[str], prog: str) -> tuple[str, Action | None]:
-    """Take the action off ``argv``. Returns the full name and the action, or None if this has shown the command's help instead."""
+    """Remove the subcommand from ``argv``, and return the full command name and its action.
+
+    The action is None if the user asked for help, which has then been printed.
+    """
     actions = actions_of(command)
     if "" in actions:
         return command, actions[""]
@@ -214,7 +224,7 @@ def _find_action(command: str, argv: list[str], prog: str) -> tuple[str, Action 
         sys.stdout.write(f"example:\n  {prog} {command} {next(iter(actions))} --help\n")
         return command, None
     if not argv or argv[0] not in actions:
-        problem = f"there is no {command} {argv[0]!r}" if argv else f"{command} needs an action"
+        problem = f"unknown {command} action {argv[0]!r}" if argv else f"{command} needs an action"
         raise UsageError(problem, f"choose one of {', '.join(actions)}; '{prog} {command} --help' explains them")
     name = argv.pop(0)
     return f"{command} {name}", actions[name]
@@ -223,8 +233,13 @@ def _find_action(command: str, argv: list[str], prog: str) -> tuple[str, Action 
 def make_parser(name: str, action: Action, prog: str) -> Parser:
     parser = Parser(
         prog=f"{prog} {name}",
-        description=action.description.strip(),
+        description=_wrap(action.description.strip()),
         epilog=action.example.replace("{prog}", prog).strip(),
     )
     action.declare(parser)
     return parser
+
+
+def _wrap(text: str) -> str:
+    """Wrap long lines, because the help formatter prints descriptions verbatim."""
+    return "\n".join(textwrap.fill(line, HELP_COLUMNS, break_on_hyphens=False) for line in text.splitlines())

@@ -1,4 +1,4 @@
-"""``once``: run a command once in the life of the raft group."""
+"""``tenure once``: run a command only once across all machines."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import asyncio
 import contextlib
 from typing import cast
 
+from tenure._options import CLIENT, TIMEOUT, Option, Parser, open_coordinator_async, seconds
 from tenure.cli.guarded_command import GuardedCommand
-from tenure.cli.lock import GRACE, LEASE_TIME, listen, next_ending, run_guarded, unfit, until_signal
-from tenure.cli.main import EXIT_FAILURE, EXIT_NOT_GRANTED, EXIT_UNAVAILABLE, complain, report_error
-from tenure.cli.options import CLIENT, TIMEOUT, Option, Parser, open_coordinator_async, seconds
+from tenure.cli.lock import GRACE, LEASE_TIME, check_executable, listen, next_ending, run_guarded, until_signal
+from tenure.cli.main import EXIT_FAILURE, EXIT_NOT_GRANTED, EXIT_UNAVAILABLE, report_error, report_problem
 from tenure.cli.output import background_stderr, printable
 from tenure.core.coordinator import AsyncCoordinator
 from tenure.core.errors import CoordinationError
@@ -22,14 +22,19 @@ from tenure.electors.results import Skipped
 from tenure.recipes.migration import AsyncMigrationGate, Failed, MigrationOutcome, record_key
 
 DESCRIPTION = """
-Run COMMAND once in the life of the raft group, such as a database migration. Other calls with the same NAME wait, and exit with 0 when
-COMMAND is done. Later calls exit with 0 at once.
+Run COMMAND only once across all machines, for example a database migration. Concurrent invocations
+with the same NAME wait, and exit with 0 when COMMAND has succeeded. Later invocations exit with 0
+immediately.
 
-If COMMAND fails, the next waiting call runs it. If it is killed, ended by a signal, or its machine dies, the next call first waits until
-the lease is over. So COMMAND must be safe to repeat.
+If COMMAND fails, the next waiting invocation runs it. If COMMAND is killed or its machine dies, the
+next invocation runs it after the lease has expired. COMMAND must therefore be safe to repeat.
 
-exit status: 0 COMMAND is done, here or elsewhere; COMMAND's own if it failed here, 128 + n if signal n interrupted it; 75 others still
-ran it after --timeout; 69 the nodes cannot be reached or have no majority; 126, 127 COMMAND cannot be run; 2 wrong usage.
+exit status: that of COMMAND if it failed here (128 + n for signal n), or:
+  0          COMMAND has succeeded, here or elsewhere
+  2          usage error
+  69         the backend is unavailable
+  75         another process was still running COMMAND after --timeout
+  126, 127   COMMAND is not executable, or was not found
 """
 EXAMPLE = """
 examples:
@@ -41,31 +46,31 @@ OPTIONS = (
     *(option for option in CLIENT if option is not TIMEOUT),
     Option(
         "--timeout",
-        "seconds to wait while others run COMMAND",
+        "seconds to wait while another process runs COMMAND",
         seconds(0, WAIT_MAX_S),
         float(WAIT_MAX_S),
         metavar="S",
         named="TENURE_ONCE_TIMEOUT",
     ),
-    Option("--again", "run COMMAND again, although it is done"),
-    Option("--allow-ephemeral", "accept nodes without a disk, or a store that may forget: then COMMAND may run again"),
+    Option("--again", "run COMMAND even if it has already succeeded"),
+    Option("--allow-ephemeral", "allow a backend that can lose data, in which case COMMAND may run again"),
     LEASE_TIME,
     GRACE,
 )
-# Say who runs COMMAND only if it takes longer than this.
+# After waiting this long, print which process is running COMMAND.
 QUIET_S = 1.0
 
 
 def declare(parser: Parser) -> None:
     parser.usage = f"{parser.prog} NAME --connect HOST:PORT [OPTIONS] -- COMMAND [ARGUMENT ...]"
-    parser.surplus = "write the command after --: once NAME … -- COMMAND"
-    parser.add_argument("name", metavar="NAME", help="the name of what COMMAND does, such as schema-v3")
+    parser.surplus = "put the command after --, as in: once NAME … -- COMMAND"
+    parser.add_argument("name", metavar="NAME", help="a name that identifies the task, such as schema-v3")
     parser.add_options(OPTIONS)
 
 
 def execute(args: argparse.Namespace) -> int:
     record_key(args.name)
-    return unfit(args.rest, f"once {args.name}") or asyncio.run(_once(args))
+    return check_executable(args.rest, f"once {args.name}") or asyncio.run(_once(args))
 
 
 async def _once(args: argparse.Namespace) -> int:
@@ -80,7 +85,7 @@ async def _once(args: argparse.Namespace) -> int:
 
 
 class _CommandGate(AsyncMigrationGate):
-    """A gate whose migration is COMMAND."""
+    """A migration gate that runs the user's command as its migration."""
 
     def __init__(
         self, nodes: AsyncCoordinator, options: ElectionOptions, args: argparse.Namespace, signals: asyncio.Queue[int]
@@ -88,10 +93,10 @@ class _CommandGate(AsyncMigrationGate):
         super().__init__(nodes, options, allow_ephemeral=args.allow_ephemeral)
         self._args = args
         self._signals = signals
-        # COMMAND's, once it has ended.
+        # The command's exit status, or None until it has exited.
         self._status: int | None = None
         self._ending = asyncio.ensure_future(next_ending(signals))
-        self._notice = asyncio.ensure_future(self._say_who_runs())
+        self._notice = asyncio.ensure_future(self._report_holder())
 
     async def exit_status(self) -> int:
         passing = asyncio.ensure_future(self._run(self._args.name, self._command, None, again=self._args.again))
@@ -105,8 +110,8 @@ class _CommandGate(AsyncMigrationGate):
     def _report(self, outcome: MigrationOutcome) -> int:
         if isinstance(outcome, Skipped):
             waited = f"{self._elector.options.wait_time:.10g}"
-            return complain(
-                f"{self._args.name!r} is not done yet: others ran it for {waited} s",
+            return report_problem(
+                f"{self._args.name!r} is not done yet: another process was still running it after {waited} s",
                 "try again later",
                 EXIT_NOT_GRANTED,
             )
@@ -114,7 +119,7 @@ class _CommandGate(AsyncMigrationGate):
             return 0
         if self._status is None:
             raise outcome.cause
-        return complain(
+        return report_problem(
             "COMMAND succeeded, but that could not be recorded", f"it may run again: {outcome.cause}", EXIT_UNAVAILABLE
         )
 
@@ -128,21 +133,21 @@ class _CommandGate(AsyncMigrationGate):
         except CoordinationError as error:
             self._status = report_error(error, EXIT_FAILURE)
             raise asyncio.CancelledError from error
-        # Many programs exit with 0 when a signal ends them early.
+        # Count an interrupted command as failed, because many programs exit with 0 after a signal.
         self._status = status or (command.interrupted and 128 + command.interrupted)
-        if command.cut_off or status > 128:
-            # The lease of cancelled work runs out.
+        if command.terminated or status > 128:
+            # Cancelling lets the lease expire instead of releasing it, which delays the next attempt until then.
             raise asyncio.CancelledError
         if status:
             raise ChildProcessError(f"exit status {status}")
 
-    async def _say_who_runs(self) -> None:
+    async def _report_holder(self) -> None:
         await asyncio.sleep(QUIET_S)
-        # Without this answer, the line is left out.
+        # The message is only informational, so skip it if the backend is unavailable.
         with contextlib.suppress(CoordinationError):
             leader = (await self._coordinator.aio.state(self._args.name)).leader
             if leader is not None:
                 background_stderr.write(
-                    f"tenure: waiting for {printable(leader.node_id)}, which runs {self._args.name!r}. "
-                    f"if it dies, the next one begins after at most {self._args.lease_time:g} s\n"
+                    f"tenure: waiting for {printable(leader.node_id)}, which is running {self._args.name!r}. "
+                    f"If it dies, another process takes over within {self._args.lease_time:g} s\n"
                 )

@@ -1,4 +1,4 @@
-"""What commands write: tables, durations, JSON, log lines, and a stderr that never blocks."""
+"""Output helpers for commands: tables, durations, JSON, log formats and a non-blocking stderr."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LINES_MAX: Final = 1000
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[object]]) -> str:
-    """Align rows in columns, numbers to the right. Ends with a newline."""
+    """Format rows as aligned columns, with numbers right-aligned. The result ends with a newline."""
     cells = [[_cell(value) for value in row] for row in rows]
     widths = [max([len(title), *(len(row[column]) for row in cells)]) for column, title in enumerate(head)]
     right = [
@@ -38,7 +38,7 @@ def _cell(value: object) -> str:
 
 
 def printable(text: str) -> str:
-    """Replace control characters. Node ids and metadata come from others, and a terminal would obey them."""
+    """Replace control characters, so that untrusted node ids and metadata cannot inject terminal escape codes."""
     return "".join(character if character.isprintable() else "?" for character in text.replace("\n", " "))
 
 
@@ -57,7 +57,7 @@ def duration(seconds: float | None) -> str:
 
 
 def moment(at: datetime | None) -> str:
-    """Format a time of the wall clock, as in log lines."""
+    """Format a UTC time as ISO 8601, or return "-" for None."""
     return "-" if at is None else at.strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
@@ -66,10 +66,10 @@ def yes_no(value: object) -> str:
 
 
 class BackgroundWriter:
-    """A stderr or stdout that never raises and never blocks, even if its reader has stopped.
+    """A writer for stderr or stdout that never raises and never blocks, even if the reader has stalled.
 
-    The stream itself cannot be made non-blocking, because other processes share it. While ``LINES_MAX`` texts wait, further ones are
-    dropped, and a line says how many.
+    The stream itself cannot be made non-blocking because other processes share it, so a thread does the writing. Once
+    ``LINES_MAX`` messages are queued, further messages are dropped, and their number is reported later.
     """
 
     def __init__(self, name: str = "stderr") -> None:
@@ -78,21 +78,21 @@ class BackgroundWriter:
         self.finish = self._thread.finish
 
     def _report(self, dropped: int) -> None:
-        self.write(f"tenure: {dropped} lines before this one are missing: nobody read them\n")
+        self.write(f"tenure: {dropped} lines were dropped because the output was not being read\n")
 
     def write(self, text: str) -> None:
         stream = getattr(sys, self._name)
         try:
             number = stream.fileno()
         except (AttributeError, OSError, ValueError):
-            # It was closed from the start, or is an object in memory.
+            # The stream has no file descriptor: it is either closed or an in-memory object.
             if stream is not None and not stream.closed:
                 stream.write(text)
             return
         self._thread.submit(lambda: _write_all(number, text.encode("utf-8", "backslashreplace")))
 
     def flush(self) -> None:
-        """Do nothing: handlers of ``logging`` call this."""
+        """Do nothing. This method exists because ``logging`` handlers call it."""
 
 
 def _write_all(number: int, data: bytes) -> None:
@@ -104,7 +104,7 @@ background_stderr: Final = BackgroundWriter()
 
 
 def emit(text: str) -> None:
-    """Write text to stdout and flush it, so that the reader of a pipe gets it at once."""
+    """Write text to stdout and flush it, so that it reaches a pipe immediately."""
     sys.stdout.write(text)
     sys.stdout.flush()
 
@@ -138,7 +138,10 @@ def _timestamp(record: logging.LogRecord) -> str:
 
 
 def configure_logging(level: str, form: str, stream: TextIO | BackgroundWriter) -> None:
-    """Send this process's log records of at least ``level`` to a stream, as ``text`` or as ``json``. The library itself never does this."""
+    """Send log records at ``level`` or above to ``stream``, formatted as ``text`` or ``json``.
+
+    Only the command line configures logging. The library leaves that to the application.
+    """
     handler: logging.StreamHandler[Any] = logging.StreamHandler(stream)
     handler.setFormatter(_Json() if form == "json" else _Text())
     root = logging.getLogger()

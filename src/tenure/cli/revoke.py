@@ -1,15 +1,18 @@
-"""``revoke``: end a lease that someone else holds."""
+"""``tenure revoke``: revoke a lease that another process holds."""
 
 from __future__ import annotations
 
 import argparse
 
-from tenure.cli.options import CLIENT, JSON, Option, Parser, count, open_coordinator
+from tenure._options import CLIENT, JSON, Option, Parser, count, open_coordinator
 from tenure.cli.output import emit, emit_json
 
 DESCRIPTION = """
-End the lease of NAME. Its holder is notified and cannot extend it any more. NAME is free when the holder releases it, or at the lease's
-deadline. With --force it is free at once, even if the holder still runs: two may run at the same time then.
+Revoke the lease NAME. Its holder is notified and can no longer renew it. The lease becomes free
+when the holder releases it or when it expires.
+
+With --force, the lease is freed immediately. The old holder may then still be running when a new
+one starts.
 """
 EXAMPLE = """
 examples:
@@ -20,18 +23,22 @@ examples:
 
 def declare(parser: Parser) -> None:
     parser.usage = f"{parser.prog} NAME --connect HOST:PORT [OPTIONS]"
-    parser.add_argument("name", metavar="NAME", help="the name to revoke")
+    parser.add_argument("name", metavar="NAME", help="the name of the lease to revoke")
     parser.add_options(
         (
             *CLIENT,
             Option(
                 "--slot",
-                "only this slot of a leader group, instead of all",
+                "revoke only this slot of a leader group, instead of all slots",
                 count(0, 1023),
                 metavar="N",
                 named="TENURE_REVOKE_SLOT",
             ),
-            Option("--force", "free the name at once, although its holder may still run", named="TENURE_REVOKE_FORCE"),
+            Option(
+                "--force",
+                "free the lease immediately, even if its holder is still running",
+                named="TENURE_REVOKE_FORCE",
+            ),
             JSON,
         )
     )

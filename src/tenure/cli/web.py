@@ -1,26 +1,27 @@
-"""``tenure web``: serve the web application for a Raft group or a store."""
+"""``tenure web``: serve the dashboard."""
 
 from __future__ import annotations
 
 import argparse
 from typing import Final
 
-from tenure.cli.options import CLIENT, Option, Parser, name_list, open_coordinator
+from tenure._options import CLIENT, Option, Parser, name_list, open_coordinator
 from tenure.cli.output import BackgroundWriter
 from tenure.core.runtime.address import Address
 from tenure.web.application import app
 from tenure.web.server import serve
 
 DESCRIPTION = """
-Serve a dashboard that shows whether your jobs ran, and who holds which lease. With an admin password you can also pause and retry jobs,
-resolve doubts, revoke leases and move the Raft leadership. The same server has /metrics, /healthz, /readyz, and JSON below /api/.
+Serve a dashboard that shows whether your jobs ran, and who holds each lease. With an admin
+password, you can also pause and retry jobs, resolve in-doubt steps, revoke leases and transfer Raft
+leadership. The same server provides /metrics, /healthz, /readyz and a JSON API under /api/.
 """
 EXAMPLE = """
 examples:
   TENURE_ADMIN_PASSWORD=… {prog} web --connect 127.0.0.1:7101,127.0.0.1:7102
   {prog} web --connect 127.0.0.1:7101 --insecure  # read-only access without a password
 """
-HERE: Final = Address("127.0.0.1", 8101)
+DEFAULT_ADDRESS: Final = Address("127.0.0.1", 8101)
 
 
 def declare(parser: Parser) -> None:
@@ -29,28 +30,28 @@ def declare(parser: Parser) -> None:
             *CLIENT,
             Option(
                 "--listen",
-                "address of the dashboard",
+                "address to serve the dashboard on",
                 Address.parse,
-                HERE,
+                DEFAULT_ADDRESS,
                 metavar="HOST:PORT",
                 named="TENURE_WEB_LISTEN",
             ),
             Option(
                 "--viewer-password",
-                "password of the read-only user viewer; better set the variable",
+                "password of the read-only user 'viewer'; the environment variable is safer",
                 str,
                 metavar="TEXT",
             ),
             Option(
                 "--admin-password",
-                "password of the user admin, who may also act; better set the variable",
+                "password of the user 'admin', who can make changes; the environment variable is safer",
                 str,
                 metavar="TEXT",
             ),
             Option("--insecure", "allow read-only access without a password", named="TENURE_WEB_INSECURE"),
             Option(
                 "--metrics-names",
-                "names whose holders /metrics shows, separated by commas",
+                "comma-separated lease names whose holders are exported in /metrics",
                 name_list,
                 (),
                 metavar="LIST",

@@ -1,1 +1,4 @@
-"""Tenure inside the schedulers and frameworks that people have. Each module needs its library; nothing here is imported by ``tenure``."""
+"""Integrations with web frameworks, schedulers and monitoring tools.
+
+Each module requires its third-party library, so ``import tenure`` does not import any of them.
+"""

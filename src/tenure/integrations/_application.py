@@ -1,4 +1,4 @@
-"""What all web frameworks share: the three decorators, and how their work starts and stops."""
+"""The base class of the web framework integrations: the three decorators, and starting and stopping the work."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tenure.core.runtime.forks import PerProcess
 from tenure.electors.callables import check_async, check_sync
 from tenure.electors.options import ElectionOptions
 from tenure.integrations._environment import Settings, connect_as_configured
-from tenure.integrations._leader import Leader, on_a_thread
+from tenure.integrations._leader import Leader, in_thread
 from tenure.jobs.decorators import AsyncJob, IsLoop_co, Job, decorator, definition_of, is_async
 from tenure.jobs.definition import DEFAULT_ZONE, Definition, JobSettings, LoopSettings, ScheduleSettings, takes
 from tenure.jobs.signatures import typed_for_loops
@@ -34,10 +34,10 @@ CoroutineF = TypeVar("CoroutineF", bound=Callable[..., Coroutine[Any, Any, objec
 
 
 class JobDecorator(Protocol[IsLoop_co]):
-    # The first matches a function whose return type is unknown, so that it may be of either kind.
+    # This overload matches a function whose return type is unknown, which may be either sync or async.
     @overload
     def __call__(self, function: Callable[..., NoReturn], /) -> Any: ...
-    # The others overlap, because a coroutine is an object, too.
+    # The remaining overloads overlap, because a coroutine is also an ``object``.
     @overload
     def __call__(  # type: ignore[overload-overlap]
         self: JobDecorator[Literal[True]], function: Callable[..., Coroutine[Any, Any, object]], /
@@ -51,10 +51,13 @@ class JobDecorator(Protocol[IsLoop_co]):
 
 
 class Application(ABC):
-    """The jobs, schedules and leaders of one application. Declaring them reads no setting, opens nothing and starts nothing.
+    """The jobs, schedules and leader functions of one application.
+
+    Declaring them has no side effects: it does not read settings, connect or start threads.
 
     Attributes:
-        coordinator: for leases, records and electors of your own; ``coordinator.aio`` in a coroutine. It opens at its first use.
+        coordinator: for using leases, records and electors directly. Use ``coordinator.aio`` in coroutines. It connects
+            on first use.
     """
 
     def __init__(self, node_id: str | None = None) -> None:
@@ -68,7 +71,7 @@ class Application(ABC):
         self._runs = False
         self._in_use = PerProcess(threading.Lock)
 
-    # What differs between the frameworks.
+    # Hooks for the frameworks to override.
 
     @abstractmethod
     def _settings(self) -> Settings: ...
@@ -77,15 +80,15 @@ class Application(ABC):
         return timezone.utc
 
     def _adapt(self, job: Definition) -> None:
-        """Set what else the framework needs in the definition of each job."""
+        """Apply framework-specific settings to a job's definition."""
         return
 
     def _around(self) -> AbstractContextManager[object]:
-        """Surrounds each call of a plain function."""
+        """Return a context manager that wraps each call of a synchronous function."""
         return contextlib.nullcontext()
 
     def _around_loop(self) -> AbstractContextManager[object]:
-        """Surrounds all calls that one attempt of a plain job's loop makes."""
+        """Return a context manager that wraps a whole attempt of a synchronous loop, across all of its items."""
         return contextlib.nullcontext()
 
     @contextlib.asynccontextmanager
@@ -98,16 +101,19 @@ class Application(ABC):
     @typed_for_loops(LoopSettings, JobDecorator[Literal[True]])
     @takes(JobSettings)
     def job(self, name: str, settings: JobSettings) -> JobDecorator[Literal[False]]:
-        """Make the function a job: whichever process is alive finishes each run. The arguments and errors are those of ``tenure.job``.
+        """Turn a function into a durable job. The arguments and errors are the same as for ``tenure.job``.
 
-        A ``def`` runs on a thread, and becomes a ``Job``. An ``async def`` runs in the event loop, and becomes an ``AsyncJob``.
-        ``timezone`` is UTC by default, or Django's ``TIME_ZONE``.
+        A ``def`` function runs in a thread and becomes a ``Job``. An ``async def`` function runs in the event loop and
+        becomes an ``AsyncJob``. ``timezone`` defaults to UTC, or to ``TIME_ZONE`` in Django.
         """
 
         def decorate(function: Any) -> Any:
             awaited, each = is_async(function), settings.each
             if is_async(each) and not awaited:
-                raise UsageError(f"job {name!r} is a def, but its each is an async def", "write both in the same way")
+                raise UsageError(
+                    f"job {name!r} is a synchronous function, but its each= function is async",
+                    "make both functions async, or neither",
+                )
             return self._add(
                 name, replace(settings, each=self._pages(each, awaited) if callable(each) else each), function
             )
@@ -117,9 +123,10 @@ class Application(ABC):
 
     @takes(ScheduleSettings)
     def scheduled(self, name: str, settings: ScheduleSettings) -> Callable[[F], F]:
-        """Call ``function(due)`` on a schedule, each time in at most one process. The function stays as it is, so a test can call it.
+        """Call ``function(due)`` on a schedule, in at most one process for each scheduled time.
 
-        The arguments and errors are those of ``tenure.scheduled``. ``timezone`` is UTC by default, or Django's ``TIME_ZONE``.
+        The decorator returns the function unchanged, so tests can call it directly. The arguments and errors are the
+        same as for ``tenure.scheduled``. ``timezone`` defaults to UTC, or to ``TIME_ZONE`` in Django.
         """
 
         def decorate(function: F) -> F:
@@ -146,31 +153,41 @@ class Application(ABC):
         return made
 
     def leader(self, name: str, *, lease_time: Seconds = RENEWED_LEASE_S) -> Callable[[F], F]:
-        """Run the function in the one process that leads ``name``. The function stays as it is, so a test can call it.
+        """Run a long-running function in only one process: the one that is elected leader for ``name``.
 
-        An ``async def`` takes no argument. It is cancelled when the process leads no more.
-        A ``def`` runs on a thread, and gets a ``threading.Event``. It must return soon after that is set.
+        An ``async def`` function takes no arguments, and is cancelled when the process loses leadership. A ``def``
+        function runs in a thread and receives a ``threading.Event``. It must return soon after that event is set.
 
-        If the function returns, the process remains the leader. If it raises, the process steps down and retries after a pause.
+        If the function returns, the process remains the leader. If it raises, the process steps down and tries again
+        after a backoff. The decorator returns the function unchanged, so tests can call it directly.
 
         Args:
-            lease_time: seconds until another process takes over after a machine died. The lease is renewed.
+            lease_time: seconds until another process takes over if the leader's machine dies. The lease is renewed
+                automatically.
 
         Raises:
-            UsageError: a bad argument, or a function with other parameters.
+            UsageError: an argument is invalid, or the function has the wrong parameters.
         """
 
         def decorate(function: F) -> F:
             wrapped = self._wrapped(function)
             if is_async(function):
                 check_async(function)
-                _check_parameters(name, function, (), "an async def takes none: it is cancelled at the end")
+                _check_parameters(
+                    name,
+                    function,
+                    (),
+                    "an async leader function takes no arguments, because it is stopped by cancellation",
+                )
             else:
                 check_sync(function)
                 _check_parameters(
-                    name, function, (threading.Event(),), "write def work(stop), and loop with: while not stop.wait(1)"
+                    name,
+                    function,
+                    (threading.Event(),),
+                    "define it as 'def work(stop)', and loop with 'while not stop.wait(1)'",
                 )
-                wrapped = on_a_thread(name, wrapped)
+                wrapped = in_thread(name, wrapped)
             leader = Leader(name, wrapped, self._options(lease_time))
             self._declare(name)
             self._leaders[name] = leader
@@ -185,7 +202,7 @@ class Application(ABC):
     def _declare(self, name: str) -> None:
         if self._runs:
             raise UsageError(
-                f"{name!r} is declared after the work has started, so it would never run", "import its module earlier"
+                f"{name!r} was declared after tenure started, so it would never run", "import its module earlier"
             )
         if name in self._names:
             raise UsageError(f"{name!r} is declared twice", "use a different name for each job, schedule and leader")
@@ -193,7 +210,7 @@ class Application(ABC):
 
     def _wrapped(self, function: Any) -> Any:
         if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            # Whoever gets it refuses it.
+            # Return it unwrapped, so that the caller's validation rejects it with a proper error.
             return function
 
         async def call_async(*args: object) -> object:
@@ -215,7 +232,7 @@ class Application(ABC):
             return self._wrapped(each)
 
         def page(run: object, after: object) -> Any:
-            # A lazy query is read while it has its connection.
+            # Evaluate lazy results, such as a QuerySet, while the database connection is still available.
             with self._around():
                 found = each(run, after)
                 return found if isinstance(found, Awaitable) else list(found)
@@ -226,14 +243,14 @@ class Application(ABC):
 
         return page_async if awaited else page
 
-    # Running.
+    # Starting and stopping.
 
     @contextlib.asynccontextmanager
     async def _connected(self) -> AsyncIterator[None]:
-        """Open the coordinator, and close it at the end. Its next use opens it again, as the next test needs it."""
+        """Connect the coordinator for the duration of the block. It can reconnect later, as tests require."""
         in_use = self._in_use.get()
         if not in_use.acquire(blocking=False):
-            raise UsageError("this application's work runs already", "start it in one place")
+            raise UsageError("tenure is already running for this application", "start it only once")
         try:
             await awaitable(self._open)()
             try:
@@ -249,31 +266,34 @@ class Application(ABC):
         return self.coordinator
 
     def _disconnect(self) -> None:
-        """Let the next use of the coordinator read the settings again. Work that runs keeps its connection."""
+        """Disconnect, so that the next use of the coordinator reloads the settings. Does nothing while running."""
         if not self._runs:
             self.coordinator.close(limit=0)
             self.coordinator._backends.reopen()
 
     @contextlib.asynccontextmanager
     async def _working(self) -> AsyncIterator[None]:
-        """Do all work during the block. At its end, nothing new begins, leaders stop, and what runs may finish."""
-        things: list[Any] = [job for job in self._jobs if definition_of(job).name not in self._excluded]
+        """Run all jobs, schedules and leader functions for the duration of the block.
+
+        On exit, stop starting new runs, cancel the leader functions, and wait for the runs that are in progress.
+        """
+        jobs: list[Any] = [job for job in self._jobs if definition_of(job).name not in self._excluded]
         leading: list[asyncio.Task[None]] = []
         self._runs = True
         try:
-            for thing in things:
-                thing.start()
+            for job in jobs:
+                job.start()
             for name, leader in self._leaders.items():
                 if name not in self._excluded:
                     leading.append(asyncio.create_task(leader.lead(self.coordinator.aio), name=f"tenure {name}"))
             yield
         finally:
-            for thing in things:
-                thing._stop_new_runs()
+            for job in jobs:
+                job._stop_new_runs()
             for task in leading:
                 task.cancel()
-            for thing in things:
-                await (thing.close() if inspect.iscoroutinefunction(thing.close) else asyncio.to_thread(thing.close))
+            for job in jobs:
+                await (job.close() if inspect.iscoroutinefunction(job.close) else asyncio.to_thread(job.close))
             if leading:
                 await asyncio.wait(leading)
             for job in self._jobs:
@@ -291,4 +311,4 @@ def _check_parameters(name: str, function: Callable[..., object], args: tuple[ob
     try:
         inspect.signature(function, follow_wrapped=False).bind(*args)
     except TypeError:
-        raise UsageError(f"the function of leader {name!r} has the wrong parameters", hint) from None
+        raise UsageError(f"the leader function for {name!r} has the wrong parameters", hint) from None

@@ -1,4 +1,4 @@
-"""The one setting of all integrations: an application's ``TENURE``, and ``TENURE_CONNECT`` and its relatives where that says nothing."""
+"""Reads an application's ``TENURE`` setting, with the ``TENURE_*`` environment variables as a fallback."""
 
 from __future__ import annotations
 
@@ -8,31 +8,33 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 import tenure
-from tenure.cli.options import CLIENT, CONNECT, Parser, name_list, read_tls
+from tenure._options import CLIENT, CONNECT, Parser, name_list, read_tls
 from tenure.core.coordinator import Coordinator
 from tenure.core.errors import UsageError
 from tenure.stores import lookup
 
-# Options of the command line by their names, such as ``{"CONNECT": "redis://cache", "TIMEOUT": 2}``. None counts as not set.
+# The keys are named after the command-line options, as in ``{"CONNECT": "redis://cache", "TIMEOUT": 2}``. A value of
+# None counts as unset.
 Settings: TypeAlias = Mapping[str, Any]
 
 KEYS: Final = ("NAMESPACE", *(option.dest.upper() for option in CLIENT if not option.dest.startswith("log_")))
 
 
 def checked(settings: object) -> dict[str, Any]:
-    """Return the settings that are set, with URL objects as strings. Raises UsageError for an unknown one."""
+    """Validate the settings, drop empty values and convert URL objects to strings. Raises UsageError."""
     if not isinstance(settings, Mapping):
         raise UsageError(
-            f"TENURE is {type(settings).__name__}", 'give a dictionary, such as {"CONNECT": "sqlite:///tenure.db"}'
+            f"the TENURE setting must be a dictionary, got {type(settings).__name__}",
+            'for example, {"CONNECT": "sqlite:///tenure.db"}',
         )
     for key in settings:
         if key not in KEYS:
-            raise UsageError(f"TENURE has the unknown key {key!r}", f"use {', '.join(KEYS)}")
+            raise UsageError(f"the TENURE setting has an unknown key {key!r}", f"valid keys are {', '.join(KEYS)}")
     return {key: lookup.unwrap(value) for key, value in settings.items() if value not in (None, "")}
 
 
 def target_of(settings: Settings) -> Any:
-    """What to connect to: a text, or a function that opens a coordinator. Empty if nothing says it."""
+    """Return the connection string or the function that creates the coordinator, or "" if neither is set."""
     return lookup.unwrap(settings.get("CONNECT")) or os.environ.get(CONNECT.variable, "").strip()
 
 
@@ -44,48 +46,62 @@ def _variables(settings: Settings) -> dict[str, str]:
 
 
 def connect_as_configured(settings: Settings, role: str = "client") -> Coordinator:
-    """Open a coordinator. It does not wait for the store or the nodes, unless a function of the user's does.
+    """Create a coordinator from the settings.
+
+    This does not wait for the backend to respond, unless a user-supplied function creates the coordinator and waits.
 
     Raises:
-        UsageError: nothing says what to connect to, or a value is bad.
+        UsageError: no connection is configured, or a value is invalid.
     """
     target = target_of(settings)
     if not target:
         raise UsageError(
             f"{CONNECT.variable} is not set",
-            "set it to your store's URL, to Raft nodes, or to sqlite:///tenure.db to try it out",
+            "set it to your store's URL or to the addresses of Raft nodes, or use sqlite:///tenure.db to try tenure "
+            "out",
         )
     if callable(target):
         if settings.get("NAMESPACE"):
             raise UsageError(
-                "a namespace cannot apply to a function that opens the coordinator", "give it to tenure.connect there"
+                "a namespace cannot be set when a function creates the coordinator",
+                "pass namespace= to tenure.connect inside that function",
             )
         opened = target()
         if not isinstance(opened, Coordinator):
             if inspect.iscoroutine(opened):
                 opened.close()
-            hint = "write it with def, and return what tenure.connect, tenure.join or tenure.cluster.join_or_connect returns"
-            raise UsageError(f"the function that opens the coordinator returned {type(opened).__name__}", hint)
+            hint = (
+                "use a synchronous function that returns the result of tenure.connect, tenure.join or "
+                "tenure.cluster.join_or_connect"
+            )
+            raise UsageError(f"the connect function must return a Coordinator, got {type(opened).__name__}", hint)
         return opened
     parser = Parser(prog="tenure")
     parser.add_options(CLIENT)
     options = parser.finish(parser.parse_args([]), {**os.environ, **_variables(settings)})
     return tenure.connect(
-        options.connect, namespace=settings.get("NAMESPACE"), secret=options.secret_file, tls=read_tls(options), timeout=options.timeout,
-        role=role, wait=False,
-    )  # fmt: skip
+        options.connect,
+        namespace=settings.get("NAMESPACE"),
+        secret=options.secret_file,
+        tls=read_tls(options),
+        timeout=options.timeout,
+        role=role,
+        wait=False,
+    )
 
 
 def check(settings: Settings) -> None:
-    """Raise what ``connect_as_configured`` would raise for bad settings. It starts no thread, so the process may fork next."""
+    """Raise UsageError if the settings are invalid. This starts no threads, so it is safe before a fork."""
     target = target_of(checked(settings))
     if not callable(target) and target != "local":
         connect_as_configured(settings).close()
 
 
 def excluded_names(declared: Sequence[str], words: Sequence[str], prog: str) -> frozenset[str]:
-    """Which of an application's names the options of ``work`` exclude. Raises UsageError for an unknown name."""
-    parser = Parser(prog=prog, description="Run this application's jobs, schedules and leaders until TERM or Ctrl-C.")
+    """Return the names that ``work --only/--exclude`` filters out. Raises UsageError for an unknown name."""
+    parser = Parser(
+        prog=prog, description="Run this application's jobs, schedules and leader functions until SIGTERM or Ctrl-C."
+    )
     for flag, text in (("--only", "run only these"), ("--exclude", "run all but these")):
         parser.add_argument(flag, nargs="+", action="extend", metavar="NAME", help=text)
     options = parser.parse_args(words)
@@ -105,7 +121,9 @@ def excluded_names(declared: Sequence[str], words: Sequence[str], prog: str) -> 
 
 
 def run_command(settings: Settings, words: Sequence[str], prog: str) -> int:
-    """Run a command of ``tenure`` with the settings of an application. Returns the exit status."""
+    """Run a ``tenure`` command with the application's settings, and return its exit status."""
+    # The only dependency of an integration on the command line, loaded just for ``manage.py tenure COMMAND`` and
+    # ``flask tenure COMMAND``.
     from tenure.cli.main import run
 
     variables, url, namespace = _variables(settings), target_of(settings), settings.get("NAMESPACE")

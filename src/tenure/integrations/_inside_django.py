@@ -1,4 +1,4 @@
-"""For schedulers, which may run inside a Django project or without Django."""
+"""Lets the scheduler integrations use Django's settings if there are any, without requiring Django."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 
 def django_settings() -> dict[str, Any]:
-    """The settings of the Django project that this process belongs to. Empty in any other process."""
+    """Return the ``TENURE`` setting of the current Django project, or an empty dict outside of Django."""
     conf = sys.modules.get("django.conf")
     if conf is None or not (conf.settings.configured or os.environ.get("DJANGO_SETTINGS_MODULE")):
         return {}

@@ -1,4 +1,4 @@
-"""Work that runs in one process of all, for as long as that process leads."""
+"""Runs a ``@leader`` function in the elected process, for as long as that process remains the leader."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from typing import Final
 from tenure.core.coordinator import AsyncCoordinator
 from tenure.core.errors import UsageError
 from tenure.core.lease import AsyncLease
-from tenure.core.runtime.forks import ending_children
+from tenure.core.runtime.forks import exit_forked_child
 from tenure.core.runtime.thread_pool import run_in_pool
 from tenure.electors import context
 from tenure.electors.aio_latch import AsyncLeaderLatch
@@ -24,13 +24,13 @@ from tenure.electors.options import ElectionOptions
 
 log = logging.getLogger(__name__)
 
-# After work that raised. The pause doubles while the work keeps failing.
+# The backoff after a leader function raises. It doubles with each consecutive failure.
 PAUSE_S: Final = 1.0
 PAUSE_MAX_S: Final = 30.0
 
 
 class Leader:
-    """One name, and the work of whoever leads it."""
+    """Takes part in the election for one name, and runs the leader function while elected."""
 
     def __init__(self, name: str, work: Callable[[], Awaitable[object]], options: ElectionOptions) -> None:
         self._name, self._work, self._options = name, work, options
@@ -38,11 +38,11 @@ class Leader:
 
     @property
     def lease(self) -> AsyncLease | None:
-        """None while this process does not lead."""
+        """The current lease, or None if this process is not the leader."""
         return None if self._latch is None else self._latch.lease
 
     async def lead(self, coordinator: AsyncCoordinator) -> None:
-        """Lead whenever this process can, until this is cancelled or the coordinator is closed."""
+        """Take part in the election until this task is cancelled or the coordinator is closed."""
         pause_s, clock = PAUSE_S, asyncio.get_running_loop().time
         while True:
             began = clock()
@@ -55,7 +55,7 @@ class Leader:
                 running.result()
                 return
             except (Exception, asyncio.CancelledError):
-                # Work that awaits something cancelled raises CancelledError, too.
+                # A CancelledError here is a failure of the function, such as awaiting a cancelled task.
                 pause_s = PAUSE_S if clock() - began > PAUSE_MAX_S else pause_s
                 log.exception("leader.work_raised name=%s again_in_s=%g", self._name, pause_s)
                 await asyncio.sleep(pause_s)
@@ -66,17 +66,20 @@ class Leader:
             await self._work()
         except SystemExit as error:
             raise _failure(error) from error
-        # Otherwise work that returns would run in each process, one after the other.
+        # Keep the lease after the function returns, because otherwise every process would run it in turn.
         if self.lease is not None:
             await asyncio.Event().wait()
 
 
-def on_a_thread(name: str, function: Callable[[threading.Event], object]) -> Callable[[], Awaitable[None]]:
-    """Make work of a plain function. Nobody can cancel a thread, so the function gets an event that says when to return."""
+def in_thread(name: str, function: Callable[[threading.Event], object]) -> Callable[[], Awaitable[None]]:
+    """Wrap a synchronous leader function in a coroutine function that runs it in a thread.
+
+    Because a thread cannot be cancelled, the function receives an event that is set when it should return.
+    """
 
     def call(stop: threading.Event, errors: list[BaseException]) -> None:
         try:
-            with ending_children():
+            with exit_forked_child():
                 refused: UsageError | None = check_returned(function, function(stop))
             if refused is not None:
                 raise refused
@@ -88,7 +91,7 @@ def on_a_thread(name: str, function: Callable[[threading.Event], object]) -> Cal
         assert isinstance(lease, AsyncLease)
         errors: list[BaseException] = []
         within = contextvars.copy_context().run(context.under_blocking_lease, lease)
-        # Not through the event loop, which the application may block.
+        # Set the event directly when the lease is lost, because the application may be blocking the event loop.
         disarm = lease.lost.on_set(stop.set)
         running = asyncio.create_task(
             run_in_pool(background().latches, functools.partial(within.run, call, stop, errors))
@@ -109,5 +112,5 @@ def on_a_thread(name: str, function: Callable[[threading.Event], object]) -> Cal
 
 
 def _failure(error: BaseException) -> Exception:
-    """SystemExit would end the application's event loop."""
-    return RuntimeError(f"the function ended in {type(error).__name__}")
+    """Convert an exception such as SystemExit, which would otherwise stop the application's event loop."""
+    return RuntimeError(f"the leader function raised {type(error).__name__}")

@@ -1,4 +1,4 @@
-"""Puts the entries of another scheduler into the list of all jobs, and carries out operators' commands for them."""
+"""Registers Celery beat and APScheduler entries in tenure's job list, and applies operator commands to them."""
 
 from __future__ import annotations
 
@@ -30,18 +30,18 @@ from tenure.jobs.times import ms_of, run_id
 
 log = logging.getLogger(__name__)
 
-# How often the leader polls for requests, and records what has run.
-LOOK_S: Final = 2.0
-# However often entries change, updating the list takes at most this share of the time.
+# How often the leader polls for "run now" requests and writes the run history.
+POLL_S: Final = 2.0
+# Spend at most this fraction of the time on updating the list, no matter how often entries change.
 SHARE: Final = 0.2
 TIMEOUT_S: Final = 1.0
-# An estimate of the next time that moves by less than this is not written again.
+# The estimated next run time is only rewritten if it has changed by more than this.
 NEXT_STEP_MS: Final = 1000
-NOTES_MAX: Final = 10_000
+PENDING_RUNS_MAX: Final = 10_000
 
 
 class SchedulerEntry(NamedTuple):
-    """One periodic entry. ``run`` starts it once, and is None while it cannot run."""
+    """A periodic entry of a scheduler. ``run`` triggers it once, and is None if that is not possible right now."""
 
     name: str
     times: str
@@ -50,21 +50,27 @@ class SchedulerEntry(NamedTuple):
 
 
 Entries = Callable[[list[str]], Iterable[SchedulerEntry]]
-"""Gets the names that are in the list now, and returns the entries that exist."""
+"""A function that receives the currently registered names and returns the entries that exist."""
 
 
 class SchedulerListing:
-    """The entries of the scheduler that leads ``owner``. Only ``paused`` makes the scheduler wait: the rest happens on a thread.
+    """Keeps the job list in sync with a scheduler's entries, while that scheduler holds the lease ``owner``.
+
+    Most of the work happens in a background thread, so that it does not delay the scheduler. ``paused`` and ``finish``
+    block on the backend.
 
     Args:
-        usual: whether ``owner`` is the default name. Otherwise it is the prefix of each entry's name, which keeps applications apart.
+        usual: whether ``owner`` is the default lease name. If it is not, entry names are prefixed with it, so that
+            several applications can share a backend.
     """
 
-    def __init__(self, coordinator: Coordinator, kind: Kind, owner: str, entries: Entries, *, usual: bool) -> None:
+    def __init__(
+        self, coordinator: Coordinator, kind: Kind, owner: str, entries: Entries, *, default_name: bool
+    ) -> None:
         self._coordinator, self._kind, self._owner, self._entries = coordinator, kind, owner, entries
         self._storage = JobStorage(coordinator.blocking, TIMEOUT_S)
-        self._prefix = "" if usual else f"{owner}:"
-        self._notes: deque[tuple[str, Summary]] = deque(maxlen=NOTES_MAX)
+        self._prefix = "" if default_name else f"{owner}:"
+        self._pending_runs: deque[tuple[str, Summary]] = deque(maxlen=PENDING_RUNS_MAX)
         self._changed = threading.Event()
         self._lease: Lease | None = None
         self._writing = threading.Lock()
@@ -73,7 +79,7 @@ class SchedulerListing:
         self._cursors: dict[str, Cursor] = {}
 
     def paused(self, name: str) -> bool:
-        """Raises CoordinationError if the backend does not answer."""
+        """Return whether an operator has paused the entry. Raises CoordinationError if the backend is unavailable."""
         control = without_loop(self._storage.read(Control, self._prefix + name))
         return control is not None and control.paused
 
@@ -85,41 +91,41 @@ class SchedulerListing:
         error: BaseException | None,
         success: Literal["done", "sent"] = "done",
     ) -> None:
-        """Add a run to the history, in the background."""
+        """Queue a run to be added to the entry's history."""
         began, end = due.timestamp(), ended.timestamp()
         due_ms = ms_of(began)
         run = Summary(run_id(due_ms), success if error is None else "failed", end, began, max(0.0, end - began), due_ms)
         if error is not None:
             run.error, run.traceback = describe(error), traceback_of(error)
-        self._notes.append((self._prefix + name, run))
+        self._pending_runs.append((self._prefix + name, run))
 
     def changed(self) -> None:
-        """An entry was added or changed."""
+        """Notify the background thread that an entry was added or changed."""
         self._changed.set()
 
     def lead(self, lease: Lease) -> None:
-        """Maintain the list while ``lease`` lasts. Idempotent."""
+        """Start maintaining the list for as long as ``lease`` is held. Idempotent."""
         if lease is not self._lease:
             self._lease = lease
-            threading.Thread(target=self._keep, args=(lease,), name="tenure-listing", daemon=True).start()
+            threading.Thread(target=self._maintain, args=(lease,), name="tenure-listing", daemon=True).start()
 
     def finish(self, ending: Lease | None = None) -> None:
-        """Record the last runs, and end the thread. With ``ending``, only if it works under that lease."""
+        """Write the queued runs and stop the thread. If ``ending`` is given, do so only if it is the current lease."""
         lease = self._lease
         if lease is not None and ending in (None, lease):
             self._lease = None
             self._changed.set()
-            if self._notes and lease.confidence == "held":
-                self._guarded(lambda: without_loop(self._write_notes(lease)))
+            if self._pending_runs and lease.confidence == "held":
+                self._guarded(lambda: without_loop(self._write_history(lease)))
 
-    def _keep(self, lease: Lease) -> None:
+    def _maintain(self, lease: Lease) -> None:
         self._times, self._cursors, clock = None, {}, self._coordinator.monotonic
         while self._lease is lease and lease.confidence != "lost":
             self._changed.clear()
             began = clock()
             self._guarded(lambda: without_loop(self._update(lease)))
-            lease.lost.wait(min((clock() - began) / SHARE, LOOK_S))
-            self._changed.wait(max(LOOK_S, self._coordinator.promises.poll_interval))
+            lease.lost.wait(min((clock() - began) / SHARE, POLL_S))
+            self._changed.wait(max(POLL_S, self._coordinator.promises.poll_interval))
 
     def _guarded(self, work: Callable[[], object]) -> None:
         try:
@@ -146,7 +152,7 @@ class SchedulerListing:
             if listed.get(name) != entry.times and self._lease is lease:
                 await storage.register(Registration(name, self._kind, entry.times, owner=self._owner))
                 listed[name] = entry.times
-        await self._write_notes(lease)
+        await self._write_history(lease)
         await storage.refresh_controls()
         for name, entry in entries.items():
             if self._lease is not lease:
@@ -158,14 +164,14 @@ class SchedulerListing:
                 await self._write_cursor(name, replace(cursor, next_ms=next_ms))
             control = storage.control(name)
             if entry.run is not None and control.requested_ms > cursor.followed_ms and not control.request_is_paused:
-                await self._follow(name, entry.run, lease)
+                await self._handle_request(name, entry.run, lease)
 
-    async def _follow(self, name: str, run: Callable[[], object], lease: Lease) -> None:
-        """Record that the request is followed before running it, so that it runs at most once."""
+    async def _handle_request(self, name: str, run: Callable[[], object], lease: Lease) -> None:
+        """Carry out a "run now" request. It is marked as handled first, so that it runs at most once."""
         control, losses = self._storage.control(name), await self._storage.losses()
         requested_ms = control.requested_ms
         cursor = replace(self._cursors[name], followed_ms=requested_ms)
-        # The lost writes may have recorded that this request was followed.
+        # If the store lost writes, it may have lost the mark that this request was already handled.
         suspect = any(control.revision < loss.first_version or requested_ms <= ms_of(loss.until) for loss in losses)
         if suspect:
             cursor.skipped = [*cursor.skipped, Skip(requested_ms, requested_ms, "lost_writes")][-SKIPS_KEPT:]
@@ -180,25 +186,28 @@ class SchedulerListing:
     async def _write_cursor(self, name: str, cursor: Cursor) -> None:
         del self._cursors[name]
         if not await self._storage.write(name, cursor):
-            # A former leader has written it, or an operator has removed the entry together with its registration.
+            # Either a previous leader wrote the cursor, or an operator removed the entry and its registration.
             self._times = None
-            raise VersionConflictError(f"another process has changed the records of {name!r}", "they are read again")
+            raise VersionConflictError(f"another process has changed the records of {name!r}", "they will be reloaded")
         self._cursors[name] = cursor
 
     async def _forget(self, name: str) -> None:
-        """A pause stays, in case the entry comes back. A request must not, because the cursor that has followed it is deleted."""
+        """Remove an entry from the list, but keep its paused state in case the entry is added again.
+
+        A "run now" request is dropped, because it would run again once the cursor that marks it as handled is deleted.
+        """
         self._cursors.pop(name, None)
         control = await self._storage.read(Control, name)
         if control is not None and control.requested_ms:
             await self._storage.change_control(name, _drop_request)
         await self._storage.forget(name, keep_control=control is not None and control.paused)
 
-    async def _write_notes(self, lease: Lease) -> None:
+    async def _write_history(self, lease: Lease) -> None:
         unrecorded, listed = self._storage.shared.unrecorded, self._times
         if listed is None:
             return
-        while self._notes:
-            name, run = self._notes.popleft()
+        while self._pending_runs:
+            name, run = self._pending_runs.popleft()
             if name in listed:
                 unrecorded[name].append(replace(run, node_id=lease.node_id, token=lease.token))
         for name in listed:

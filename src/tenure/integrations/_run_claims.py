@@ -1,4 +1,4 @@
-"""For APScheduler: one record for each job says which of its runs was handed out last, in whichever process."""
+"""Prevents duplicate APScheduler runs by storing each job's last dispatched run time in a shared record."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from tenure.core.errors import CoordinationError
 from tenure.core.lease import Lease
 from tenure.core.records import Records
 
-# For one record. Meanwhile the job stores are locked.
+# The timeout for reading or writing one record. It is short because APScheduler's job stores are locked meanwhile.
 TIMEOUT_S: Final = 1.0
 
 
 @dataclass(frozen=True)
 class DueClaim:
-    """What this process may do with a job that is due.
+    """The runs of a due job that this process is allowed to dispatch.
 
     Attributes:
-        found: the job's next run time in its store.
-        first: its next run time, after the runs that other processes handed out. None: the job has had its last run.
-        times: the runs that this process may hand out now.
-        before: the value of the record without these runs.
+        found: the job's next run time according to its job store.
+        first: the next run time after skipping runs that other processes have dispatched, or None if no runs are left.
+        times: the run times that this process may dispatch now.
+        before: the record's value before this claim, which is used to undo it.
     """
 
     key: str
@@ -37,13 +37,13 @@ class DueClaim:
 
 
 class RunClaims:
-    """Writes each run down under the lease, before it is handed out."""
+    """Records each run under the scheduler's lease before the run is dispatched."""
 
     def __init__(self, records: Records, name: str) -> None:
         self._records = records
         self._name = name
         self._shared = f"{name}/stored/"
-        # By key: claims that may be written, and whose runs were not handed out.
+        # Claims that may have been written but whose runs have not been dispatched, by record key.
         self._unused: dict[str, DueClaim] = {}
         self._writing = threading.Lock()
 
@@ -53,8 +53,8 @@ class RunClaims:
         """Claim the due runs of a job. Raises CoordinationError if the record may not have been written.
 
         Args:
-            added: when this process added or changed the job, if each process has a copy of its own.
-            paused: write the runs down, and leave them out.
+            added: for a job in a memory store, when this process added or changed it. None for a job in a shared store.
+            paused: record the runs as handled, but do not return them for dispatch.
         """
         job = copy_of(job)
         key, found = self._key(store, job.id, shared=added is None), job.next_run_time
@@ -65,9 +65,10 @@ class RunClaims:
             if record is not None and unused is not None and record.token == unused.token:
                 before = unused.before
             if record is not None and before is not None:
-                last, handed_out = map(float, before.split())
-                # Each copy has times of its own, if they depend on the start of the process or on jitter.
-                copied = added is not None and added <= handed_out and record.token != lease.token
+                last, dispatched_at = map(float, before.split())
+                # Each process's in-memory copy of a job can have different run times, because of jitter or because the
+                # trigger counts from process start.
+                copied = added is not None and added <= dispatched_at and record.token != lease.token
                 if copied or found.timestamp() <= last:
                     following = job.trigger.get_next_fire_time(datetime.fromtimestamp(last, found.tzinfo), now)
                     job.next_run_time = following and max(following, found, key=datetime.timestamp)
@@ -85,11 +86,14 @@ class RunClaims:
         return claim
 
     def use(self, claim: DueClaim) -> bool:
-        """Whether the claim's runs may be handed out. True at most once, and not after ``give_back``."""
+        """Mark the claim as used, and return whether its runs may be dispatched.
+
+        This returns True at most once per claim, and never after ``undo_unused``.
+        """
         return self._unused.pop(claim.key, None) is claim
 
-    def give_back(self, lease: Lease) -> None:
-        """Leave the runs that were claimed but not handed out to the next leader."""
+    def undo_unused(self, lease: Lease) -> None:
+        """Undo the claims whose runs were not dispatched, so that the next leader dispatches them."""
         with self._writing:
             for key in list(self._unused):
                 claim = self._unused.pop(key, None)
@@ -101,18 +105,20 @@ class RunClaims:
                         continue
                 except CoordinationError:
                     pass
-                # This process may lead again. The copy cannot be used, because the write may have been applied.
+                # Remember the claim in case this process becomes the leader again. Store a copy so that ``use`` rejects
+                # the original, because the undo may have been applied.
                 self._unused[key] = replace(claim)
 
     def forget(self, claim: DueClaim, lease: Lease) -> None:
-        """Delete the record of a job that is gone. One that stays after an error does no harm."""
+        """Delete the record of a removed job. Errors are ignored, because a leftover record is harmless."""
         with suppress(CoordinationError):
             self._write(claim.key, None, lease)
 
     def sweep(self, before: float, lease: Lease) -> None:
-        """Delete the records of shared jobs that were last handed out before that time. Any process may have removed such a job.
+        """Delete the records of shared-store jobs that were last dispatched before the time ``before``.
 
-        Call it after a complete round. Then the job stores know these runs, too.
+        This cleans up after jobs that other processes have removed. Call it only after a complete scheduling round,
+        when the job stores reflect those runs.
         """
         with suppress(CoordinationError):
             for key, record in self._records.list(self._shared):
@@ -130,9 +136,9 @@ class RunClaims:
 
 
 def copy_of(job: Any) -> Any:
-    """``copy.copy`` would refuse a job whose function has no importable name."""
-    twin = object.__new__(type(job))
+    """Return a shallow copy of a job. ``copy.copy`` fails if the job's function has no importable name."""
+    duplicate = object.__new__(type(job))
     for slot in job.__slots__:
         if slot != "__weakref__":
-            setattr(twin, slot, getattr(job, slot))
-    return twin
+            setattr(duplicate, slot, getattr(job, slot))
+    return duplicate

@@ -1,10 +1,10 @@
-"""For frameworks without a lifespan: the work runs in an event loop on a thread of its own."""
+"""Runs an application's jobs in an event loop on a background thread, for frameworks without an ASGI lifespan."""
 
 from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import concurrent.futures.thread  # Its exit handler must be older than ours, so that it runs later.
+import concurrent.futures.thread  # Registers its exit handler before ours, so that ours runs first.
 import logging
 import os
 import sys
@@ -20,15 +20,15 @@ from tenure.integrations._application import Application
 from tenure.integrations._environment import check, excluded_names, run_command
 from tenure.integrations._workers import in_each_worker
 
-# After the work has stopped, the event loop gets this long to end. Calls that were given up can keep it from ever doing so.
+# How long to wait for the event loop to exit after shutdown. Abandoned calls can keep it running forever.
 LOOP_END_S: Final = 3.0
 
 
 class _Runner:
-    """Starts and stops an application's work in this process, once.
+    """Starts and stops an application's work in the current process.
 
     Attributes:
-        hangs: its work has stopped, but a call that was given up is still running on a thread that Python would wait for.
+        hangs: whether an abandoned call is still running after shutdown, in a thread that would block interpreter exit.
     """
 
     def __init__(self, application: Application) -> None:
@@ -37,10 +37,10 @@ class _Runner:
         self._thread: threading.Thread | None = None
         self._stop: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._stopped = threading.Event()
-        self.hangs = False
+        self.has_stuck_call = False
 
     def start(self) -> None:
-        """Return when the work has started. Idempotent. Raises what opening the coordinator raises."""
+        """Start the work and wait until it is running. Idempotent. Connection errors are propagated."""
         with self._lock:
             if self._thread is not None:
                 return
@@ -67,31 +67,32 @@ class _Runner:
             self._stopped.set()
 
     def close(self) -> None:
-        """Return when what runs has ended. Idempotent."""
+        """Stop the work and wait for the runs that are in progress. Idempotent."""
         with self._lock:
             if self._thread is not None:
                 if not self._stop.done():
                     self._stop.set_result(None)
                 self._stopped.wait()
                 self._thread.join(LOOP_END_S)
-                self.hangs, self._thread = self._thread.is_alive(), None
+                self.has_stuck_call, self._thread = self._thread.is_alive(), None
 
 
 class ThreadedApplication(Application):
-    """An application whose work runs in the workers of a web server, or in a process of its own."""
+    """An application whose jobs run in a web server's worker processes, or in a dedicated worker process."""
 
     def __init__(self) -> None:
         super().__init__()
         self._runners = PerProcess(self._new_runner)
 
     def _new_runner(self) -> _Runner:
-        # Handlers of ``atexit`` come too late: by then a function could use no thread pool, and start no thread.
+        # ``atexit`` handlers run too late: by then, a job that is still running could not use a thread pool or start a
+        # thread.
         register: Any = vars(threading)["_register_atexit"]
         register(self._stop)
         return _Runner(self)
 
     def _start(self) -> None:
-        # Also without work, so that work which is declared too late is refused.
+        # Start even if nothing is declared, so that a late declaration raises an error instead of being ignored.
         self._runners.get().start()
 
     def _stop(self) -> None:
@@ -99,38 +100,42 @@ class ThreadedApplication(Application):
             runner.close()
 
     def _start_in_each_worker(self) -> None:
-        # uWSGI would only print an error that comes after the fork.
+        # Validate the settings before the fork, because uWSGI only prints errors that occur after it.
         check(self._settings())
         in_each_worker(self._start)
 
     def _starting_at_first_request(self, wsgi_application: Callable[..., object]) -> Callable[..., object]:
-        """For a framework's own commands, most of which load the application without serving it."""
+        """Wrap a WSGI application so that the work starts with its first request.
 
-        def start_and_answer(*request: object) -> object:
+        This is used under a framework's management commands, most of which load the application without serving it.
+        """
+
+        def start_and_handle(*request: object) -> object:
             self._start()
             return wsgi_application(*request)
 
-        return start_and_answer
+        return start_and_handle
 
     def _command(self, words: Sequence[str], prog: str) -> int:
-        """``work``, or any command of ``tenure`` with the application's settings. Returns the exit status."""
+        """Run ``work`` or any ``tenure`` command with the application's settings, and return the exit status."""
         if not words or words[0] != "work":
             if not words or words[0] in ("-h", "--help", "help"):
                 sys.stdout.write(
-                    f"{prog} work [--only NAME ...] [--exclude NAME ...]: do this application's work until TERM or Ctrl-C\n\n"
+                    f"{prog} work [--only NAME ...] [--exclude NAME ...]: run this application's jobs until SIGTERM "
+                    "or Ctrl-C\n\n"
                 )
             return run_command(self._settings(), words, prog)
         self._excluded = excluded_names(self._names, words[1:], f"{prog} work")
         if not self._names:
             raise UsageError(
                 "this application has no job, schedule or leader",
-                "declare one in a module that it imports at its start",
+                "declare one in a module that is imported at startup",
             )
         check(self._settings())
         names = [name for name in self._names if name not in self._excluded]
         sys.stderr.write(f"tenure: working on {', '.join(names)}\n")
         serve(runner := self._runners.get())
-        if runner.hangs:
+        if runner.has_stuck_call:
             sys.stderr.write("tenure: exiting without waiting for calls that timed out or were cancelled\n")
             logging.shutdown()
             sys.stdout.flush()

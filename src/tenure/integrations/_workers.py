@@ -1,4 +1,4 @@
-"""Finds the worker process of a web server that loads the application first and forks afterwards."""
+"""Defers startup to the worker processes when a web server loads the application before it forks."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from tenure.core.errors import UsageError
 
 
 def in_each_worker(start: Callable[[], object]) -> None:
-    """Call ``start`` now. In the master process of uWSGI or gunicorn, call it in each worker instead.
+    """Call ``start`` now or, in the master process of uWSGI or gunicorn, in each worker after the fork.
 
-    A thread of the master may hold a lock while the master forks. The worker would wait for that lock for ever.
+    Threads must not be started in the master, because a worker would deadlock on any lock that such a thread held at
+    the time of the fork.
     """
     for module, kind, function in (
         ("gunicorn.app.base", "BaseApplication", "wsgi"),
@@ -23,7 +24,7 @@ def in_each_worker(start: Callable[[], object]) -> None:
     ):
         if module in sys.modules and not hasattr(getattr(sys.modules[module], kind, None), function):
             raise UsageError(
-                "tenure does not know this release of gunicorn", "update tenure, or install an older gunicorn"
+                "this version of gunicorn is not supported", "upgrade tenure, or install an older gunicorn"
             )
     uwsgi: Any = sys.modules.get("uwsgi")
     if hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0:
@@ -35,7 +36,11 @@ def in_each_worker(start: Callable[[], object]) -> None:
 
 
 def _in_master_of_gunicorn() -> bool:
-    """``--preload`` loads the application in ``wsgi``. ``--check-config`` loads it in ``run``, and never forks a worker."""
+    """Return whether gunicorn's master process is loading the application.
+
+    With ``--preload`` that happens in ``wsgi()``. With ``--check-config`` it happens in ``run()``, and no worker is
+    ever forked.
+    """
     in_gunicorn = caller("gunicorn.app.base", "wsgi") or caller("gunicorn.app.base", "run")
     return in_gunicorn is not None and caller("gunicorn.arbiter", "spawn_worker") is None
 
@@ -46,15 +51,15 @@ def _after_fork_of_uwsgi(uwsgi: Any, start: Callable[[], object]) -> None:
     def forked() -> None:
         if earlier is not None:
             earlier()
-        # Mules and spoolers have no number.
+        # Skip uWSGI's mules and spoolers, whose worker id is 0.
         if uwsgi.worker_id() > 0:
             start()
 
     try:
-        # It replaces uWSGI's one hook when it is imported, which the application may do later.
+        # Prefer uwsgidecorators, because importing it later would overwrite uWSGI's single post-fork hook.
         from uwsgidecorators import postfork
     except Exception:
-        # It is not installed, or there is no master process.
+        # uwsgidecorators is not installed, or uWSGI runs without a master process.
         earlier = getattr(uwsgi, "post_fork_hook", None)
         uwsgi.post_fork_hook = forked
     else:
@@ -68,7 +73,8 @@ def _after_fork_of_gunicorn(start: Callable[[], object]) -> None:
         spawning = caller("gunicorn.arbiter", "spawn_worker")
         if spawning is None or os.getppid() != master:
             return
-        # The worker has yet to change its user. The hook is set here because the master reads its settings again at each HUP.
+        # Start from post_worker_init, because the worker has not dropped its privileges yet. The hook is set after each
+        # fork because the master reloads its configuration on SIGHUP.
         config = spawning.f_locals["self"].cfg
         earlier = config.post_worker_init
         config.set("post_worker_init", lambda worker: (earlier(worker), start()))
@@ -77,7 +83,10 @@ def _after_fork_of_gunicorn(start: Callable[[], object]) -> None:
 
 
 def caller(module: str, function: str) -> FrameType | None:
-    """The frame of that function, if it is among the callers. Servers and commands do not say otherwise why they load an application."""
+    """Return the stack frame of the given function if it is on the call stack, or None.
+
+    Servers and management commands offer no other way to find out why they are loading the application.
+    """
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
     return next(
         (frame for frame in frames if frame.f_code.co_name == function and frame.f_globals.get("__name__") == module),

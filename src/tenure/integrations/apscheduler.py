@@ -1,7 +1,7 @@
-"""APScheduler 3: start the same scheduler in many processes, and each job fires in one of them.
+"""APScheduler 3 integration: start the same scheduler in many processes, and each job fires in only one of them.
 
-APScheduler's own round hands out the jobs, in the process that leads. It sees only the runs that were written down under the lease first.
-Otherwise a process that dies before it has updated the job store would leave the same run to the next one.
+The leader runs APScheduler's normal scheduling loop, but that loop only sees runs that have first been recorded under
+the lease. Without this, if a leader died before updating the job store, the next leader would repeat the run.
 """
 
 from __future__ import annotations
@@ -44,29 +44,31 @@ __all__ = ["AsyncIOScheduler", "BackgroundScheduler", "BlockingScheduler"]
 log = logging.getLogger(__name__)
 
 NAME: Final = "apscheduler"
-# APScheduler's default for ``misfire_grace_time``. It is shorter than a failover.
+# APScheduler's default ``misfire_grace_time``, which is shorter than a failover.
 DEFAULT_GRACE_S: Final = 1
-# The longest wait for a leader that does not count against that default.
+# The default grace time is extended by the time spent without a leader, up to this limit.
 FAILOVER_S: Final = 60.0
-# How often a leader that steps down checks whether its jobs have ended.
-LOOK_S: Final = 0.02
-# How often the leader deletes old records, and how old these are at least.
+# How often a leader that is stepping down checks whether its jobs have finished.
+POLL_S: Final = 0.02
+# How often the leader deletes old claim records, and the minimum age of the records that it deletes.
 SWEEP_S: Final = 600.0
 
-# Gets a job, the alias of its store, the time and the lease. None: the job waits for the next round.
+# Claims the due runs of a job, given the job, its store's alias, the current time and the lease. It returns None if the
+# job has to wait for the next round.
 Claimer: TypeAlias = Callable[[Any, str, datetime, Lease], DueClaim | None]
 
 
 class _LeaderMixin(BaseScheduler):
-    """Only the process that leads hands out jobs.
+    """Makes an APScheduler scheduler dispatch jobs only while its process is the leader.
 
     Args:
-        coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``. Close it after the scheduler.
-            None: connect as Django's ``TENURE`` says, if there is one, else as ``TENURE_CONNECT`` says.
-        leader_name: the name that is led: one for all schedulers that share their jobs.
-        leader_options: by default a lease of 10 s. That is how long jobs wait after the leader's machine died.
-        refresh: seconds after which the leader polls for jobs that other processes have added.
-        *args, **kwargs: as of the scheduler of APScheduler.
+        coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``. Close it after the scheduler. By
+            default, the scheduler connects using Django's ``TENURE`` setting or ``TENURE_CONNECT``.
+        leader_name: the lease name. Use the same name for all schedulers that share their jobs.
+        leader_options: the election options. The default lease time is 10 seconds, which is how long jobs are delayed
+            if the leader's machine dies.
+        refresh: how often the leader polls for jobs that other processes have added, in seconds.
+        *args, **kwargs: passed on to the APScheduler scheduler.
     """
 
     def __init__(
@@ -81,29 +83,30 @@ class _LeaderMixin(BaseScheduler):
         arguments.name(leader_name, "leader_name")
         if not hasattr(BaseScheduler, "_process_jobs"):
             raise UsageError(
-                "tenure does not know this release of APScheduler", "update tenure, or install an older APScheduler 3"
+                "this version of APScheduler is not supported", "upgrade tenure, or install an older APScheduler 3"
             )
         self._coordinator = coordinator = coordinator or connect_as_configured(django_settings())
         self._leader_name = leader_name
-        # The latch checks the options.
+        # Creating a latch validates the options and fills in the defaults.
         self._leader_options = LeaderLatch(coordinator, leader_options).options
         require_one_leader(self._leader_options, "a scheduler")
         self._refresh = refresh
         self._claims = RunClaims(coordinator.records, leader_name)
         self._listing = SchedulerListing(
-            coordinator, "apscheduler", leader_name, self._entries, usual=leader_name == NAME
+            coordinator, "apscheduler", leader_name, self._entries, default_name=leader_name == NAME
         )
         # The names of the periodic jobs that this process has added or seen.
         self._periodic: set[str] = set()
-        # There is a latch while the scheduler or its last jobs run. The lock is reentrant for ``shutdown`` in a signal handler.
+        # The latch exists while the scheduler or its last jobs are running. The lock is reentrant because ``shutdown``
+        # may be called from a signal handler.
         self._latch: LeaderLatch | None = None
         self._latch_lock = threading.RLock()
         self._closing: LeaderLatch | None = None
         self._in_round = False
-        # APScheduler alone would immediately have submitted the jobs that became due after this time.
+        # Jobs that became due after this time were only delayed by tenure, so they must not count as misfires.
         self._on_time_since = 0.0
-        self._stepped_down = self._complained = self._swept = -math.inf
-        # By store and id: when a job in memory was added or changed.
+        self._stepped_down = self._error_logged_at = self._swept = -math.inf
+        # When each job in a memory store was added or changed, by store alias and job id.
         self._added: dict[tuple[str, str], float] = {}
         super().__init__(*args, **kwargs)
         self.add_listener(self._note_run, events.EVENT_JOB_EXECUTED | events.EVENT_JOB_ERROR)
@@ -114,11 +117,11 @@ class _LeaderMixin(BaseScheduler):
 
     @property
     def is_leader(self) -> bool:
-        """Whether this process hands out the jobs now."""
+        """Whether this process is currently the one that dispatches jobs."""
         return self._lease() is not None
 
     def add_job(self, /, *args: Any, **kwargs: Any) -> Any:
-        """As in APScheduler. Raises UsageError if a job for the memory store has no ``id``."""
+        """Add a job, as in APScheduler. Raises UsageError if a job in the memory store has no ``id``."""
         given = inspect.signature(super().add_job).bind(*args, **kwargs).arguments
         alias = given.get("jobstore", "default")
         if not given.get("id") and (self._in_memory(alias) or (alias == "default" and alias not in self._jobstores)):
@@ -129,7 +132,7 @@ class _LeaderMixin(BaseScheduler):
         return job
 
     def _is_listed(self, job: Any, alias: str) -> bool:
-        """Whether the job belongs into the list of all jobs. If so, it gets there soon."""
+        """Return whether the job is periodic, and if so, queue it for registration in tenure's job list."""
         if isinstance(job.trigger, DateTrigger):
             return False
         if (name := _listed(alias, job.id)) not in self._periodic:
@@ -164,7 +167,10 @@ class _LeaderMixin(BaseScheduler):
                 )
 
     def _look_up(self, name: str) -> Any:
-        """One job at a time: a store that lists all deletes those whose function this release does not have."""
+        """Look up a job by its name in tenure's job list.
+
+        This avoids ``get_all_jobs``, because job stores delete any job whose function they cannot import while listing.
+        """
         with self._jobstores_lock:
             if not self.running:
                 raise UsageError("the scheduler is shut down")
@@ -183,19 +189,20 @@ class _LeaderMixin(BaseScheduler):
     def _note_state(self, event: Any) -> None:
         self._on_time_since = _now()
         if self.state != STATE_RUNNING:
-            self._stand()
+            self._join_election()
 
     def _lease(self) -> Lease | None:
         latch = self._latch
         return None if latch is None or self.state != STATE_RUNNING else latch.lease
 
-    def _stand(self) -> Lease | None:
-        """Take part in the election if this scheduler can hand out jobs. Returns the lease if it leads."""
+    def _join_election(self) -> Lease | None:
+        """Join or leave the election according to the scheduler's state. Return the lease if elected."""
         with self._latch_lock:
             if self.state == STATE_PAUSED and self._latch is not None and self._latch.is_leader and self._busy():
-                # Nobody else can lead before these jobs end, so ``resume`` may continue immediately.
+                # Keep the lease. No other process can take over until these jobs finish, and ``resume`` can then
+                # continue immediately.
                 return None
-            # While the interpreter exits, thread pools take no more work.
+            # Leave the election during interpreter shutdown, when thread pools no longer accept work.
             if self.state != STATE_RUNNING or getattr(threading, "_SHUTTING_DOWN", False):
                 self._leave()
             elif self._latch is None:
@@ -207,7 +214,7 @@ class _LeaderMixin(BaseScheduler):
             return self._lease()
 
     def _leave(self) -> None:
-        """Hand out no more jobs. The name is released in the background, after ``_finish``."""
+        """Stop dispatching jobs. The lease is released in the background, after ``_finish`` returns."""
         with self._latch_lock:
             latch, self._latch = self._latch, None
             if latch is not None:
@@ -215,26 +222,26 @@ class _LeaderMixin(BaseScheduler):
                 latch._begin_close()
 
     def _leave_and_wait(self) -> None:
-        """``_leave``, and wait for the release unless jobs still run."""
+        """Leave the election, and wait until the lease is released unless jobs are still running."""
         self._leave()
         if self._closing is not None and not self._busy():
             self._closing.close()
 
     def _busy(self) -> bool:
-        # An executor counts a job only after it has started it.
+        # A round in progress counts as busy, because an executor only counts a job after it has started it.
         return self._in_round or any(
             any(executor._instances.copy().values()) for executor in self._executors.copy().values()
         )
 
     def _wake(self, cause: object) -> None:
-        # An asyncio scheduler that has just stopped has no loop, or a closed one.
+        # Ignore errors from an asyncio scheduler that has just stopped, whose loop is missing or closed.
         with suppress(AttributeError, RuntimeError):
             self.wakeup()
 
     def _finish(self, lease: Lease) -> None:
-        """Keep the name until the running jobs have ended: ``max_instances`` counts in one process only."""
-        self._claims.give_back(lease)
-        while self._busy() and not lease.lost.wait(LOOK_S):
+        """Keep the lease until running jobs have finished, because ``max_instances`` is only enforced per process."""
+        self._claims.undo_unused(lease)
+        while self._busy() and not lease.lost.wait(POLL_S):
             pass
         self._listing.finish(lease)
 
@@ -247,10 +254,10 @@ class _LeaderMixin(BaseScheduler):
         self._claims.forget(claim, lease)
 
     def _process_jobs(self) -> float | None:
-        return self._round(self._stand(), self._claim)
+        return self._round(self._join_election(), self._claim)
 
     def _round(self, lease: Lease | None, claim: Claimer) -> float | None:
-        """Run APScheduler's own round, if this process leads. Returns the seconds until the next one."""
+        """Run one round of APScheduler's scheduling loop if elected. Return the seconds until the next round."""
         if lease is None:
             return self._refresh if self.state == STATE_RUNNING or self._latch is not None else None
         self._listing.lead(lease)
@@ -273,10 +280,11 @@ class _LeaderMixin(BaseScheduler):
         return self._refresh if wait is None or view.postponed is not None else min(wait, self._refresh)
 
     def _steps_down(self, failure: Exception, now: float) -> bool:
-        if abs(now - self._complained) > self.jobstore_retry_interval:
-            self._complained = now
+        if abs(now - self._error_logged_at) > self.jobstore_retry_interval:
+            self._error_logged_at = now
             log.error("apscheduler.failed name=%s", self._leader_name, exc_info=failure)
-        # Running jobs keep the name anyway. And if all processes have the same fault, they must not pass the name around all the time.
+        # Do not step down while jobs are running, because they keep the lease anyway. Also limit how often this
+        # happens, so that the lease does not bounce between processes that all have the same fault.
         if self._busy() or abs(now - self._stepped_down) <= self.jobstore_retry_interval:
             return False
         log.warning("apscheduler.steps_down name=%s", self._leader_name)
@@ -285,7 +293,7 @@ class _LeaderMixin(BaseScheduler):
         return True
 
     def _sweep(self, now: float, lease: Lease) -> None:
-        """The nodes keep a limited number of records. Beyond it, no new job would run."""
+        """Periodically delete old claim records, because no new job could run once record storage is full."""
         if abs(now - self._swept) > SWEEP_S and self._lease() is lease:
             self._swept = now
             with suppress(RuntimeError):
@@ -295,7 +303,7 @@ class _LeaderMixin(BaseScheduler):
 
 
 class _View:
-    """Stands in for an object, except for the attributes that it has itself."""
+    """A proxy that overrides some attributes of an object and delegates the rest."""
 
     def __init__(self, target: Any, **own: Any) -> None:
         self._target = target
@@ -309,12 +317,13 @@ class _View:
 
 
 class _Round(_View):
-    """The scheduler as APScheduler's round sees it: its stores have only those due runs that this process has claimed."""
+    """A proxy of the scheduler for one round, whose job stores only return runs that this process has claimed."""
 
     def __init__(self, scheduler: _LeaderMixin, lease: Lease, claim: Claimer) -> None:
         super().__init__(scheduler)
         self._scheduler, self._held, self._claimer = scheduler, lease, claim
-        # Why the nodes wrote no claim, and why a store or an executor did not work.
+        # ``postponed`` is the backend error that prevented a claim. ``failure`` is an error from a job store or an
+        # executor.
         self.postponed: CoordinationError | None = None
         self.failure: Exception | None = None
 
@@ -337,7 +346,7 @@ class _Round(_View):
             raise
 
     def _claimed(self, jobs: list[Any], alias: str, store: Any, now: datetime) -> Iterator[_View]:
-        """Claims each job only when its turn has come, so that a kill loses one run at most."""
+        """Yield the claimed jobs. Each is claimed just before its dispatch, so a crash loses at most one run."""
         scheduler = self._scheduler
         for job in jobs:
             if self.postponed is not None or scheduler._lease() is not self._held:
@@ -358,7 +367,8 @@ class _Round(_View):
             else:
                 job._modify(next_run_time=claim.first)
                 store.update_job(job)
-            # A job that was not moved on was removed. The other processes still have their copies of a job in memory.
+            # If the run time did not advance, the job was removed, so delete its record. Keep the record of an
+            # in-memory job, because other processes still have their copies.
             if job.next_run_time == claim.found and not scheduler._in_memory(alias):
                 scheduler._forget(claim, self._held)
 
@@ -380,12 +390,12 @@ class _Round(_View):
 
 
 def _now() -> float:
-    """By the wall clock, as APScheduler counts."""
+    """Return the wall-clock time, which is the clock that APScheduler uses."""
     return datetime.now(timezone.utc).timestamp()
 
 
 def _listed(alias: str, job_id: str) -> str:
-    """A job's name in the list of all jobs."""
+    """Return the name of an APScheduler job in tenure's job list."""
     return job_id if alias == "default" else f"{alias}:{job_id}"
 
 
@@ -394,18 +404,18 @@ def _times_of(claim: DueClaim, now: datetime) -> list[datetime]:
 
 
 class BlockingScheduler(_LeaderMixin, _BlockingScheduler):
-    """APScheduler's ``BlockingScheduler`` for many processes. It requires a ``coordinator``."""
+    """A ``BlockingScheduler`` that can run in many processes, of which only the leader dispatches jobs."""
 
     def _main_loop(self) -> None:
         try:
             super()._main_loop()
         finally:
-            # After Ctrl-C the scheduler still counts as running.
+            # Leave the election explicitly, because the scheduler's state is still "running" after Ctrl-C.
             self._leave_and_wait()
 
 
 class BackgroundScheduler(BlockingScheduler, _BackgroundScheduler):
-    """APScheduler's ``BackgroundScheduler`` for many processes. It requires a ``coordinator``.
+    """A ``BackgroundScheduler`` that can run in many processes, of which only the leader dispatches jobs.
 
     >>> import tenure
     >>> with tenure.local() as coordinator:
@@ -421,22 +431,26 @@ class BackgroundScheduler(BlockingScheduler, _BackgroundScheduler):
 
 
 class AsyncIOScheduler(_LeaderMixin, _AsyncIOScheduler):
-    """APScheduler's ``AsyncIOScheduler`` for many processes. It waits for the nodes on a thread, so it holds up no loop."""
+    """An ``AsyncIOScheduler`` that can run in many processes, of which only the leader dispatches jobs.
+
+    It claims runs in a separate thread, so that it does not block the event loop.
+    """
 
     _claiming: futures.Future[tuple[Lease | None, Claimer]] | None = None
 
     def shutdown(self, *args: Any, **kwargs: Any) -> None:
         super().shutdown(*args, **kwargs)
         self._leave()
-        # The program may close the coordinator next. This holds up the loop for one release, and briefly in an outage.
+        # Wait for the release, because the application may close the coordinator next. This blocks the event loop for
+        # at most ``TIMEOUT_S``.
         with suppress(RuntimeError):
             futures.wait([self._claim_thread.submit(self._leave_and_wait)], TIMEOUT_S)
 
     def _process_jobs(self) -> float | None:
-        """Claims the due jobs on a thread. That wakes the scheduler up again, and the round runs on the loop."""
+        """Claim the due jobs in a thread, which then wakes the scheduler to dispatch them on the event loop."""
         claiming = self._claiming
         if claiming is None and self.state != STATE_RUNNING:
-            self._stand()
+            self._join_election()
             return self._round(None, self._claim)
         if claiming is None:
             self._claiming = self._claim_thread.submit(self._claim_all)
@@ -451,7 +465,7 @@ class AsyncIOScheduler(_LeaderMixin, _AsyncIOScheduler):
 
     @cached_property
     def _claim_thread(self) -> futures.ThreadPoolExecutor:
-        # Jobs may occupy all threads of the loop's own pool.
+        # Use a dedicated thread, because jobs may occupy all threads of the loop's default executor.
         return futures.ThreadPoolExecutor(1, "tenure-apscheduler")
 
     def _forget(self, claim: DueClaim, lease: Lease) -> None:
@@ -461,7 +475,7 @@ class AsyncIOScheduler(_LeaderMixin, _AsyncIOScheduler):
         self._eventloop.call_soon_threadsafe(super()._run_now, job)
 
     def _claim_all(self) -> tuple[Lease | None, Claimer]:
-        lease, now = self._stand(), datetime.now(self.timezone)
+        lease, now = self._join_election(), datetime.now(self.timezone)
         claims: dict[tuple[str, str], DueClaim] = {}
         errors: list[Exception] = []
         for alias, store in self._jobstores.copy().items():

@@ -1,4 +1,7 @@
-"""Celery beat on several machines, of which one sends the tasks: ``celery -A app beat -S tenure.integrations.celery:Scheduler``."""
+"""Celery beat integration: run beat on several machines, and only the leader sends tasks.
+
+Start beat with ``celery -A app beat -S tenure.integrations.celery:Scheduler``.
+"""
 
 from __future__ import annotations
 
@@ -31,29 +34,31 @@ __all__ = ["Scheduler"]
 
 log = logging.getLogger(__name__)
 
-# How long beat waits before it checks again whether it should stop, or whether the backend and the broker respond.
-LOOK_S: Final = 1.0
-# A leader that waits this long for the broker steps down.
+# How often a waiting beat checks whether it should stop, and retries an unavailable backend or broker.
+POLL_S: Final = 1.0
+# A leader steps down if sending a task takes longer than this.
 STUCK_S: Final = 5.0
 NAME: Final = "celery-beat"
 
 
 class _NoBroker(Exception):
-    """The broker cannot be reached. Nothing was sent."""
+    """The broker is unreachable, and no task was sent."""
 
 
 class Scheduler(beat.Scheduler):
-    """Beat's scheduler, except that only the machine that leads sends tasks, and the others know what it has sent.
+    """A Celery beat scheduler that only sends tasks while it is the leader.
 
-    Records in the backend take the place of beat's schedule file. Each is written under the lease's token before its task is sent. So
-    each task is sent once for each scheduled time, also when the leading machine dies. If it dies right between the two, that task is not
-    sent. A beat that cannot reach the broker does not lead.
+    Records in tenure's backend replace beat's schedule file, so a new leader knows what was already sent. Each record
+    is written with the lease's fencing token before the task is sent, which means that a task is sent at most once per
+    scheduled time. If the leader dies between writing the record and sending the task, that task is skipped. A beat
+    that cannot reach the broker does not become the leader.
 
-    It connects as Django's ``TENURE`` says, if there is one, else as ``TENURE_CONNECT`` says. Settings of the Celery application:
+    The scheduler connects using Django's ``TENURE`` setting if there is one, or else ``TENURE_CONNECT``. It also reads
+    these Celery settings:
 
-    - ``tenure_connect``, ``tenure_secret_file``: these count before both.
-    - ``tenure_beat_name``: the name that is led, ``celery-beat`` by default.
-    - ``tenure_beat_lease_time``: seconds after which another machine takes over from one that died, 10 by default.
+    - ``tenure_connect`` and ``tenure_secret_file`` take precedence over both of those.
+    - ``tenure_beat_name`` is the lease name (default: ``celery-beat``).
+    - ``tenure_beat_lease_time`` is the seconds until another beat takes over from a dead one (default: 10).
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -61,15 +66,16 @@ class Scheduler(beat.Scheduler):
         self._latch: LeaderLatch | None = None
         self._listing: SchedulerListing | None = None
         # Whether the entry that was reserved last is paused.
-        self._left_out = False
-        # The token under which the schedule was read.
+        self._entry_paused = False
+        # The fencing token of the lease under which the schedule was loaded.
         self._token = 0
-        # By name: each entry's last run and count, as this beat began with them.
+        # Each entry's last run time and run count when this beat started, by entry name.
         self._initial: dict[str, tuple[datetime, int]] = {}
-        # By record: the token of a write that got no reply, and the value before it. If it was applied, nobody has sent that task.
-        self._unsure: dict[str, tuple[int, bytes]] = {}
+        # Writes that got no response, as record key -> (fencing token, previous value). The task was not sent, so the
+        # previous value counts even if the write was applied.
+        self._unconfirmed: dict[str, tuple[int, bytes]] = {}
         self._ticking = False
-        # Whether the last tick sent a task, so that the broker is known to work.
+        # Whether the last tick sent a task, in which case the broker check can be skipped.
         self._just_sent = False
         self._watchdog: threading.Timer | None = None
         super().__init__(*args, **kwargs)
@@ -79,19 +85,19 @@ class Scheduler(beat.Scheduler):
         return str(self.app.conf.get("tenure_beat_name", NAME))
 
     def setup_schedule(self) -> None:
-        # In the order of beat's default scheduler. That of the base class drops the built-in entries again.
+        # Use the same order as beat's default scheduler. The base class's order would drop the built-in entries.
         self.merge_inplace(self.app.conf.beat_schedule)
         self.install_default_entries(self.schedule)
 
     def tick(self, *args: Any, **kwargs: Any) -> float:
-        """Send the next task that is due, if this machine leads. Returns the seconds until the next poll."""
+        """Send the next due task if this beat is the leader. Return the seconds until the next tick."""
         self._ticking = True
         try:
-            # Settings that are missing or bad end beat: they do not mend themselves.
-            return self._tick(self._latch or self._stand(), args, kwargs)
+            # Errors from missing or invalid settings propagate and stop beat, because retrying would not help.
+            return self._tick(self._latch or self._join_election(), args, kwargs)
         except _NoBroker as error:
             self._step_down(error.__cause__)
-            return LOOK_S
+            return POLL_S
         finally:
             self._ticking = False
             if self._watchdog is not None:
@@ -99,20 +105,20 @@ class Scheduler(beat.Scheduler):
 
     def _tick(self, latch: LeaderLatch, args: tuple[Any, ...], kwargs: dict[str, Any]) -> float:
         try:
-            lease = latch.lease if latch.wait(LOOK_S) else None
+            lease = latch.lease if latch.wait(POLL_S) else None
             if lease is None:
                 return 0.0
             if lease.token != self._token:
                 self._load(lease)
             wait: float = super().tick(*args, **kwargs)
         except CoordinationError as error:
-            # Nothing was sent. What is due stays due, here or on the next machine that leads.
+            # No task was sent, so due entries stay due, either for this beat or for the next leader.
             log.warning("celery.postponed name=%s reason=%s", self._name, error)
-            self._token, wait = 0, LOOK_S
+            self._token, wait = 0, POLL_S
         self._just_sent = self._just_sent and not wait
         return wait
 
-    def _stand(self) -> LeaderLatch:
+    def _join_election(self) -> LeaderLatch:
         conf = self.app.conf
         if self._coordinator is None:
             self._coordinator = connect_as_configured(
@@ -123,28 +129,29 @@ class Scheduler(beat.Scheduler):
             )
         if self._listing is None:
             self._listing = SchedulerListing(
-                self._coordinator, "celery", self._name, self._entries, usual=self._name == NAME
+                self._coordinator, "celery", self._name, self._entries, default_name=self._name == NAME
             )
         latch = LeaderLatch(
             self._coordinator, ElectionOptions(lease_time=conf.get("tenure_beat_lease_time", RENEWED_LEASE_S))
         )
         self._reach_broker()
-        # Celery makes these at the first task, after its record is written. A beat that died meanwhile would lose that task.
+        # Initialize these lazy attributes now. Otherwise Celery does it between writing the first record and sending
+        # its task, which widens the window in which a crash loses that task.
         _ = self.app.backend, self.app.amqp.router, self.app.amqp.send_task_message
-        log.info("celery.candidate name=%s hint=this beat sends nothing until it leads", self._name)
+        log.info("celery.candidate name=%s hint=this beat sends no tasks until it is elected leader", self._name)
         latch.start(self._name)
         self._latch = latch
         return latch
 
     def _step_down(self, reason: object) -> None:
-        """Leave the name to the next beat. The next tick takes part again, if it reaches the broker."""
+        """Release the lease so that another beat can lead. The next tick rejoins if the broker is reachable."""
         log.warning("celery.steps_down name=%s reason=%s", self._name, reason)
         latch, self._latch, self._just_sent = self._latch, None, False
         if latch is not None:
             latch.close()
 
     def _reach_broker(self) -> None:
-        """Try each address of the broker once. Only a new connection shows, before a task is sent, that the broker is gone."""
+        """Try each broker URL once. Opening a new connection is the only way to detect an outage before sending."""
         try:
             with self.app.connection_for_write() as connection:
                 connection.ensure_connection(
@@ -154,21 +161,22 @@ class Scheduler(beat.Scheduler):
             raise _NoBroker from error
 
     def _load(self, lease: Lease) -> None:
-        """Resume where the last leader stopped, as beat does with its schedule file."""
+        """Load the schedule's state from the records, to resume where the previous leader stopped."""
         prefix = f"{self._name}/"
         stored = {}
         for key, record in self._records.list(prefix):
             if re.fullmatch("[0-9a-f]{32}", key.removeprefix(prefix)):
-                token, before = self._unsure.get(key, (0, b""))
+                token, before = self._unconfirmed.get(key, (0, b""))
                 stored[key] = before if record.token == token else record.value
         for entry in self.schedule.values():
             value = stored.pop(self._key(entry), None)
             self._restore(entry, value)
-            # From now on a new entry's first interval runs, whoever leads meanwhile.
+            # Store new entries immediately, so that a change of leader does not restart their first interval.
             if self._encode(entry) != value:
                 self._records.put(self._key(entry), self._encode(entry), lease=lease)
         for key, value in stored.items():
-            # The entry was taken out. Its time stays, for a waiting beat of a release that still has it.
+            # This entry was removed from the schedule. Keep only its last run time, in case a standby beat still runs
+            # an older deployment that has the entry.
             if b" " in value:
                 self._records.put(key, value.split()[0], lease=lease)
         self._heap = None
@@ -185,9 +193,10 @@ class Scheduler(beat.Scheduler):
         text, _, rest = value.decode().partition(" ")
         runs, _, clock = rest.partition(" ")
         last = datetime.fromisoformat(text)
-        # The text has only an offset. Celery needs the zone, to get over a change of the clocks.
+        # The stored time only has a UTC offset, but Celery needs the time zone to handle daylight saving time.
         last = last if last.tzinfo is None else last.astimezone(entry.default_now().tzinfo)
-        # At startup, beat discards the other entries, and all of them if the time zone has changed. It never discards a later run.
+        # At startup, beat resets entries that are not in beat_schedule, and all entries if the time zone has changed.
+        # Do the same, but never discard a run that happened after this beat started.
         kept = clock == self._clock and entry.name in self.app.conf.beat_schedule
         if kept or last.timestamp() > began.timestamp():
             entry.last_run_at, entry.total_run_count = last, int(runs or count)
@@ -200,10 +209,10 @@ class Scheduler(beat.Scheduler):
         return f"{entry.last_run_at.isoformat()} {entry.total_run_count} {self._clock}".encode()
 
     def reserve(self, entry: Any) -> Any:
-        """Write down that the task is sent now: beat sends it next."""
+        """Record the entry's run in the backend. Beat calls this just before it sends the task."""
         lease = None if self._latch is None else self._latch.lease
         if lease is None:
-            raise LeaseLostError(f"this machine does not lead {self._name!r} any more")
+            raise LeaseLostError(f"this beat is no longer the leader for {self._name!r}")
         if self._ticking:
             self._watchdog = threading.Timer(STUCK_S, self._step_down, [f"no task was sent within {STUCK_S:g} s"])
             self._watchdog.daemon = True
@@ -211,24 +220,25 @@ class Scheduler(beat.Scheduler):
         if not self._just_sent:
             self._reach_broker()
             _ = self.producer
-        self._left_out = self._listing is not None and self._listing.paused(entry.name)
+        self._entry_paused = self._listing is not None and self._listing.paused(entry.name)
         following = super().reserve(entry)
         key = self._key(entry)
-        self._unsure[key] = lease.token, self._encode(entry)
+        self._unconfirmed[key] = lease.token, self._encode(entry)
         self._records.put(key, self._encode(following), lease=lease)
-        del self._unsure[key]
+        del self._unconfirmed[key]
         return following
 
     def apply_entry(self, *args: Any, **kwargs: Any) -> None:
-        left_out, self._left_out = self._left_out, False
-        if not left_out:
+        paused, self._entry_paused = self._entry_paused, False
+        if not paused:
             super().apply_entry(*args, **kwargs)
 
     def apply_async(self, *args: Any, **kwargs: Any) -> Any:
         try:
             result = self._send(*args, **kwargs)
         except beat.SchedulingError as error:
-            # The task may have reached the broker, so nobody sends it again. Another machine may do better with the next one.
+            # The task is not resent, because it may have reached the broker. Step down, so that a beat with a working
+            # connection can send the next one.
             self._step_down(error)
             raise
         self._just_sent = True
@@ -248,7 +258,7 @@ class Scheduler(beat.Scheduler):
     def _entries(self, listed: list[str]) -> Iterator[SchedulerEntry]:
         for entry in list(self.schedule.values()):
             next_run = None
-            # A schedule of the user's need not have an estimate.
+            # Custom schedule classes may not implement ``remaining_estimate``.
             with suppress(Exception):
                 next_run = datetime.now(timezone.utc) + entry.schedule.remaining_estimate(entry.last_run_at)
             yield SchedulerEntry(
@@ -265,7 +275,7 @@ class Scheduler(beat.Scheduler):
 
     def close(self) -> None:
         if self._ticking:
-            # Beat's handler of TERM has interrupted a tick. Beat calls this again when the tick has ended.
+            # Beat's SIGTERM handler interrupted a tick. Beat calls ``close`` again after the tick has finished.
             return
         if self._listing is not None:
             self._listing.finish()

@@ -1,4 +1,4 @@
-"""Flask: jobs, schedules and leaders in an extension."""
+"""A Flask extension for jobs, schedules and leader functions."""
 
 from __future__ import annotations
 
@@ -21,13 +21,14 @@ __all__ = ["Tenure"]
 
 
 class Tenure(ThreadedApplication):
-    """The background work of a Flask application. Declare it with ``job``, ``scheduled`` and ``leader``.
+    """Runs a Flask application's background work, which you declare with ``job``, ``scheduled`` and ``leader``.
 
-    Your functions run in an application context. They run where you call ``start``, and in ``flask tenure work``.
-    ``app.config["TENURE"]`` says where to connect, such as ``{"CONNECT": "redis://cache"}``. Without it, ``TENURE_CONNECT`` counts.
+    Your functions run inside an application context, in every process that calls ``start`` and in ``flask tenure
+    work``. Configure the connection with ``app.config["TENURE"]``, such as ``{"CONNECT": "redis://cache"}``, or with
+    the ``TENURE_CONNECT`` environment variable.
 
     Args:
-        app: None if your factory calls ``init_app``.
+        app: the Flask application. Omit it if your application factory calls ``init_app``.
     """
 
     def __init__(self, app: Flask | None = None) -> None:
@@ -37,13 +38,13 @@ class Tenure(ThreadedApplication):
             self.init_app(app)
 
     def init_app(self, app: Flask) -> None:
-        """Bind to ``app`` and register the command ``flask tenure``. This starts nothing."""
+        """Bind to ``app`` and register the ``flask tenure`` command. This does not start any jobs."""
         self._disconnect()
         self._given = app
         app.extensions["tenure"] = self
 
         def command(words: tuple[str, ...]) -> None:
-            """Do the background work (work), or run a command of tenure (jobs, web, …)."""
+            """Run the application's jobs ('work'), or a tenure command such as 'jobs' or 'web'."""
             try:
                 status = self._command(words, "flask tenure")
             except CoordinationError as error:
@@ -62,13 +63,15 @@ class Tenure(ThreadedApplication):
         )
 
     def start(self) -> None:
-        """Do the work in this web server's workers. Call it in ``wsgi.py``, which your tests do not import.
+        """Run the jobs inside the web server's worker processes.
 
-        The master process of gunicorn or uWSGI starts nothing. A worker that exits waits for the functions that run.
-        Under the ``flask`` command, the work starts with the first request. So ``flask shell`` and ``flask db upgrade`` never start it.
+        Call this in ``wsgi.py``, so that it does not run when your tests import the application. Nothing is started in
+        the master process of gunicorn or uWSGI. On shutdown, a worker waits for the runs that are in progress. Under
+        the ``flask`` command, jobs only start with the first request, so ``flask shell`` and ``flask db upgrade`` do
+        not start them.
 
         Raises:
-            UsageError: a bad or missing setting, or there is no application yet.
+            UsageError: the ``TENURE`` setting is missing or invalid, or ``init_app`` has not been called.
         """
         if os.environ.get("FLASK_RUN_FROM_CLI") != "true":
             self._start_in_each_worker()
@@ -77,11 +80,13 @@ class Tenure(ThreadedApplication):
         app.wsgi_app = self._starting_at_first_request(app.wsgi_app)
 
     def dashboard(self, user: Callable[[], object]) -> Blueprint:
-        """The dashboard behind your own authentication: ``app.register_blueprint(jobs.dashboard(user), url_prefix="/tenure")``.
+        """Return a blueprint that serves the dashboard behind your own authentication.
+
+        Register it with ``app.register_blueprint(jobs.dashboard(user), url_prefix="/tenure")``.
 
         Args:
-            user: called for each request. It returns a ``tenure.web.DashboardUser``, None to refuse with status 403, or a response
-                such as the redirect of ``login_required``.
+            user: called for each request. It returns a ``tenure.web.DashboardUser``, None to deny access with status
+                403, or a response such as the redirect from ``login_required``.
         """
         from tenure.web.hosted import HostedDashboard, HostRequest
 
@@ -90,10 +95,10 @@ class Tenure(ThreadedApplication):
         def dashboard(path: str = "") -> BaseResponse:
             if isinstance(found := current_app.ensure_sync(user)(), BaseResponse):
                 return found
-            asked = HostRequest(
+            host_request = HostRequest(
                 request.method, path, request.query_string, request.headers.items(), request.get_data(), _csrf()
             )
-            return Response(*hosted.answer_blocking(asked, found))
+            return Response(*hosted.handle_blocking(host_request, found))
 
         for rule in ("/", "/<path:path>"):
             blueprint.add_url_rule(rule, view_func=dashboard, methods=["GET", "POST"])
@@ -102,7 +107,7 @@ class Tenure(ThreadedApplication):
     @property
     def _app(self) -> Flask:
         if self._given is None:
-            raise UsageError("this Tenure has no application yet", "call init_app(app) first")
+            raise UsageError("the Tenure extension is not bound to an application", "call init_app(app) first")
         return self._given
 
     def _settings(self) -> Settings:
@@ -114,6 +119,6 @@ class Tenure(ThreadedApplication):
 
 
 def _csrf() -> tuple[str, str] | None:
-    """The header and the token that Flask-WTF's ``CSRFProtect`` expects, if the application uses it."""
+    """Return the header name and token that Flask-WTF's ``CSRFProtect`` expects, or None if it is not in use."""
     headers, token = current_app.config.get("WTF_CSRF_HEADERS"), current_app.jinja_env.globals.get("csrf_token")
     return (headers[0], token()) if headers and callable(token) else None

@@ -1,4 +1,4 @@
-"""OpenTelemetry: spans and metrics for electors and jobs."""
+"""OpenTelemetry integration: spans and metrics for electors and jobs."""
 
 from __future__ import annotations
 
@@ -21,16 +21,17 @@ __all__ = ["OpenTelemetryMetrics", "TracingListener"]
 
 
 class TracingListener(ElectionListener, JobObserver):
-    """Spans for electors and jobs.
+    """Records OpenTelemetry spans for electors and jobs.
 
-    As a listener of an elector, it records a span ``lead`` from each grant to the release or the loss, with the attributes
-    ``tenure.name``, ``tenure.token``, ``tenure.slot`` and ``tenure.ended``. The spans of your function are not its children.
+    As an election listener, it records a ``lead`` span from the moment a lease is acquired until it is released or
+    lost, with the attributes ``tenure.name``, ``tenure.token``, ``tenure.slot`` and ``tenure.ended``. Spans that your
+    function creates are not children of that span.
 
-    As an observer of jobs, it starts a trace for each attempt, with a link to the span that submitted the run. Each step is a child of
-    its attempt, and the spans of your code are children of the current step or attempt.
+    As a job observer, it starts a trace for each attempt, with a link to the span that submitted the run. Each step is
+    a child of its attempt, and spans that your code creates are children of the current step or attempt.
 
     Args:
-        provider: None: the global tracer provider.
+        provider: the tracer provider. Defaults to the global one.
     """
 
     def __init__(self, provider: trace.TracerProvider | None = None) -> None:
@@ -80,7 +81,7 @@ class TracingListener(ElectionListener, JobObserver):
         if call.kind == "step":
             span = self._tracer.start_span(f"step {call.step}", attributes=attributes)
         else:
-            # The empty context keeps it out of the trace that was active when the worker was started.
+            # Use an empty context, so that the span does not join the trace that was active when the worker started.
             name = f"{'job' if call.kind == 'attempt' else call.kind} {call.job}"
             span = self._tracer.start_span(name, Context(), SpanKind.CONSUMER, attributes, self._links(call))
         self._calls[call] = span
@@ -103,11 +104,12 @@ class TracingListener(ElectionListener, JobObserver):
 
 
 class OpenTelemetryMetrics(Metrics):
-    """The metrics of electors and jobs (``tenure.observe.metrics``), under names such as ``tenure.elections``.
+    """Exports the metrics of ``tenure.observe.metrics`` to OpenTelemetry, with names like ``tenure.elections``.
 
     Args:
-        provider: None: the global meter provider.
-        names: which names the attribute ``name`` shows, as for ``tenure.observe.metrics.PrometheusMetrics``.
+        provider: the meter provider. Defaults to the global one.
+        names: the lease names that may appear in the ``name`` attribute. See
+            ``tenure.observe.metrics.PrometheusMetrics``.
     """
 
     def __init__(
@@ -116,11 +118,12 @@ class OpenTelemetryMetrics(Metrics):
         meter = metrics.get_meter("tenure", meter_provider=provider)
         self._labels = LabelPolicy(names)
         self._counters = {
-            metric: meter.create_counter(f"tenure.{metric}", description=says) for metric, (_, says) in COUNTERS.items()
+            metric: meter.create_counter(f"tenure.{metric}", description=description)
+            for metric, (_, description) in COUNTERS.items()
         }
         self._histograms = {
-            metric: meter.create_histogram(f"tenure.{metric}", unit="s", description=says)
-            for metric, (_, says) in HISTOGRAMS.items()
+            metric: meter.create_histogram(f"tenure.{metric}", unit="s", description=description)
+            for metric, (_, description) in HISTOGRAMS.items()
         }
 
     def count(self, metric: str, labels: Mapping[str, str], amount: int) -> None:

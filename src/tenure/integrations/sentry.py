@@ -1,4 +1,4 @@
-"""Sentry: an event for each failed attempt of a job or schedule, and an isolation scope for each call."""
+"""Sentry integration: reports each failed attempt of a job or schedule, and gives each call its own scope."""
 
 from __future__ import annotations
 
@@ -22,10 +22,11 @@ __all__ = ["TenureIntegration"]
 
 
 class TenureIntegration(Integration):
-    """Sends each exception that fails an attempt to Sentry: ``sentry_sdk.init(integrations=[TenureIntegration()])``.
+    """Reports the exception of each failed attempt to Sentry.
 
-    The events have the tags ``tenure.job``, ``tenure.run_id``, ``tenure.attempt`` and ``tenure.state``, and where they apply,
-    ``tenure.item`` and ``tenure.step``.
+    Enable it with ``sentry_sdk.init(integrations=[TenureIntegration()])``. Events are tagged with ``tenure.job``,
+    ``tenure.run_id``, ``tenure.attempt`` and ``tenure.state``, and where applicable with ``tenure.item`` and
+    ``tenure.step``.
     """
 
     identifier = "tenure"
@@ -37,18 +38,19 @@ class TenureIntegration(Integration):
 
 
 def _is_enabled() -> bool:
-    """Sentry cannot undo ``setup_once``, and a later ``init`` may leave the integration out."""
+    """Return whether the integration is active. ``setup_once`` cannot be undone, but a later ``init`` may omit it."""
     return sentry_sdk.get_client().get_integration(TenureIntegration) is not None
 
 
 def _drop_logged_failure(event: Event, hint: Hint) -> Event | None:
-    """Sentry's logging integration would report the failure a second time."""
+    """Drop the event that Sentry's logging integration creates for a failure, because it would be a duplicate."""
     return None if getattr(hint.get("log_record"), FAILURE_FIELD, False) and _is_enabled() else event
 
 
 class _SentryObserver(JobObserver):
     def __init__(self) -> None:
-        # A failure is reported after its call, and on another thread, but with the tags and breadcrumbs of that call.
+        # Keep each call's scopes, because its failure is reported later from another thread and needs the call's tags
+        # and breadcrumbs.
         self._scopes: WeakKeyDictionary[JobCall, tuple[Scope, Scope]] = WeakKeyDictionary()
 
     @contextlib.contextmanager
@@ -66,7 +68,8 @@ class _SentryObserver(JobObserver):
                 yield
 
     def on_call_ended(self, result: JobCallResult) -> None:
-        # A breadcrumb can refer to the run, and so to the call, in which case the weak key would never be collected.
+        # Remove the entry explicitly. A breadcrumb can reference the call through its run, and the weak key would then
+        # never be collected.
         if result.error is None or result.call.kind == "on_error":
             self._scopes.pop(result.call, None)
 
@@ -82,7 +85,8 @@ class _SentryObserver(JobObserver):
             scope = sentry_sdk.get_isolation_scope()
             _set_tags(scope, step=failure.step, state=failure.state)
             if failure.error.__traceback__ is None:
-                # Sentry would group these by their message alone, so the dead workers of all jobs would be one issue.
+                # Sentry groups errors without a traceback by message, which would merge the worker crashes of all jobs
+                # into one issue.
                 scope.fingerprint = ["{{ default }}", failure.call.job]
             sentry_sdk.capture_exception(failure.error)
 
@@ -100,7 +104,7 @@ def _isolated(call: JobCall) -> Iterator[Scope]:
 def _set_tags(scope: Scope, **tags: object) -> None:
     for name, value in tags.items():
         if value is None:
-            # The scope may have inherited it from a job that has called ``job.run``.
+            # Remove the tag, because the scope may have inherited it from an outer job that called ``job.run``.
             scope.remove_tag(f"tenure.{name}")
         else:
             scope.set_tag(f"tenure.{name}", str(value))

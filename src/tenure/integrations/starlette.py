@@ -1,4 +1,4 @@
-"""FastAPI and Starlette: jobs, schedules and leaders in one object, and requests that only the leader answers."""
+"""FastAPI and Starlette integration: jobs, schedules, leader functions and leader-only endpoints."""
 
 from __future__ import annotations
 
@@ -31,15 +31,18 @@ READY_TIMEOUT_S: Final = 1.0
 
 
 class Tenure(Application):
-    """The background work of a FastAPI or Starlette application. Declare it with ``job``, ``scheduled`` and ``leader``.
+    """Runs the background work of a FastAPI or Starlette application.
 
-    It runs during ``lifespan``, in all workers and machines together. The application starts although the store does not answer yet.
+    Declare the work with ``job``, ``scheduled`` and ``leader``. It runs during ``lifespan``, and is coordinated across
+    all workers and machines. The application starts even if the backend is not reachable yet.
 
     Args:
-        target: as for ``tenure.connect``. None: ``TENURE_CONNECT``, which is read at the first use, not at import.
-            Or a plain function that opens a coordinator, such as an embedded node. Each worker calls it on a thread.
-        namespace: keeps applications apart that share a store.
-        url: where other workers reach this one, such as ``http://10.0.0.5:8000``, for ``only_leader(redirect=True)``.
+        target: the connection string, as for ``tenure.connect``. Defaults to ``TENURE_CONNECT``, which is read on first
+            use rather than at import. It can also be a synchronous function that returns a coordinator, for example
+            with an embedded Raft node. Each worker calls that function in a thread.
+        namespace: separates applications that share a store.
+        url: this worker's own base URL, such as ``http://10.0.0.5:8000``. With ``only_leader(redirect=True)``, the
+            other workers redirect to it while this worker is the leader.
     """
 
     def __init__(
@@ -51,8 +54,11 @@ class Tenure(Application):
     ) -> None:
         target = lookup.unwrap(target)
         if target is not None and not isinstance(target, str) and (not callable(target) or hasattr(target, "router")):
-            hint = "pass a URL or a function that opens a coordinator, and write FastAPI(lifespan=jobs.lifespan)"
-            raise UsageError(f"the target is {type(target).__name__}", hint)
+            hint = (
+                "pass a URL or a function that returns a coordinator; to attach an application, write "
+                "FastAPI(lifespan=jobs.lifespan)"
+            )
+            raise UsageError(f"target must be a string or a function, got {type(target).__name__}", hint)
         super().__init__(url)
         self._given = {"CONNECT": target, "NAMESPACE": namespace}
 
@@ -61,13 +67,15 @@ class Tenure(Application):
 
     @asynccontextmanager
     async def lifespan(self, app: Any = None) -> AsyncIterator[None]:
-        """Do the work: ``FastAPI(lifespan=jobs.lifespan)``, or ``async with jobs.lifespan(app):`` in a lifespan of your own.
+        """Run the background work for the lifetime of the application.
 
-        At its end it stops the leaders, and waits for the functions that run. It can begin again, as it does in each test.
-        As the application's lifespan, it also calls the handlers of ``on_event``, as the default lifespan does.
+        Use it as ``FastAPI(lifespan=jobs.lifespan)``, or as ``async with jobs.lifespan(app):`` inside your own
+        lifespan. On exit, it stops the leader functions and waits for the runs that are in progress. It can be entered
+        again afterwards, for example in each test. When it is the application's lifespan, it also calls the
+        ``on_event`` handlers, like the default lifespan.
 
         Raises:
-            UsageError: a bad or missing setting, or it runs already.
+            UsageError: the connection setting is missing or invalid, or the lifespan is already running.
         """
         router = getattr(app, "router", None)
         handlers = router if _own_lifespan(router) == self.lifespan else None
@@ -80,9 +88,11 @@ class Tenure(Application):
                 await _call_all(getattr(handlers, "on_shutdown", ()))
 
     def page(self, **options: Any) -> Starlette:
-        """The dashboard, for ``app.mount("/tenure", jobs.page(admin_password=…))``. The options and errors are those of ``tenure.web.app``.
+        """Return the dashboard as an ASGI application with its own passwords.
 
-        With ``admin_password``, the application connects to Raft nodes in the role ``admin``.
+        Mount it with ``app.mount("/tenure", jobs.page(admin_password=...))``. The options and errors are the same as
+        for ``tenure.web.app``. If you set ``admin_password``, the application connects to a Raft group with the
+        ``admin`` role.
         """
         from tenure.web import app
 
@@ -91,10 +101,12 @@ class Tenure(Application):
         return app(self.coordinator, **options)
 
     def dashboard(self, user: Callable[..., object]) -> APIRouter:
-        """The dashboard behind your own authentication, in FastAPI: ``app.include_router(jobs.dashboard(user), prefix="/tenure")``.
+        """Return a FastAPI router that serves the dashboard behind your own authentication.
+
+        Add it with ``app.include_router(jobs.dashboard(user), prefix="/tenure")``.
 
         Args:
-            user: a dependency. It returns a ``tenure.web.DashboardUser``, or None to refuse with status 403.
+            user: a dependency that returns a ``tenure.web.DashboardUser``, or None to deny access with status 403.
         """
         from fastapi import APIRouter, Depends
 
@@ -104,26 +116,27 @@ class Tenure(Application):
 
         async def dashboard(request: Request, found: Any = dependency) -> Response:
             path, query = request.path_params["path"], request.scope["query_string"]
-            asked = HostRequest(request.method, path, query, request.headers.items(), await request.body())
-            return Response(*await hosted.answer(asked, found))
+            host_request = HostRequest(request.method, path, query, request.headers.items(), await request.body())
+            return Response(*await hosted.handle(host_request, found))
 
         router.add_api_route("/{path:path}", dashboard, methods=["GET", "POST"], include_in_schema=False)
         return router
 
     def only_leader(self, name: str, *, redirect: bool = False) -> Callable[[HTTPConnection], Awaitable[AsyncLease]]:
-        """A dependency that lets only the leader of ``name`` answer: ``Depends(jobs.only_leader("prices"))``.
+        """Return a dependency that rejects requests unless this worker is the leader for ``name``.
 
-        In Starlette: ``await jobs.only_leader("prices")(request)``.
+        In FastAPI, use ``Depends(jobs.only_leader("prices"))``. In Starlette, use ``await
+        jobs.only_leader("prices")(request)``.
 
         Args:
-            name: that of a function with ``@jobs.leader``.
-            redirect: send the caller to the leader's ``url`` with status 307, instead of 503.
+            name: the name that you passed to ``@jobs.leader``.
+            redirect: redirect the client to the leader's ``url`` with status 307, instead of responding with 503.
 
         Returns:
-            The lease, when awaited with a request. Its ``token`` protects what you write.
+            A dependency that returns the lease. Use the lease's fencing ``token`` to protect your writes.
 
         Raises:
-            HTTPException: when awaited, with status 503 or 307: another worker leads, or nobody.
+            HTTPException: raised by the dependency, with status 503 or 307, if this worker is not the leader.
         """
         arguments.name(name)
 
@@ -131,16 +144,17 @@ class Tenure(Application):
             self._check_running()
             if name not in self._leaders:
                 raise UsageError(
-                    f"this application does not lead {name!r}", f"declare a function with leader({name!r})"
+                    f"this application has no leader function named {name!r}",
+                    f"declare a function with leader({name!r})",
                 )
             if (lease := self._leaders[name].lease) is not None:
                 return lease
             if redirect and (url := await self._leader_url(name)) is not None:
-                # As it came: an escaped slash or question mark must stay escaped.
+                # Use the raw path, so that an escaped slash or question mark stays escaped.
                 path = (request.scope.get("raw_path") or b"").decode("latin-1") or request.url.path
                 query = f"?{request.scope['query_string'].decode('latin-1')}" if request.scope["query_string"] else ""
                 raise HTTPException(307, headers={"Location": f"{url.rstrip('/')}{path}{query}"})
-            raise HTTPException(503, f"this process does not lead {name!r}", headers={"Retry-After": "1"})
+            raise HTTPException(503, f"this process is not the leader for {name!r}", headers={"Retry-After": "1"})
 
         return guard
 
@@ -152,14 +166,17 @@ class Tenure(Application):
         return found.node_id if found is not None and found.node_id.startswith(("http://", "https://")) else None
 
     async def healthz(self, request: HTTPConnection) -> Response:
-        """An endpoint for liveness probes: 200 with the names that this worker leads. It asks nobody, so an outage restarts no worker."""
+        """A liveness endpoint that responds with 200 and the names for which this worker is the leader.
+
+        It does not contact the backend, so a backend outage does not cause workers to be restarted.
+        """
         self._check_running()
         return JSONResponse({"leads": [name for name, leader in self._leaders.items() if leader.lease is not None]})
 
     async def readyz(self, request: HTTPConnection) -> Response:
-        """An endpoint that answers 200 while the store or a majority of the nodes answers, else 503.
+        """A readiness endpoint that responds with 200 if the backend is available, and with 503 otherwise.
 
-        Do not use it as the readiness of an application that can serve its users without a leader.
+        Do not use it as the readiness probe of an application that can serve requests without a leader.
         """
         self._check_running()
         try:
@@ -170,12 +187,15 @@ class Tenure(Application):
 
     def _check_running(self) -> None:
         if not self._runs:
-            hint = "pass it to the outermost application: mounted ones run no lifespan. In a test, write: with TestClient(app)"
-            raise UsageError("tenure's lifespan does not run", hint)
+            hint = (
+                "set it on the outermost application, because mounted applications do not run a lifespan. In tests, "
+                "use 'with TestClient(app)'"
+            )
+            raise UsageError("tenure's lifespan is not running", hint)
 
 
 def _own_lifespan(router: Any) -> object:
-    """The lifespan that the application was made with. FastAPI merges it with one of its own, and with those of included routers."""
+    """Return the lifespan that the application was created with, unwrapping FastAPI's merged lifespans."""
     parts = [getattr(router, "lifespan_context", None)]
     while parts:
         part = parts.pop()

@@ -1,4 +1,4 @@
-"""One ASGI application that shows jobs, leases, and the Raft group or store: a dashboard, a JSON interface, health and metrics."""
+"""An ASGI application that serves the dashboard, a JSON API, health checks and Prometheus metrics."""
 
 from tenure.web.application import DashboardUser, app
 

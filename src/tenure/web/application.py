@@ -1,4 +1,4 @@
-"""The routes of the web application, and who may use them."""
+"""The dashboard's routes, authentication and authorization."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from tenure.jobs.status import read_open_runs, read_record
 from tenure.jobs.storage import name_slot
 from tenure.strategic.scorers import IdleTimeScorer, RecentSuccessScorer, Scorer, SuccessRateScorer, WeightScorer
 from tenure.web import commands
-from tenure.web.answers import details, failure_groups, gauges, overview, selection
 from tenure.web.holders import backend_gauges
 from tenure.web.jobs import from_record
+from tenure.web.responses import details, failure_groups, gauges, overview, selection
 from tenure.web.snapshots import Snapshots
 
 with extra("web"):
@@ -40,7 +40,7 @@ log = logging.getLogger(__name__)
 
 Role: TypeAlias = Literal["viewer", "admin"]
 
-# The key of the ASGI scope under which a hosting application passes its ``HostSession``.
+# The ASGI scope key under which a host application passes its ``HostSession``.
 HOST_SESSION: Final = "tenure.session"
 ROWS_MAX: Final = 200
 TIMEOUT_S: Final = 2.0
@@ -53,9 +53,11 @@ _SCORERS: Final[dict[str, Scorer]] = {
 _SCRIPTS: Final = ("page.kit.js", "page.jobs.js", "page.runs.js", "page.leases.js", "page.js")
 _PAGE: Final = {"": "text/html", "page.css": "text/css", **dict.fromkeys(_SCRIPTS, "text/javascript")}
 _HEADERS: Final = {
-    "Content-Security-Policy": "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'",
+    "Content-Security-Policy": (
+        "default-src 'self'; img-src 'self' data:; frame-ancestors 'none'; base-uri 'none'; form-action 'none'"
+    ),
     "X-Content-Type-Options": "nosniff",
-    # Over HTTPS, the CSRF protection of a hosting application may check the referrer.
+    # Keep the referrer for same-origin requests, because the host application's CSRF check may need it over HTTPS.
     "Referrer-Policy": "same-origin",
     "Cache-Control": "no-store",
 }
@@ -63,11 +65,11 @@ _HEADERS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class DashboardUser:
-    """Somebody whom your application's own authentication lets use the dashboard.
+    """A user of your application who is allowed to access the dashboard.
 
     Attributes:
-        name: logged with each command that they give.
-        admin: they may also give commands. Otherwise they have read-only access.
+        name: the user's name, which is logged with each command that they run.
+        admin: whether the user may run commands, such as retrying a run. Otherwise their access is read-only.
     """
 
     name: str
@@ -87,24 +89,26 @@ def app(
     insecure: bool = False,
     metrics_names: Iterable[str] = (),
 ) -> Starlette:
-    """An ASGI application. Serve it alone, or mount it: ``app.mount("/tenure", tenure.web.app(coordinator, …))``.
+    """Create the dashboard as an ASGI application.
 
-    Routes: the dashboard at ``/``, ``/metrics``, ``/healthz``, ``/readyz``, and JSON below ``/api/``. All but the two health checks
-    need a password, by HTTP basic authentication. The user names are ``viewer`` and ``admin``.
+    Serve it on its own, or mount it with ``app.mount("/tenure", tenure.web.app(coordinator, ...))``. It serves the
+    dashboard at ``/``, as well as ``/metrics``, ``/healthz``, ``/readyz`` and a JSON API under ``/api/``. All routes
+    except the two health checks use HTTP basic authentication, with the user names ``viewer`` and ``admin``.
 
     Args:
-        coordinator: to revoke and transfer, one that was opened with ``role="admin"``.
-        viewer_password: grants read-only access. If it is None, only the admin has access.
-        admin_password: also allows job commands, revoking, draining and transferring. If it is None, these are disabled.
+        coordinator: must be opened with ``role="admin"`` if you want to revoke leases or transfer Raft leadership.
+        viewer_password: grants read-only access. If it is None, only the admin can log in.
+        admin_password: also allows job commands, revoking leases and transferring Raft leadership. If it is None, these
+            are disabled.
         insecure: allow read-only access without a password.
-        metrics_names: the names whose holders ``/metrics`` shows.
+        metrics_names: the lease names whose holders are exported in ``/metrics``.
 
     Raises:
-        UsageError: there is no password and ``insecure`` is not set, or a name is not valid.
+        UsageError: no password is set and ``insecure`` is false, or a name in ``metrics_names`` is invalid.
     """
     if not (arguments.flag(insecure, "insecure") or viewer_password or admin_password):
         hint = "set viewer_password or admin_password, or insecure=True for read-only access without a password"
-        raise UsageError("the web application has no password", hint)
+        raise UsageError("the dashboard needs a password", hint)
     names = [metrics_names] if isinstance(metrics_names, str) else list(metrics_names)
     for name in names:
         arguments.name(name, "a name in metrics_names")
@@ -113,7 +117,7 @@ def app(
 
 
 def hosted_app(coordinator: Coordinator) -> Starlette:
-    """The application for ``HostedDashboard``. It has no passwords, and no endless responses."""
+    """Create the application behind ``HostedDashboard``, without passwords or streaming responses."""
     web = _Application(coordinator.aio, {}, False, ())
     hosted = Starlette(routes=web.routes(), exception_handlers={CoordinationError: _failed})
     hosted.router.redirect_slashes = False
@@ -130,16 +134,16 @@ class _Application:
         self._snapshots = Snapshots(coordinator, names)
 
     def own_routes(self) -> list[Route]:
-        """The routes that a hosted dashboard does not have."""
+        """Return the routes that exist only in the standalone dashboard."""
         return [
             Route("/healthz", _alive),
             Route("/readyz", self._ready),
-            Route("/login", self._for("admin")(_back_to_dashboard)),
-            Route("/api/events", self._for("viewer")(self._events)),
+            Route("/login", self._require("admin")(_back_to_dashboard)),
+            Route("/api/events", self._require("viewer")(self._events)),
         ]
 
     def routes(self) -> list[Route]:
-        viewer, admin = self._for("viewer"), self._for("admin")
+        viewer, admin = self._require("viewer"), self._require("admin")
         return [
             Route("/metrics", viewer(self._metrics)),
             Route("/api/jobs", viewer(self._jobs)),
@@ -151,15 +155,15 @@ class _Application:
             Route("/api/selection", admin(self._selection)),
             Route("/api/revoke", admin(self._revoke), methods=["POST"]),
             Route("/api/drain", admin(self._drain), methods=["POST"]),
-            Route("/api/job", admin(self._steer), methods=["POST"]),
+            Route("/api/job", admin(self._job_command), methods=["POST"]),
             Route("/api/transfer", admin(self._transfer), methods=["POST"]),
             *(Route(f"/{name}", viewer(_file(name or "page.html", kind))) for name, kind in _PAGE.items()),
         ]
 
-    # Who may.
+    # Authentication and authorization.
 
     def _user(self, request: Request) -> DashboardUser | None:
-        """Who the request has proven to come from."""
+        """Return the authenticated user, or None if the request is not authenticated."""
         session: HostSession | None = request.scope.get(HOST_SESSION)
         if session is not None:
             return session.user
@@ -174,25 +178,25 @@ class _Application:
                     return DashboardUser(role, admin=role == "admin")
         return DashboardUser("viewer") if self._insecure else None
 
-    def _for(
+    def _require(
         self, least: Role
     ) -> Callable[[Callable[[Request], Awaitable[Response]]], Callable[[Request], Awaitable[Response]]]:
-        def guard(answer: Callable[[Request], Awaitable[Response]]) -> Callable[[Request], Awaitable[Response]]:
+        def guard(handler: Callable[[Request], Awaitable[Response]]) -> Callable[[Request], Awaitable[Response]]:
             async def guarded(request: Request) -> Response:
                 if _from_another_site(request):
-                    raise HTTPException(403, "another site may only link to this page")
+                    raise HTTPException(403, "cross-site requests are not allowed")
                 user = self._user(request)
                 if user is None or (least == "admin" and not user.admin):
                     if HOST_SESSION in request.scope:
                         return _json({"error": "You are not logged in, or do not have permission for this."}, 403)
                     raise HTTPException(
-                        401, "a password is needed", headers={"WWW-Authenticate": 'Basic realm="tenure"'}
+                        401, "authentication required", headers={"WWW-Authenticate": 'Basic realm="tenure"'}
                     )
                 if request.method == "POST" and request.headers.get("x-tenure") != "1":
-                    # Another site can make a browser send the password, but not this header.
+                    # CSRF protection: another site can make the browser send credentials, but not a custom header.
                     raise HTTPException(403, "the header X-Tenure: 1 is missing")
                 request.state.user = user
-                response = await answer(request)
+                response = await handler(request)
                 response.headers.update(_HEADERS)
                 return response
 
@@ -200,7 +204,7 @@ class _Application:
 
         return guard
 
-    # What they see.
+    # Read-only endpoints.
 
     async def _ready(self, request: Request) -> Response:
         try:
@@ -225,7 +229,7 @@ class _Application:
         return _json({**who, "ready": ready, "store": promises.store, "can": plain(promises), **where})
 
     async def _leases(self, request: Request) -> Response:
-        """Leases whose name or holder contains every word of ``search``."""
+        """Return the leases whose name or holder contains every word of ``search``."""
         words = request.query_params.get("search", "").lower().split()
         leases = await self._snapshots.leases.get()
         found = [lease for lease in leases if all(word in f"{lease.name} {lease.node_id}".lower() for word in words)]
@@ -245,27 +249,27 @@ class _Application:
             return _json({"error": f"No job is registered as “{name}”."}, 404)
         storage, run = self._snapshots.storage, None
         if id := request.query_params.get("run"):
-            # The job's problems already report a run that cannot be read.
+            # An unreadable run is already reported among the job's problems.
             with contextlib.suppress(Unreadable):
                 record = await read_record(storage, name_slot(name), id)
                 run = None if record is None else from_record(record, storage.now())
         return _json({"at": now, "age": self._snapshots.jobs.age_s(), **details(job, now, run)})
 
     async def _failures(self, request: Request) -> Response:
-        """``utc_offset`` is in minutes, and decides where the viewer's days begin."""
-        asked = request.query_params
+        """Return a job's failures, grouped by day in the user's time zone (``utc_offset``, in minutes)."""
+        params = request.query_params
         try:
-            offset_s = 60 * max(-1440, min(1440, int(asked.get("utc_offset", "0"))))
+            offset_s = 60 * max(-1440, min(1440, int(params.get("utc_offset", "0"))))
         except ValueError:
             raise HTTPException(400, "utc_offset must be an integer") from None
-        failures = await self._snapshots.failures(asked.get("name", "")).get()
-        return _json(await asyncio.to_thread(failure_groups, failures, asked.get("search", ""), offset_s))
+        failures = await self._snapshots.failures(params.get("name", "")).get()
+        return _json(await asyncio.to_thread(failure_groups, failures, params.get("search", ""), offset_s))
 
     async def _selection(self, request: Request) -> Response:
-        asked, storage = request.query_params, self._snapshots.storage
-        job = name_slot(asked.get("name", ""))
+        params, storage = request.query_params, self._snapshots.storage
+        job = name_slot(params.get("name", ""))
         runs = (await read_open_runs(storage, job)).get(job, [])
-        return _json(selection(runs, storage.now(), asked.get("state", ""), asked.get("step")))
+        return _json(selection(runs, storage.now(), params.get("state", ""), params.get("step")))
 
     async def _metrics(self, request: Request) -> Response:
         try:
@@ -288,7 +292,7 @@ class _Application:
         return gauges(await self._snapshots.jobs_for_scrape(TIMEOUT_S))
 
     async def _name(self, request: Request) -> Response:
-        """One name: who holds it, who held it, who waits, who are its candidates."""
+        """Return the holders, history, waiting clients and election candidates of one lease name."""
         name = request.query_params.get("name", "")
         state = await self._coordinator.group_state(name, timeout=TIMEOUT_S)
         history = await self._coordinator.lease_history(name, timeout=TIMEOUT_S)
@@ -303,10 +307,10 @@ class _Application:
         return _json({"state": plain(state), "history": plain(history), "candidates": plain(scored)})
 
     async def _events(self, request: Request) -> Response:
-        """Events as they happen, as a stream for ``EventSource``. ``?after=N`` begins after the event N."""
+        """Stream lease events as server-sent events. ``?after=N`` resumes after event number N."""
         after = request.headers.get("last-event-id") or request.query_params.get("after")
         if after is not None and not (after.isdecimal() and len(after) < 20):
-            raise HTTPException(400, "after is the number of an event")
+            raise HTTPException(400, "after must be the sequence number of an event")
         watch = await self._coordinator.watch(
             request.query_params.get("prefix", ""), after=None if after is None else int(after)
         )
@@ -318,22 +322,25 @@ class _Application:
 
         return StreamingResponse(lines(), media_type="text/event-stream")
 
-    # What an admin does.
+    # Admin endpoints.
 
     async def _revoke(self, request: Request) -> Response:
-        asked = await _body(request, name=str, token=int, force=bool)
-        state = await self._coordinator.group_state(asked["name"], timeout=TIMEOUT_S)
-        left = max((leader.expires_in for leader in state.leaders if leader.token == asked["token"]), default=0.0)
-        return await self._revoke_leases([(asked["name"], asked["token"], left)], force=asked["force"])
+        params = await _body(request, name=str, token=int, force=bool)
+        state = await self._coordinator.group_state(params["name"], timeout=TIMEOUT_S)
+        left = max((leader.expires_in for leader in state.leaders if leader.token == params["token"]), default=0.0)
+        return await self._revoke_leases([(params["name"], params["token"], left)], force=params["force"])
 
     async def _drain(self, request: Request) -> Response:
-        """Revoke whatever one holder has, before its machine is stopped."""
-        asked = await _body(request, node_id=str)
-        leases = [each for each in await self._snapshots.leases.get(fresh=True) if each.node_id == asked["node_id"]]
+        """Revoke all leases of one holder, for example before its machine is shut down."""
+        params = await _body(request, node_id=str)
+        leases = [each for each in await self._snapshots.leases.get(fresh=True) if each.node_id == params["node_id"]]
         return await self._revoke_leases([(each.name, each.token, each.expires_in) for each in leases], force=False)
 
     async def _revoke_leases(self, leases: list[tuple[str, int, float]], *, force: bool) -> Response:
-        """Each is a name, a token and the seconds that are left. The name may have a new holder since the admin looked."""
+        """Revoke leases, given as (name, fencing token, remaining seconds).
+
+        Passing the token ensures that a newer holder, which the admin has not seen, is not affected.
+        """
         ended = [
             left
             for name, token, left in leases
@@ -342,37 +349,43 @@ class _Application:
         self._snapshots.leases.expire()
         return _json({"revoked": len(ended), "free_in": 0 if force else max(ended, default=0)})
 
-    async def _steer(self, request: Request) -> Response:
-        asked = await _body(request, command=str, name=str)
+    async def _job_command(self, request: Request) -> Response:
+        params = await _body(request, command=str, name=str)
         try:
-            return _json(await commands.execute(self._coordinator, asked))
+            return _json(await commands.execute(self._coordinator, params))
         finally:
             self._snapshots.jobs.expire()
 
     async def _transfer(self, request: Request) -> Response:
-        asked = await _body(request, to=str)
-        await self._coordinator.transfer_leadership(asked["to"] or None, timeout=TIMEOUT_S * 5)
+        params = await _body(request, to=str)
+        await self._coordinator.transfer_leadership(params["to"] or None, timeout=TIMEOUT_S * 5)
         status = await self._snapshots.status(fresh=True)
         return _json({"leader": status and status.leader})
 
 
 def _from_another_site(request: Request) -> bool:
-    """An application that mounts the dashboard may let other sites read its answers and send any header, by CORS."""
+    """Return whether the request is cross-site, other than a link that the user followed.
+
+    This is checked here because the host application's CORS settings might let other sites read responses and send
+    custom headers.
+    """
     site, mode = request.headers.get("sec-fetch-site"), request.headers.get("sec-fetch-mode")
     return site in ("cross-site", "same-site") and mode != "navigate"
 
 
 async def _body(request: Request, **fields: type) -> dict[str, Any]:
-    """Read a command, and log who has given it."""
+    """Parse and validate the JSON body of a command, and log the command with the user's name."""
     try:
         found = await request.json()
     except (ValueError, RecursionError, ClientDisconnect):
         found = None
     if not isinstance(found, dict) or any(type(found.get(name)) is not kind for name, kind in fields.items()):
         raise HTTPException(
-            400, "send JSON with " + ", ".join(f"{name} ({kind.__name__})" for name, kind in fields.items())
+            400,
+            "the body must be a JSON object with "
+            + ", ".join(f"{name} ({kind.__name__})" for name, kind in fields.items()),
         )
-    # A step's result may be confidential. JSON escapes line breaks, so that a value cannot forge a log line.
+    # Omit a step's result, which may be confidential. JSON escapes line breaks, which prevents log injection.
     details = json.dumps({name: value for name, value in found.items() if name != "result"}, separators=(",", ":"))
     action = request.scope["path"].rpartition("/")[2]
     log.warning("web.command user=%s action=%s request=%s", json.dumps(request.state.user.name), action, details)
@@ -380,7 +393,7 @@ async def _body(request: Request, **fields: type) -> dict[str, Any]:
 
 
 def _json(value: object, status: int = 200) -> Response:
-    """In ASCII: an error or the id of a run may hold text that UTF-8 cannot."""
+    """Return ASCII-only JSON, because errors and run ids may contain surrogates that UTF-8 cannot encode."""
     return Response(json.dumps(value, separators=(",", ":")), status, dict(_HEADERS), "application/json")
 
 
@@ -389,18 +402,22 @@ async def _alive(request: Request) -> Response:
 
 
 async def _back_to_dashboard(request: Request) -> Response:
-    """A browser asks for a password only after status 401, which no other route sends it if viewers need none."""
+    """Redirect to the dashboard after a login.
+
+    The ``/login`` route exists because a browser only prompts for a password after a 401, and the read-only routes
+    never send one when ``insecure`` is set.
+    """
     return RedirectResponse("./", 303)
 
 
 def _file(name: str, kind: str) -> Callable[[Request], Awaitable[Response]]:
-    async def answer(request: Request) -> Response:
+    async def handler(request: Request) -> Response:
         if name == "page.html" and not request.url.path.endswith("/"):
-            # Mounted below a path: the dashboard's links are relative to that path.
+            # Add the trailing slash to the mount path, because the dashboard's links are relative.
             return RedirectResponse(request.url.path + "/")
         return Response((files(__package__) / name).read_bytes(), media_type=kind)
 
-    return answer
+    return handler
 
 
 async def _failed(request: Request, error: Exception) -> Response:

@@ -1,4 +1,4 @@
-"""The admin's commands for jobs and runs, from the JSON that the dashboard sends."""
+"""Executes the job and run commands that the dashboard sends as JSON."""
 
 from __future__ import annotations
 
@@ -16,45 +16,48 @@ BATCH_MAX: Final = 100
 _FOR_RUNS: Final = ("retry", "cancel", "resolve", "supply")
 
 
-async def execute(coordinator: AsyncCoordinator, asked: dict[str, Any]) -> dict[str, Any]:
-    """A command for runs has either ``id``, or ``runs`` with an object for each. Raises UsageError for a bad request."""
-    jobs, command, name = coordinator.jobs, asked["command"], asked["name"]
+async def execute(coordinator: AsyncCoordinator, params: dict[str, Any]) -> dict[str, Any]:
+    """Execute a command. Raises UsageError if the request is invalid.
+
+    A command for runs has either ``id`` for a single run, or ``runs`` with one object per run.
+    """
+    jobs, command, name = coordinator.jobs, params["command"], params["name"]
     if command in ("pause", "resume", "run_now"):
         await getattr(jobs, command)(name)
     elif command == "dismiss":
         await jobs.dismiss_duplicates(name)
     elif command not in _FOR_RUNS:
         raise UsageError(f"command must be one of pause, resume, run_now, dismiss, {', '.join(_FOR_RUNS)}")
-    elif "runs" not in asked:
-        await _for_run(jobs, asked)
+    elif "runs" not in params:
+        await _for_run(jobs, params)
     else:
-        runs = _field(asked, "runs", list)
+        runs = _field(params, "runs", list)
         if len(runs) > BATCH_MAX:
             raise UsageError(f"runs must have at most {BATCH_MAX} elements", "send several requests")
         tokens = {_field(run, "id", str): run.get("token") for run in runs}
         errors = await bulk.for_runs(
-            JobStorage(coordinator), list(tokens), lambda id: _for_run(jobs, {**asked, "id": id, "token": tokens[id]})
+            JobStorage(coordinator), list(tokens), lambda id: _for_run(jobs, {**params, "id": id, "token": tokens[id]})
         )
         return {"done": command, "errors": [{"id": id, "error": error_text(e.detail)} for id, e in errors.items()]}
     return {"done": command}
 
 
-def _for_run(jobs: AsyncJobs, asked: dict[str, Any]) -> Awaitable[None]:
-    command, name, id = asked["command"], asked["name"], _field(asked, "id", str)
+def _for_run(jobs: AsyncJobs, params: dict[str, Any]) -> Awaitable[None]:
+    command, name, id = params["command"], params["name"], _field(params, "id", str)
     if command == "retry":
-        return jobs.retry(name, id, version=asked.get("version"), clear_suspect=asked.get("clear_suspect", False))
+        return jobs.retry(name, id, version=params.get("version"), clear_suspect=params.get("clear_suspect", False))
     if command == "cancel":
         return jobs.cancel(name, id)
     if command == "supply":
-        return jobs.resolve(name, id, done=True, step=_field(asked, "step", str), result=asked.get("result"))
-    # The token is required, so that an answer settles only the call that the admin has seen.
-    done, token = _field(asked, "done", bool), _field(asked, "token", int)
+        return jobs.resolve(name, id, done=True, step=_field(params, "step", str), result=params.get("result"))
+    # Require the token, so that the resolution applies only to the call that the admin was looking at.
+    done, token = _field(params, "done", bool), _field(params, "token", int)
     return jobs.resolve(
-        name, id, done=done, token=token, result=asked.get("result"), new_key=asked.get("new_key", False)
+        name, id, done=done, token=token, result=params.get("result"), new_key=params.get("new_key", False)
     )
 
 
 def _field(value: object, name: str, kind: type) -> Any:
     if not isinstance(value, dict) or type(value.get(name)) is not kind:
-        raise UsageError(f"send JSON with {name} ({kind.__name__})")
+        raise UsageError(f"the request must be a JSON object with {name} ({kind.__name__})")
     return value[name]

@@ -1,4 +1,4 @@
-"""The dashboard's metrics about the backend, and about the holders of selected names."""
+"""Prometheus metrics for the backend's availability and for the holders of selected leases."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ TIMEOUT_S: Final = 3.0
 
 
 async def read_holders(coordinator: AsyncCoordinator, names: Sequence[str]) -> dict[str, list[Holder]]:
-    """Read the history of each name. Raises CoordinationError."""
+    """Return the current and past holders of each lease name, oldest first. Raises CoordinationError."""
     histories = await asyncio.gather(*(coordinator.lease_history(name, timeout=TIMEOUT_S) for name in names))
-    # A period that is over but has no ``end`` is one whose last event the backend no longer knows.
+    # Skip finished periods without an ``end``, for which the backend no longer has the final event.
     return {
         name: sorted(
             (_holder(period) for period in history if period.end or not period.over),
@@ -36,6 +36,6 @@ def _holder(period: LeasePeriod) -> Holder:
 
 
 def backend_gauges(ready: bool, holders: Mapping[str, Sequence[Holder]]) -> str:
-    """In Prometheus's text format."""
-    up = metric_lines("backend_up", "gauge", "1 if the backend answers and can grant leases.", {"": ready})
+    """Render the backend and holder gauges in the Prometheus text format."""
+    up = metric_lines("backend_up", "gauge", "1 if the backend is reachable and can grant leases.", {"": ready})
     return "\n".join([*up, *holder_lines(holders, datetime.now(timezone.utc).timestamp()), ""])

@@ -1,4 +1,4 @@
-"""The dashboard inside a view of the user's own application, which has already authenticated the request."""
+"""Serves the dashboard from a view of the user's application, which has already authenticated the request."""
 
 from __future__ import annotations
 
@@ -14,7 +14,11 @@ from tenure.web.application import HOST_SESSION, DashboardUser, HostSession, hos
 
 @dataclass(frozen=True, slots=True)
 class HostRequest:
-    """``path`` is relative to the dashboard. ``csrf`` is the header and the token that the application expects in a POST."""
+    """An HTTP request from the host application.
+
+    ``path`` is relative to the dashboard. ``csrf`` is the header name and token that the application expects in POST
+    requests.
+    """
 
     method: str
     path: str
@@ -31,13 +35,13 @@ class HostResponse(NamedTuple):
 
 
 class HostedDashboard:
-    """Any thread or event loop may use it. It opens nothing before the first request."""
+    """Handles dashboard requests for a host application. It can be used from any thread or event loop."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._app = hosted_app(coordinator)
 
-    async def answer(self, request: HostRequest, user: object) -> HostResponse:
-        """``user`` is what the application's function has returned. None is refused with status 403."""
+    async def handle(self, request: HostRequest, user: object) -> HostResponse:
+        """Handle a request. ``user`` is the result of the application's authentication callback; None gives a 403."""
         if user is not None and not isinstance(user, DashboardUser):
             raise UsageError(
                 f"the dashboard's user must be a DashboardUser or None, got {type(user).__name__}",
@@ -68,6 +72,6 @@ class HostedDashboard:
             {name.decode(): value.decode("latin-1") for name, value in start["headers"]},
         )
 
-    def answer_blocking(self, request: HostRequest, user: object) -> HostResponse:
-        """The same for a synchronous view."""
-        return asyncio.run(self.answer(request, user))
+    def handle_blocking(self, request: HostRequest, user: object) -> HostResponse:
+        """The blocking version of ``handle``, for synchronous views."""
+        return asyncio.run(self.handle(request, user))

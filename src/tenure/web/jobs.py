@@ -1,6 +1,6 @@
-"""Jobs and runs in the form that the dashboard and the metrics show. Whether a job has a problem is decided in ``jobs/health.py``.
+"""View models of jobs and runs for the dashboard and the metrics.
 
-Nothing here does I/O. Times are seconds since 1970.
+This module does no I/O, and ``tenure.jobs.health`` decides whether a job has a problem. Times are Unix timestamps.
 """
 
 from __future__ import annotations
@@ -22,16 +22,17 @@ OPEN_STATES: Final = ("in_doubt", "failed", "retrying", "running", "waiting", "r
 
 @dataclass(frozen=True, slots=True)
 class RunView:
-    """A run of any kind of job.
+    """A run as the dashboard shows it.
 
     Attributes:
-        state: as in ``RunState``, or ``"retrying"`` for a run that waits after a failed attempt, or ``"sent"`` for Celery beat.
-        running_for: seconds since its current attempt began.
-        wake_at: when its next attempt is due.
-        in_progress: the items that it is working on.
-        items: how many items it has passed, if it is a loop.
-        steps: each with ``name``, ``done``, ``item`` and ``result_missing``. One whose outcome is unknown also has ``key``, ``token``,
-            ``node_id`` and ``sent``.
+        state: as in ``RunState``, plus ``"retrying"`` for a run that is waiting after a failed attempt and ``"sent"``
+            for a task that Celery beat has sent.
+        running_for: seconds since the current attempt started.
+        wake_at: when the next attempt is due.
+        in_progress: the loop items that are being processed.
+        items: for a loop, the number of items processed so far.
+        steps: one dict per step, with ``name``, ``done``, ``item`` and ``result_missing``. A step whose outcome is
+            unknown also has ``key``, ``token``, ``node_id`` and ``sent``.
     """
 
     id: str
@@ -59,7 +60,7 @@ class RunView:
 
 
 def shown_state(run: StoredRun, now: float) -> str:
-    """A scheduled run is part of the backlog only once it is due."""
+    """Return the state to display: a delayed run that is due is "ready", and a run in backoff is "retrying"."""
     if run.state == "scheduled" and (run.wake_at or 0.0) <= now:
         return "ready"
     return "retrying" if run.state == "waiting" and run.failing_since is not None else run.state
@@ -101,19 +102,21 @@ def _from_summary(run: Summary) -> RunView:
 
 @dataclass
 class JobView:
-    """What is derived from a job's records once for all viewers.
+    """A summary of a job, computed once and shared by all dashboard users.
 
     Attributes:
-        status: without its open runs, so that a backlog does not stay in memory.
+        status: the job's status without its open runs, so that a large backlog does not stay in memory.
         counts: the number of open runs in each of ``OPEN_STATES``.
-        doubts: the number of runs in doubt about each step.
-        oldest: when the oldest open run began, or became due if it has not begun. Runs that are not due yet do not count.
-        next_due: when the first scheduled run is due.
-        suspect: the number of open runs about which the store may have lost writes.
-        urgent: the first open runs, in the order of ``OPEN_STATES``.
-        running: the run whose current attempt is the oldest.
-        recent: the most recent runs that have begun, newest first.
-        outcomes: the same, except that a finished loop is represented by an item that it has split off and that is still open.
+        doubts: the number of in-doubt runs, by step name.
+        oldest: when the oldest open run started, or became due if it has not started. Excludes runs that are not due
+            yet.
+        next_due: when the next delayed run is due.
+        suspect: the number of open runs for which the store may have lost writes.
+        urgent: the first open runs, sorted in the order of ``OPEN_STATES``.
+        running: the run with the oldest running attempt.
+        recent: the most recently started runs, newest first.
+        outcomes: like ``recent``, except that a finished loop with an unfinished split-off item is replaced by that
+            item's run.
     """
 
     status: JobStatus
@@ -134,7 +137,7 @@ class JobView:
 
     @property
     def label(self) -> str:
-        """The kind of its most urgent problem, or else what it is doing. A retry is shown from the first failure."""
+        """The job's status label: the kind of its most urgent problem, or else its current activity."""
         if self.findings:
             return self.findings[0].kind
         if self.status.control.paused:
@@ -155,7 +158,7 @@ class JobView:
 
 
 def summarize(statuses: Sequence[JobStatus], now: float, runs_max: int) -> list[JobView]:
-    """The jobs with the most urgent problems come first, and the rest keep their order."""
+    """Summarize the jobs, with the most urgent problems first. Jobs without problems keep their order."""
     jobs = [_job(status, now, runs_max) for status in statuses]
     order = {kind: place for place, kind in enumerate(health.PROBLEM_KINDS)}
     return sorted(jobs, key=lambda job: order[job.findings[0].kind] if job.findings else len(order))
@@ -184,7 +187,7 @@ def _job(status: JobStatus, now: float, runs_max: int) -> JobView:
     begun = sorted((run for run in status.open if run.began and run.parent is None), key=lambda run: run.began or 0)
     recent = [*(from_record(run, now) for run in begun[-HISTORY_LENGTH:]), *map(_from_summary, status.history.runs)]
     job.recent = sorted(recent, key=lambda run: -(run.began or run.ended or 0))[:HISTORY_LENGTH]
-    # The most urgent item of each loop is assigned last.
+    # Iterate in reverse, so that each loop ends up mapped to its most urgent item.
     items = {run.parent: run for run in reversed(urgent) if run.parent is not None}
     job.outcomes = [
         from_record(items[run.id], now) if run.state == "done" and run.id in items else run for run in job.recent

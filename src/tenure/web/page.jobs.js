@@ -1,5 +1,5 @@
 "use strict";
-// The list of jobs, one job, and one run.
+// The job list, the job page and the run details.
 const BADGES = {
   unreadable: ["Unreadable", "bad", "alert"],
   failed: ["Failed", "bad", "cross"],
@@ -23,7 +23,7 @@ const BADGES = {
 };
 const KINDS = { job: "Job", schedule: "Schedule", celery: "Celery beat", apscheduler: "APScheduler" };
 const FILTERS = { all: "All", problems: "Problems", running: "Running", paused: "Paused" };
-const SKIPS = { paused: "The job was paused", missed: "Missed, and not caught up", lost_writes: "The store may have lost the record that they ran" };
+const SKIPS = { paused: "The job was paused", missed: "Missed and not caught up", lost_writes: "The store may have lost the record of these runs" };
 const SLOTS = 20;
 const OLD_S = 5;
 const PROBLEMS_AT_FIRST = 4;
@@ -34,26 +34,26 @@ const isOpen = (run) => !given(run.ended);
 const openStep = (run) => run.steps.find((step) => step.key);
 const took = (run) => (given(run.began) && given(run.ended) ? run.ended - run.began : run.running_for);
 
-// What the admin can do.
+// Admin commands.
 
-const RETRY_MESSAGE = "It continues now, and its count of attempts is reset. Steps that are done are not repeated. Code outside a step runs again.";
-const CANCEL_MESSAGE = "The rest of its work is never done, and you cannot retry it. Steps that are done are not undone. Items that it has split off continue.";
+const RETRY_MESSAGE = "The run is retried now, and its attempt count is reset. Completed steps are not repeated, but code outside a step runs again.";
+const CANCEL_MESSAGE = "The run's remaining work is abandoned, and you cannot retry it. Completed steps are not undone. Items that were split off into their own runs continue.";
 
-function steer(question, body, done) {
-  return () => confirmThen(question, async () => { await ask("api/job", typeof body === "function" ? body() : body); return done; });
+function jobCommand(question, body, done) {
+  return () => confirmThen(question, async () => { await callApi("api/job", typeof body === "function" ? body() : body); return done; });
 }
 
 function jobActions(job) {
   const { name } = job;
-  const begun = job.kind === "job" ? "Submitted runs wait, and a loop stops after its current item." : "A run that has begun continues.";
-  const pause = { title: `Pause ${name}?`, confirmLabel: "Pause it", message: `No further run begins. Scheduled times that fall into the pause are skipped. ${begun}` };
-  const resume = { title: `Resume ${name}?`, confirmLabel: "Resume it", message: "It runs again from its next scheduled time. Times that fell into the pause stay skipped." };
-  const now = { title: `Run ${name} now?`, confirmLabel: "Run it", message: "This is one more run, with all its effects, even during a pause. If a run is in progress, it follows that one. If no worker has the job, it waits for one." };
+  const begun = job.kind === "job" ? "Submitted runs wait, and a loop stops after its current item." : "A run that has already started continues.";
+  const pause = { title: `Pause ${name}?`, confirmLabel: "Pause job", message: `No new runs will start, and scheduled times during the pause are skipped. ${begun}` };
+  const resume = { title: `Resume ${name}?`, confirmLabel: "Resume job", message: "The job runs again from its next scheduled time. Times that were skipped during the pause are not made up." };
+  const now = { title: `Run ${name} now?`, confirmLabel: "Start run", message: "This starts an extra run with all its side effects, even if the job is paused. It waits for any run in progress to finish, and for a worker to be available." };
   return app.admin && [
-    given(job.written) && button("Run now", steer(now, { command: "run_now", name }, `A run of ${name} is requested.`)),
+    given(job.written) && button("Run now", jobCommand(now, { command: "run_now", name }, `Requested a run of ${name}.`)),
     job.paused || job.below
-      ? button("Resume", steer(resume, { command: "resume", name }, `${name} is resumed.`))
-      : button("Pause", steer(pause, { command: "pause", name }, `${name} is paused.`)),
+      ? button("Resume", jobCommand(resume, { command: "resume", name }, `Resumed ${name}.`))
+      : button("Pause", jobCommand(pause, { command: "pause", name }, `${name} is paused.`)),
   ];
 }
 
@@ -61,46 +61,46 @@ function resultGiven() {
   try {
     return JSON.parse(get("result").value.trim() || "null");
   } catch {
-    throw new Error('Nothing was changed: the result is not JSON. A string needs quotes, such as "ch_123".');
+    throw new Error('Nothing was changed: the result is not valid JSON. A string needs quotes, such as "ch_123".');
   }
 }
 
-const resultField = (placeholder) => h("label.field", "What the step returns, as JSON", h("input", { id: "result", placeholder, autocomplete: "off", onkeydown: (event) => event.key !== "Enter" }));
-const newKeyOption = () => checkbox("new-key", "Use a new idempotency key, because the service remembers an error under this one.");
+const resultField = (placeholder) => h("label.field", "The step's return value, as JSON", h("input", { id: "result", placeholder, autocomplete: "off", onkeydown: (event) => event.key !== "Enter" }));
+const newKeyOption = () => checkbox("new-key", "Use a new idempotency key. Choose this if the external service has cached an error for the current key.");
 
 function supplyAction(job, run, step, named) {
   const question = {
     title: `Supply the result of “${step.name}”?`,
-    confirmLabel: "Store it and continue",
-    message: `The step is done, but its result could not be stored. Run ${run.id} continues with the value that you enter, without calling again.`,
+    confirmLabel: "Save and continue",
+    message: `The step is done, but its result could not be stored. Run ${run.id} continues with the value that you enter, without repeating the step.`,
     more: resultField('"ch_123"'),
   };
   const body = () => {
     if (!get("result").value.trim()) throw new Error("Nothing was changed: enter a result.");
     return { command: "supply", name: job.name, id: run.id, step: step.name, result: resultGiven() };
   };
-  return button(named ? `Supply result of “${step.name}”` : "Supply result", steer(question, body, `Run ${run.id} continues.`));
+  return button(named ? `Supply result of “${step.name}”` : "Supply result", jobCommand(question, body, `Run ${run.id} continues.`));
 }
 
-function answers(job, run) {
+function resolveActions(job, run) {
   const step = openStep(run);
   const body = { command: "resolve", name: job.name, id: run.id, token: step.token };
   const yes = {
-    title: `Did “${step.name}” happen?`,
+    title: `Did “${step.name}” take effect?`,
     confirmLabel: "Yes, continue",
-    message: `Run ${run.id} continues without calling again. If you are wrong, this step is lost. Ask the service for the key ${step.key}. You cannot take the answer back.`,
+    message: `Run ${run.id} continues without repeating the step, so if the call did not take effect, it never will. Look up the idempotency key ${step.key} in the external service first. This cannot be undone.`,
     more: resultField("null"),
   };
   const no = {
-    title: `Call “${step.name}” again?`,
-    confirmLabel: "Call again",
+    title: `Repeat “${step.name}”?`,
+    confirmLabel: "Repeat step",
     danger: true,
-    message: `${step.node_id ? `Stop the worker ${step.node_id} first, because it may only be frozen and still make the call. ` : ""}If you are wrong, this step happens twice. You cannot take the answer back.`,
+    message: `${step.node_id ? `Stop the worker ${step.node_id} first, because it may only be paused and could still make the call. ` : ""}If the call did take effect, it will happen twice. This cannot be undone.`,
     more: newKeyOption(),
   };
   return [
-    button("It happened", steer(yes, () => ({ ...body, done: true, result: resultGiven() }), `Run ${run.id} continues.`)),
-    button("It did not", steer(no, () => ({ ...body, done: false, new_key: get("new-key").checked }), `Run ${run.id} calls again.`)),
+    button("Mark as done", jobCommand(yes, () => ({ ...body, done: true, result: resultGiven() }), `Run ${run.id} continues.`)),
+    button("Mark as not done", jobCommand(no, () => ({ ...body, done: false, new_key: get("new-key").checked }), `Run ${run.id} will repeat the step.`)),
   ];
 }
 
@@ -108,30 +108,30 @@ function runActions(job, run, all) {
   if (!app.admin || !isOpen(run)) return [];
   const body = { name: job.name, id: run.id };
   const stranded = run.state === "ready" && given(job.version) && run.version > job.version;
-  const version = stranded ? ` Version ${job.version} takes it over from version ${run.version}.` : "";
+  const version = stranded ? ` The run moves from version ${run.version} to version ${job.version} of the job.` : "";
   const suspect = given(run.suspect_since);
-  const more = suspect && checkbox("clear-suspect", `I have checked that this run made no unrecorded call since ${date(run.suspect_since)}, so its steps may call again.`);
-  const retry = { title: `Retry run ${run.id}?`, confirmLabel: "Retry it", message: `${RETRY_MESSAGE}${version}`, more };
+  const more = suspect && checkbox("clear-suspect", `I have checked that this run made no unrecorded call since ${date(run.suspect_since)}, so its steps can safely run.`);
+  const retry = { title: `Retry run ${run.id}?`, confirmLabel: "Retry run", message: `${RETRY_MESSAGE}${version}`, more };
   const retried = () => ({ ...body, command: "retry", version: stranded ? job.version : null, clear_suspect: suspect && get("clear-suspect").checked });
-  const cancel = { title: `Cancel run ${run.id}?`, confirmLabel: "Cancel it permanently", danger: true, message: CANCEL_MESSAGE };
-  const start = { title: `Start run ${run.id} now?`, confirmLabel: "Start it", message: `It starts now instead of ${date(run.wake_at)}, and does not run again then.` };
+  const cancel = { title: `Cancel run ${run.id}?`, confirmLabel: "Cancel permanently", danger: true, message: CANCEL_MESSAGE };
+  const start = { title: `Start run ${run.id} now?`, confirmLabel: "Start run", message: `The run starts now instead of at ${date(run.wake_at)}.` };
   const missing = run.state === "failed" && !openStep(run) ? run.steps.filter((step) => step.result_missing && (step.item ?? null) === (run.in_progress[0] ?? null)) : [];
   return [
     missing.map((step) => supplyAction(job, run, step, missing.length > 1)),
-    run.state === "scheduled" && button("Start now", steer(start, { ...body, command: "retry" }, `Run ${run.id} starts now.`)),
-    (run.state === "in_doubt" || (all && run.state === "failed")) && openStep(run) && answers(job, run),
+    run.state === "scheduled" && button("Start now", jobCommand(start, { ...body, command: "retry" }, `Run ${run.id} starts now.`)),
+    (run.state === "in_doubt" || (all && run.state === "failed")) && openStep(run) && resolveActions(job, run),
     (stranded || ["failed", "retrying"].includes(run.state) || (all && suspect && run.state !== "running"))
-      && button("Retry", steer(retry, retried, `Run ${run.id} will be retried.`)),
-    all && button("Cancel run", steer(cancel, { ...body, command: "cancel" }, `Run ${run.id} is cancelled.`)),
+      && button("Retry", jobCommand(retry, retried, `Run ${run.id} will be retried.`)),
+    all && button("Cancel run", jobCommand(cancel, { ...body, command: "cancel" }, `Run ${run.id} is cancelled.`)),
   ];
 }
 
 function dismissAction({ name }) {
-  const question = { title: `Dismiss the possible duplicates of ${name}?`, confirmLabel: "Dismiss them", message: "The list is cleared, and cannot be restored. Check each call with its service first." };
-  return app.admin && button("Dismiss", steer(question, { command: "dismiss", name }, "The list of possible duplicates is cleared."));
+  const question = { title: `Dismiss the possible duplicates of ${name}?`, confirmLabel: "Dismiss all", message: "This clears the list permanently. Check each call in the external service first." };
+  return app.admin && button("Dismiss", jobCommand(question, { command: "dismiss", name }, "Cleared the list of possible duplicates."));
 }
 
-// Small pictures. The newest run stands on the right.
+// Inline charts. The newest run is on the right.
 
 const runTitle = (run) => `${badgeFor(run.state)[0]} · ${date(run.began)}${given(run.took) ? ` · ${duration(run.took)}` : ""}`;
 
@@ -168,49 +168,49 @@ function durations(job) {
     h("svg", { role: "img", "aria-label": `Durations of the recent runs, up to ${duration(most)}` }, bars));
 }
 
-// Nobody knows how many items a loop will have, so the bar compares with earlier runs.
+// The number of items in a loop is not known in advance, so progress is estimated from earlier runs.
 function progress(job, run) {
   const counted = given(run.items) || (run.in_progress.length > 0 && !run.parent);
   const share = counted ? job.usual_items && (run.items || 0) / job.usual_items : job.usual >= 2 && run.running_for / job.usual;
   const step = openStep(run);
   const items = job.usual_items > run.items ? `${number(run.items)} of about ${plural(job.usual_items, "item")}` : plural(run.items || 0, "item");
   const text = counted ? items : step ? `step “${step.name}”` : `for ${duration(run.running_for)}`;
-  return h("div.progress", h("span", text), h("progress", { value: share > 0 && share < 1 && share, "aria-label": "Progress, by earlier runs" }),
+  return h("div.progress", h("span", text), h("progress", { value: share > 0 && share < 1 && share, "aria-label": "Estimated progress" }),
     run.in_progress.length > 1 && h("small", `${number(run.in_progress.length)} in progress`));
 }
 
-// Problems. The server decides what is one, and writes the message.
+// Problems. The server detects them and provides their messages.
 
 function problemLine(job, { kind, run, since, message, affected }, named) {
   return h(`li.${badgeFor(kind)[1]}`, { "data-key": `${job.name} ${kind}` },
     badge(badgeFor(kind)),
     h("div", h("p", named && h("a.name", { href: link("jobs", job.name) }, job.name), h("span", message)),
-      app.now - since > OLD_S && h("small", "Began ", relative(since))),
+      app.now - since > OLD_S && h("small", "Started ", relative(since))),
     h("div.actions", run && affected === 1 && runActions(job, run, false),
       named && run && affected > 1 && h("a.button", { href: link("jobs", job.name) }, "Show all"),
       run ? h("a.button", { href: link("jobs", job.name, run.id) }, "Open run") : kind === "failed" && h("a.button", { href: link("failures", job.name) }, "Tracebacks")));
 }
 
-// The first screen.
+// The job list.
 
 function jobsHeadline({ counts, statuses, problems, age, at }) {
   const words = {
     unreadable: "unreadable", failed: "failed", no_worker: "without a worker", overdue: "overdue", in_doubt: "in doubt", duplicate: "with a possible duplicate",
-    too_long: "taking too long", retrying: "failing repeatedly", will_retry: "waiting to retry", running: "running", ok: "OK", paused: "paused", new: "without a run yet",
+    too_long: "taking too long", retrying: "failing repeatedly", will_retry: "waiting to retry", running: "running", ok: "OK", paused: "paused", new: "not run yet",
   };
   const sums = Object.entries(words).filter(([status]) => statuses[status]).map(([status, word]) => `${number(statuses[status])} ${word}`);
-  const parts = [sums.join(" · "), age > OLD_S && [" · read ", relative(at)]];
+  const parts = [sums.join(" · "), age > OLD_S && [" · updated ", relative(at)]];
   if (!counts.problems) {
     const all = counts.all === 1 ? "Your job" : `All ${number(counts.all)} jobs`;
-    return headline("good", "check", statuses.ok === counts.all ? `${all} ran` : "No job needs you", parts);
+    return headline("good", "check", statuses.ok === counts.all ? `${all} ran` : "No job needs attention", parts);
   }
-  const title = `${number(counts.problems)} of ${plural(counts.all, "job")} ${counts.problems === 1 ? "needs" : "need"} you`;
+  const title = `${number(counts.problems)} of ${plural(counts.all, "job")} ${counts.problems === 1 ? "needs" : "need"} attention`;
   return headline(badgeFor(problems[0].kind)[1], "alert", title, parts);
 }
 
 function nextRun(job) {
   const queued = (job.counts.ready || 0) + (job.counts.waiting || 0);
-  // Only the server decides whether a time that has passed is late.
+  // A past time is shown as "due" until the server reports the job as overdue.
   const due = given(job.next_run) && job.next_run < app.now && badgeFor(job.status)[1] !== "bad";
   const first = job.requested ? "requested" : job.paused ? "paused" : due ? "due" : relative(job.next_run ?? job.next_due);
   return [h("span", first), queued > 0 && h("small", `${number(queued)} queued`), job.counts.scheduled > 0 && h("small", `${number(job.counts.scheduled)} scheduled`),
@@ -232,12 +232,12 @@ function jobRow(job) {
 }
 
 async function jobsTab() {
-  const answer = await ask(`api/jobs?show=${listing.filter}&search=${encodeURIComponent(get("job-search")?.value ?? "")}`);
+  const answer = await callApi(`api/jobs?show=${listing.filter}&search=${encodeURIComponent(get("job-search")?.value ?? "")}`);
   const { counts, problems, jobs, found } = answer;
   app.now = answer.at + answer.age;
   app.problems = counts.problems;
   if (!counts.all) {
-    return { main: [empty("No jobs yet", "A job or a schedule appears here when a process starts it. So do the entries of Celery beat and APScheduler.",
+    return { main: [empty("No jobs yet", "A job or a schedule appears here once a process starts it. Celery beat and APScheduler entries appear here too.",
       h("code.sample", '@tenure.job(coordinator, "report", every=3600)\ndef report(run): ...\n\nreport.start()'))] };
   }
   const shown = listing.allProblems ? problems : problems.slice(0, PROBLEMS_AT_FIRST);
@@ -248,7 +248,7 @@ async function jobsTab() {
     jobsHeadline(answer),
     problems.length > 0 && h("ul.card.problems", { id: "problems", "aria-label": "Problems" }, shown.map((each) => problemLine(each.job, each, true)),
       shown.length < problems.length ? h("li.more", button("Show more", change({ allProblems: true }), "plain"))
-        : problems.length < answer.problems_found && h("li.more.soft", `There are ${number(answer.problems_found - problems.length)} more. The filter “Problems” lists their jobs.`)),
+        : problems.length < answer.problems_found && h("li.more.soft", `There are ${number(answer.problems_found - problems.length)} more. Use the “Problems” filter to list their jobs.`)),
     h("div.bar", { id: "job-bar" }, h("div.filters", { role: "group", "aria-label": "Show" }, filters), searchField("job-search", "Search jobs")),
     h("div.card", { id: "job-list" }, found
       ? table("jobs", ["Job", "Status", "Recent runs", "Duration", "Last run", "Next run"], jobs.map(jobRow))
@@ -257,7 +257,7 @@ async function jobsTab() {
   ] };
 }
 
-// One job.
+// The job page.
 
 function runRow(job, run) {
   return h("tr", { "data-key": run.id },
@@ -272,7 +272,7 @@ function runRow(job, run) {
 }
 
 function runsTable(job, id, runs) {
-  return h("div.card.runs", table(id, ["Run", "Status", "Began", "Took", "Worker", "Details"], runs.map((run) => runRow(job, run))));
+  return h("div.card.runs", table(id, ["Run", "Status", "Started", "Duration", "Worker", "Details"], runs.map((run) => runRow(job, run))));
 }
 
 function runSheet(job, run) {
@@ -288,14 +288,14 @@ function runSheet(job, run) {
     h("p.soft", job.name), h("h2", { id: "details-title" }, run.id),
     h("div.bar", badge(badgeFor(run.state)), h("div.actions", runActions(job, run, true))),
     run.error && h(`code.error.whole.${badgeFor(run.state)[1]}`, { id: "run-error" }, run.error),
-    run.state === "cancelled" && openStep(run) && h("p", { id: "unknown-call" }, "A call had begun when this run was cancelled, and its outcome is unknown. Ask the service for the idempotency key below."),
-    run.state === "sent" && h("p", "Beat has sent the task. Only Celery knows whether it succeeded."),
+    run.state === "cancelled" && openStep(run) && h("p", { id: "unknown-call" }, "A call was in flight when this run was cancelled, and its outcome is unknown. Look up the idempotency key below in the external service."),
+    run.state === "sent" && h("p", "Celery beat sent the task. Only Celery knows whether it succeeded."),
     given(run.suspect_since) && h("p", { id: "suspect" }, `This run is suspect: the store may have lost writes about it since ${date(run.suspect_since)}.`),
     run.state === "running" && progress(job, run),
     facts([
-      ["Began", run.began && date(run.began)], ["Ended", run.ended && date(run.ended)], ["Took", given(took(run)) && duration(took(run))],
+      ["Started", run.began && date(run.began)], ["Ended", run.ended && date(run.ended)], ["Duration", given(took(run)) && duration(took(run))],
       ["Worker", run.node_id], ["Attempts without progress", run.attempts || null], [run.state === "scheduled" ? "Due" : "Next attempt", given(run.wake_at) && [relative(run.wake_at), h("small", date(run.wake_at))]], ["Version", run.version],
-      ["Item", run.in_progress.length === 1 && run.in_progress[0]], ["Items passed", given(run.items) && number(run.items)],
+      ["Item", run.in_progress.length === 1 && run.in_progress[0]], ["Items processed", given(run.items) && number(run.items)],
       ["Split off from", run.parent && h("a", { href: link("jobs", job.name, run.parent) }, run.parent)],
     ]),
     run.in_progress.length > 1 && [h("h3", "Items in progress"), h("code.traceback", { id: "items" }, run.in_progress.join("\n"))],
@@ -329,15 +329,15 @@ function skippedSection({ skipped }) {
 function workersSection({ kind, workers, workers_found: found }) {
   const rows = workers?.map(({ node_id, version }) => h("li", node_id, kind === "job" && h("span.soft", `version ${version}`)));
   return rows && h("section", { id: "workers" }, h("h2", "Workers", h("span", found > rows.length ? `${rows.length} of ${number(found)}` : number(found))),
-    h("ul.card.points", rows.length ? rows : h("li.soft", "No live worker has started this job.")));
+    h("ul.card.points", rows.length ? rows : h("li.soft", "No worker is running this job.")));
 }
 
 async function jobTab(name, id) {
   const back = h("a.back", { href: "#/" }, "← All jobs");
-  const job = await ask(`api/job?name=${encodeURIComponent(name)}&run=${encodeURIComponent(id ?? "")}`).catch((error) => {
+  const job = await callApi(`api/job?name=${encodeURIComponent(name)}&run=${encodeURIComponent(id ?? "")}`).catch((error) => {
     if (error.status !== 404) throw error;
   });
-  if (!job) return { main: [back, empty("No such job", `Nothing is registered as “${name}”.`)] };
+  if (!job) return { main: [back, empty("No such job", `No job is registered as “${name}”.`)] };
   app.now = job.at + job.age;
   const run = job.run ?? job.history.find((each) => each.id === id);
   const opened = Object.values(job.counts).reduce((sum, count) => sum + count, 0);
@@ -359,7 +359,7 @@ async function jobTab(name, id) {
     opened > 0 && h("section", { id: "open-runs" },
       h("div.bar", h("h2", "Open runs", h("span", opened > job.open.length ? `${job.open.length} of ${number(opened)}` : number(opened)))),
       runsTable(job, "open", job.open)),
-    h("section", { id: "recent-runs" }, h("h2", "Recent runs"), ended.length ? runsTable(job, "recent", ended) : h("div.card", empty("No run has ended yet", "The 20 most recent runs will be listed here."))),
+    h("section", { id: "recent-runs" }, h("h2", "Recent runs"), ended.length ? runsTable(job, "recent", ended) : h("div.card", empty("No finished runs yet", "The 20 most recent runs will be listed here."))),
     skippedSection(job),
   ];
   const gone = [h("h2", { id: "details-title" }, id), empty("No such run", "It was never submitted, or its details are no longer kept.")];

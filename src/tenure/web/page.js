@@ -1,5 +1,5 @@
 "use strict";
-// Shows the tab that the address names, and polls once a second while it is visible.
+// Renders the tab selected by the URL fragment, and polls once a second while the page is visible.
 const EVERY_MS = 1000;
 let turn = 0;
 
@@ -18,12 +18,12 @@ function showHeader(failed) {
   show(get("tabs"), Object.entries(tabs).map(([tab, label]) => h("a", { href: link(tab), "aria-current": tab === route()[0].replace("failures", "jobs") && "page" }, label)));
   const good = overview?.ready && !failed;
   const where = overview && (overview.status?.members.length > 1 ? `Raft leader ${overview.status.leader}` : storeName(overview));
-  const text = good ? `${where} · ${overview.user}` : overview?.status && !overview.ready ? "No majority" : "No answer";
+  const text = good ? `${where} · ${overview.user}` : overview?.status && !overview.ready ? "No quorum" : "Unavailable";
   get("login").hidden = !overview?.can_log_in;
   get("health").className = good ? "good" : "bad";
   if (get("health").textContent !== text) get("health").textContent = text;
-  // What was true before must not look like the present.
-  const outage = failed ? `${failed.message}${get("main").firstChild ? " What you see is out of date." : ""}` : "";
+  // During an outage, mark the data as stale so that it is not mistaken for the current state.
+  const outage = failed ? `${failed.message}${get("main").firstChild ? " The data shown is out of date." : ""}` : "";
   if (get("outage").textContent !== outage) get("outage").textContent = outage;
   get("main").classList.toggle("stale", Boolean(failed));
   document.title = `${problems ? `(${problems}) ` : ""}tenure`;
@@ -39,7 +39,7 @@ function showTab({ main, sheet, closed }) {
   show(get("main"), main);
   const dialog = get("details");
   if (sheet) show(get("details-body"), sheet);
-  // This event comes later, when the address may have changed again.
+  // The close event fires asynchronously, so check that the user has not navigated elsewhere in the meantime.
   const opened = location.hash;
   if (sheet) dialog.onclose = () => { if (!dialog.open && location.hash === opened) location.hash = closed; };
   if (sheet && !dialog.open) dialog.showModal();
@@ -50,12 +50,12 @@ async function poll() {
   const mine = turn;
   const [tab, name, id] = route();
   try {
-    const overview = await ask("api/overview");
+    const overview = await callApi("api/overview");
     Object.assign(app, { overview, admin: overview.role === "admin" });
     if (tab !== "store" && !overview.ready) {
-      throw new Error(overview.status ? "No majority of the members answers. Nothing is granted, and no job starts." : "The store does not answer. No job starts.");
+      throw new Error(overview.status ? "The Raft group has no quorum, so no leases are granted and no jobs can start." : "The store is unavailable, so no jobs can start.");
     }
-    // Only the list of jobs keeps this number up to date.
+    // Only the job list refreshes the problem count, so hide it on other pages.
     if (tab !== "jobs" || name) app.problems = 0;
     const tabs = { store: storeTab, leases: leasesTab, failures: failuresTab, jobs: name ? jobTab : jobsTab };
     const view = await tabs[tab](name, id);
@@ -69,7 +69,7 @@ async function poll() {
   pollIn(EVERY_MS);
 }
 
-// The response to an earlier poll is dropped.
+// Schedule the next poll, and discard the response to any poll that is still in flight.
 function pollIn(ms) {
   turn += 1;
   clearTimeout(pollIn.timer);

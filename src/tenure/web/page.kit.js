@@ -1,11 +1,11 @@
 "use strict";
-// What all tabs use. Texts are set as text, never as HTML: they come from others.
+// Helpers shared by all tabs. Strings from the server are untrusted, so they are inserted as text, never as HTML.
 const get = (id) => document.getElementById(id);
 const SVG_TAGS = new Set(["svg", "path", "rect", "circle", "title"]);
 const HANDLERS = ["onclick", "oninput", "onkeydown"];
 const app = { admin: false, now: 0 };
 
-// h("p.soft", { title: "…" }, "text", child). Children that are false, null or undefined are left out.
+// Create an element, as in h("p.soft", { title: "…" }, "text", child). Skips false, null and undefined children.
 function h(selector, ...children) {
   const [tag, ...classes] = selector.split(".");
   const made = SVG_TAGS.has(tag) ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
@@ -23,7 +23,8 @@ function given(value) {
   return value !== false && value !== null && value !== undefined;
 }
 
-// Make the children of `parent` like `wanted`. Nodes that stay keep the focus, the selection and the scroll position.
+// Update the children of `parent` to match `wanted`. Existing nodes are reused, which preserves the focus, the
+// selection and the scroll position.
 function show(parent, wanted) {
   const key = (node) => `${node.nodeName} ${node.dataset?.key ?? node.id ?? ""}`;
   const spare = new Map();
@@ -64,7 +65,7 @@ function icon(name) {
   return h("svg.icon", { viewBox: "0 0 16 16", "aria-hidden": "true" }, h("circle", { cx: 8, cy: 8, r: 8 }), h("path", { d: ICONS[name] }));
 }
 
-// A colour never stands alone: it comes with a sign and a word.
+// For accessibility, a badge always has an icon and a label in addition to its color.
 const badge = ([label, tone, sign]) => h(`span.badge.${tone}`, icon(sign), label);
 const button = (label, work, kind) => h(kind ? `button.${kind}` : "button", { onclick: work, "data-key": label }, label);
 const empty = (title, ...text) => h("div.empty", h("strong", title), h("p", text));
@@ -102,7 +103,7 @@ function duration(seconds) {
 const DATES = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" });
 const date = (at) => (Number.isFinite(new Date(at * 1000).getTime()) && given(at) ? DATES.format(at * 1000) : "unknown");
 
-// "5 min ago" or "in 2 h", by the server's clock.
+// Format a time relative to the server's clock, as in "5 min ago" or "in 2 h".
 function relative(at) {
   if (!given(at)) return "–";
   const away = Math.abs(at - app.now);
@@ -110,29 +111,29 @@ function relative(at) {
   return h("time", { title: date(at) }, away < 1 ? "now" : at < app.now ? `${span} ago` : `in ${span}`);
 }
 
-async function ask(path, body) {
+async function callApi(path, body) {
   const csrf = app.overview?.csrf ? Object.fromEntries([app.overview.csrf]) : {};
   const options = body && { method: "POST", headers: { "X-Tenure": "1", "Content-Type": "application/json", ...csrf }, body: JSON.stringify(body) };
-  // An address that holds the password, as in http://viewer:…@host/, must not be part of a request.
+  // Build the URL from the origin, because fetch() rejects URLs with credentials, such as http://viewer:…@host/.
   const response = await fetch(location.origin + location.pathname + path, { ...options, signal: AbortSignal.timeout(30000) }).catch(() => {
-    throw new Error(`This page does not reach its server.${body ? " Look again whether it happened." : ""}`);
+    throw new Error(`Cannot reach the dashboard server.${body ? " Check whether the command took effect." : ""}`);
   });
   if (response.redirected) throw new Error("Your session has ended. Reload the page to log in again.");
   const answer = await response.json().catch(() => ({}));
   if (!response.ok) {
-    const unknown = body && answer.applied === "unknown" ? " Nobody knows whether it happened: look again in a moment." : "";
-    throw Object.assign(new Error((answer.error || `The server answered ${response.status}.`) + unknown), { status: response.status });
+    const unknown = body && answer.applied === "unknown" ? " The command may or may not have taken effect. Check again in a moment." : "";
+    throw Object.assign(new Error((answer.error || `The server responded with status ${response.status}.`) + unknown), { status: response.status });
   }
   return answer;
 }
 
-function tell(text) {
-  // Shown anew, it lies above an open dialog.
+function notify(text) {
+  // Close and reopen the popover, so that it appears above any open dialog.
   get("news").togglePopover?.(false);
   get("news").textContent = text;
   get("news").togglePopover?.(true);
-  clearTimeout(tell.timer);
-  tell.timer = setTimeout(() => { get("news").textContent = ""; }, 6000);
+  clearTimeout(notify.timer);
+  notify.timer = setTimeout(() => { get("news").textContent = ""; }, 6000);
 }
 
 const checkbox = (id, text) => h("label.option", h("input", { id, type: "checkbox" }), text);
@@ -147,7 +148,7 @@ function confirmThen({ title, message, confirmLabel, danger, more }, work) {
   dialog.returnValue = "no";
   dialog.onclose = async () => {
     if (dialog.returnValue !== "yes") return;
-    tell(await work().catch((error) => error.message));
+    notify(await work().catch((error) => error.message));
     pollIn(0);
   };
   dialog.showModal();

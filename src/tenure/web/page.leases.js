@@ -1,29 +1,29 @@
 "use strict";
-// The leases, the history of one name, and the Raft group or store.
+// The lease list, the lease history, and the status of the backend.
 const seconds = (text) => (text ? Date.parse(text) / 1000 : null);
 const STORES = { local: "This process", postgresql: "PostgreSQL", mysql: "MySQL", sqlite: "SQLite", mongodb: "MongoDB", dynamodb: "DynamoDB", zookeeper: "ZooKeeper", etcd: "etcd", raft: "Raft group" };
 const storeName = ({ store }) => STORES[store] ?? store[0].toUpperCase() + store.slice(1);
 
 function revoke(name, leader) {
-  const message = `${leader.node_id} is told now to stop. “${name}” is free when it has stopped, at the latest in ${duration(leader.expires_in)}.`;
-  const more = checkbox("force", "Free it at once. The holder may still be working, so two may work at the same time.");
-  confirmThen({ title: `Revoke ${name}?`, message, confirmLabel: "Revoke it", danger: true, more }, async () => {
-    const answer = await ask("api/revoke", { name, token: leader.token, force: get("force").checked });
-    return answer.revoked ? `Revoked. “${name}” is free at the latest in ${duration(answer.free_in)}.` : `Nothing was revoked: that lease of ${leader.node_id} is over.`;
+  const message = `${leader.node_id} will be notified to stop. The lease becomes free once it has stopped, within ${duration(leader.expires_in)}.`;
+  const more = checkbox("force", "Free the lease immediately. The old holder may then still be working when a new one starts.");
+  confirmThen({ title: `Revoke ${name}?`, message, confirmLabel: "Revoke lease", danger: true, more }, async () => {
+    const answer = await callApi("api/revoke", { name, token: leader.token, force: get("force").checked });
+    return answer.revoked ? `Revoked. “${name}” will be free within ${duration(answer.free_in)}.` : `Nothing was revoked, because ${leader.node_id} no longer holds that lease.`;
   });
 }
 
 function drain(node) {
-  const message = `${node} is told now to stop everything that it leads. Others take over when it has stopped.`;
+  const message = `${node} will be notified to stop all work under its leases. Other processes take over once it has stopped.`;
   confirmThen({ title: `Revoke all leases of ${node}?`, message, confirmLabel: "Revoke all", danger: true }, async () => {
-    const answer = await ask("api/drain", { node_id: node });
-    return `Revoked ${plural(answer.revoked, "lease")} of ${node}. All are free at the latest in ${duration(answer.free_in)}.`;
+    const answer = await callApi("api/drain", { node_id: node });
+    return `Revoked ${plural(answer.revoked, "lease")} of ${node}. All will be free within ${duration(answer.free_in)}.`;
   });
 }
 
 function transfer(to) {
-  confirmThen({ title: `Make ${to} the Raft leader?`, message: "Requests wait for a moment. No lease is lost.", confirmLabel: "Transfer" }, async () => (
-    `The Raft leader is ${(await ask("api/transfer", { to })).leader || "not known yet"}.`));
+  confirmThen({ title: `Make ${to} the Raft leader?`, message: "Requests are delayed briefly during the transfer. Leases are not affected.", confirmLabel: "Transfer" }, async () => (
+    `The Raft leader is ${(await callApi("api/transfer", { to })).leader || "not known yet"}.`));
 }
 
 function timeline(history) {
@@ -33,30 +33,30 @@ function timeline(history) {
   const span = Math.max(...known.map(until)) - begin || 1;
   return h("svg.timeline", { "aria-hidden": "true" }, known.map((period) => {
     const place = { x: `${(99 * (seconds(period.since) - begin)) / span}%`, width: `${Math.max(0.6, (99 * (until(period) - seconds(period.since))) / span)}%` };
-    return h(`rect.${periodLooks(period)[1]}`, { ...place, height: "100%", rx: 3 }, h("title", `${period.node_id}: ${date(seconds(period.since))}`));
+    return h(`rect.${periodBadge(period)[1]}`, { ...place, height: "100%", rx: 3 }, h("title", `${period.node_id}: ${date(seconds(period.since))}`));
   }));
 }
 
-function periodLooks({ end, reason }) {
+function periodBadge({ end, reason }) {
   if (reason === "process_ended") return ["Died", "bad", "alert"];
   if (reason === "failed") return BADGES.failed;
-  return { "": ["Holds it", "busy", "play"], released: ["Released", "good", "check"], expired: ["Expired", "warn", "clock"], revoked: ["Revoked", "warn", "cross"] }[end];
+  return { "": ["Held", "busy", "play"], released: ["Released", "good", "check"], expired: ["Expired", "warn", "clock"], revoked: ["Revoked", "warn", "cross"] }[end];
 }
 
 function periodLine(period) {
   const version = period.worker_version ? ` · version ${period.worker_version}` : "";
   const reason = period.reason ? ` · ${period.reason.replace("_", " ")}` : "";
-  return h("li", badge(periodLooks(period)), h("div", h("strong", period.node_id),
+  return h("li", badge(periodBadge(period)), h("div", h("strong", period.node_id),
     h("small", `${date(seconds(period.since))}, for ${duration(period.held_for)}${reason} · token ${period.token}${version}`)));
 }
 
 async function nameSheet(name) {
   const title = [h("p.soft", "Lease"), h("h2", { id: "details-title" }, name)];
-  const answer = await ask(`api/name?name=${encodeURIComponent(name)}`).catch((error) => error);
+  const answer = await callApi(`api/name?name=${encodeURIComponent(name)}`).catch((error) => error);
   if (answer instanceof Error) return [title, h("code.error.whole", answer.message)];
   const { leaders, max_leaders: slots, waiters, waiting } = answer.state;
   const holders = leaders.map((leader) => h("div.bar", { "data-key": leader.token },
-    h("p", h("strong", leader.node_id), ` holds ${slots > 1 ? `slot ${leader.slot + 1}` : "it"}, since ${date(seconds(leader.acquired_at))}.`),
+    h("p", h("strong", leader.node_id), ` holds ${slots > 1 ? `slot ${leader.slot + 1}` : "the lease"} since ${date(seconds(leader.acquired_at))}.`),
     app.admin && h("div.actions", button("Revoke", () => revoke(name, leader)), button(`Revoke all of ${leader.node_id}`, () => drain(leader.node_id)))));
   const candidates = answer.candidates.map((each) => {
     const scores = Object.entries(each.scores).map(([scorer, score]) => `${scorer.replace("_", " ")} ${score === null ? "–" : +score.toFixed(2)}`);
@@ -64,7 +64,7 @@ async function nameSheet(name) {
   });
   return [
     title,
-    h("div", { id: "details-now" }, holders, !leaders.length && h("p", "Nobody holds it."), waiters > 0 && h("p", `Waiting for it: ${waiting.join(", ")}${waiters > waiting.length ? " and others" : ""}.`)),
+    h("div", { id: "details-now" }, holders, !leaders.length && h("p", "This lease is not held."), waiters > 0 && h("p", `Waiting: ${waiting.join(", ")}${waiters > waiting.length ? " and others" : ""}.`)),
     answer.history.length > 0 && [h("h3", "History"), timeline(answer.history), h("ol.events", { id: "history" }, answer.history.map(periodLine))],
     candidates.length > 0 && h("div", { id: "candidates" }, h("h3", "Candidates"), candidates),
   ];
@@ -82,13 +82,13 @@ function leaseRow(lease) {
 }
 
 async function leasesTab(name) {
-  const { total, holders, found, leases } = await ask(`api/leases?search=${encodeURIComponent(get("search")?.value ?? "")}`);
+  const { total, holders, found, leases } = await callApi(`api/leases?search=${encodeURIComponent(get("search")?.value ?? "")}`);
   const open = (typed) => { if (typed) location.hash = link("leases", typed); };
   const main = [
-    h("div.bar.title", { id: "lease-bar" }, h("div", h("h1", "Leases"), h("p.soft", `${plural(total, "lease")} of ${plural(holders, "holder")}`)), searchField("search", "Search names and holders", open)),
+    h("div.bar.title", { id: "lease-bar" }, h("div", h("h1", "Leases"), h("p.soft", `${plural(total, "lease")}, ${plural(holders, "holder")}`)), searchField("search", "Search names and holders", open)),
     h("div.card", { id: "lease-list" }, found
       ? table("leases", ["Name", "Holder", "Held for", "Expires in", "Version", "Token"], leases.map(leaseRow))
-      : empty(total ? "No lease matches" : "Nobody holds a lease", "Type a whole name and press Enter to see who held it before.")),
+      : empty(total ? "No lease matches" : "No leases are held", "Type a full lease name and press Enter to see its history.")),
     found > 0 && leases.length < total && h("p.note", { id: "found" }, `${number(found)} of ${number(total)}${found > leases.length ? `. The first ${leases.length} are shown.` : ""}`),
   ];
   return { main, sheet: name && await nameSheet(name), closed: link("leases") };
@@ -98,25 +98,25 @@ function memberCard(status, member) {
   const leads = member.node_id === status.leader;
   const gone = member.connected === false;
   return h("li.card.padded", { "data-key": member.node_id }, h("strong", member.node_id),
-    badge(gone ? ["Not reached", "bad", "cross"] : leads ? ["Leader", "busy", "play"] : [member.role === "follower" ? "Follower" : member.role || "Member", "good", "check"]),
-    h("small", `Term ${status.term} · ${member.lag ? `${plural(member.lag, "entry", "entries")} behind` : gone ? "no answer" : "up to date"}`),
-    app.admin && !leads && !gone && status.has_quorum && button("Make it the leader", () => transfer(member.node_id)));
+    badge(gone ? ["Unreachable", "bad", "cross"] : leads ? ["Leader", "busy", "play"] : [member.role === "follower" ? "Follower" : member.role || "Member", "good", "check"]),
+    h("small", `Term ${status.term} · ${member.lag ? `${plural(member.lag, "entry", "entries")} behind` : gone ? "not responding" : "up to date"}`),
+    app.admin && !leads && !gone && status.has_quorum && button("Make leader", () => transfer(member.node_id)));
 }
 
 function storeTab() {
   const { status, promises, can, ready } = app.overview;
-  const parts = { fair_queue: "Waiting in a fair queue", acquire_all: "Acquiring several names at once", hand_over: "Handing a lease over", candidates: "Strategic election", watches: "Watches and history", fence_in_transaction: "Fencing in your own transaction" };
+  const parts = { fair_queue: "Waiting in a fair queue", acquire_all: "Acquiring several names at once", hand_over: "Lease handover", candidates: "Strategic election", watches: "Watches and history", fence_in_transaction: "Fencing in your own transaction" };
   const gone = status?.members.filter((member) => member.connected === false).length;
-  const where = status ? `${plural(status.members.length, "member")}${gone ? `, ${gone} not reached` : ""} · format level ${status.format_level}` : can.namespace && `Namespace ${can.namespace}`;
-  const title = can.store === "local" ? "Only this process" : status ? (ready ? "The Raft group has a majority" : "The Raft group has no majority") : `${storeName(app.overview)} ${ready ? "answers" : "does not answer"}`;
+  const where = status ? `${plural(status.members.length, "member")}${gone ? `, ${gone} unreachable` : ""} · format level ${status.format_level}` : can.namespace && `Namespace ${can.namespace}`;
+  const title = can.store === "local" ? "Only this process" : status ? (ready ? "The Raft group has a quorum" : "The Raft group has no quorum") : `${storeName(app.overview)} ${ready ? "is available" : "is unavailable"}`;
   const line = (tone, sign, text) => h(`li.${tone}`, icon(sign), h("span", text));
   return { main: [
     headline(!ready ? "bad" : gone || can.warnings.length ? "warn" : "good", ready && !gone ? "check" : "alert", title, where),
     status && h("ul.members", { id: "members" }, status.members.map((member) => memberCard(status, member))),
-    can.warnings.length > 0 && h("section", { id: "warnings" }, h("h2", "Settings that hurt"), h("ul.card.points", can.warnings.map((text) => line("warn", "alert", text)))),
+    can.warnings.length > 0 && h("section", { id: "warnings" }, h("h2", "Configuration warnings"), h("ul.card.points", can.warnings.map((text) => line("warn", "alert", text)))),
     h("div.halves", { id: "promises" },
-      h("section", h("h2", "Promises"), h("ul.card.points", promises.map((text) => h("li", text)))),
-      h("section", h("h2", "What works here"), h("ul.card.points", Object.entries(parts).map(([part, text]) => (
+      h("section", h("h2", "Guarantees"), h("ul.card.points", promises.map((text) => h("li", text)))),
+      h("section", h("h2", "Supported features"), h("ul.card.points", Object.entries(parts).map(([part, text]) => (
         can[part] ? line("good", "check", text) : line("calm", "dash", `${text}: not available`)))))),
   ] };
 }

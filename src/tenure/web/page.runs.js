@@ -1,5 +1,5 @@
 "use strict";
-// Commands for many runs, and the list of a job's failures.
+// Bulk commands for runs, and the list of a job's failures.
 const BATCH = 50;
 const ERRORS_SHOWN = 100;
 const DAYS = new Intl.DateTimeFormat(undefined, { dateStyle: "full" });
@@ -8,12 +8,12 @@ const failureList = { query: null, answer: null };
 
 const traceback = (frames, error) => h("code.traceback", frames && `Traceback (most recent call last):\n${frames}`, error && h("b", error));
 
-// Send the command in batches. It stops at the first request that fails, because the next one would probably fail too.
+// Send the command in batches. Stop at the first failed request, because the next would probably fail too.
 async function sendBatches(name, runs, body, pastTense) {
   Object.assign(bulk, { name, errors: [] });
   for (let sent = 0; sent < runs.length; sent += BATCH) {
-    tell(`${number(sent)} of ${plural(runs.length, "run")} done. Keep this page open.`);
-    const { errors } = await ask("api/job", { ...body, name, runs: runs.slice(sent, sent + BATCH) }).catch((error) => {
+    notify(`${number(sent)} of ${plural(runs.length, "run")} done. Keep this page open.`);
+    const { errors } = await callApi("api/job", { ...body, name, runs: runs.slice(sent, sent + BATCH) }).catch((error) => {
       throw new Error(`Stopped after ${number(sent)} of ${plural(runs.length, "run")}. ${error.message}`);
     });
     bulk.errors.push(...errors);
@@ -22,42 +22,42 @@ async function sendBatches(name, runs, body, pastTense) {
   return bulk.errors.length ? `${number(done)} of ${plural(runs.length, "run")} ${pastTense}. The others are listed with their errors.` : `${plural(done, "run")} ${pastTense}.`;
 }
 
-// The runs are listed before the question, so the command never reaches a run or a call that appears after it.
+// Select the runs before asking for confirmation, so that the command cannot affect runs or calls that appear later.
 function bulkButton(label, filter, pastTense, question, body) {
-  return button(label, () => ask(`api/selection?${new URLSearchParams(filter)}`).then(({ runs, workers }) => {
-    if (!runs.length) return tell("There are no such runs any more.");
+  return button(label, () => callApi(`api/selection?${new URLSearchParams(filter)}`).then(({ runs, workers }) => {
+    if (!runs.length) return notify("No runs match anymore.");
     return confirmThen(question(plural(runs.length, "run"), workers), async () => sendBatches(filter.name, runs, body(), pastTense));
-  }, (error) => tell(error.message)));
+  }, (error) => notify(error.message)));
 }
 
 function cancelAll(filter) {
-  const question = (runs) => ({ title: `Cancel ${runs}?`, confirmLabel: "Cancel them permanently", danger: true, message: `For each: ${CANCEL_MESSAGE}` });
+  const question = (runs) => ({ title: `Cancel ${runs}?`, confirmLabel: "Cancel all permanently", danger: true, message: `This applies to each run. ${CANCEL_MESSAGE}` });
   return bulkButton("Cancel all", filter, "cancelled", question, () => ({ command: "cancel" }));
 }
 
 function doubtActions(filter) {
   const yes = (runs) => ({
-    title: `Did “${filter.step}” happen in ${runs}?`,
+    title: `Did “${filter.step}” take effect in ${runs}?`,
     confirmLabel: "Yes, continue",
-    message: "They continue without calling again. Wherever you are wrong, this step is lost. You cannot take the answer back.",
+    message: "The runs continue without repeating the step, so any call that did not take effect never will. This cannot be undone.",
     more: resultField("null"),
   });
   const no = (runs, workers) => ({
-    title: `Call “${filter.step}” again in ${runs}?`,
-    confirmLabel: "Call again",
+    title: `Repeat “${filter.step}” in ${runs}?`,
+    confirmLabel: "Repeat step",
     danger: true,
-    message: `${workers.length ? `Stop these workers first, because they may only be frozen and still make their calls: ${workers.join(", ")}. ` : ""}Wherever you are wrong, this step happens twice. You cannot take the answer back.`,
+    message: `${workers.length ? `Stop these workers first, because they may only be paused and could still make their calls: ${workers.join(", ")}. ` : ""}Any call that did take effect will happen twice. This cannot be undone.`,
     more: newKeyOption(),
   });
   return [
-    bulkButton("All happened", filter, "resolved", yes, () => ({ command: "resolve", done: true, result: resultGiven() })),
-    bulkButton("None happened", filter, "resolved", no, () => ({ command: "resolve", done: false, new_key: get("new-key").checked })),
+    bulkButton("Mark all as done", filter, "resolved", yes, () => ({ command: "resolve", done: true, result: resultGiven() })),
+    bulkButton("Mark all as not done", filter, "resolved", no, () => ({ command: "resolve", done: false, new_key: get("new-key").checked })),
   ];
 }
 
 function retryAll(filter) {
-  const retry = (runs) => ({ title: `Retry ${runs}?`, confirmLabel: "Retry them", message: `For each: ${RETRY_MESSAGE}` });
-  const start = (runs) => ({ title: `Start ${runs} now?`, confirmLabel: "Start them", message: "They start now instead of at their due times, and do not run again then." });
+  const retry = (runs) => ({ title: `Retry ${runs}?`, confirmLabel: "Retry runs", message: `This applies to each run. ${RETRY_MESSAGE}` });
+  const start = (runs) => ({ title: `Start ${runs} now?`, confirmLabel: "Start runs", message: "The runs start now instead of at their due times." });
   const body = () => ({ command: "retry" });
   return filter.state === "scheduled" ? bulkButton("Start all now", filter, "started", start, body) : bulkButton("Retry all", filter, "retried", retry, body);
 }
@@ -69,13 +69,13 @@ function bulkSection({ name, counts, doubts }) {
   ];
   const rows = groups.filter(([, count]) => count > 0).map(([filter, count, actions]) => h("li", { "data-key": `${filter.state} ${filter.step}` },
     badge(badgeFor(filter.state)), h("span", plural(count, "run"), given(filter.step) && ` at step “${filter.step}”`), h("div.actions", actions(filter), cancelAll(filter))));
-  return app.admin && groups.some(([, count]) => count > 1) && h("ul.card.points", { id: "bulk", "aria-label": "Commands for many runs" }, rows);
+  return app.admin && groups.some(([, count]) => count > 1) && h("ul.card.points", { id: "bulk", "aria-label": "Bulk commands" }, rows);
 }
 
 function bulkErrorsSection({ name }) {
   const rows = bulk.errors.slice(0, ERRORS_SHOWN).map(({ id, error }) => h("tr", { "data-key": id }, h("td", h("a.name", { href: link("jobs", name, id) }, id)), h("td", error)));
   return bulk.name === name && rows.length > 0 && h("section", { id: "bulk-errors" },
-    h("div.bar", h("h2", "Errors of your last command", h("span", number(bulk.errors.length))), button("Hide", () => { bulk.errors = []; pollIn(0); })),
+    h("div.bar", h("h2", "Errors from your last command", h("span", number(bulk.errors.length))), button("Hide", () => { bulk.errors = []; pollIn(0); })),
     h("div.card.wrapped", table("refused", ["Run", "Error"], rows)));
 }
 
@@ -84,13 +84,13 @@ function failureRow(name, group) {
   return h("li", { "data-key": group.id },
     h("div.bar", runLink(group.id), h("span.soft", date(group.at), group.node_id && ` · ${group.node_id}`), badge(group.state === "done" ? ["Succeeded later", "good", "check"] : badgeFor(group.state))),
     traceback(group.traceback, group.error),
-    group.more > 0 && h("small", `And ${number(group.more)} more like it that day: `, group.others.map((id, place) => [place > 0 && ", ", runLink(id)]), group.more > group.others.length && ", …"));
+    group.more > 0 && h("small", `And ${number(group.more)} more with the same traceback that day: `, group.others.map((id, place) => [place > 0 && ", ", runLink(id)]), group.more > group.others.length && ", …"));
 }
 
 // The server reads all of the job's runs for this list, so it is loaded on request instead of being polled.
 async function failuresTab(name = "") {
   const query = String(new URLSearchParams({ name, search: get("failure-search")?.value ?? "", utc_offset: -new Date().getTimezoneOffset() }));
-  if (failureList.query !== query || app.place !== `failures/${name}`) Object.assign(failureList, { answer: await ask(`api/failures?${query}`), query });
+  if (failureList.query !== query || app.place !== `failures/${name}`) Object.assign(failureList, { answer: await callApi(`api/failures?${query}`), query });
   const { total, found, groups } = failureList.answer;
   const days = new Map();
   for (const group of groups) {
@@ -101,7 +101,7 @@ async function failuresTab(name = "") {
   return { main: [
     h("a.back", { href: link("jobs", name) }, `← ${name}`),
     h("div.bar.title", { id: "failures-title" },
-      h("div", h("h1", `Failures of ${name}`), h("p.soft", `${plural(total, "run")} with a failure within the job's retention`)),
+      h("div", h("h1", `Failures of ${name}`), h("p.soft", `${plural(total, "run")} with a failure within the job's retention period`)),
       h("div.actions", searchField("failure-search", "Search errors, files and runs"), button("Refresh", refresh))),
     [...days].map(([day, rows]) => h("section", { "data-key": day }, h("h2", day), h("ol.card.failures", rows))),
     !found && h("div.card", total ? empty("No failure matches", "Change the search.") : empty("No failures", "A failure stays listed here even after later runs have succeeded.")),

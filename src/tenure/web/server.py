@@ -1,4 +1,4 @@
-"""The HTTP server of ``tenure web``. No client can use up its connections, or keep it from ending."""
+"""The HTTP server for ``tenure web``, hardened so that clients cannot exhaust connections or block shutdown."""
 
 from __future__ import annotations
 
@@ -12,13 +12,16 @@ with extra("web"):
     import uvicorn
     from uvicorn.protocols.http.h11_impl import H11Protocol
 
-# Well below the usual limit of 1,024 descriptors.
+# Well below the usual limit of 1,024 file descriptors.
 CONNECTIONS_MAX: Final = 512
 GRACE_S: Final = 2
 
 
 class _Connection(H11Protocol):
-    """Uvicorn alone waits for ever for a request, and for the end of an event stream."""
+    """Evicts the oldest connection at the limit, and aborts connections shortly after shutdown begins.
+
+    By default, uvicorn waits indefinitely both for a request to arrive and for an event stream to end.
+    """
 
     _open: ClassVar[dict[_Connection, None]] = {}
 
@@ -40,7 +43,7 @@ class _Connection(H11Protocol):
 
 
 def serve(page: Any, address: Address, log_level: str) -> None:
-    """Serve an ASGI application until TERM or Ctrl-C."""
+    """Serve an ASGI application until SIGTERM or Ctrl-C."""
     uvicorn.run(
         page,
         host=address.host,

@@ -1,4 +1,4 @@
-"""``demo``: a job bills customers while its workers are killed."""
+"""``tenure demo``: run a billing job while its workers are being killed."""
 
 from tenure.cli.demo.story import DESCRIPTION, EXAMPLE, declare, execute
 

@@ -1,4 +1,4 @@
-"""What the demo starts: three workers, the payment service, and maybe the page. ``close`` leaves nothing behind."""
+"""Starts and cleans up the demo's processes: three workers, the payment service and, optionally, the dashboard."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from tenure.stores import lookup
 TIMEOUT_S = 10.0
 
 
-class DemoStage:
-    """Nothing runs until ``open``.
+class DemoEnvironment:
+    """The processes and temporary files of one demo. Nothing is started until ``open`` is called.
 
     Args:
-        url: the reader's store, or None for embedded nodes.
-        web: also serve the page.
+        url: the URL of the user's store, or None to use embedded Raft nodes.
+        web: whether to also serve the dashboard.
 
     Attributes:
-        store: the store, with a new namespace.
-        workers: by label.
-        nodes: the labels of the workers, by the addresses of their nodes. Empty on a store.
+        store: the user's store with a temporary namespace, or None.
+        workers: the worker processes, by label.
+        nodes: maps each Raft node's address to the label of its worker. Empty when a store is used.
     """
 
     def __init__(self, customers: int, withheld: int, url: str | None, web: bool) -> None:
@@ -71,7 +71,8 @@ class DemoStage:
         child = ChildProcess(module, arguments, self._directory / f"{name}.log")
         child.environ = variables
         if self._url:
-            # Other users can see a process's arguments, and a URL may hold a password. It may also name files by relative paths.
+            # Pass the URL in the environment, because it may contain a password and other users can see process
+            # arguments. Keep the working directory, because the URL may contain relative paths.
             child.environ["TENURE_CONNECT"], child.directory = self._url, Path.cwd()
         self._undo.callback(child.kill)
         return child
@@ -92,7 +93,7 @@ def _in_new_namespace(url: str) -> str:
     if not lookup.is_url(url) or url.lower().startswith("memory:"):
         raise UsageError(
             "the demo needs a store that several processes can share",
-            "pass a URL such as sqlite:///demo.db, or no --connect",
+            "pass a URL such as sqlite:///demo.db, or omit --connect",
         )
     base, _, query = url.strip().partition("?")
     others = [parameter for parameter in query.split("&") if parameter and not parameter.startswith("namespace=")]

@@ -1,4 +1,4 @@
-"""The demo's payment service. It knows idempotency keys, and it takes the count. It does not use tenure."""
+"""A fake payment service for the demo. It supports idempotency keys, counts charges, and does not use tenure."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ CHARGE_S = 0.025
 
 
 class ChargeRequest(NamedTuple):
-    """One request, and the boot-clock time of its arrival."""
+    """A charge request. ``at`` is its arrival time on the boot clock."""
 
     customer: int
     key: str
@@ -24,7 +24,10 @@ class ChargeRequest(NamedTuple):
 
 
 class Count(NamedTuple):
-    """Customers by how often they were charged. ``repeats``: calls that the service recognised by their key, and did not charge."""
+    """The number of customers who were charged once, more than once, and never.
+
+    ``repeats`` is the number of requests that were ignored because their idempotency key had already been used.
+    """
 
     once: int
     twice: int
@@ -33,7 +36,7 @@ class Count(NamedTuple):
 
 
 def count(calls: list[ChargeRequest], customers: int) -> Count:
-    """A service charges once for each key. The customers are numbered from 1."""
+    """Count the charges per customer, with one charge per idempotency key. Customers are numbered from 1."""
     by_key = {call.key: call.customer for call in calls}
     charges = Counter(by_key.values())
     times = [charges[customer] for customer in range(1, customers + 1)]
@@ -41,10 +44,11 @@ def count(calls: list[ChargeRequest], customers: int) -> Count:
 
 
 class PaymentService(ThreadingHTTPServer):
-    """Serves on a free port until ``close``.
+    """An HTTP server that accepts charges on an unused port until ``close`` is called.
 
     Args:
-        withheld: the service charges this customer, but never answers the first call. That is the worst moment for a kill.
+        withheld: the customer whose first request is charged but never gets a response. The demo kills the worker at
+            that point, when it cannot know whether the charge succeeded.
     """
 
     def __init__(self, withheld: int) -> None:
@@ -61,11 +65,11 @@ class PaymentService(ThreadingHTTPServer):
             self.withheld_call = call
             self._closed.wait()
         else:
-            # A real service takes its time.
+            # Simulate the latency of a real service.
             time.sleep(CHARGE_S)
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """A killed worker resets its connection. Any other error shows in the count."""
+        """Ignore errors, because a killed worker resets its connection. Other errors show up in the final count."""
 
     def close(self) -> None:
         self._closed.set()
@@ -85,4 +89,4 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, format: str, *args: Any) -> None:
-        """The demo tells its own story."""
+        """Disable request logging, which would clutter the demo's output."""

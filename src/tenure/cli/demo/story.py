@@ -1,4 +1,4 @@
-"""``demo``: a job bills customers while processes are killed. A payment service counts what happened."""
+"""The demo's script: start a billing job, kill processes, and report how often each customer was charged."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any, TypeVar
 
+from tenure._options import JSON, LOG_FORMAT, Option, Parser, count, log_level
 from tenure.cli.demo import service
-from tenure.cli.demo.processes import DemoStage
+from tenure.cli.demo.processes import DemoEnvironment
 from tenure.cli.demo.worker import JOB, LEASE_S, RUN
-from tenure.cli.options import JSON, LOG_FORMAT, Option, Parser, count, log_level
 from tenure.cli.output import duration, emit_json
 from tenure.core.errors import CoordinationError, Indeterminate, Unavailable
 from tenure.core.runtime.env import boot_clock
@@ -22,12 +22,15 @@ from tenure.core.runtime.env import boot_clock
 T = TypeVar("T")
 
 DESCRIPTION = """
-Start three workers on this machine, each with an embedded node, and let a job bill customers. Kill the Raft leader, and then the worker
-that bills. At the end, the payment service counts who was charged how often. Nothing is left behind.
+Start three workers on this machine, each with an embedded Raft node, and run a job that bills
+customers. The demo kills the Raft leader, and then the worker that is running the job. At the end,
+a fake payment service reports how often each customer was charged. All processes and temporary
+files are removed afterwards.
 
-With --connect, the workers use your store instead, in a new namespace. The demo removes that namespace. tenure's own table stays.
+With --connect, the workers use a temporary namespace in your store instead. The demo removes that
+namespace, but leaves tenure's table in place.
 
-exit status: 0 if every customer was charged once; 1 if not.
+exit status: 0 if every customer was charged exactly once, otherwise 1.
 """
 EXAMPLE = """
 examples:
@@ -36,8 +39,8 @@ examples:
   {prog} demo
 """
 
-_LOOK_S = 0.02
-_PATIENCE_S = 30.0
+_POLL_S = 0.02
+_STALL_TIMEOUT_S = 30.0
 _BAR = 30
 
 
@@ -46,13 +49,13 @@ def declare(parser: Parser) -> None:
         (
             Option(
                 "--web",
-                "also serve the dashboard, and continue until Ctrl-C; needs the extra web",
+                "also serve the dashboard, and keep running until Ctrl-C; requires the 'web' extra",
                 named="TENURE_DEMO_WEB",
             ),
-            # TENURE_CONNECT may name the store of a real service.
+            # This option does not read TENURE_CONNECT, because that variable may point to a production store.
             Option(
                 "--connect",
-                "URL of a store to use instead of embedded nodes",
+                "URL of a store to use instead of embedded Raft nodes",
                 str,
                 metavar="URL",
                 named="TENURE_DEMO_CONNECT",
@@ -66,18 +69,19 @@ def declare(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> int:
-    stage = DemoStage(args.customers, args.customers * 2 // 3, args.connect, args.web)
+    stage = DemoEnvironment(args.customers, args.customers * 2 // 3, args.connect, args.web)
     if args.web:
-        import tenure.web.server  # noqa: F401 - it names a missing extra before anything starts
+        # Import this now, so that a missing extra is reported before any process starts.
+        import tenure.web.server  # noqa: F401
     signal.signal(signal.SIGTERM, _stop)
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
-        # A terminal that is closed must not leave the namespace in the reader's store.
+        # Clean up when the terminal is closed, so that the demo's namespace is not left in the user's store.
         signal.signal(signal.SIGHUP, _stop)
     with closing(stage):
         stage.open()
         story = DemoStory(stage, DemoReporter(quiet=args.json))
         try:
-            summary = story.tell()
+            summary = story.run()
         except CoordinationError:
             sys.stderr.write(stage.logs())
             raise
@@ -85,7 +89,7 @@ def execute(args: argparse.Namespace) -> int:
             emit_json(summary)
         if args.web:
             with suppress(KeyboardInterrupt):
-                story.stay()
+                story.keep_running()
     return 0 if summary["ok"] else 1
 
 
@@ -94,10 +98,10 @@ def _stop(number: int, _frame: object) -> None:
 
 
 class DemoReporter:
-    """Prints what happens, with the seconds since the start. A terminal also gets a progress bar.
+    """Prints the demo's events with the elapsed time, and a progress bar if the output is a terminal.
 
     Args:
-        quiet: print to stderr, because stdout is for JSON.
+        quiet: print to stderr, to keep stdout free for JSON output.
     """
 
     def __init__(self, quiet: bool) -> None:
@@ -110,7 +114,7 @@ class DemoReporter:
         self._write(f"{boot_clock() - self._began:5.1f} s  {shown}\n")
 
     def note(self, text: str) -> None:
-        """Print a line that belongs to the one before."""
+        """Print an indented continuation line without a timestamp."""
         self._write(f"{'':9}{text}\n")
 
     def progress(self, done: int, total: int) -> None:
@@ -123,78 +127,84 @@ class DemoReporter:
 
 
 class DemoStory:
-    """The events of the demo, in order."""
+    """Runs the steps of the demo in order, and describes each one."""
 
-    def __init__(self, stage: DemoStage, reporter: DemoReporter) -> None:
+    def __init__(self, stage: DemoEnvironment, reporter: DemoReporter) -> None:
         self._stage = stage
         self._calls = stage.service.calls
         self._report = reporter
         self._takeover_ms: dict[str, int] = {}
 
-    def tell(self) -> dict[str, Any]:
-        """Return the summary. Raises CoordinationError if a process ends by itself, or nothing moves for half a minute."""
+    def run(self) -> dict[str, Any]:
+        """Run the demo and return its summary.
+
+        Raises CoordinationError if a worker exits unexpectedly, or if there is no progress for 30 seconds.
+        """
         stage, say = self._stage, self._report.say
         if stage.store:
-            say(f"Three workers start on {stage.store.shown}, in the namespace {stage.store.namespace}.", strong=True)
+            say(f"Starting three workers on {stage.store.shown}, in namespace {stage.store.namespace}.", strong=True)
         else:
-            say("Three workers start. Each embeds a node, so they need no other server.", strong=True)
-            say(
-                f"They have elected {self._until(self._raft_leader, 'no Raft leader was elected')} as their Raft leader."
-            )
+            say("Starting three workers. Each embeds a Raft node, so no server is needed.", strong=True)
+            leader = self._until(self._raft_leader, "no Raft leader was elected")
+            say(f"They elected {leader} as the Raft leader.")
         if stage.page:
             stage.page.start()
-            self._until(self._page_answers, "the dashboard did not start")
-            self._name_the_page()
-        first = self._until(lambda: self._calls[:1], "no worker began the job")[0]
-        say(f"The job {JOB!r} charges {stage.customers} customers. It runs in {first.worker}.")
+            self._until(self._dashboard_is_up, "the dashboard did not start")
+            self._print_dashboard_url()
+        first = self._until(lambda: self._calls[:1], "no worker started the job")[0]
+        say(f"The job {JOB!r} is charging {stage.customers} customers. It runs in {first.worker}.")
         if not stage.store:
-            self._until(lambda: len(self._calls) >= stage.customers // 5, "the job stood still")
+            self._until(lambda: len(self._calls) >= stage.customers // 5, "the job stopped making progress")
             self._kill_raft_leader()
         self._kill_worker()
         self._until(lambda: stage.coordinator.jobs.run(JOB, RUN).state == "done", "the job did not finish")
         return self._summary()
 
-    def stay(self) -> None:
+    def keep_running(self) -> None:
         """Keep the workers and the dashboard running."""
-        self._name_the_page()
-        self._report.note("Two more jobs run there, and one of them fails now and then. Ctrl-C ends the demo.")
+        self._print_dashboard_url()
+        self._report.note("Two more jobs are running, and one of them fails occasionally. Press Ctrl-C to stop.")
         while True:
             signal.pause()
 
-    def _name_the_page(self) -> None:
-        self._report.say(f"Open http://127.0.0.1:{self._stage.page_port} to watch.", strong=True)
-        self._report.note(f"To act there, log in as admin with the password {self._stage.password}")
+    def _print_dashboard_url(self) -> None:
+        self._report.say(f"Open http://127.0.0.1:{self._stage.page_port} to see the dashboard.", strong=True)
+        self._report.note(f"To make changes, log in as admin with the password {self._stage.password}")
 
     def _kill_raft_leader(self) -> None:
         stage = self._stage
         before = self._until(self._raft_leader, "no Raft leader was elected")
-        label = self._until(self._raft_leader_that_does_not_bill, "the Raft leadership did not move")
+        label = self._until(self._raft_leader_that_does_not_bill, "the Raft leadership transfer failed")
         if label != before:
-            self._report.note(f"The demo moves the Raft leadership to {label}, so that its first kill spares the job.")
+            self._report.note(f"Moving Raft leadership to {label}, so that the first kill does not hit the job.")
         killed_at = boot_clock()
         process = stage.workers.pop(label)
         process.kill()
-        self._report.say(f"kill -9 of the Raft leader, which is now {label}.", strong=True)
+        self._report.say(f"Killing the Raft leader ({label}) with kill -9.", strong=True)
         successor = self._until(self._raft_leader, "no new Raft leader was elected")
         self._report.note(
             f"{self._took('raft_leader_killed', boot_clock() - killed_at)} later, {successor} is the Raft leader."
         )
         stage.workers[label] = process
         process.start()
-        self._until(self._all_vote, f"{label} did not come back")
-        self._report.say(f"{label.capitalize()} is back, with its data. The job has gone on meanwhile.")
+        self._until(self._all_vote, f"{label} did not rejoin the Raft group")
+        self._report.say(f"{label.capitalize()} is back after a restart. The job kept running in the meantime.")
 
     def _kill_worker(self) -> None:
         stage = self._stage
-        call = self._until(lambda: stage.service.withheld_call, "the job stood still")
+        call = self._until(lambda: stage.service.withheld_call, "the job stopped making progress")
         killed_at = boot_clock()
         stage.workers[call.worker].kill()
-        self._report.say(f"kill -9 of {call.worker}, which bills. It is the worst moment:", strong=True)
-        self._report.note(f"the service has charged customer {call.customer}, and the worker has no answer yet.")
+        self._report.say(f"Killing {call.worker}, which is running the job, at the worst possible moment:", strong=True)
+        self._report.note(f"customer {call.customer} has been charged, but the worker has not received the response.")
         if stage.store:
-            self._report.note(f"A store cannot notice a kill, so the others wait for its lease of {LEASE_S:g} s.")
+            self._report.note(
+                f"The other workers wait for its {LEASE_S:g} s lease to expire, unless the store detects the kill."
+            )
         process = stage.workers.pop(call.worker)
-        following = self._until(lambda: [each for each in self._calls if each.at > killed_at], "nobody took over")[0]
+        following = self._until(
+            lambda: [each for each in self._calls if each.at > killed_at], "no worker took over the job"
+        )[0]
         took = self._took("worker_killed", following.at - killed_at)
         key = "the same" if following.key == call.key else "another"
         self._report.note(
@@ -213,7 +223,10 @@ class DemoStory:
         return label if status.has_quorum and label in self._stage.workers else None
 
     def _raft_leader_that_does_not_bill(self) -> str | None:
-        """The two kills should hit different roles."""
+        """Return the Raft leader if it is not running the job. Otherwise transfer leadership and return None.
+
+        This makes the demo's two kills hit different roles.
+        """
         label = self._raft_leader()
         if label != self._calls[-1].worker:
             return label
@@ -223,12 +236,12 @@ class DemoStory:
     def _all_vote(self) -> bool:
         return all(member.connected and member.voter for member in self._stage.coordinator.members.list())
 
-    def _page_answers(self) -> bool:
+    def _dashboard_is_up(self) -> bool:
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", self._stage.page_port)) == 0
 
     def _until(self, poll: Callable[[], T | None], problem: str) -> T:
-        """Call ``poll`` until it returns a result. Each charge restarts the timeout."""
+        """Call ``poll`` until it returns a truthy value. The timeout restarts with every charge."""
         began = boot_clock()
         while True:
             with suppress(Unavailable, Indeterminate):
@@ -236,22 +249,22 @@ class DemoStory:
                     return found
             for label, worker in self._stage.workers.items():
                 if not worker.alive:
-                    raise CoordinationError(f"{label} ended by itself", "its log is above")
-            if boot_clock() > max([began, *(call.at for call in self._calls[-1:])]) + _PATIENCE_S:
-                raise CoordinationError(problem, "the logs are above; a busy machine may need another attempt")
+                    raise CoordinationError(f"{label} exited unexpectedly", "see its log above")
+            if boot_clock() > max([began, *(call.at for call in self._calls[-1:])]) + _STALL_TIMEOUT_S:
+                raise CoordinationError(problem, "see the logs above; if the machine is busy, try again")
             if self._calls:
                 self._report.progress(self._calls[-1].customer, self._stage.customers)
-            # Processes send no event when they are ready or gone.
-            time.sleep(_LOOK_S)
+            # Poll, because the child processes do not send notifications.
+            time.sleep(_POLL_S)
 
     def _summary(self) -> dict[str, Any]:
         customers = self._stage.customers
         counted = service.count(self._calls, customers)
-        self._report.say("The job is done. The payment service has counted:", strong=True)
+        self._report.say("The job is done. The payment service reports:", strong=True)
         self._report.note(f"charged once:  {counted.once} of {customers} customers")
         self._report.note(f"charged twice: {counted.twice}")
         self._report.note(f"missed:        {counted.missed}")
-        self._report.note(f"repeated calls that it recognised by their key: {counted.repeats}")
+        self._report.note(f"repeated requests, ignored because of their idempotency key: {counted.repeats}")
         return {
             "ok": counted.once == customers,
             "customers": customers,

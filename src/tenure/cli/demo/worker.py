@@ -1,4 +1,4 @@
-"""One worker of the demo. It is written as your program would be: one job, on an embedded node or on a store."""
+"""A demo worker, written like an ordinary application: one job, on an embedded Raft node or on a store."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def charge(port: int, worker: str, customer: int, key: str) -> None:
 
 
 def for_the_dashboard(coordinator: tenure.Coordinator) -> list[object]:
-    """More periodic work, so that the dashboard has something to show."""
+    """Define two periodic jobs, so that the dashboard has something to show."""
 
     @tenure.scheduled(coordinator, "refresh-prices", every=5)
     def refresh_prices(due: datetime) -> None:
@@ -38,7 +38,7 @@ def for_the_dashboard(coordinator: tenure.Coordinator) -> list[object]:
     def export_orders(run: Run) -> None:
         time.sleep(0.3)
         if run.due is not None and run.due.second == 0 and run.due.minute % 2 == 0:
-            raise ConnectionError("the warehouse does not answer (the demo fails this run on purpose)")
+            raise ConnectionError("the warehouse is not responding (the demo fails this run on purpose)")
 
     return [refresh_prices, export_orders]
 
@@ -58,7 +58,7 @@ def main() -> None:
     def bill(run: Run, customer: int) -> None:
         run.step("charge", lambda key: charge(given["service"], given["label"], customer, key), key_ttl=24 * 3600)
 
-    # Every worker submits the run, and it happens once.
+    # Every worker submits the same run id, so only one run is created.
     bill.submit(RUN)
     tenure.serve(coordinator, bill, *(for_the_dashboard(coordinator) if given["web"] else ()))
 

@@ -1,1 +1,1 @@
-"""The commands that run or manage raft nodes."""
+"""Commands that run or manage Raft nodes."""

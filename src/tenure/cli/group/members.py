@@ -1,4 +1,4 @@
-"""``members``: list, add and remove the members of the raft group."""
+"""``tenure members``: list, add and remove the members of a Raft group."""
 
 from __future__ import annotations
 
@@ -7,20 +7,21 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from tenure.cli.options import CLIENT, JSON, TIMEOUT, Action, Option, Parser, open_coordinator, seconds
+from tenure._options import CLIENT, JSON, TIMEOUT, Option, Parser, open_coordinator, seconds
+from tenure.cli.action import Action
 from tenure.cli.output import emit, emit_json, table, yes_no
 from tenure.core.plain import plain
 
 if TYPE_CHECKING:
     from tenure.core.coordinator import Coordinator
 
-# A node that is added has data to copy first.
-_PATIENT = replace(TIMEOUT, default=60.0, read=seconds(0.05, 86_400))
-CHANGE: tuple[Option, ...] = (*(_PATIENT if option is TIMEOUT else option for option in CLIENT), JSON)
+# Membership changes get a longer timeout, because a new node has to copy the data first.
+_LONG_TIMEOUT = replace(TIMEOUT, default=60.0, read=seconds(0.05, 86_400))
+CHANGE: tuple[Option, ...] = (*(_LONG_TIMEOUT if option is TIMEOUT else option for option in CLIENT), JSON)
 
 
 def _show(args: argparse.Namespace, coordinator: Coordinator, done: str = "") -> int:
-    """Print the members, below a line that says what was done."""
+    """Print the member table, preceded by the message ``done`` if there is one."""
     members = coordinator.members.list(timeout=args.timeout)
     if args.json:
         emit_json({"members": plain(members)})
@@ -57,12 +58,15 @@ def _change(args: argparse.Namespace, *, add: bool) -> int:
 
 ACTIONS = {
     "list": Action(
-        "show who belongs to the raft group",
+        "list the members of the Raft group",
         """
-Show the members of the raft group, as the raft leader sees them. Nodes that are joining or leaving are listed, too.
+List the members of the Raft group as the Raft leader sees them, including nodes that are joining or
+leaving.
 
-votes: a member that lost its data does not vote until it has caught up.
-match, lag: how far the member's log reaches, and how many entries it lacks.
+columns:
+  votes   whether the member can vote; after losing its data, it has to catch up first
+  match   the last log index that the member has replicated
+  lag     the number of log entries that the member is missing
 """,
         """
 examples:
@@ -73,10 +77,11 @@ examples:
         _list,
     ),
     "add": Action(
-        "add a node that runs with an empty data directory",
+        "add a new node to the Raft group",
         """
-Add one node to the raft group. Start the node first, with an empty data directory and with some members in --peers. It copies the log,
-and becomes a member when it has caught up. The raft group makes one change at a time.
+Add a node to the Raft group. Start the node first, with an empty data directory and with some of
+the current members in --peers. The node copies the log, and becomes a member once it has caught up.
+Only one membership change can be in progress at a time.
 """,
         """
 examples:
@@ -87,10 +92,11 @@ examples:
         partial(_change, add=True),
     ),
     "remove": Action(
-        "remove a node, whether it runs or not",
+        "remove a node, even if it is down",
         """
-Remove one node from the raft group, whether it runs or not. If it is the raft leader, another member takes over first. The removed node
-stops. It needs an empty data directory before you can add it again. The raft group makes one change at a time.
+Remove a node from the Raft group, even if it is down. If the node is the Raft leader, it transfers
+leadership first. The removed node shuts down, and you must empty its data directory before you can
+add it again. Only one membership change can be in progress at a time.
 """,
         """
 example:

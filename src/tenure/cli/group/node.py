@@ -1,4 +1,4 @@
-"""``node``: run one node of a raft group until TERM or INT."""
+"""``tenure node``: run one node of a Raft group until it receives SIGTERM or SIGINT."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import asyncio
 import signal
 from typing import TYPE_CHECKING
 
-from tenure.cli.options import (
+from tenure._options import (
     LOG_FORMAT,
     SECRET_FILE,
     TLS,
@@ -26,18 +26,19 @@ from tenure.core.errors import UsageError
 if TYPE_CHECKING:
     from tenure.cluster.node import NodeConfig
 
-# For its files, and its connections to other nodes.
+# File descriptors reserved for the node's own files and its connections to other nodes.
 OWN_DESCRIPTORS = 256
 
 DESCRIPTION = """
-Run one node of a raft group. Start one for each address in --peers, usually three. The group forms when all of them run for the first time.
-From then on a majority is enough. TERM or INT stops the node cleanly.
+Run one node of a Raft group. Start a node for each address in --peers, usually three. All of them
+must be running for the group to form the first time; after that, a majority is enough. SIGTERM or
+SIGINT shuts the node down cleanly.
 
-If other machines can reach a node, it needs --secret-file or the three --tls-... options, and so does every client. A secret protects only
-the handshake. TLS protects all that is sent.
+If other machines can reach a node, the node and every client need --secret-file or the three
+--tls-* options. A secret only authenticates the handshake, while TLS protects all traffic.
 """
 EXAMPLE = """
-example, each line in a terminal of its own:
+example (run each line in a separate terminal):
   {prog} node --listen 127.0.0.1:7101 --peers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
   {prog} node --listen 127.0.0.1:7102 --peers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
   {prog} node --listen 127.0.0.1:7103 --peers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
@@ -46,30 +47,34 @@ example, each line in a terminal of its own:
 OPTIONS = (
     Option("--listen", "address to listen on, for nodes and clients", address, required=True, metavar="HOST:PORT"),
     Option(
-        "--peers", "addresses of all nodes, separated by commas; the same list for each", addresses, (), metavar="LIST"
+        "--peers",
+        "comma-separated addresses of all nodes; use the same list on every node",
+        addresses,
+        (),
+        metavar="LIST",
     ),
-    Option("--single", "be a raft group of one: nothing takes over when this node dies"),
+    Option("--single", "run a single-node Raft group, which has no failover"),
     Option(
         "--advertise",
-        "address under which the other nodes reach this one, if that is not --listen",
+        "address that other nodes use to reach this one, if different from --listen",
         address,
         metavar="HOST:PORT",
     ),
-    Option("--data-dir", "directory of the journal [./tenure-data/ADDRESS]", str, metavar="DIR"),
-    Option("--ephemeral", "keep nothing on disk; after each start the node copies everything from the others"),
+    Option("--data-dir", "directory for the node's data (default: ./tenure-data/ADDRESS)", str, metavar="DIR"),
+    Option("--ephemeral", "keep all data in memory; after a restart, the node copies it from the other nodes"),
     Option(
         "--durability",
-        "what the journal survives: power cuts (fsync), or only killed processes (process)",
+        "'fsync' survives power failures; 'process' is faster but only survives process crashes",
         str,
         "fsync",
         choices=("fsync", "process"),
     ),
     SECRET_FILE,
     *TLS,
-    Option("--insecure", "let other machines connect without a secret or TLS"),
+    Option("--insecure", "allow other machines to connect without a secret or TLS"),
     Option(
         "--election-timeout",
-        "seconds without a raft leader, at random up to twice as many, before this node asks for votes",
+        "seconds without a Raft leader before this node starts an election; randomized up to twice this value",
         seconds(0.05, 60),
         0.3,
         metavar="S",
@@ -80,7 +85,9 @@ OPTIONS = (
         address,
         metavar="HOST:PORT",
     ),
-    Option("--metrics-names", "names that the metrics may show, separated by commas", name_list, (), metavar="LIST"),
+    Option(
+        "--metrics-names", "comma-separated lease names that may appear as metric labels", name_list, (), metavar="LIST"
+    ),
     LOG_FORMAT,
     log_level("info"),
 )
@@ -91,13 +98,15 @@ def declare(parser: Parser) -> None:
 
 
 def read_config(args: argparse.Namespace) -> NodeConfig:
-    """Return the configuration that the options describe. Raises UsageError if they contradict each other."""
+    """Build the node's configuration from the options. Raises UsageError if the options conflict."""
     from tenure.cluster.net.secrets import NO_SECRETS
     from tenure.cluster.node import NodeConfig
     from tenure.cluster.protocol.limits import HEARTBEAT_S
 
     if args.ephemeral and args.data_dir:
-        raise UsageError("--ephemeral and --data-dir exclude each other", "an ephemeral node keeps nothing on disk")
+        raise UsageError(
+            "--ephemeral and --data-dir cannot be used together", "an ephemeral node keeps nothing on disk"
+        )
     return NodeConfig(
         listen=args.listen,
         peers=args.peers,
@@ -111,9 +120,9 @@ def read_config(args: argparse.Namespace) -> NodeConfig:
         insecure=args.insecure,
         election_min_s=args.election_timeout,
         election_max_s=2 * args.election_timeout,
-        # Followers must hear several heartbeats before one of them asks for votes.
         metrics=args.metrics,
         metrics_names=args.metrics_names,
+        # Send several heartbeats per election timeout, so that one late heartbeat does not trigger an election.
         heartbeat_s=min(HEARTBEAT_S, args.election_timeout / 4),
     )
 
@@ -141,8 +150,8 @@ async def _serve(loop: asyncio.AbstractEventLoop, config: NodeConfig) -> None:
         loop.add_signal_handler(number, stop.set)
 
     def ready() -> None:
-        # A full disk or a reader that has stopped must not keep the node from serving.
-        BackgroundWriter("stdout").write(f"tenure: node {config.listen} serves\n")
+        # Write in the background, so that a full disk or a blocked stdout cannot stall the node.
+        BackgroundWriter("stdout").write(f"tenure: node {config.listen} is ready\n")
 
     try:
         await run_node(config, stop, ready)

@@ -1,4 +1,7 @@
-"""``snapshot``: save, inspect and restore backups. ``recover`` shares the options that describe a new raft group."""
+"""``tenure snapshot``: save, inspect and restore backups of a Raft group.
+
+``tenure recover`` reuses the options and helpers that describe the new group.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +12,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from tenure.cli.options import (
+from tenure._options import (
     CLIENT,
     JSON,
     LOG_FORMAT,
-    Action,
     Option,
     Parser,
     address,
@@ -22,6 +24,7 @@ from tenure.cli.options import (
     open_coordinator,
     seconds,
 )
+from tenure.cli.action import Action
 from tenure.cli.output import duration, emit, emit_json
 from tenure.core.errors import UsageError
 
@@ -29,21 +32,23 @@ if TYPE_CHECKING:
     from tenure.cluster.backup import Backup, NewGroupState
     from tenure.cluster.platform.env import RealEnv
 
-# The same options as for ``node``, so that you can copy them.
+# These options match those of ``tenure node``, so that users can copy them from that command line.
 GROUP: tuple[Option, ...] = (
-    Option("--listen", "address of the node that the directory is for", address, required=True, metavar="HOST:PORT"),
+    Option(
+        "--listen", "address of the node that will use the data directory", address, required=True, metavar="HOST:PORT"
+    ),
     Option(
         "--advertise",
-        "address under which the other nodes reach it, if that is not --listen",
+        "address that other nodes use to reach this one, if different from --listen",
         address,
         metavar="HOST:PORT",
     ),
-    Option("--peers", "addresses of all nodes of the new group, separated by commas", addresses, (), metavar="LIST"),
-    Option("--single", "the new group is this node alone"),
-    Option("--data-dir", "the node's data directory [./tenure-data/ADDRESS]", str, metavar="DIR"),
+    Option("--peers", "comma-separated addresses of all nodes in the new group", addresses, (), metavar="LIST"),
+    Option("--single", "create a single-node group"),
+    Option("--data-dir", "the node's data directory (default: ./tenure-data/ADDRESS)", str, metavar="DIR"),
     Option(
         "--longest-lease",
-        "seconds of the longest lease time in use since the backup, if the backup does not know it",
+        "longest lease time used since the backup was taken, in seconds, if longer than any before it",
         seconds(0.0, 604800.0),
         0.0,
         metavar="S",
@@ -54,27 +59,27 @@ GROUP: tuple[Option, ...] = (
 
 
 def members_of(args: argparse.Namespace) -> tuple[str, list[str]]:
-    """Return the node's own address, and the addresses of all members. Raises UsageError as ``node`` does."""
+    """Return this node's address and the addresses of all members. Raises UsageError if the options conflict."""
     me = str(args.advertise or args.listen)
     others = [peer for peer in args.peers if peer != me]
     if args.single and others:
         raise UsageError(
-            "--single and --peers exclude each other",
-            "leave out one of them; TENURE_SINGLE and TENURE_PEERS count, too",
+            "--single and --peers cannot be used together",
+            "remove one of them, and check TENURE_SINGLE and TENURE_PEERS in the environment",
         )
     if not others and not args.single:
-        raise UsageError(f"node {me} has no peers", "give the addresses of the other nodes in --peers, or --single")
+        raise UsageError(f"node {me} has no peers", "pass the addresses of the other nodes in --peers, or use --single")
     return me, sorted({me, *others})
 
 
 def directory_of(args: argparse.Namespace, me: str) -> str:
-    """Return the data directory, by the rule of ``node``."""
+    """Return the data directory, with the same default as ``tenure node``."""
     return str(args.data_dir or os.path.join("tenure-data", me.replace("unix:", "")))
 
 
 @contextmanager
 def disk_env() -> Iterator[RealEnv]:
-    """Provide an env for work on files."""
+    """Yield a ``RealEnv`` for file operations, and close it afterwards."""
     from tenure.cluster.platform.env import RealEnv
     from tenure.core.runtime.env import new_loop
 
@@ -101,25 +106,28 @@ def describe_new_group(state: NewGroupState, directory: str) -> dict[str, Any]:
 def emit_new_group(described: dict[str, Any]) -> None:
     emit(
         f"data directory  {described['data_dir']}\n"
-        f"cluster id      {described['cluster_id']} (new: nodes of the old group are refused)\n"
+        f"cluster id      {described['cluster_id']} (new; nodes of the old group will be rejected)\n"
         f"members         {', '.join(described['members'])}\n"
-        f"first grant     {duration(described['wait'])} after the group has formed: earlier holders may still run until then\n"
+        f"first grant     {duration(described['wait'])} after the group forms, because earlier holders may run until "
+        "then\n"
     )
 
 
 def _declare_file(parser: Parser) -> None:
-    parser.add_argument("file", metavar="FILE", help="the backup's file")
+    parser.add_argument("file", metavar="FILE", help="path of the backup file")
 
 
 def _read(path: str) -> tuple[Backup, int]:
-    """Return a verified backup and the size of its file. Raises UsageError, BackupDamaged."""
+    """Read and verify a backup, and return it with its file size. Raises UsageError or BackupDamaged."""
     from tenure.cluster.backup import decode
 
     try:
         with open(path, "rb") as file:
             data = file.read()
     except OSError as error:
-        raise UsageError(f"backup {path!r}: {error.strerror}", "name a file that 'snapshot save' has written") from None
+        raise UsageError(
+            f"cannot read backup {path!r}: {error.strerror}", "pass a file written by 'snapshot save'"
+        ) from None
     return decode(data, path), len(data)
 
 
@@ -132,13 +140,14 @@ def _show(args: argparse.Namespace, backup: Backup, size: int) -> int:
         return 0
     made = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(found["made_at"]))
     emit(
-        f"backup        {args.file} ({size} bytes, checksum good)\n"
-        f"made          {made} by {found['node_id']}\n"
+        f"backup        {args.file} ({size} bytes, checksum OK)\n"
+        f"created       {made} by {found['node_id']}\n"
         f"cluster id    {found['cluster_id'] or 'none'}\n"
         f"members       {', '.join(found['members'])}\n"
         f"log           up to index {found['index']}, term {found['term']}\n"
         f"cluster time  {duration(found['cluster_time'])}\n"
-        f"leases        {found['leases']}, in {found['sessions']} sessions; the longest lease time was {duration(found['longest_lease'])}\n"
+        f"leases        {found['leases']}, in {found['sessions']} sessions; the longest lease time was "
+        f"{duration(found['longest_lease'])}\n"
         f"records       {found['records']}, {found['record_bytes']} bytes of keys, names and values\n"
         f"next token    {found['next_token']}\n"
     )
@@ -151,7 +160,7 @@ def _declare_save(parser: Parser) -> None:
     parser.add_options(
         (
             *CLIENT,
-            Option("--any-node", "take the state of any node that answers, which may lag behind the raft leader's"),
+            Option("--any-node", "back up from any node that responds, even if it lags behind the Raft leader"),
             Option("--force", "replace FILE if it exists"),
             JSON,
         )
@@ -164,10 +173,10 @@ def _save(args: argparse.Namespace) -> int:
     from tenure.cluster.platform.files import write_file
 
     if os.path.exists(args.file) and not args.force:
-        raise UsageError(f"{args.file} exists", "name another file, or add --force to replace it")
+        raise UsageError(f"{args.file} already exists", "choose a different file, or pass --force to replace it")
     with open_coordinator(args, admin=True) as coordinator:
         data = fetch_backup(coordinator, any_node=args.any_node, timeout_s=args.timeout)
-    backup = decode(data, "what the node sent")
+    backup = decode(data, "the node's response")
     write_file(args.file, data)
     return _show(args, backup, len(data))
 
@@ -208,28 +217,29 @@ def _restore(args: argparse.Namespace) -> int:
 
 ACTIONS = {
     "save": Action(
-        "write a backup of a running raft group into a file",
+        "back up a running Raft group to a file",
         """
-Write a backup of a running raft group into FILE. It holds the raft leader's state after one entry of the log, and a checksum. FILE gets
-its name when the backup is complete.
+Back up a running Raft group to FILE. The backup contains a consistent snapshot of the Raft leader's
+state, and a checksum. FILE only appears once the backup is complete.
 
-You need a backup only if all nodes lose their data. To replace one lost node, start it with an empty data directory: it copies everything
-from the others.
+You only need a backup if all nodes lose their data. To replace a single node, start it with an
+empty data directory, and it copies the data from the other nodes.
 """,
         """
 examples:
-  {prog} snapshot save last-resort --connect 127.0.0.1:7101 --any-node   # there is no majority: take what this node has
+  {prog} snapshot save last-resort --connect 127.0.0.1:7101 --any-node   # when there is no quorum
   {prog} snapshot save tenure.backup --connect 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 """,
         _declare_save,
         _save,
     ),
     "inspect": Action(
-        "verify a backup and show what is in it",
+        "verify a backup and summarize its contents",
         """
-Verify a backup's checksum, load its state, and show what is in it. Nothing is connected to.
+Verify a backup's checksum, load it, and summarize its contents. This does not connect to any node.
 
-exit status: 0 this release can restore the backup; 1 it is damaged; 2 it cannot be read, or is of a newer release.
+exit status: 0 if this version of tenure can restore the backup; 1 if the backup is corrupt; 2 if it
+cannot be read, or was written by a newer version.
 """,
         """
 example:
@@ -239,15 +249,19 @@ example:
         _inspect,
     ),
     "restore": Action(
-        "make the data directory of a node from a backup",
+        "create a node's data directory from a backup",
         """
-Make the data directory of one node of a new raft group, which begins with the state of a backup. Run this for each node, with the same FILE
-and the same members. Then start the nodes: the group forms when all of them run.
+Create the data directory for one node of a new Raft group from a backup. Run this for each node,
+with the same FILE and the same members. Then start the nodes. The group forms once all of them are
+running.
 
-The directory must be empty or missing. Stop all nodes of the old group for good first: among themselves they would go on granting leases.
+The directory must be empty or not exist. Shut down all nodes of the old group permanently first,
+because they would otherwise keep granting leases.
 
-Leases and sessions of the backup are over. The new group grants nothing until the longest lease time ever in use has passed, since earlier
-holders may still run. Name that time with --longest-lease if it came into use after the backup. Tokens go on above all earlier ones.
+Leases and sessions in the backup are not restored. Because earlier holders may still be running,
+the new group grants no leases until the longest lease time ever used has passed. If you started
+using a longer lease time after the backup, pass it with --longest-lease. New fencing tokens are
+higher than all earlier ones.
 """,
         """
 example, for each node with its own --listen:

@@ -1,17 +1,19 @@
-"""``status``: members, raft leader, quorum and lag, as one node sees them."""
+"""``tenure status``: show a Raft group's members, leader, quorum and replication lag."""
 
 from __future__ import annotations
 
 import argparse
 
-from tenure.cli.options import CLIENT, JSON, Parser, open_coordinator
+from tenure._options import CLIENT, JSON, Parser, open_coordinator
 from tenure.cli.output import duration, emit, emit_json, table, yes_no
 from tenure.core.plain import plain
 
 DESCRIPTION = """
-Show the raft group: its members, the raft leader, whether it has a majority, and how many entries each member's log lacks.
+Show the members of a Raft group, its leader, whether it has a quorum, and how many log entries each
+member is missing.
 
-exit status: 0 a raft leader with a majority answered; 69 there is none, or no node can be reached.
+exit status: 0 if the group has a leader and a quorum; 69 if it does not, or if no node is
+reachable.
 """
 EXAMPLE = """
 examples:
@@ -34,23 +36,23 @@ def execute(args: argparse.Namespace) -> int:
         emit_json(plain(status))
         return found
     emit(
-        f"cluster id    {plain(status.cluster_id) or 'none: this node has not joined a raft group yet'}\n"
-        f"raft leader   {status.leader or 'none'} (term {status.term})\n"
+        f"cluster id    {plain(status.cluster_id) or 'none: this node has not joined a Raft group yet'}\n"
+        f"Raft leader   {status.leader or 'none'} (term {status.term})\n"
         f"quorum        {'yes' if status.has_quorum else 'no'}\n"
         f"cluster time  {duration(status.cluster_time)}\n"
         f"format level  {status.format_level}\n"
         f"log           committed {status.commit_index}, applied {status.applied_index}\n"
         + (
-            f"grants begin  {duration(status.grants_in)} from now at the latest, after a restore\n"
+            f"grants begin  within {duration(status.grants_in)} (waiting for old leases to expire after a restore)\n"
             if status.grants_in
             else ""
         )
-        + f"answered by   {status.node_id} ({status.role})\n\n"
+        + f"reported by   {status.node_id} ({status.role})\n\n"
     )
     members = plain(status.members)
     emit(
         table(
-            ("member", "role", "connected", "match", "lag", "reads level"),
+            ("member", "role", "connected", "match", "lag", "max format level"),
             [
                 (
                     m["node_id"],

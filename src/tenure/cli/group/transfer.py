@@ -1,15 +1,15 @@
-"""``transfer``: let another member lead the raft group."""
+"""``tenure transfer``: transfer Raft leadership to another member."""
 
 from __future__ import annotations
 
 import argparse
 
-from tenure.cli.options import CLIENT, JSON, Parser, open_coordinator
+from tenure._options import CLIENT, JSON, Parser, open_coordinator
 from tenure.cli.output import emit, emit_json
 
 DESCRIPTION = """
-Let another member lead the raft group: NODE, or the member whose log is longest. Leases stay as they are. Do this before you stop the
-node that leads.
+Transfer Raft leadership to NODE, or by default to the member with the most up-to-date log. Leases
+are not affected. Run this before you stop the current Raft leader.
 """
 EXAMPLE = """
 examples:
@@ -20,7 +20,7 @@ examples:
 
 def declare(parser: Parser) -> None:
     parser.usage = f"{parser.prog} [NODE] --connect HOST:PORT [OPTIONS]"
-    parser.add_argument("node", metavar="NODE", nargs="?", help="the address that the next raft leader advertises")
+    parser.add_argument("node", metavar="NODE", nargs="?", help="the advertised address of the new Raft leader")
     parser.add_options((*CLIENT, JSON))
 
 
@@ -31,10 +31,10 @@ def execute(args: argparse.Namespace) -> int:
         operations.member(args.node)
     with open_coordinator(args, admin=True) as coordinator:
         coordinator.transfer_leadership(args.node)
-        # The new raft leader answers this.
+        # The member list comes from the new Raft leader, so it reflects the transfer.
         leader = next((member.node_id for member in coordinator.members.list() if member.role == "leader"), None)
     if args.json:
         emit_json({"leader": leader})
     else:
-        emit(f"raft leader   {leader or 'none'}\n")
+        emit(f"Raft leader   {leader or 'none'}\n")
     return 0

@@ -1,10 +1,12 @@
-"""Django: jobs, schedules and leaders, and management commands that never run twice at a time.
+"""Django integration: jobs, schedules, leader functions, and management commands that never run concurrently.
 
-Add ``"tenure.integrations.django"`` to ``INSTALLED_APPS``. It imports ``jobs.py`` of each application, and starts nothing.
-``settings.TENURE`` says where to connect, such as ``{"CONNECT": "database"}``. Without it, ``TENURE_CONNECT`` counts.
+Add ``"tenure.integrations.django"`` to ``INSTALLED_APPS``. This imports each app's ``jobs.py``, but does not start
+anything. Configure the connection with ``settings.TENURE``, such as ``{"CONNECT": "database"}``, or with the
+``TENURE_CONNECT`` environment variable.
 
-``job``, ``scheduled`` and ``leader`` declare the work. It runs in ``manage.py tenure work``, and in web workers that use ``with_jobs``.
-``coordinator`` is for leases, records and electors of your own. It opens at its first use.
+Declare background work with ``job``, ``scheduled`` and ``leader``. It runs in ``manage.py tenure work``, and in web
+workers that use ``with_jobs``. Use ``coordinator``, which connects on first use, to work with leases, records and
+electors directly.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ __all__ = ["LeaderCommand", "coordinator", "job", "leader", "scheduled", "with_j
 
 EXIT_NOT_LEADER: Final = 75
 EXIT_UNAVAILABLE: Final = 69
-# How the names begin of tenure's threads, and of those of ``asyncio.to_thread``.
+# The name prefixes of tenure's threads and of the threads of ``asyncio.to_thread``.
 _OUR_THREADS: Final = ("tenure", "asyncio")
 # The function in which ``runserver`` imports ``wsgi.py``.
 _RUNSERVER: Final = ("django.core.servers.basehttp", "get_internal_wsgi_application")
@@ -74,7 +76,7 @@ class _Project(ThreadedApplication):
 
     @contextlib.contextmanager
     def _around(self) -> Iterator[None]:
-        # ``job.run`` works in its caller's thread, which may be reading from a cursor.
+        # Leave the connections alone when ``job.run`` executes in the caller's thread, which may have an open cursor.
         if not threading.current_thread().name.startswith(_OUR_THREADS):
             yield
             return
@@ -94,7 +96,7 @@ class _Project(ThreadedApplication):
 
     @contextlib.asynccontextmanager
     async def _around_async(self) -> AsyncIterator[None]:
-        # As for a request: the queries of one call share a thread, and hold up no other call.
+        # As in an async view, the queries of one call run in their own thread, so they do not block other calls.
         async with ThreadSensitiveContext():
             try:
                 async with leaving_no_transaction_async():
@@ -108,18 +110,19 @@ def _in_atomic_block() -> bool:
 
 
 def _close_connections() -> None:
-    """Close this thread's connections, unless the caller has a transaction open, as a test does.
+    """Close this thread's connections, unless the caller has an open transaction, as in a ``TestCase``.
 
-    ``CONN_MAX_AGE`` is ignored, because this thread may be idle for a day and nothing would close its connection meanwhile.
+    ``CONN_MAX_AGE`` is ignored, because this thread may be idle for a long time, and nothing would close its
+    connections in the meantime.
     """
     if not _in_atomic_block():
         connections.close_all()
 
 
 def _close_stale_connections() -> None:
-    """Between the items of a loop, close the connections that have had an error or are older than ``CONN_MAX_AGE``.
+    """Between loop items, close the connections that are broken or older than ``CONN_MAX_AGE``.
 
-    A ``CONN_MAX_AGE`` of 0 means one connection for each request, and here the whole attempt counts as one.
+    A ``CONN_MAX_AGE`` of 0 means one connection per request, and here the whole attempt counts as one request.
     """
     for connection in connections.all(initialized_only=True):
         if not connection.in_atomic_block and (
@@ -136,13 +139,14 @@ leader: Final = _project.leader
 
 
 class LeaderCommand(BaseCommand):
-    """A management command of which one runs at a time, on all machines together. Write ``handle`` as usual.
+    """A management command that runs on at most one machine at a time. Implement ``handle`` as usual.
 
-    A second call ends with status 75; with ``--wait S`` it waits for its turn first, unless the command has a ``--wait`` of its own.
+    A concurrent invocation exits with status 75, or first waits up to S seconds if you pass ``--wait S``. That option
+    is not added if the command defines its own ``--wait``.
 
     Attributes:
-        leader_name: the name that is led; by default ``command:`` and the name of the command.
-        lease_time: seconds until the lock is free after the command's machine died. The lease is renewed while the command runs.
+        leader_name: the lease name. Defaults to ``command:`` followed by the command's name.
+        lease_time: seconds until the lease expires if the machine dies. The lease is renewed while the command runs.
     """
 
     leader_name: str | None = None
@@ -169,34 +173,42 @@ class LeaderCommand(BaseCommand):
         match ended:
             case Skipped(holder=holder):
                 raise CommandError(
-                    f"This command runs already: {holder or 'another process'} leads {name!r}.",
+                    f"This command is already running: {holder or 'another process'} holds the lease {name!r}.",
                     returncode=EXIT_NOT_LEADER,
                 )
             case ActionFailed(cause=cause):
                 raise cause
             case LeaseLost(cause=cause):
-                raise CommandError(f"The lease of {name!r} was lost: the command may run elsewhere now.") from cause
+                raise CommandError(
+                    f"The lease {name!r} was lost, so the command may now be running elsewhere."
+                ) from cause
             case _:
                 output: str | None = ended.value
                 return output
 
 
 def with_jobs(application: A) -> A:
-    """Do the work in this web server's workers: ``application = with_jobs(get_wsgi_application())``, or the same in ``asgi.py``.
+    """Run the project's jobs inside the web server's worker processes.
 
-    The master process of gunicorn or uWSGI starts nothing, and neither do tests. A worker that stops waits for the functions that run.
-    Under a management command other than ``runserver``, the work starts with the first request, so ``check`` and ``shell`` start none.
-    Under ASGI, the work starts after the application's own startup, if it has one, and stops before its shutdown.
+    Use it in ``wsgi.py`` as ``application = with_jobs(get_wsgi_application())``, or likewise in ``asgi.py``.
+
+    Nothing is started in tests, or in the master process of gunicorn or uWSGI. On shutdown, a worker waits for the runs
+    that are in progress. Under management commands other than ``runserver``, jobs only start with the first request, so
+    ``check`` and ``shell`` do not start them. Under ASGI, they start after the application's lifespan startup and stop
+    before its shutdown.
 
     Raises:
-        UsageError: a bad or missing setting, or tenure is not in ``INSTALLED_APPS``.
+        UsageError: the ``TENURE`` setting is missing or invalid, or tenure is not in ``INSTALLED_APPS``.
     """
     if not registry.is_installed(__name__):
-        raise UsageError("tenure is not in INSTALLED_APPS, so it has imported no jobs.py", f'add "{__name__}"')
+        raise UsageError(
+            "tenure is not in INSTALLED_APPS, so no jobs.py has been imported", f'add "{__name__}" to INSTALLED_APPS'
+        )
     if in_tests():
         return application
     if urls := getattr(settings, "ROOT_URLCONF", None):
-        # Django would import the views at the first request, which is too late for the work that they declare.
+        # Import the views now. Django would import them on the first request, which is too late for any jobs that they
+        # declare.
         import_module(urls)
     if not is_async(application):
         if caller("django.core.management", "execute") and not caller(*_RUNSERVER):
@@ -206,12 +218,12 @@ def with_jobs(application: A) -> A:
     check(project_settings())
 
     async def serve(scope: Message, receive: Receive, send: Send) -> None:
-        # uvicorn ends without Python's exit handlers, so only a lifespan can wait for the functions.
+        # uvicorn exits without running Python's exit handlers, so use the lifespan to wait for running jobs.
         if scope["type"] == "lifespan":
             await _lifespan(application, scope, receive, send)
             return
         if not _project._runs and not in_tests():
-            # Daphne has no lifespan.
+            # Start on the first request under servers without lifespan support, such as Daphne.
             await asyncio.to_thread(_project._start)
         await application(scope, receive, send)
 
@@ -221,29 +233,29 @@ def with_jobs(application: A) -> A:
 async def _lifespan(application: Callable[..., Awaitable[None]], scope: Message, receive: Receive, send: Send) -> None:
     seen: set[str] = set()
 
-    async def hear() -> Message:
+    async def wrapped_receive() -> Message:
         message = await receive()
         seen.add(message["type"])
         if message["type"] == "lifespan.shutdown":
             await asyncio.to_thread(_project._stop)
         return message
 
-    async def say(message: Message) -> None:
+    async def wrapped_send(message: Message) -> None:
         seen.add(message["type"])
         if message["type"] == "lifespan.startup.complete":
             await asyncio.to_thread(_project._start)
         await send(message)
 
     try:
-        await application(scope, hear, say)
+        await application(scope, wrapped_receive, wrapped_send)
     except Exception:
         # Django raises immediately, because it does not support the lifespan protocol.
         if seen:
             raise
     for event in ("lifespan.startup", "lifespan.shutdown"):
         if event not in seen:
-            await hear()
+            await wrapped_receive()
         if f"{event}.failed" in seen:
             return
         if f"{event}.complete" not in seen:
-            await say({"type": f"{event}.complete"})
+            await wrapped_send({"type": f"{event}.complete"})

@@ -1,4 +1,4 @@
-"""Rolls back a transaction that a job's function has left open, because the next item of a loop would continue inside it."""
+"""Rolls back transactions that a job function leaves open, so that they do not leak into the next loop item."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tenure.core.errors import UsageError
 
 @contextlib.contextmanager
 def leaving_no_transaction() -> Iterator[None]:
-    """Transactions that were open before the block belong to the caller, such as a test, and are left alone."""
+    """Roll back transactions that the block leaves open. Those opened earlier, as by a test, are left alone."""
     before = _in_transaction()
     try:
         yield
@@ -41,7 +41,10 @@ def _in_transaction() -> set[str]:
 
 
 def _roll_back(except_for: set[str]) -> list[str]:
-    """Replace the connections, because Django cannot reset one inside ``atomic``. Returns the aliases of those that were inside it."""
+    """Roll back and discard the connections with an open transaction. Return the aliases that were in ``atomic``.
+
+    The connections are discarded because Django cannot reset a connection inside an ``atomic`` block.
+    """
     unfinished = []
     for alias in sorted(_in_transaction() - except_for):
         connection = connections[alias]
@@ -58,6 +61,7 @@ def _roll_back(except_for: set[str]) -> list[str]:
 def _check_finished(unfinished: list[str]) -> None:
     if unfinished:
         raise UsageError(
-            f"the function returned inside an atomic block of database {unfinished[0]!r}, so its writes were rolled back",
+            f"the function returned inside an atomic block of database {unfinished[0]!r}, so its writes were rolled "
+            "back",
             "use transaction.atomic in a with statement or as a decorator",
         )

@@ -14,28 +14,28 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from tenure.core.errors import UsageError
 from tenure.integrations._environment import checked, target_of
 
-GIVE_URL: Final = 'give the URL of a store instead of "database"'
-# Options that Django or the driver reads, and libpq does not know.
+URL_HINT: Final = 'set CONNECT to the URL of a store instead of "database"'
+# Options for Django or psycopg, which libpq would reject.
 _NOT_FOR_LIBPQ: Final = frozenset(
     ("assume_role", "context", "cursor_factory", "isolation_level", "pool", "prepare_threshold", "server_side_binding")
 )
-# Options of MySQL's drivers that say nothing about where to connect, and how safely.
-_OF_A_SESSION: Final = frozenset(
-    ("autocommit", "charset", "collation", "connect_timeout", "init_command", "isolation_level", "local_infile", "read_timeout",
-     "sql_mode", "use_unicode", "write_timeout")
+# MySQL driver options that can be ignored, because they affect neither the server address nor TLS.
+_SESSION_OPTIONS: Final = frozenset(
+    ("autocommit", "charset", "collation", "connect_timeout", "init_command", "isolation_level", "local_infile",
+     "read_timeout", "sql_mode", "use_unicode", "write_timeout")
 )  # fmt: skip
 
 
 def in_tests() -> bool:
-    """Whether Django's test runner or pytest-django runs this process."""
-    # The outbox of ``mail`` would not do: a site with the backend ``locmem`` has one, too.
+    """Return whether this process is running under Django's test runner or pytest-django."""
+    # Checking for ``mail.outbox`` would be wrong, because any site that uses the ``locmem`` email backend has one.
     state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)
     # pytest imports the tests before pytest-django calls ``setup_test_environment``.
     return hasattr(state, "saved_data") or "pytest_django" in sys.modules
 
 
 def project_settings() -> dict[str, Any]:
-    """Raises UsageError for a bad setting."""
+    """Return the validated ``TENURE`` setting, with ``"database"`` resolved to a URL. Raises UsageError."""
     found = checked(getattr(settings, "TENURE", {}))
     target, _, parameters = str(target_of(found)).partition("?")
     if target == "database":
@@ -45,19 +45,20 @@ def project_settings() -> dict[str, Any]:
 
 
 def url_of(connection: Any) -> str:
-    """The target for one of Django's connections. In tests, Django has put the test database's name into its settings."""
+    """Return tenure's connection string for a Django connection. In tests, it points to the test database."""
     given, vendor = connection.settings_dict, connection.vendor
     name = str(given["NAME"] or "")
     if vendor == "sqlite":
         if in_tests() or connection.is_in_memory_db():
             return "local"
-        # SQLite has one writer at a time. In the same file, each of the project's transactions would hold up renewals and ``submit``.
+        # Use a separate file, because SQLite allows only one writer at a time, so the project's transactions would
+        # block lease renewals and ``submit``.
         return f"sqlite:///{quote(os.path.realpath(name))}-tenure"
     if vendor not in ("postgresql", "mysql"):
-        raise UsageError(f"tenure cannot use the project's database, which is {connection.display_name}", GIVE_URL)
+        raise UsageError(f"tenure does not support the project's database, {connection.display_name}", URL_HINT)
     if in_tests() and not name.startswith(given["TEST"].get("NAME") or "test_"):
         hint = 'use a test that has a database, or override_settings(TENURE={"CONNECT": "local"})'
-        raise UsageError("this test has no test database, and must not use the real one", hint)
+        raise UsageError("this test has no test database, and tenure will not use the real one", hint)
     user = ":".join(quote(str(given[part] or ""), safe="") for part in ("USER", "PASSWORD")).removesuffix(":")
     host, parameters = (_postgresql if vendor == "postgresql" else _mysql)(given)
     query = urlencode({key: value for key, value in parameters.items() if value not in (None, "")}, quote_via=quote)
@@ -72,11 +73,11 @@ def _postgresql(given: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
 
 
 def _mysql(given: Mapping[str, Any]) -> tuple[str, dict[str, Any]]:
-    options = {key: value for key, value in given["OPTIONS"].items() if key not in _OF_A_SESSION}
+    options = {key: value for key, value in given["OPTIONS"].items() if key not in _SESSION_OPTIONS}
     tls = options.pop("ssl", None) or {}
     parameters = {"ssl-mode": options.pop("ssl_mode", None), "unix_socket": options.pop("unix_socket", None)}
     if unknown := [*options, *(f"ssl.{key}" for key in tls if key not in ("ca", "cert", "key"))]:
-        raise UsageError(f"tenure cannot follow the database's option {unknown[0]}", GIVE_URL)
+        raise UsageError(f"tenure does not support the MySQL option {unknown[0]}", URL_HINT)
     host = given["HOST"] or "localhost"
     if host.startswith("/"):
         host, parameters["unix_socket"] = "localhost", host

@@ -1,4 +1,4 @@
-"""The entry of ``INSTALLED_APPS``: it imports each application's ``jobs.py``, and checks the setting."""
+"""The Django app config, which imports each app's ``jobs.py`` and registers tenure's system checks."""
 
 from __future__ import annotations
 
@@ -34,19 +34,22 @@ class TenureConfig(AppConfig):
         checks.register(check_deployment, "tenure", deploy=True)
         checks.register(check_lost_writes, "tenure", deploy=True)
         checks.register(check_submit, "tenure", deploy=True)
-        setting_changed.connect(_follow_setting)
+        setting_changed.connect(_on_setting_changed)
         connection_created.connect(_leave_test_database)
         autodiscover_modules("jobs")
 
 
 def check_setting(**_: Any) -> list[Any]:
-    """It asks no server. A missing setting is only a warning, because an image is often built without one."""
+    """Validate the ``TENURE`` setting without connecting.
+
+    A missing setting is only a warning, because container images are often built without one.
+    """
     if in_tests():
         return []
     try:
         if not target_of(project_settings()):
-            hint = 'Write TENURE = {"CONNECT": "database"} in your settings, or set TENURE_CONNECT.'
-            return [checks.Warning("tenure does not know where to connect, so no job can run.", hint, id="tenure.W001")]
+            hint = 'Add TENURE = {"CONNECT": "database"} to your settings, or set TENURE_CONNECT.'
+            return [checks.Warning("tenure has no connection configured, so no jobs can run.", hint, id="tenure.W001")]
         check(project_settings())
     except UsageError as error:
         return [checks.Error(error.detail, error.hint, id="tenure.E001")]
@@ -57,25 +60,26 @@ def check_deployment(**_: Any) -> list[Any]:
     try:
         target = str(target_of(project_settings()))
     except UsageError:
-        # The other check reports that.
+        # ``check_setting`` reports this error.
         return []
     for beginning, each in (("local", "process"), ("memory:", "process"), ("sqlite:", "machine")):
         if target == beginning or (beginning.endswith(":") and target.startswith(beginning)):
-            text = f"tenure uses {beginning.rstrip(':')}, so each {each} runs every job by itself."
+            text = f"tenure is configured to use {beginning.rstrip(':')}, so every job runs separately in each {each}."
             return [checks.Warning(text, "Connect to a store that all your machines share.", id="tenure.W002")]
     return []
 
 
 def check_lost_writes(**_: Any) -> list[Any]:
-    """This is the only check that asks the store, because the answer depends on the server's settings and standbys."""
+    """Warn if the store may lose writes. This connects, because it depends on the server's settings and standbys."""
     jobs = map(definition_of, _project._jobs)
     names = ", ".join(job.name for job in jobs if not job.single_attempt and not job.accept_lost_writes)
     try:
-        # SQLite loses no writes, and connecting would create its file. A function may start an embedded node.
+        # Avoid connecting where it has side effects: it would create a SQLite file, and a connect function may start an
+        # embedded Raft node.
         if not names or check_deployment() or callable(target_of(project_settings())):
             return []
         with connect_as_configured(project_settings()) as coordinator:
-            # A store that has not answered yet is assumed to lose writes.
+            # Until the store has responded it is assumed to lose writes, so wait for its response.
             if coordinator.promises.records == "may_lose_writes":
                 coordinator.ready(timeout=STORE_TIMEOUT_S)
             promises = coordinator.promises
@@ -83,32 +87,38 @@ def check_lost_writes(**_: Any) -> list[Any]:
         # ``check_setting`` reports that.
         return []
     except CoordinationError as error:
-        text = f"tenure could not find out whether the store may lose writes: {error.detail}"
+        text = f"tenure could not determine whether the store may lose writes: {error.detail}"
         return [checks.Info(text, "Run this check where the store is reachable.", id="tenure.I001")]
     if promises.records != "may_lose_writes":
         return []
     text = f"The store ({promises.store}) may lose writes, so steps without key_ttl fail in these jobs: {names}."
     hint = (
-        "Set accept_lost_writes=True on each job whose steps may be repeated after such a loss, or use a durable store. "
+        "Set accept_lost_writes=True on each job whose steps may be repeated after such a loss, or use a durable "
+        "store. "
         "If every step has key_ttl, add this id to SILENCED_SYSTEM_CHECKS."
     )
     return [checks.Warning(text, hint, id="tenure.W003")]
 
 
 def check_submit(**_: Any) -> list[Any]:
-    """A job with a schedule rarely has submitted runs, so only the others count."""
+    """Warn if ``submit`` cannot join the project's transactions. Jobs with a schedule rarely use it, and
+    are skipped.
+    """
     names = ", ".join(job.name for job in map(definition_of, _project._jobs) if job.plan is None)
     try:
         if not names or check_deployment() or not target_of(project_settings()) or _store_is_default_database():
             return []
     except (CoordinationError, DatabaseError):
-        # The other checks report a bad setting, and a store that is not reachable.
+        # The other checks report invalid settings and an unreachable store.
         return []
     text = (
         "tenure's store is not the project's PostgreSQL database, so submit() inside atomic() waits for the commit. "
         f"A process that is killed right after the commit can lose a run of these jobs: {names}."
     )
-    hint = 'On PostgreSQL, set TENURE = {"CONNECT": "database"}. To accept the risk, add this id to SILENCED_SYSTEM_CHECKS.'
+    hint = (
+        'On PostgreSQL, set TENURE = {"CONNECT": "database"}. '
+        "To accept the risk, add this id to SILENCED_SYSTEM_CHECKS."
+    )
     return [checks.Warning(text, hint, id="tenure.W004")]
 
 
@@ -123,12 +133,13 @@ def _store_is_default_database() -> bool:
         return without_loop(reaches_store(storage, database_of(connection, blocks=True)))
 
 
-def _follow_setting(setting: str, **_: Any) -> None:
+def _on_setting_changed(setting: str, **_: Any) -> None:
     if setting == "TENURE":
         _project._disconnect()
 
 
 def _leave_test_database(connection: Any, **_: Any) -> None:
-    # Django opens such a connection to create, copy or drop a test database. PostgreSQL refuses that while we are connected.
+    # Django opens this connection to create, clone or drop a test database, which PostgreSQL refuses while tenure is
+    # still connected to that database.
     if connection.alias == NO_DB_ALIAS:
         _project._disconnect()

@@ -1,4 +1,4 @@
-"""The dashboard for the site's staff: ``path("tenure/", include("tenure.integrations.django.urls"))``."""
+"""URLs that serve the dashboard to staff users: ``path("tenure/", include("tenure.integrations.django.urls"))``."""
 
 from __future__ import annotations
 
@@ -30,15 +30,17 @@ def _answer(request: HttpRequest, path: str = "") -> HttpResponse:
     is_staff = user.is_active and getattr(user, "is_staff", False)
     csrf = settings.CSRF_HEADER_NAME.removeprefix("HTTP_").replace("_", "-"), get_token(request)
     query = request.GET.urlencode().encode()
-    # The CSRF check has consumed the body of a form.
+    # Only read JSON bodies, because the CSRF check has already consumed the body of a form submission.
     body = request.body if request.content_type == "application/json" else b""
-    asked = HostRequest(request.method or "GET", path, query, request.headers.items(), body, csrf)
-    answer = _dashboard.answer_blocking(asked, DashboardUser(user.get_username(), admin=True) if is_staff else None)
-    return HttpResponse(answer.body, status=answer.status, headers=answer.headers)
+    host_request = HostRequest(request.method or "GET", path, query, request.headers.items(), body, csrf)
+    response = _dashboard.handle_blocking(
+        host_request, DashboardUser(user.get_username(), admin=True) if is_staff else None
+    )
+    return HttpResponse(response.body, status=response.status, headers=response.headers)
 
 
 def _redirect_to_login(request: HttpRequest) -> HttpResponse:
-    # This module needs the models of django.contrib.auth, which a project may not have installed.
+    # Imported here because it loads the models of django.contrib.auth, which may not be installed.
     from django.contrib.auth.views import redirect_to_login
 
     try:
@@ -49,7 +51,7 @@ def _redirect_to_login(request: HttpRequest) -> HttpResponse:
 
 
 _view = csrf_protect(_answer)
-# The dashboard polls every second, and writes nothing to the project's databases, so ATOMIC_REQUESTS must not apply.
+# Opt out of ATOMIC_REQUESTS, because the dashboard polls every second and does not write through Django's connections.
 for _alias in settings.DATABASES:
     _view = transaction.non_atomic_requests(_alias)(_view)
 

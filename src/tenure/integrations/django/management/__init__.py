@@ -1,1 +1,1 @@
-"""What Django finds by its place."""
+"""Django discovers management commands in this package."""

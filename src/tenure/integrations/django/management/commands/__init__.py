@@ -1,1 +1,1 @@
-"""The commands of ``manage.py``."""
+"""tenure's management commands."""

@@ -1,4 +1,4 @@
-"""``manage.py tenure``."""
+"""The ``manage.py tenure`` command."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from tenure.integrations.django import _project
 
 
 class Command(BaseCommand):
-    help = "Do the project's background work (work), or run a command of tenure with the project's setting (jobs, web, leases, …)."
+    help = (
+        "Run the project's jobs ('work'), or run a tenure command such as 'jobs' or 'leases' with the project's "
+        "settings."
+    )
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("args", nargs=argparse.REMAINDER, metavar="COMMAND", help="'help' lists the commands")

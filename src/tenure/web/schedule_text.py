@@ -1,4 +1,4 @@
-"""A job's schedule in words."""
+"""Describes a job's schedule in English."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from tenure.jobs.records import Registration
 from tenure.jobs.times import Cron
 
 _UNITS_MS: Final = {"day": 86_400_000, "hour": 3_600_000, "minute": 60_000, "second": 1000}
-# How Celery and APScheduler print their times.
+# The formats in which Celery and APScheduler print their schedules.
 _CELERY_EVERY: Final = re.compile(r"freq: ([\d.]+) (day|hour|minute|second)s?")
 _CELERY_CRON: Final = re.compile(r"crontab: (.+) \(m/h/dM/MY/d\)")
 _APSCHEDULER_EVERY: Final = re.compile(r"interval\[(?:(\d+) days?, )?(\d+):(\d+):([\d.]+)\]")
 _APSCHEDULER_FIELD: Final = re.compile(r"(\w+)='([^']*)'")
 
 
-def times(about: Registration) -> str:
-    """Such as "Every 5 minutes". A schedule that has no wording here is shown as its scheduler prints it."""
+def describe(about: Registration) -> str:
+    """Describe a schedule, as in "Every 5 minutes". Unrecognized schedules are returned as they were written."""
     if about.times is None:
         return "When submitted"
     if about.every_ms:
         return _every(about.every_ms)
     if about.cron:
         return f"{_cron(about.cron) or about.cron} ({about.zone})"
-    return _of_another_scheduler(about.times) or about.times
+    return _describe_external(about.times) or about.times
 
 
 def _every(ms: int) -> str:
@@ -43,7 +43,7 @@ def _cron(expression: str) -> str | None:
     return None
 
 
-def _of_another_scheduler(text: str) -> str | None:
+def _describe_external(text: str) -> str | None:
     if found := _CELERY_EVERY.fullmatch(text):
         return _every(round(float(found[1]) * _UNITS_MS[found[2]]))
     if found := _APSCHEDULER_EVERY.fullmatch(text):
@@ -53,19 +53,23 @@ def _of_another_scheduler(text: str) -> str | None:
             )
         )
     if found := _CELERY_CRON.fullmatch(text):
-        return _cron_of_both_days(found[1].split())
+        return _external_cron(found[1].split())
     if text.startswith("cron["):
         given = dict(_APSCHEDULER_FIELD.findall(text))
-        # APScheduler counts weekdays from Monday, and gives the fields below the given ones their first value.
+        # APScheduler numbers weekdays from Monday, so numeric weekdays are not translated. It defaults the fields that
+        # are less significant than the given ones to their minimum.
         if given.keys() <= {"minute", "hour", "day", "month", "day_of_week"} and not re.search(
             r"\d", given.get("day_of_week", "")
         ):
             minute, hour = given.get("minute", "0"), given.get("hour", "*" if "minute" in given else "0")
             day = given.get("day", "1" if given.keys() == {"month"} else "*")
-            return _cron_of_both_days([minute, hour, day, given.get("month", "*"), given.get("day_of_week", "*")])
+            return _external_cron([minute, hour, day, given.get("month", "*"), given.get("day_of_week", "*")])
     return None
 
 
-def _cron_of_both_days(fields: list[str]) -> str | None:
-    """Other schedulers want the day of the month and the weekday to match. For cron, one is enough."""
+def _external_cron(fields: list[str]) -> str | None:
+    """Describe cron fields from Celery or APScheduler, or return None if both day fields are restricted.
+
+    These schedulers require both the day of the month and the weekday to match, while cron requires only one of them.
+    """
     return _cron(" ".join(fields)) if "*" in fields[2::2] else None

@@ -1,4 +1,7 @@
-"""The JSON and the gauges that describe jobs. Their size does not depend on the number of open runs."""
+"""Builds the JSON responses and Prometheus gauges that describe jobs.
+
+Except for ``selection``, their size is bounded, no matter how many runs are open.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from tenure.core.plain import plain
 from tenure.jobs.health import PROBLEM_KINDS, Diagnosis
 from tenure.jobs.records import StoredRun
 from tenure.jobs.status import RunFailure, group_failures, open_call
-from tenure.web import words
+from tenure.web import schedule_text
 from tenure.web.jobs import OPEN_STATES, JobView, RunView, from_record, shown_state
 
 ROWS_MAX: Final = 100
@@ -26,29 +29,29 @@ _FILTERS: Final[dict[str, Callable[[JobView], object]]] = {
 Samples = Iterable[tuple[str, float | None]]
 GAUGES: Final[dict[str, tuple[str, Callable[[JobView], Samples]]]] = {
     "job_problems": (
-        "How many runs or calls have this kind of problem. 0 if the job does not have it.",
+        "Number of runs or calls with this kind of problem.",
         lambda job: [
             (f',kind="{kind}"', sum(each.affected for each in job.findings if each.kind == kind))
             for kind in PROBLEM_KINDS
         ],
     ),
     "job_runs": (
-        "Open runs by state. A scheduled run counts as ready once it is due.",
+        "Open runs by state. A delayed run counts as ready once it is due.",
         lambda job: [
             (f',state="{state}"', job.counts[state]) for state in OPEN_STATES if job.status.about.kind == "job"
         ],
     ),
     "job_workers": (
-        "Live workers that serve the job.",
+        "Number of live workers that can run the job.",
         lambda job: [("", len(job.status.workers))] if job.status.about.owner is None else [],
     ),
     "job_paused": ("1 if the job is paused.", lambda job: [("", job.status.control.paused)]),
     "job_running_seconds": (
-        "Age of the oldest attempt that is running.",
+        "Age of the oldest running attempt.",
         lambda job: [("", job.running.running_for if job.running else 0)],
     ),
     "job_oldest_run_timestamp_seconds": (
-        "When the oldest open run began, or became due if it has not begun. Runs that are not due yet do not count.",
+        "When the oldest open run started, or became due if it has not started. Excludes runs that are not due yet.",
         lambda job: [("", job.oldest)],
     ),
     "job_last_success_timestamp_seconds": (
@@ -69,7 +72,7 @@ def _row(job: JobView) -> dict[str, Any]:
     return {
         "name": job.name,
         "kind": about.kind,
-        "times": words.times(about),
+        "times": schedule_text.describe(about),
         "written": about.times,
         "version": about.version,
         "status": job.label,
@@ -95,7 +98,7 @@ def _problem(finding: Diagnosis, now: float) -> dict[str, Any]:
 
 
 def overview(jobs: Sequence[JobView], now: float, search: str, show: str) -> Any:
-    """The first jobs whose names contain every word of ``search``, and the most urgent problems of all jobs."""
+    """Return the jobs whose names contain every word of ``search``, and the most urgent problems across all jobs."""
     terms, wanted = search.lower().split(), _FILTERS.get(show, _FILTERS["all"])
     found = [job for job in jobs if wanted(job) and all(term in job.name.lower() for term in terms)]
     problems = sorted(
@@ -115,7 +118,7 @@ def overview(jobs: Sequence[JobView], now: float, search: str, show: str) -> Any
 
 
 def details(job: JobView, now: float, run: RunView | None) -> Any:
-    """One job with its recent runs and its most urgent open ones. ``run`` is the one that the viewer has opened."""
+    """Return a job's details, with its recent and most urgent open runs. ``run`` is the run the user has opened."""
     status = job.status
     workers = [{"node_id": each.node_id, "version": each.jobs.get(job.name)} for each in status.workers]
     skipped = [
@@ -130,7 +133,7 @@ def details(job: JobView, now: float, run: RunView | None) -> Any:
             "doubts": job.doubts.most_common(PROBLEMS_MAX),
             "history": job.recent,
             "run": run,
-            # The entries of other schedulers are not served by workers.
+            # Celery beat and APScheduler entries have no tenure workers.
             "workers": workers[:ROWS_MAX] if status.about.owner is None else None,
             "workers_found": len(workers),
             "skipped": skipped,
@@ -141,7 +144,7 @@ def details(job: JobView, now: float, run: RunView | None) -> Any:
 
 
 def failure_groups(failures: Sequence[RunFailure], search: str, utc_offset_s: float) -> Any:
-    """The newest groups of the failures whose run, error or traceback contains every word of ``search``."""
+    """Return the newest groups of failures whose run id, error or traceback contains every word of ``search``."""
     terms = search.lower().split()
     found = [
         each for each in failures if all(term in f"{each.id} {each.error} {each.traceback}".lower() for term in terms)
@@ -160,7 +163,7 @@ def failure_groups(failures: Sequence[RunFailure], search: str, utc_offset_s: fl
 
 
 def selection(runs: Sequence[StoredRun], now: float, state: str, step: str | None) -> Any:
-    """All runs in a state, for a command that concerns them all. Unlike the other answers, this one grows with their number."""
+    """Return all runs in ``state``, as the targets of a bulk command. The response is not limited in size."""
     calls = [(run, open_call(run)) for run in runs if shown_state(run, now) == state]
     chosen = [(run, call) for run, call in calls if step in (None, call and call.step)]
     return {
@@ -170,13 +173,13 @@ def selection(runs: Sequence[StoredRun], now: float, state: str, step: str | Non
 
 
 def gauges(jobs: Sequence[JobView] | None) -> str:
-    """In Prometheus's text format. ``jobs`` is None if they could not be read."""
-    lines = ["# HELP tenure_jobs_readable 1 if the records of jobs could be read.", "# TYPE tenure_jobs_readable gauge"]
+    """Render the job gauges in the Prometheus text format. ``jobs`` is None if the jobs could not be read."""
+    lines = ["# HELP tenure_jobs_readable 1 if the job records could be read.", "# TYPE tenure_jobs_readable gauge"]
     lines.append(f"tenure_jobs_readable {int(jobs is not None)}")
     for gauge, (meaning, samples) in GAUGES.items():
         lines += [f"# HELP tenure_{gauge} {meaning}", f"# TYPE tenure_{gauge} gauge"]
         for job in jobs or ():
-            # Other schedulers allow any string as a name.
+            # Escape the label value, because Celery and APScheduler allow any string as a name.
             name = job.name.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
             lines += [
                 f'tenure_{gauge}{{name="{name}"{more}}} {value:.15g}'
