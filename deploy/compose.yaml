@@ -1,5 +1,5 @@
-# Three tenure nodes on one machine, for development: they survive the loss of a node, not of the machine.
-# Add your application's services here, with the environment of "status". From the top of a checkout:
+# Three tenure nodes on one machine, for development. They tolerate losing a node, but not the machine.
+# Add your application's services here, with the same environment as "status". Run from the repository root:
 #   docker compose -f deploy/compose.yaml up --build --detach
 #   docker compose -f deploy/compose.yaml run --rm status
 name: tenure
@@ -14,7 +14,7 @@ x-node: &node
     TENURE_LISTEN: 0.0.0.0:7101
     TENURE_PEERS: node-1:7101,node-2:7101,node-3:7101
     TENURE_DATA_DIR: /var/lib/tenure/node
-    # Only this project's containers reach the nodes. Use a secret before you publish a port.
+    # Only this project's containers can reach the nodes. Configure a secret before you publish a port.
     TENURE_INSECURE: "1"
 
 services:

@@ -1,21 +1,21 @@
-# Prometheus alert rules for elections on any backend, and for Raft nodes. On a store, the rules for nodes stay silent.
-# `runbook` names the section of docs/monitoring.md that says what to do.
-# Severity "page" should wake somebody. A "ticket" can wait until the next working day.
+# Prometheus alert rules for elections on any backend, and for Raft nodes. The node rules never fire on a store.
+# `runbook` links to the section of docs/monitoring.md that explains how to respond.
+# Severity "page" is for the on-call engineer. A "ticket" can wait until the next working day.
 groups:
   - name: tenure-elections
     rules:
-      # Several dashboards or nodes may export the same name, so this takes the maximum and not the sum.
-      # Names below job/ are the internal leases of jobs, which job_alerts.yml covers.
+      # Several dashboards or nodes may export the same lease, so use the maximum rather than the sum.
+      # Leases under job/ are internal to jobs, which are covered by job_alerts.yml.
       - record: name:tenure_leading:max
         expr: max by (job, name) (tenure_leading{name!~"job/.*"})
 
-      # EDIT THIS: replace "nightly-.+" by the names that are held only while a run lasts.
-      # All other names are expected to have a holder at all times.
+      # EDIT THIS: replace "nightly-.+" with a pattern for the leases that are only held while a periodic task runs.
+      # All other leases are expected to be held at all times.
       - record: name:tenure_leading:periodic
         expr: name:tenure_leading:max{name=~"nightly-.+"}
 
-      # Events in your processes during the last 15 minutes. increase() ignores the first value of a series, so a
-      # series that is newer than that counts with its whole value.
+      # Events in your processes during the last 15 minutes. Because increase() ignores the first sample of a
+      # series, a series that is less than 15 minutes old is counted with its full value.
       - record: instance:tenure_elections:increase15m
         expr: >-
           increase(tenure_elections_total[15m]) and last_over_time(tenure_elections_total[1h] offset 15m)
@@ -41,7 +41,7 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: 'Nobody holds {{ $labels.name }}.'
+          summary: 'No process holds the lease {{ $labels.name }}.'
           runbook: docs/monitoring.md#tenurenobodyleads
 
       # A short run can begin and end between two scrapes, so this uses the time at which the last lease ended.
@@ -53,7 +53,7 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: 'Nobody has acquired {{ $labels.name }} for 25 hours.'
+          summary: 'The lease {{ $labels.name }} has not been acquired for 25 hours.'
           runbook: docs/monitoring.md#tenurenotacquired
 
       - alert: TenureBackendDown
@@ -63,7 +63,7 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: 'The backend cannot grant leases, or Prometheus cannot reach the dashboard that watches it.'
+          summary: 'The backend cannot grant leases, or Prometheus cannot reach the dashboard that monitors it.'
           runbook: docs/monitoring.md#tenurebackenddown
 
       - alert: TenureBackendErrors
@@ -74,7 +74,7 @@ groups:
           runbook: docs/monitoring.md#tenurebackenderrors
 
       # The first part uses the outcomes that the backend recorded. A periodic run also fails if its process dies.
-      # The second part uses the counters of your processes, which cover the names that are not listed.
+      # The second part uses the counters of your processes, which also cover leases that are not in --metrics-names.
       - alert: TenureWorkFails
         expr: >-
           sum by (job, name) (
@@ -116,14 +116,14 @@ groups:
         expr: sum by (job, name) (instance:tenure_nearly_over:increase15m) > 0
         labels: {severity: ticket}
         annotations:
-          summary: 'A run of {{ or $labels.name $labels.job }} used more than 80 % of a lease that is not extended.'
+          summary: 'A run of {{ or $labels.name $labels.job }} used over 80% of its lease time without renewing.'
           runbook: docs/monitoring.md#tenurerunnearsitslease
 
       - alert: TenureLeasesLost
         expr: sum by (job, name, reason) (instance:tenure_lost:increase15m{reason!="revoked"}) > 0
         labels: {severity: ticket}
         annotations:
-          summary: 'A lease of {{ or $labels.name $labels.job }} ended while its work was running: {{ $labels.reason }}.'
+          summary: 'The lease for {{ or $labels.name $labels.job }} was lost while in use: {{ $labels.reason }}.'
           runbook: docs/monitoring.md#tenureleaseslost
 
   - name: tenure-raft
@@ -133,7 +133,7 @@ groups:
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: 'The Raft group has no majority. Nothing is granted or renewed.'
+          summary: 'The Raft group has no quorum, so leases cannot be acquired or renewed.'
           runbook: docs/monitoring.md#tenurenoquorum
 
       - alert: TenureDiskNearlyFull
@@ -141,7 +141,7 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: The disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left. A node with a full disk stops.
+          summary: The disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left. The node stops if it fills up.
           runbook: docs/monitoring.md#tenuredisknearlyfull
 
       - alert: TenureMemberGone
@@ -149,7 +149,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: The Raft leader does not reach {{ $labels.member }}.
+          summary: The Raft leader cannot reach {{ $labels.member }}.
           runbook: docs/monitoring.md#tenuremembergone
 
       - alert: TenureLeaderChangesOften

@@ -3,7 +3,7 @@
 rule_files: [alerts.yml]
 evaluation_interval: 5m
 tests:
-  - name: a daily run that no scrape sees, and whose record expires after ten minutes, is fine until it stops
+  - name: a daily run between two scrapes, whose record expires after ten minutes, alerts only once it stops running
     interval: 5m
     input_series:
       - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x620}
@@ -21,7 +21,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="TenureNotAcquired", job="web", name="nightly-report"}', value: 1}
 
-  - name: a periodic name that is never acquired
+  - name: a periodic lease that is never acquired
     interval: 5m
     input_series:
       - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x312}
@@ -35,7 +35,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="TenureNotAcquired", job="web", name="nightly-report"}', value: 1}
 
-  - name: a periodic run must end, but a leader may hold its name for hours
+  - name: a periodic run that lasts for hours alerts, but a long-lived leader does not
     interval: 5m
     input_series:
       - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x80}

@@ -2,7 +2,7 @@
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
-  - name: a healthy store, with a leader that holds its name and old errors in a process
+  - name: no alerts for a healthy store with a stable leader and only old errors
     interval: 1m
     input_series:
       - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x120}
@@ -23,7 +23,7 @@ tests:
         eval_time: 120m
         exp_samples: []
 
-  - name: nobody leads, but a takeover within a minute is fine
+  - name: a missing leader alerts, but a takeover within a minute does not
     interval: 1m
     input_series:
       - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
@@ -78,7 +78,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="TenureBackendDown"}', value: 1}
 
-  - name: errors in a new process that ends soon
+  - name: errors in a short-lived process
     interval: 1m
     input_series:
       - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
@@ -99,7 +99,7 @@ tests:
         eval_time: 50m
         exp_samples: []
 
-  - name: a restart is no error, but the first error after it is
+  - name: a restart does not alert, but the first error after it does
     interval: 1m
     input_series:
       - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
@@ -129,7 +129,7 @@ tests:
           - {labels: '{alertname="TenureWorkFails", job="web", name="poll"}', value: 1}
           - {labels: '{alertname="TenureHolderChangesOften", job="web", name="poll"}', value: 1}
 
-  - name: a callback of a latch raises long after its election
+  - name: a latch callback raises long after its election
     interval: 1m
     input_series:
       - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
@@ -144,7 +144,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="TenureWorkFails", job="app"}', value: 1}
 
-  - name: frequent short runs in turns, of which a few fail
+  - name: frequent short runs on alternating processes, with a few failures
     interval: 1m
     input_series:
       - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
@@ -189,7 +189,7 @@ tests:
         eval_time: 23m
         exp_samples: []
 
-  - name: the leader is killed again and again
+  - name: the leader is killed repeatedly
     interval: 1m
     input_series:
       - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
@@ -271,7 +271,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="TenureNoQuorum", job="tenure"}', value: 1}
 
-  - name: a summary names the name, or the job if the name is omitted
+  - name: the summary shows the lease name, or the Prometheus job if there is no name label
     interval: 1m
     input_series:
       - {series: 'tenure_nearly_over_total{job="app", instance="w"}', values: 0 1x5}
@@ -282,11 +282,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: ticket, job: app}
             exp_annotations:
-              summary: A run of app used more than 80 % of a lease that is not extended.
+              summary: A run of app used over 80% of its lease time without renewing.
               runbook: docs/monitoring.md#tenurerunnearsitslease
           - exp_labels: {severity: ticket, job: app, name: import}
             exp_annotations:
-              summary: A run of import used more than 80 % of a lease that is not extended.
+              summary: A run of import used over 80% of its lease time without renewing.
               runbook: docs/monitoring.md#tenurerunnearsitslease
 
   - name: the internal leases of jobs are ignored, even if they are listed

@@ -1,7 +1,7 @@
 # Prometheus alert rules for jobs and schedules, on any backend. Prometheus must scrape /metrics of the dashboard.
-# tenure_job_problems has the same problems as `tenure jobs list`. These rules only decide how long one may last.
-# `runbook` names the section of docs/monitoring.md that says what to do.
-# Severity "page" should wake somebody. A "ticket" can wait until the next working day.
+# tenure_job_problems reports the same problems as `tenure jobs list`. These rules only add a delay before alerting.
+# `runbook` links to the section of docs/monitoring.md that explains how to respond.
+# Severity "page" is for the on-call engineer. A "ticket" can wait until the next working day.
 groups:
   - name: tenure-jobs
     rules:
@@ -35,7 +35,7 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: '{{ $labels.name }} has work to do, but no worker that can do it.'
+          summary: '{{ $labels.name }} has pending work, but no worker is available to run it.'
           runbook: docs/monitoring.md#tenurejobnoworker
 
       - alert: TenureJobDidNotRun
@@ -45,7 +45,7 @@ groups:
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: 'Work of {{ $labels.name }} is overdue.'
+          summary: 'A run of {{ $labels.name }} is overdue.'
           runbook: docs/monitoring.md#tenurejobdidnotrun
 
       - alert: TenureJobInDoubt
@@ -53,7 +53,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: '{{ $labels.name }} is waiting for a resolution. Runs in doubt: {{ $value }}.'
+          summary: '{{ $labels.name }} has {{ $value }} in-doubt run(s) to resolve.'
           runbook: docs/monitoring.md#tenurejobindoubt
 
       - alert: TenureJobMayHaveRunTwice
@@ -68,7 +68,7 @@ groups:
         for: 5m
         labels: {severity: ticket}
         annotations:
-          summary: '{{ $labels.name }} has runs that make no progress: {{ $value }}.'
+          summary: '{{ $labels.name }} has {{ $value }} run(s) that are not making progress.'
           runbook: docs/monitoring.md#tenurejobrunstoolong
 
       - alert: TenureJobUnreadable

@@ -2,11 +2,11 @@
 rule_files: [job_alerts.yml]
 evaluation_interval: 1m
 tests:
-  - name: problems that end by themselves
+  - name: transient problems
     interval: 1m
     input_series:
       - {series: 'tenure_jobs_readable{job="web", instance="a"}', values: 1x20}
-      # One of two dashboards cannot read.
+      # One of two dashboards cannot read the job records.
       - {series: 'tenure_jobs_readable{job="web", instance="b"}', values: 0x20}
       - {series: 'tenure_job_problems{job="web", instance="a", name="mail", kind="failed"}', values: 0x17 1x2}
       - {series: 'tenure_job_problems{job="web", instance="a", name="mail", kind="retrying"}', values: 0x12 1x7}
@@ -55,19 +55,19 @@ tests:
         exp_alerts: [{exp_labels: {severity: ticket, job: web, name: export}, exp_annotations: {summary: 'Runs of export keep failing, and are still being retried.', runbook: docs/monitoring.md#tenurejobretrying}}]
       - eval_time: 20m
         alertname: TenureJobNoWorker
-        exp_alerts: [{exp_labels: {severity: page, job: web, name: backup}, exp_annotations: {summary: 'backup has work to do, but no worker that can do it.', runbook: docs/monitoring.md#tenurejobnoworker}}]
+        exp_alerts: [{exp_labels: {severity: page, job: web, name: backup}, exp_annotations: {summary: 'backup has pending work, but no worker is available to run it.', runbook: docs/monitoring.md#tenurejobnoworker}}]
       - eval_time: 20m
         alertname: TenureJobDidNotRun
-        exp_alerts: [{exp_labels: {severity: page, job: web, name: index}, exp_annotations: {summary: 'Work of index is overdue.', runbook: docs/monitoring.md#tenurejobdidnotrun}}]
+        exp_alerts: [{exp_labels: {severity: page, job: web, name: index}, exp_annotations: {summary: 'A run of index is overdue.', runbook: docs/monitoring.md#tenurejobdidnotrun}}]
       - eval_time: 20m
         alertname: TenureJobInDoubt
-        exp_alerts: [{exp_labels: {severity: ticket, job: web, name: mail}, exp_annotations: {summary: 'mail is waiting for a resolution. Runs in doubt: 2.', runbook: docs/monitoring.md#tenurejobindoubt}}]
+        exp_alerts: [{exp_labels: {severity: ticket, job: web, name: mail}, exp_annotations: {summary: 'mail has 2 in-doubt run(s) to resolve.', runbook: docs/monitoring.md#tenurejobindoubt}}]
       - eval_time: 20m
         alertname: TenureJobMayHaveRunTwice
         exp_alerts: [{exp_labels: {severity: ticket, job: web, name: mail}, exp_annotations: {summary: 'A step of mail may have happened twice.', runbook: docs/monitoring.md#tenurejobmayhaveruntwice}}]
       - eval_time: 20m
         alertname: TenureJobRunsTooLong
-        exp_alerts: [{exp_labels: {severity: ticket, job: web, name: billing}, exp_annotations: {summary: 'billing has runs that make no progress: 2.', runbook: docs/monitoring.md#tenurejobrunstoolong}}]
+        exp_alerts: [{exp_labels: {severity: ticket, job: web, name: billing}, exp_annotations: {summary: 'billing has 2 run(s) that are not making progress.', runbook: docs/monitoring.md#tenurejobrunstoolong}}]
       - eval_time: 20m
         alertname: TenureJobUnreadable
         exp_alerts: [{exp_labels: {severity: page, job: web, name: report}, exp_annotations: {summary: 'The dashboard cannot read some records of report.', runbook: docs/monitoring.md#tenurejobunreadable}}]

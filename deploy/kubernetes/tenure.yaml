@@ -17,7 +17,7 @@ kind: PodDisruptionBudget
 metadata:
   name: tenure
 spec:
-  # Two of three are a majority.
+  # Two of the three nodes must stay up to keep a quorum.
   maxUnavailable: 1
   selector:
     matchLabels: {app: tenure}
@@ -30,7 +30,7 @@ metadata:
 spec:
   serviceName: tenure
   replicas: 3
-  # The group first forms when all nodes run, so they must not wait for each other.
+  # Start the pods in parallel, because the Raft group only forms once all nodes are running.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: tenure}
@@ -39,7 +39,7 @@ spec:
       labels: {app: tenure}
     spec:
       automountServiceAccountToken: false
-      # TERM stops a node within a second or two. KILL follows after this time.
+      # A node shuts down within a second or two of SIGTERM, so this leaves plenty of time.
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -48,14 +48,14 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # One node per machine, as far as there are machines.
+      # Spread the nodes evenly across machines.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: DoNotSchedule
           labelSelector:
             matchLabels: {app: tenure}
-        # And one per zone, as far as there are zones with room.
+        # Also spread them across zones where possible.
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
@@ -64,7 +64,7 @@ spec:
       containers:
         - name: node
           image: tenure:0.1.0
-          # For repairs, as docs/deployment.md describes them: the pods run with their volumes, but no node does.
+          # For repairs (see docs/deployment.md), uncomment this to mount the volumes without starting the nodes:
           # command: [sh, -c, sleep infinity]
           env:
             - name: POD_NAME
@@ -81,14 +81,14 @@ spec:
           ports:
             - {name: tenure, containerPort: 7101}
             - {name: metrics, containerPort: 9101}
-          # Ready: the node has caught up with the others. Until then no drain and no update stops another one.
-          # There is no liveness probe: a node that cannot go on ends by itself, and is started again.
+          # A node is ready once it has caught up. Until then, drains and rolling updates do not stop another node.
+          # There is no liveness probe, because a node exits on a fatal error and is then restarted.
           readinessProbe:
             httpGet: {path: /ready, port: metrics}
             periodSeconds: 5
           resources:
             requests: {cpu: 100m, memory: 256Mi}
-            # All nodes hold the same data. A limit that is too low would end them all.
+            # All nodes hold the same data, so a limit that is too low would get all of them OOM-killed.
             limits: {memory: 1Gi}
           securityContext:
             allowPrivilegeEscalation: false

@@ -1,6 +1,7 @@
-"""Writes ``demo.svg``: what the demo shows in a terminal. Run it again when the demo's output changes: ``python docs/images/terminal.py``.
+"""Generates ``demo.svg``, a picture of the demo's terminal output.
 
-Knows: the escape codes that the demo uses. Must not know: what the demo does.
+Run ``python docs/images/terminal.py`` whenever that output changes. Only the escape codes that the demo uses are
+supported.
 """
 
 from __future__ import annotations
@@ -44,7 +45,8 @@ def picture(lines: list[str]) -> str:
     return f"""<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}" height="{height}">
   <title>The demo in a terminal</title>
   <rect x="0.5" y="0.5" width="{width - 1}" height="{height - 1}" rx="10" fill="#161b22" stroke="#8b949e"/>
-  <g fill="#e6edf3" font-family="ui-monospace, 'SF Mono', Menlo, Consolas, 'DejaVu Sans Mono', monospace" font-size="13">
+  <g fill="#e6edf3" font-size="13"
+     font-family="ui-monospace, 'SF Mono', Menlo, Consolas, 'DejaVu Sans Mono', monospace">
 {rows}
   </g>
 </svg>

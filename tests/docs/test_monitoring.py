@@ -35,7 +35,7 @@ def test_every_metric_of_a_node_is_on_the_page() -> None:
 
 
 def test_every_metric_about_holders_is_documented() -> None:
-    documented = re.findall(r"`tenure_(\w+)", " ".join(row[0] for row in rows(PAGE, "## Who leads a name")))
+    documented = re.findall(r"`tenure_(\w+)", " ".join(row[0] for row in rows(PAGE, "## Metrics of lease holders")))
     assert sorted(documented) == sorted([*NAME_GAUGES, "backend_up"])
 
 
