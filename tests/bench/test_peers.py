@@ -45,8 +45,7 @@ def test_a_new_measurement_replaces_the_last_one_on_the_page() -> None:
     only_stores = page.fill(before, page.parts(results, {"stores": about}))
     assert only_stores.count(" 12,345 ") == 4 * len(page.STORES)
     assert "round trip was 1.10 ms, and the proxy used at most 10% of a core" in only_stores
-    others = "<!-- measured: others -->"
-    assert only_stores.partition(others)[2] == before.partition(others)[2] != ""
+    assert page.fill(only_stores, {"stores": ""}) == page.fill(before, {"stores": ""}), "nothing else may change"
     filled = page.fill(before, page.parts(results, {"threads": about}))
     # One figure for each system in each group.
     rates = sum(len(group.names) for group in (*page.PYTHON, *page.THIN)) + 2 * len(page.OTHERS)

@@ -104,7 +104,7 @@ FOUND_AT: dict[str, tuple[int, str]] = {
 Any other error means that the mutant itself is broken.
 """
 
-_RAFT = "tests/raft/test_simulation.py::test_a_broken_system_is_found_out"
+_RAFT = "tests/raft/test_simulation.py::test_injected_bug_is_detected"
 
 ELSEWHERE: dict[str, tuple[str, str]] = {
     "unsealed requests of a gone connection kept": (
@@ -165,7 +165,7 @@ ELSEWHERE: dict[str, tuple[str, str]] = {
     "without oneatatime": (
         "A pending membership change already blocks the next one. If that is disabled too, a small group with "
         "frequent membership changes gets two leaders.",
-        "tests/raft/test_schedule_members.py::test_two_membership_changes_at_once",
+        "tests/raft/test_scenario_members.py::test_concurrent_membership_changes_are_prevented",
     ),
     "without owntermfirst": (
         "This needs two leaders that each start a membership change before committing anything, with the first "
@@ -180,7 +180,7 @@ ELSEWHERE: dict[str, tuple[str, str]] = {
     "without asksanew": (
         "This needs a member that loses the end of its log but keeps its incarnation. No simulated disk damages only "
         "the last write, and a power cut without fsync loses much more than that.",
-        "tests/raft/test_schedule_lost_entries.py::test_without_asking_anew_the_group_stands_still_although_two_of_three_run",
+        "tests/raft/test_scenario_lost_entries.py::test_group_stalls_if_match_index_is_not_reset",
     ),
 }
 """Maps each mutant that this simulation cannot detect to the reason and to the test that does detect it."""

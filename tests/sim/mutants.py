@@ -28,7 +28,7 @@ from tenure.core import lease_state
 from tests.sim.model_table import in_place, table_of
 from tests.table.encoding import HEADER
 from tests.table.model import Lease, Model, Terms
-from tests.table.mutants import ExtensionShortens, JoiningDoesNotRenew, LiveUntilSwept, RestoresWithoutTheWait
+from tests.table.mutants import ExtensionShortens, JoiningDoesNotRenew, LiveUntilSwept, RestoresWithoutGracePeriod
 
 Mutant = Callable[[], AbstractContextManager[object]]
 
@@ -299,7 +299,7 @@ def _before_its_epoch(original: Any) -> Any:
 
 @contextmanager
 def restore_without_the_wait() -> Iterator[None]:
-    with in_place(RestoresWithoutTheWait), patch.object(backup, "LeaseTable", table_of(RestoresWithoutTheWait)):
+    with in_place(RestoresWithoutGracePeriod), patch.object(backup, "LeaseTable", table_of(RestoresWithoutGracePeriod)):
         yield
 
 

@@ -8,7 +8,7 @@ from tenure.cluster.client.record_requests import WriteRequest
 from tenure.cluster.server.handlers import RecordHandler
 from tests.sim.model_table import in_place
 from tests.sim.mutants import Mutant, replaced
-from tests.table.mutants_records import NobodysWriteIsLetIn, RetryIsAppliedAgain, TokenUnchecked
+from tests.table.mutants_records import RetryIsAppliedAgain, TokenUnchecked, UnfencedWriteAccepted
 
 
 def _another_id(original: Any) -> Any:
@@ -27,7 +27,7 @@ def _at_once(original: Any) -> Any:
 
 
 MUTANTS: dict[str, Mutant] = {
-    "record written without the lease it is bound to": lambda: in_place(NobodysWriteIsLetIn),
+    "record written without the lease it is bound to": lambda: in_place(UnfencedWriteAccepted),
     "record written under a token that is over": lambda: in_place(TokenUnchecked),
     "retried write of a record applied again": lambda: in_place(RetryIsAppliedAgain),
     "retried write of a record under another id": replaced(WriteRequest, "operation", _another_id),

@@ -20,7 +20,7 @@ from tenure.cluster.server.batcher import header_of
 from tenure.cluster.server.events import EventHistory
 from tests.sim.cluster_time_check import ClusterTimeCheck, Stamp
 from tests.sim.violation import Violation
-from tests.table.invariants import Witness
+from tests.table.invariants import InvariantChecker
 
 BELIEF_SLACK_S = 0.002
 """Allows for rounding, because cluster time is in whole milliseconds."""
@@ -59,7 +59,7 @@ class Observer:
         self.last_index = 0
         self._clock = clock
         self._time_check = ClusterTimeCheck()
-        self._witness = Witness(table.snapshot(), SWEEP_MAX_PER_BATCH, unpack)
+        self._witness = InvariantChecker(table.snapshot(), SWEEP_MAX_PER_BATCH, unpack)
         self._log: dict[int, tuple[int, bytes]] = {}
         self._applied_by: dict[tuple[str, int], int] = {}
         self._stamps: dict[bytes, Stamp] = {}
@@ -110,7 +110,7 @@ class Observer:
         """Switch to a restored group. The log, terms and time start over, but tokens must keep increasing (I2)."""
         self.table.restore(state)
         self.floor = max(self._granted, default=0)
-        self._witness = Witness(state, SWEEP_MAX_PER_BATCH, unpack)
+        self._witness = InvariantChecker(state, SWEEP_MAX_PER_BATCH, unpack)
         self._time_check = ClusterTimeCheck()
         self.last_index = index
         for stale in (self._log, self._applied_by, self._stamps, self._leaders, self._accepted):
@@ -124,7 +124,7 @@ class Observer:
         if epoch != table.epoch and (events or (table.time_ms, table.epoch) != before):
             raise Violation(f"index {index}: a batch of epoch {epoch} changed something in epoch {table.epoch} (I3)")
         try:
-            self._witness.saw(command, replies, events, table.snapshot())
+            self._witness.observe(command, replies, events, table.snapshot())
         except AssertionError as error:
             raise Violation(f"index {index}: {error}") from None
         self._check_time(index, command, epoch, before)
