@@ -18,7 +18,7 @@ from tenure.core.limits import LEASE_MAX_MS
 from tests.cli.support_backup import GROUP, MEMBERS, backup, state_with_a_lease
 from tests.cli.support_cli import is_one_line
 
-pytestmark = [pytest.mark.fast, pytest.mark.usefixtures("own_logging")]
+pytestmark = [pytest.mark.fast, pytest.mark.usefixtures("restore_logging")]
 
 
 def test_inspect_prints_backup_summary(saved: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -27,7 +27,8 @@ def test_inspect_prints_backup_summary(saved: Path, capsys: pytest.CaptureFixtur
     expected = {
         "index": 12, "term": 3, "members": list(MEMBERS), "leases": 1, "sessions": 0, "records": 0,
         "longest_lease": 6.0, "size": saved.stat().st_size,
-        "cluster_id": (b"c" * 16).hex(), "next_token": (1_700_000_000 << 21) + 1, "node_id": MEMBERS[1], "made_at": 1_700_000_000,
+        "cluster_id": (b"c" * 16).hex(), "next_token": (1_700_000_000 << 21) + 1,
+        "node_id": MEMBERS[1], "made_at": 1_700_000_000,
     }  # fmt: skip
     assert {key: said[key] for key in expected} == expected
     assert run(["snapshot", "inspect", str(saved)], prog="tenure") == 0
@@ -47,7 +48,7 @@ BACKUP_SIZE = len(encode(backup()))
 
 
 @pytest.mark.parametrize(
-    ("data", "complaint"),
+    ("data", "message"),
     [
         (b"", "the file is empty"),
         (b"TEN", "truncated"),
@@ -68,7 +69,7 @@ BACKUP_SIZE = len(encode(backup()))
     ],
 )
 def test_invalid_file_gives_one_line_error(
-    tmp_path: Path, data: bytes | None, complaint: str, capsys: pytest.CaptureFixture[str]
+    tmp_path: Path, data: bytes | None, message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = tmp_path / "bad"
     if data is not None:
@@ -77,7 +78,7 @@ def test_invalid_file_gives_one_line_error(
         assert run(["snapshot", *call], prog="tenure") in (1, 2)
         said = capsys.readouterr()
         assert is_one_line(said.err), said.err
-        assert complaint in said.err
+        assert message in said.err
         assert str(path) in said.err
     assert not (tmp_path / "made").exists()
 
@@ -136,14 +137,14 @@ USAGE_ERRORS = [
 ]
 
 
-@pytest.mark.parametrize(("arguments", "complaint"), USAGE_ERRORS)
+@pytest.mark.parametrize(("arguments", "message"), USAGE_ERRORS)
 def test_usage_error_prints_one_line_and_exits_2(
-    saved: Path, arguments: list[str], complaint: str, capsys: pytest.CaptureFixture[str]
+    saved: Path, arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(arguments, prog="tenure") == 2
     said = capsys.readouterr().err
     assert is_one_line(said), said
-    assert complaint in said
+    assert message in said
 
 
 def test_help_lists_actions_and_each_has_an_example(capsys: pytest.CaptureFixture[str]) -> None:

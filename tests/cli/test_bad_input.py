@@ -109,7 +109,7 @@ def restore_process_state() -> Iterator[None]:
 
 
 @pytest.mark.fast
-@pytest.mark.usefixtures("own_process")
+@pytest.mark.usefixtures("restore_process_state")
 @pytest.mark.parametrize(("arguments", "word"), USAGE_ERRORS, ids=IDS)
 def test_usage_error_prints_one_line_and_exits_2(
     arguments: list[str],

@@ -185,7 +185,7 @@ LINUX_ONLY = pytest.mark.skipif(
 
 
 @LINUX_ONLY
-@pytest.mark.parametrize(("lasts", "why"), [(30.0, "signal"), (1.5, "lease")])
+@pytest.mark.parametrize(("lease_s", "why"), [(30.0, "signal"), (1.5, "lease")])
 @pytest.mark.shows("I8")
 def test_descendant_in_another_process_group_is_killed(guarded: Make, lease_s: float, why: str) -> None:
     # GNU timeout creates its own process group, as does each job of a shell that uses ``set -m``.
@@ -201,7 +201,7 @@ def test_descendant_in_another_process_group_is_killed(guarded: Make, lease_s: f
     assert boot_clock() < run.deadline
 
 
-UNPRIVILEGED_GUARD = (sys.executable, str(Path(__file__).with_name("program_powerless_guard.py")))
+UNPRIVILEGED_GUARD = (sys.executable, str(Path(__file__).with_name("program_unprivileged_guard.py")))
 
 
 @LINUX_ONLY
@@ -229,7 +229,10 @@ def test_slow_proc_scan_does_not_delay_kill(guarded: Make) -> None:
 @pytest.mark.shows("I8")
 def test_command_whose_main_thread_exited_is_killed(guarded: Make) -> None:
     # The process looks like a zombie, although its other thread is still running.
-    code = "import ctypes, threading, time; threading.Thread(target=time.sleep, args=(100,)).start(); ctypes.CDLL(None).pthread_exit(None)"
+    code = (
+        "import ctypes, threading, time; threading.Thread(target=time.sleep, args=(100,)).start(); "
+        "ctypes.CDLL(None).pthread_exit(None)"
+    )
     run = guarded(sys.executable, "-c", code, lease_s=1.5)
     run.report("exited")
     assert boot_clock() < run.deadline

@@ -35,7 +35,7 @@ from tests.cli.support_backup import GROUP, MEMBERS
 from tests.cli.support_cli import is_one_line
 from tests.support_cluster import free_ports
 
-pytestmark = [pytest.mark.fast, pytest.mark.usefixtures("own_logging")]
+pytestmark = [pytest.mark.fast, pytest.mark.usefixtures("restore_logging")]
 
 
 def write_survivor(env: RealEnv, directory: Path) -> None:

@@ -67,73 +67,75 @@ class SecuredGroup:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredGroup]:
-    cluster = SecuredGroup(tmp_path_factory.mktemp("secured"))
-    with cluster.group:
-        yield cluster
+def secured_group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredGroup]:
+    secured_group = SecuredGroup(tmp_path_factory.mktemp("secured"))
+    with secured_group.group:
+        yield secured_group
 
 
 @pytest.mark.shows("G6")
-def test_each_role_can_run_its_commands(cluster: SecuredGroup) -> None:
-    assert cluster.run("lock", "job", "--", "true", secrets=cluster.user, tls=cluster.client)[0] == 0
-    status, out, _ = cluster.run("status", "--json", secrets=cluster.user, tls=cluster.client)
+def test_each_role_can_run_its_commands(secured_group: SecuredGroup) -> None:
+    assert secured_group.run("lock", "job", "--", "true", secrets=secured_group.user, tls=secured_group.client)[0] == 0
+    status, out, _ = secured_group.run("status", "--json", secrets=secured_group.user, tls=secured_group.client)
     assert status == 0
     assert json.loads(out)["has_quorum"]
-    status, out, err = cluster.run("revoke", "job", secrets=cluster.operator, tls=cluster.client)
+    status, out, err = secured_group.run("revoke", "job", secrets=secured_group.operator, tls=secured_group.client)
     assert (status, out) == (0, "0 leases of job revoked\n"), err
 
 
 @pytest.mark.shows("G6")
-def test_rejected_client_gets_one_line_error(cluster: SecuredGroup) -> None:
-    theirs = Authority(cluster.directory, "theirs").issue("client", ca=cluster.authority.ca)
-    expired = cluster.authority.issue("expired", ends_in=timedelta(seconds=-60))
-    wrong = cluster.directory / "wrong.secrets"
+def test_rejected_client_gets_one_line_error(secured_group: SecuredGroup) -> None:
+    theirs = Authority(secured_group.directory, "theirs").issue("client", ca=secured_group.authority.ca)
+    expired = secured_group.authority.issue("expired", ends_in=timedelta(seconds=-60))
+    wrong = secured_group.directory / "wrong.secrets"
     wrong.write_text("hunter2hunter2hunter2hunter2")
-    as_admin = cluster.directory / "pretender.secrets"
+    as_admin = secured_group.directory / "pretender.secrets"
     as_admin.write_text(f"admin: {SECRETS['client']}\n")
     cases: list[tuple[tuple[str, ...], str | None, Tls | None, int, str]] = [
-        (("status",), cluster.user, theirs, 1, "rejected this side's certificate or TLS settings"),
-        (("status",), cluster.user, expired, 1, "certificate expired"),
-        (("status",), cluster.user, None, 1, "requires TLS"),
-        (("status",), None, cluster.client, 1, "requires a secret"),
-        (("status",), str(wrong), cluster.client, 1, "different secrets for the role client"),
-        (("revoke", "job"), cluster.user, cluster.client, 2, "no secret for the role admin"),
-        (("revoke", "job"), str(as_admin), cluster.client, 1, "different secrets for the role admin"),
+        (("status",), secured_group.user, theirs, 1, "rejected this side's certificate or TLS settings"),
+        (("status",), secured_group.user, expired, 1, "certificate expired"),
+        (("status",), secured_group.user, None, 1, "requires TLS"),
+        (("status",), None, secured_group.client, 1, "requires a secret"),
+        (("status",), str(wrong), secured_group.client, 1, "different secrets for the role client"),
+        (("revoke", "job"), secured_group.user, secured_group.client, 2, "no secret for the role admin"),
+        (("revoke", "job"), str(as_admin), secured_group.client, 1, "different secrets for the role admin"),
     ]
     for arguments, secrets, tls, status, text in cases:
-        returned, out, err = cluster.run(*arguments, "--timeout", "8", secrets=secrets, tls=tls)
+        returned, out, err = secured_group.run(*arguments, "--timeout", "8", secrets=secrets, tls=tls)
         assert (returned, out) == (status, ""), err
         assert is_one_line(err), err
         assert text in err
-    assert cluster.run("status", secrets=cluster.user, tls=cluster.client)[0] == 0, "the group is unharmed"
+    assert secured_group.run("status", secrets=secured_group.user, tls=secured_group.client)[0] == 0, (
+        "the group is unharmed"
+    )
 
 
 @pytest.mark.shows("G3")
-def test_no_secret_and_no_key_is_in_any_log_or_error(cluster: SecuredGroup) -> None:
+def test_no_secret_and_no_key_is_in_any_log_or_error(secured_group: SecuredGroup) -> None:
     """Check the debug logs and the command output that the earlier tests in this module produced."""
     keys = [
         line
-        for tls in (cluster.node, cluster.client)
+        for tls in (secured_group.node, secured_group.client)
         for line in Path(tls.key).read_text().splitlines()
         if "-----" not in line
     ]
     hidden = [*SECRETS.values(), *(secret.encode().hex() for secret in SECRETS.values()), "hunter2", *keys]
-    logs = [node.log() for node in cluster.group.nodes]
+    logs = [node.log() for node in secured_group.group.nodes]
     assert all("handshake.refused" in log for log in logs) or len("".join(logs)) > 1000
-    for text in (*logs, *cluster.said):
+    for text in (*logs, *secured_group.said):
         assert not [secret for secret in hidden if secret in text]
         assert "Traceback" not in text
 
 
-def test_credentials_can_come_from_environment(cluster: SecuredGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_credentials_can_come_from_environment(secured_group: SecuredGroup, monkeypatch: pytest.MonkeyPatch) -> None:
     variables = {
-        "TENURE_CONNECT": cluster.group.endpoints,
-        "TENURE_SECRET_FILE": cluster.user,
-        "TENURE_TLS_CERT": cluster.client.cert,
-        "TENURE_TLS_KEY": cluster.client.key,
-        "TENURE_TLS_CA": cluster.client.ca,
+        "TENURE_CONNECT": secured_group.group.endpoints,
+        "TENURE_SECRET_FILE": secured_group.user,
+        "TENURE_TLS_CERT": secured_group.client.cert,
+        "TENURE_TLS_KEY": secured_group.client.key,
+        "TENURE_TLS_CA": secured_group.client.ca,
     }
-    result = tenure(["status"], cluster.directory, env=variables)
+    result = tenure(["status"], secured_group.directory, env=variables)
     assert result.returncode == 0, result.stderr
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
@@ -142,7 +144,7 @@ def test_credentials_can_come_from_environment(cluster: SecuredGroup, monkeypatc
     with pytest.raises(AuthenticationError, match="different secrets"):
         connect(secret="an argument counts first", timeout=30)
     with pytest.raises(AuthenticationError, match=r"requires a secret.*secret= or --secret-file"):
-        connect(cluster.group.endpoints, tls=cluster.client, timeout=30)
+        connect(secured_group.group.endpoints, tls=secured_group.client, timeout=30)
     monkeypatch.delenv("TENURE_TLS_KEY")
     with pytest.raises(UsageError, match="TENURE_TLS_KEY is not set"):
         connect()

@@ -120,7 +120,8 @@ import signal, subprocess, sys, tenure
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
 name, endpoints, *command = sys.argv[1:]
 with tenure.connect(endpoints) as coordinator:
-    gate = tenure.recipes.MigrationGate(coordinator, tenure.ElectionOptions(wait_time=30, lease_time=3, auto_extend=True))
+    options = tenure.ElectionOptions(wait_time=30, lease_time=3, auto_extend=True)
+    gate = tenure.recipes.MigrationGate(coordinator, options)
     assert gate.run(name, lambda: subprocess.run(command, check=True)).applied
 """
 

@@ -30,7 +30,9 @@ APP = """
 from celery import Celery
 
 app = Celery("app", broker="filesystem://")
-app.conf.broker_transport_options = {"data_folder_in": DIRECTORY, "data_folder_out": DIRECTORY, "control_folder": CONTROL}
+app.conf.broker_transport_options = {
+    "data_folder_in": DIRECTORY, "data_folder_out": DIRECTORY, "control_folder": CONTROL,
+}
 app.conf.beat_schedule = {"tick": {"task": "app.tick", "schedule": EVERY_S}}
 
 
@@ -208,7 +210,9 @@ WORKERS = """
 from celery import Celery
 
 app = Celery("app", broker="filesystem://", include=["tasks"])
-app.conf.broker_transport_options = {"data_folder_in": "messages", "data_folder_out": "messages", "control_folder": "control"}
+app.conf.broker_transport_options = {
+    "data_folder_in": "messages", "data_folder_out": "messages", "control_folder": "control",
+}
 app.conf.worker_prefetch_multiplier = 1
 """
 # Replacements that make the documented task use the test's nodes and take one second.

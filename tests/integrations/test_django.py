@@ -287,12 +287,12 @@ WITHOUT_THE_HOOK = "from gunicorn.arbiter import Arbiter; del Arbiter.spawn_work
 
 
 @pytest.mark.parametrize(
-    ("before", "every", "complaint"),
+    ("before", "every", "message"),
     [(IN_A_MASTER, "every=0", "every"), (WITHOUT_THE_HOOK, "every=1", "version of gunicorn")],
     ids=["bad-argument", "hook-is-gone"],
 )
 def test_schedules_that_would_never_start_are_refused_at_import(
-    before: str, every: str, stderr: str, project: Path
+    before: str, every: str, message: str, project: Path
 ) -> None:
     (project / "wsgi.py").write_text(before + FILES["wsgi"])
     (project / "shop" / "jobs.py").write_text(FILES["jobs"].replace("every=60", every))
@@ -300,7 +300,7 @@ def test_schedules_that_would_never_start_are_refused_at_import(
         start(project, f"127.0.0.1:{free_ports(1)[0]}", "wsgi").communicate(timeout=30)[1].strip().rpartition("\n")[2]
     )
     assert "UsageError" in error
-    assert stderr in error
+    assert message in error
 
 
 def test_setting_of_none_counts_as_unset(project: Path, tenure_group: NodeGroup) -> None:
@@ -447,7 +447,9 @@ import django; django.setup()
 from django.core import checks
 from django.test import override_settings
 
-for setting in ({}, {"CONECT": "local"}, {"CONNECT": "nosuch://x"}, "local", {"CONNECT": "database"}, {"CONNECT": "127.0.0.1:1"}):
+for setting in (
+    {}, {"CONECT": "local"}, {"CONNECT": "nosuch://x"}, "local", {"CONNECT": "database"}, {"CONNECT": "127.0.0.1:1"},
+):
     with override_settings(TENURE=setting):
         print(*[found.id for found in checks.run_checks(tags=["tenure"], include_deployment_checks=True)])
 """
@@ -472,7 +474,8 @@ beat = celery.Scheduler(Celery(broker="memory://"))
 beat.tick()
 from tenure.integrations.django import coordinator
 from tenure.testing import eventually
-eventually(lambda: {lease.name: lease.lease_time for lease in coordinator.leases()} == {"apscheduler": 10, "celery-beat": 10}, 20)
+expected = {"apscheduler": 10, "celery-beat": 10}
+eventually(lambda: {lease.name: lease.lease_time for lease in coordinator.leases()} == expected, 20)
 beat.close()
 background.shutdown()
 """

@@ -24,7 +24,8 @@ from django.utils import timezone, translation
 
 settings.configure(
     INSTALLED_APPS=["django.contrib.contenttypes"], TIME_ZONE="Europe/Berlin", USE_TZ=True, LANGUAGE_CODE="de",
-    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}, TENURE={"CONNECT": sys.argv[2]},
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+    TENURE={"CONNECT": sys.argv[2]},
 )
 django.setup()
 from django.core.management.commands import migrate
@@ -52,8 +53,10 @@ post_migrate.connect(lambda sender, **others: print("post_migrate", sender.name)
 CASES = [
     (command(handle=show), ["--verbosity", "2", "--no-color"]),
     (command(handle=show, add_arguments=lambda self, parser: parser.add_argument("args", nargs="*")), ["a", "b"]),
-    (command(handle=show, add_arguments=lambda self, parser: parser.add_argument("--wait", action="store_true")), ["--wait"]),
-    (command(handle=show, add_arguments=lambda self, parser: parser.add_argument("--hold", dest="wait")), ["--hold", "x"]),
+    (command(handle=show, add_arguments=lambda self, parser: parser.add_argument("--wait", action="store_true")),
+     ["--wait"]),
+    (command(handle=show, add_arguments=lambda self, parser: parser.add_argument("--hold", dest="wait")),
+     ["--hold", "x"]),
     (command(handle=show, add_arguments=subcommands), ["load", "--fast"]),
     (command(handle=no_translations(show), requires_system_checks=[]), []),
     (command(handle=lambda self, **options: "SELECT 1;", output_transaction=True), []),
@@ -67,7 +70,10 @@ CASES = [
     (raising(KeyboardInterrupt()), []),
 ]
 for made, arguments in CASES:
-    for call in (lambda: call_command(made(), *arguments), lambda: made().run_from_argv(["manage.py", "work", *arguments])):
+    for call in (
+        lambda: call_command(made(), *arguments),
+        lambda: made().run_from_argv(["manage.py", "work", *arguments]),
+    ):
         with contextlib.redirect_stderr(sys.stdout):
             try:
                 with translation.override("fr"), timezone.override("Asia/Tokyo"):

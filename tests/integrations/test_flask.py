@@ -83,7 +83,10 @@ def test_command_that_only_loads_the_application_starts_no_work(line: str, tmp_p
 
 
 def test_work_that_is_declared_after_the_start_is_refused(tmp_path: Path) -> None:
-    late = "import flask, tenure.integrations.flask as f\njobs = f.Tenure(flask.Flask('a'))\njobs.start()\njobs.job('late')(print)"
+    late = (
+        "import flask, tenure.integrations.flask as f\njobs = f.Tenure(flask.Flask('a'))\n"
+        "jobs.start()\njobs.job('late')(print)"
+    )
     with Servers(tmp_path, {"late.py": late}, TENURE_CONNECT="local") as servers:
         assert "would never run" in servers.run("python late.py", 1)
 

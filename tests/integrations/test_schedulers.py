@@ -57,7 +57,8 @@ django.setup()
 django.core.management.call_command("migrate", run_syncdb=True)
 app = celery.Celery(broker="redis://127.0.0.1:7101")
 from django_celery_beat.models import IntervalSchedule, PeriodicTask
-PeriodicTask.objects.create(name="refresh", task="refresh", interval=IntervalSchedule.objects.create(every=1, period="seconds"))
+interval = IntervalSchedule.objects.create(every=1, period="seconds")
+PeriodicTask.objects.create(name="refresh", task="refresh", interval=interval)
 """
 # Maps each lock name to the application's file name, its source, and the Redis key that a sent task creates.
 APPLICATIONS = {

@@ -21,7 +21,11 @@ PRESS = """
 FRAMES = """
     const done = arguments[0], took = [];
     let last;
-    function frame(now) { took.push(now - last); last = now; took.length < 180 ? requestAnimationFrame(frame) : done(took) }
+    function frame(now) {
+        took.push(now - last);
+        last = now;
+        took.length < 180 ? requestAnimationFrame(frame) : done(took);
+    }
     requestAnimationFrame(now => { last = now; requestAnimationFrame(frame) });
 """
 

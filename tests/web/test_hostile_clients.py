@@ -37,7 +37,8 @@ WITHIN_S = 20.0
 ENDS_WITHIN_S = 8.0
 FORMAT = Registration.FORMAT
 METADATA = [
-    b'{"a":NaN}', b'{"a":1e999}', b'{"worker_version":"\\ud800"}', b'{"\\udfff":1}', b'{"a":' + b"[" * 700 + b"]" * 700 + b"}", b"\xff",
+    b'{"a":NaN}', b'{"a":1e999}', b'{"worker_version":"\\ud800"}', b'{"\\udfff":1}',
+    b'{"a":' + b"[" * 700 + b"]" * 700 + b"}", b"\xff",
 ]  # fmt: skip
 RECORDS = [
     b"no JSON", b"[" * 60_000, b'{"format":%d,"last_ms":1e999}' % FORMAT, b'{"format":%d,"pauses":[NaN]}' % FORMAT,
@@ -164,7 +165,10 @@ def test_servers_exit_on_sigterm_despite_stalled_clients(group: NodeGroup, tmp_p
     (node,) = group.nodes
     node_port = int(node.address.split(":")[1])
     hello = frame(DialerHandshake(Hello("client", "deaf", b"I" * 16), None, b"N" * 32).start()) + frame(pack([b""]))
-    post = b"POST /api/revoke HTTP/1.1\r\nHost: a\r\nAuthorization: Basic YWRtaW46YQ==\r\nX-Tenure: 1\r\nContent-Length: 9\r\n\r\n{"
+    post = (
+        b"POST /api/revoke HTTP/1.1\r\nHost: a\r\nAuthorization: Basic YWRtaW46YQ==\r\n"
+        b"X-Tenure: 1\r\nContent-Length: 9\r\n\r\n{"
+    )
     with page(group, tmp_path) as (port, process), ExitStack() as clients:
         for data in (b"", b"GET /", post, b"GET /page.js HTTP/1.1\r\nHost: a\r\n\r\n" * 1000):
             clients.enter_context(call(port, data))
