@@ -47,7 +47,7 @@ def test_earlier_traceback_is_two_clicks_away(browser: Browser, site: Site) -> N
     browser.open(url, VIEWER)
     browser.press("sync-inventory")
     browser.press("Failures")
-    browser.sees("main", "9 runs with a failure", "And 7 more like it", "in parse_row KeyError: 'sku'")
+    browser.sees("main", "9 runs with a failure", "And 7 more with the same traceback", "in parse_row KeyError: 'sku'")
     browser.screen(height=660)
     browser.screenshot("failures")
     browser.screen(390, 900)
@@ -71,7 +71,7 @@ def test_bulk_resolve_applies_to_one_step_and_lists_errors(browser: Browser, sit
     browser.sees("#bulk", "104 runs at step “send”", "1 run at step “charge”", "Scheduled 1 run")
     browser.screenshot("bulk")
     browser.press("Mark all as not done", "send")
-    browser.sees("#confirm", "Call “send” again in 104 runs?", coordinator.node_id)
+    browser.sees("#confirm", "Repeat “send” in 104 runs?", coordinator.node_id)
     coordinator.jobs.cancel("mail", 7)
     assert job.run("late", "send").state == "in_doubt"
     browser.press("Repeat step")

@@ -56,7 +56,7 @@ async function nameSheet(name) {
   if (answer instanceof Error) return [title, h("code.error.whole", answer.message)];
   const { leaders, max_leaders: slots, waiters, waiting } = answer.state;
   const holders = leaders.map((leader) => h("div.bar", { "data-key": leader.token },
-    h("p", h("strong", leader.node_id), ` holds ${slots > 1 ? `slot ${leader.slot + 1}` : "the lease"} since ${date(seconds(leader.acquired_at))}.`),
+    h("p", h("strong", leader.node_id), ` holds ${slots > 1 ? `slot ${leader.slot + 1}` : "the lease"} (acquired ${date(seconds(leader.acquired_at))}).`),
     app.admin && h("div.actions", button("Revoke", () => revoke(name, leader)), button(`Revoke all of ${leader.node_id}`, () => drain(leader.node_id)))));
   const candidates = answer.candidates.map((each) => {
     const scores = Object.entries(each.scores).map(([scorer, score]) => `${scorer.replace("_", " ")} ${score === null ? "–" : +score.toFixed(2)}`);
