@@ -1,7 +1,8 @@
-"""What every test may rely on, however the run was started.
+"""Setup that gives every test the same environment, regardless of how pytest was started.
 
-A shell that starts a job in the background has it ignore SIGINT and SIGQUIT, and Python then never raises KeyboardInterrupt, nor do the
-processes that it starts; ``lock`` leaves ignored what it finds ignored. Tests of signals must not depend on that.
+A shell starts background jobs with SIGINT and SIGQUIT ignored. Python and its child processes then never raise
+KeyboardInterrupt, and ``tenure lock`` keeps ignored signals ignored. The default handlers are restored here so that
+signal tests also work in a background job.
 """
 
 from __future__ import annotations
@@ -9,7 +10,9 @@ from __future__ import annotations
 import gc
 import os
 import signal
+from collections import Counter
 from collections.abc import Generator
+from typing import Any
 
 import pytest
 
@@ -19,7 +22,7 @@ from tests.repeat_failures import pytest_pycollect_makeitem as pytest_pycollect_
 from tests.support_orphans import adopt_orphans as adopt_orphans
 from tests.support_postgres import postgres as postgres
 
-# Options of tenure commands that this run was started with are not for the commands that the tests start.
+# Keep the developer's own TENURE_* settings from affecting the commands that the tests start.
 for name in [name for name in os.environ if name.startswith("TENURE_")]:
     del os.environ[name]
 
@@ -31,16 +34,16 @@ if signal.getsignal(signal.SIGQUIT) is signal.SIG_IGN:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--shows", metavar="CODE", help="run only the tests with this code of tests/scenarios.md, such as A4 or I8"
+        "--shows", metavar="CODE", help="run only the tests for this scenario in tests/scenarios.md, such as A4 or I8"
     )
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    # A checkout that is not installed has the product's own plugin, too.
+    # Register tenure's pytest plugin by hand if the package is not installed.
     if not config.pluginmanager.has_plugin("tenure"):
         config.pluginmanager.register(pytest_tenure, "tenure")
-    # tox sets PYTHONHASHSEED to another number for each run. It repeats what Hypothesis drew, too.
+    # tox picks a new PYTHONHASHSEED for each run. Seed Hypothesis with it too, so that one number reproduces a run.
     seed = os.environ.get("PYTHONHASHSEED", "random")
     if seed != "random" and config.getoption("--hypothesis-seed") is None:
         config.option.hypothesis_seed = seed
@@ -48,11 +51,18 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown() -> Generator[None, None, None]:
-    """I/O threads log through a background thread. Wait for it, so that no record shows up in the next test's ``caplog``."""
+    """Flush the background logging thread, so that no record ends up in the next test's ``caplog``."""
     try:
         return (yield)
     finally:
         logs.flush()
+
+
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    """Report skipped tests in one line per reason. ``pytest -rs`` lists them one by one."""
+    skipped = terminalreporter.stats.get("skipped", ())
+    for reason, count in Counter(report.longrepr[2].removeprefix("Skipped: ") for report in skipped).most_common():
+        terminalreporter.write_line(f"skipped {count}: {reason}")
 
 
 def pytest_report_header() -> str:
@@ -68,5 +78,5 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    """Thousands of tests stay in memory until the end: no garbage collection has to look through them again."""
+    """Exclude the collected tests from garbage collection, because thousands of them stay in memory until the end."""
     gc.freeze()

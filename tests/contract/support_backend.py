@@ -1,6 +1,7 @@
-"""The smallest backend that keeps the contract: in memory, with no optional part and no promise.
+"""A minimal in-memory backend that satisfies the contract but has no optional features.
 
-Each name counts its own tokens from 1, and waiting callers poll. So the library must not count on anything that only Raft gives.
+Tokens are counted from 1 for each name, and waiting clients poll. Running the contract tests against this backend shows
+that the library does not rely on guarantees that only Raft provides.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class Slot:
 
 
 class Step(Awaited):
-    """A call that runs one function on the loop, again and again while it returns ``_WAITING``."""
+    """A call that runs a function on the I/O loop, and retries it for as long as it returns ``_WAITING``."""
 
     def __init__(self, loop: CallLoop, work: Callable[[], Any], undo: Callable[[Any], object] | None = None) -> None:
         self._loop, self._work, self._undo = loop, work, undo
@@ -120,7 +121,7 @@ class PlainBackend(Backend):
 
     def _extend(self, lease: LeaseState, lease_ms: int) -> Extended | NotHeld:
         slot = self._slot_of(lease)
-        if slot is None or lease.spent():
+        if slot is None or lease.can_forget():
             return NotHeld()
         self._prolong(slot, lease_ms)
         return NotHeld() if lease.reason else Extended(lease.remaining())
@@ -151,8 +152,9 @@ class PlainBackend(Backend):
         now = self.loop.clock()
         return [
             LeaseInfo(
-                name.decode(), number, slot.lease.token, slot.spec.node_id.decode(), slot.until - now, now - slot.granted_at,
-                slot.spec.lease_ms / 1000, slot.spec.max_leaders, 0, slot.revoked, read_metadata(slot.spec.metadata),
+                name.decode(), number, slot.lease.token, slot.spec.node_id.decode(), slot.until - now,
+                now - slot.granted_at, slot.spec.lease_ms / 1000, slot.spec.max_leaders, 0, slot.revoked,
+                read_metadata(slot.spec.metadata),
             )
             for number, slot in self._taken(name).items()
             if slot.live
@@ -219,9 +221,6 @@ class PlainBackend(Backend):
 
     def ready(self, timeout_s: float) -> Step:
         return Step(self.loop, lambda: True)
-
-    def history_began_ms(self, number: int) -> int:
-        return 0
 
 
 def plain() -> Coordinator:

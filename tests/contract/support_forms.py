@@ -1,4 +1,4 @@
-"""Drive every form of elector by blocking calls, so that a test is plain code."""
+"""Blocking adapters for the blocking, asyncio, future and thread APIs, so that one test can cover all of them."""
 
 from __future__ import annotations
 
@@ -15,36 +15,36 @@ import tenure.errors
 from tenure import ElectionOptions
 from tenure.core.runtime.env import new_loop
 
-PATIENCE_S = 20.0
+TIMEOUT_S = 20.0
 
 
 class Work:
-    """An action that the test steers: it reports when it runs, and ends when the test lets it.
+    """An action that signals when it starts, and blocks until the test calls ``finish`` or ``fail``.
 
     Args:
-        stubborn: swallow a cancellation of the asyncio form and go on.
+        stubborn: whether the action ignores cancellation and keeps running.
     """
 
-    def __init__(self, *, stubborn: bool = False) -> None:
+    def __init__(self, *, ignore_cancel: bool = False) -> None:
         self.started = threading.Event()
         self.ended = threading.Event()
         self.cancelled = threading.Event()
         self.calls = 0
         self.lease: Any = None
-        self._stubborn = stubborn
-        self._told: concurrent.futures.Future[Any] = concurrent.futures.Future()
+        self._ignore_cancel = ignore_cancel
+        self._outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
 
     def finish(self, value: Any = None) -> None:
-        self._told.set_result(value)
+        self._outcome.set_result(value)
 
     def fail(self, error: BaseException) -> None:
-        self._told.set_exception(error)
+        self._outcome.set_exception(error)
 
     def wait_started(self) -> None:
-        assert self.started.wait(PATIENCE_S), "the action did not start"
+        assert self.started.wait(TIMEOUT_S), "the action did not start"
 
     def wait_ended(self) -> None:
-        assert self.ended.wait(PATIENCE_S), "the action did not end"
+        assert self.ended.wait(TIMEOUT_S), "the action did not end"
 
     def _begin(self) -> None:
         self.calls += 1
@@ -54,63 +54,63 @@ class Work:
     def run(self) -> Any:
         self._begin()
         try:
-            return self._told.result(PATIENCE_S)
+            return self._outcome.result(TIMEOUT_S)
         finally:
             self.ended.set()
 
     def run_future(self) -> concurrent.futures.Future[Any]:
-        """The action of a future elector: start the work and return its future."""
+        """Start the work and return its future, as the action of a future elector must."""
         self._begin()
         inner = _Inner(self.cancelled)
-        if self._stubborn:
+        if self._ignore_cancel:
             inner.set_running_or_notify_cancel()
         inner.add_done_callback(lambda _: self.ended.set())
-        self._told.add_done_callback(inner.take)
+        self._outcome.add_done_callback(inner.take)
         return inner
 
     async def arun(self) -> Any:
         self._begin()
-        told = asyncio.wrap_future(self._told)
-        # A cancelled action may never look at this future. That is no error.
-        told.add_done_callback(lambda done: done.cancelled() or done.exception())
+        outcome = asyncio.wrap_future(self._outcome)
+        # Retrieve the exception here so that asyncio does not log it when a cancelled action never awaits the future.
+        outcome.add_done_callback(lambda done: done.cancelled() or done.exception())
         try:
             while True:
                 try:
-                    return await asyncio.shield(told)
+                    return await asyncio.shield(outcome)
                 except asyncio.CancelledError:
                     self.cancelled.set()
-                    if not self._stubborn:
+                    if not self._ignore_cancel:
                         raise
         finally:
             self.ended.set()
 
 
 class _Inner(concurrent.futures.Future[Any]):
-    """The future of work that runs elsewhere. A cancellation is recorded, and ends the work only if it does not run yet."""
+    """A future that records attempts to cancel it, including those that fail because it is already running."""
 
     def __init__(self, cancelled: threading.Event) -> None:
         super().__init__()
-        self._told_to_end = cancelled
+        self._cancel_requested = cancelled
 
     def cancel(self) -> bool:
         ended = super().cancel()
-        self._told_to_end.set()
+        self._cancel_requested.set()
         return ended
 
-    def take(self, told: concurrent.futures.Future[Any]) -> None:
+    def take(self, outcome: concurrent.futures.Future[Any]) -> None:
         if self.done():
             return
-        if (error := told.exception()) is not None:
+        if (error := outcome.exception()) is not None:
             self.set_exception(error)
         else:
-            self.set_result(told.result())
+            self.set_result(outcome.result())
 
 
 class Call(ABC):
-    """A call under way. ``result`` waits for its end."""
+    """A pending call whose ``result`` method blocks until the call finishes."""
 
     @abstractmethod
-    def result(self, within_s: float = PATIENCE_S) -> Any: ...
+    def result(self, within_s: float = TIMEOUT_S) -> Any: ...
     @property
     @abstractmethod
     def done(self) -> bool: ...
@@ -120,7 +120,7 @@ class Call(ABC):
 
 
 def lost(call: Call) -> tuple[Any, BaseException | None, int, tenure.errors.LossReason]:
-    """Return value, cause, token and reason of a run whose lease was lost."""
+    """Assert that a run lost its lease, and return the value, cause, token and reason from its result."""
     result = call.result()
     assert isinstance(result, tenure.LeaseLost), result
     assert result.detail.startswith("last renewed "), result
@@ -139,7 +139,7 @@ class ThreadCall(Call):
         except BaseException as error:
             self._future.set_exception(error)
 
-    def result(self, within_s: float = PATIENCE_S) -> Any:
+    def result(self, within_s: float = TIMEOUT_S) -> Any:
         return self._future.result(within_s)
 
     @property
@@ -148,7 +148,7 @@ class ThreadCall(Call):
 
 
 class TaskCall(Call):
-    """A task on the event loop of another thread. Its cancellation comes back as ``asyncio.CancelledError``."""
+    """A task on another thread's event loop. If it is cancelled, ``result`` raises ``asyncio.CancelledError``."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any]) -> None:
         self._loop = loop
@@ -162,7 +162,7 @@ class TaskCall(Call):
             begun.set()
 
         loop.call_soon_threadsafe(begin)
-        assert begun.wait(PATIENCE_S)
+        assert begun.wait(TIMEOUT_S)
 
     def _ended(self, task: asyncio.Task[Any]) -> None:
         try:
@@ -174,7 +174,7 @@ class TaskCall(Call):
         assert self._task is not None
         self._loop.call_soon_threadsafe(self._task.cancel)
 
-    def result(self, within_s: float = PATIENCE_S) -> Any:
+    def result(self, within_s: float = TIMEOUT_S) -> Any:
         return self._outcome.result(within_s)
 
     @property
@@ -183,7 +183,7 @@ class TaskCall(Call):
 
 
 class FutureCall(Call):
-    """The call of a future elector. Its cancellation comes back as ``asyncio.CancelledError``, as a task's does."""
+    """A future elector's call. If it is cancelled, ``result`` raises ``asyncio.CancelledError``, as for a task."""
 
     def __init__(self, future: Any) -> None:
         self._future = future
@@ -191,7 +191,7 @@ class FutureCall(Call):
     def cancel(self) -> None:
         assert self._future.cancel()
 
-    def result(self, within_s: float = PATIENCE_S) -> Any:
+    def result(self, within_s: float = TIMEOUT_S) -> Any:
         try:
             return self._future.result(within_s)
         except concurrent.futures.CancelledError:
@@ -205,10 +205,10 @@ class FutureCall(Call):
 
 
 class Form(ABC):
-    """The verbs of a coordinator and the electors of one form, as blocking calls.
+    """A blocking adapter for the coordinator methods and the elector of one form of the API.
 
     Attributes:
-        queues: whether a waiting caller is in the raft leader's queue.
+        queues: whether a waiting client joins the backend's wait queue. Strategic electors do not.
     """
 
     name: str
@@ -223,20 +223,20 @@ class Form(ABC):
         return elector.run_if_leader_result if result else elector.run_if_leader
 
     @abstractmethod
-    def verb(self, coordinator: Any, verb: str, *args: Any, **kwargs: Any) -> Any:
-        """Call ``coordinator.<verb>(…)``, or await it, and wait for the result."""
+    def call(self, coordinator: Any, operation: str, *args: Any, **kwargs: Any) -> Any:
+        """Call the named coordinator method and wait for the result."""
 
     @abstractmethod
-    def start_verb(self, coordinator: Any, verb: str, *args: Any, **kwargs: Any) -> Call:
-        """Start the same call without waiting."""
+    def start_call(self, coordinator: Any, operation: str, *args: Any, **kwargs: Any) -> Call:
+        """Start the named coordinator method without waiting for the result."""
 
     @abstractmethod
-    def record(self, coordinator: Any, verb: str, *args: Any, **kwargs: Any) -> Any:
-        """Call ``coordinator.records.<verb>(…)``, or await it, and wait for the result."""
+    def record(self, coordinator: Any, operation: str, *args: Any, **kwargs: Any) -> Any:
+        """Call the named method of ``coordinator.records`` and wait for the result."""
 
     @abstractmethod
-    def on(self, lease: Any, verb: str, *args: Any, **kwargs: Any) -> Any:
-        """Call a verb of a lease, and wait for the result."""
+    def on(self, lease: Any, operation: str, *args: Any, **kwargs: Any) -> Any:
+        """Call the named method of a lease or watch and wait for the result."""
 
     @abstractmethod
     def leases(self, coordinator: Any, prefix: str = "") -> list[Any]: ...
@@ -250,13 +250,13 @@ class Form(ABC):
         """Start ``with elector.leading(name)`` with ``work`` as its body."""
 
     def acquire(self, coordinator: Any, name: str, **options: Any) -> Any:
-        return self.verb(coordinator, "acquire", name, **options)
+        return self.call(coordinator, "acquire", name, **options)
 
     def run(self, coordinator: Any, name: str, work: Work, **options: Any) -> Any:
         return self.start(coordinator, name, work, **options).result()
 
     def is_free(self, coordinator: Any, name: str) -> bool:
-        """Return whether the name is granted at once. It is given back as if nothing had run."""
+        """Return whether the lease can be acquired without waiting. If it can, it is released again."""
         lease = self.acquire(coordinator, name, wait_time=0.0)
         if lease is None:
             return False
@@ -268,17 +268,17 @@ class Blocking(Form):
     name = "blocking"
     kind: Any = tenure.LeaderElector
 
-    def verb(self, coordinator: Any, verb: str, *args: Any, **kwargs: Any) -> Any:
-        return getattr(coordinator, verb)(*args, **kwargs)
+    def call(self, coordinator: Any, operation: str, *args: Any, **kwargs: Any) -> Any:
+        return getattr(coordinator, operation)(*args, **kwargs)
 
-    def start_verb(self, coordinator: Any, verb: str, *args: Any, **kwargs: Any) -> Call:
-        return ThreadCall(lambda: getattr(coordinator, verb)(*args, **kwargs))
+    def start_call(self, coordinator: Any, operation: str, *args: Any, **kwargs: Any) -> Call:
+        return ThreadCall(lambda: getattr(coordinator, operation)(*args, **kwargs))
 
-    def record(self, coordinator: Any, verb: str, *args: Any, **kwargs: Any) -> Any:
-        return getattr(coordinator.records, verb)(*args, **kwargs)
+    def record(self, coordinator: Any, operation: str, *args: Any, **kwargs: Any) -> Any:
+        return getattr(coordinator.records, operation)(*args, **kwargs)
 
-    def on(self, lease: Any, verb: str, *args: Any, **kwargs: Any) -> Any:
-        return getattr(lease, verb)(*args, **kwargs)
+    def on(self, lease: Any, operation: str, *args: Any, **kwargs: Any) -> Any:
+        return getattr(lease, operation)(*args, **kwargs)
 
     def leases(self, coordinator: Any, prefix: str = "") -> list[Any]:
         found: Iterable[Any] = coordinator.leases(prefix)
@@ -314,13 +314,16 @@ class Threads(Blocking):
         elector = self.elector(coordinator, **options)
         run = elector.run_if_leader_result if result else elector.run_if_leader
         future = run(name, work.run)
-        # Its thread ends with it.
+        # Close the elector when the run finishes, so that its thread exits.
         future.to_future().add_done_callback(lambda _: elector.close(limit=0))
         return FutureCall(future)
 
 
 class LoopThread:
-    """The event loop of nodes and clients: uvloop, if it is installed. The other tests run on asyncio's own loop."""
+    """A thread that runs the same kind of event loop as nodes and clients: uvloop, if it is installed.
+
+    Tests outside this package use the standard asyncio loop.
+    """
 
     def __init__(self) -> None:
         self.loop = new_loop()
@@ -329,7 +332,7 @@ class LoopThread:
 
     def close(self) -> None:
         self.loop.call_soon_threadsafe(self.loop.stop)
-        self._thread.join(PATIENCE_S)
+        self._thread.join(TIMEOUT_S)
         self.loop.close()
 
 
@@ -341,19 +344,19 @@ class Asyncio(Form):
         self.loop = loop
 
     def _wait(self, work: Coroutine[Any, Any, Any]) -> Any:
-        return asyncio.run_coroutine_threadsafe(work, self.loop).result(PATIENCE_S)
+        return asyncio.run_coroutine_threadsafe(work, self.loop).result(TIMEOUT_S)
 
-    def verb(self, coordinator: Any, verb: str, *args: Any, **kwargs: Any) -> Any:
-        return self._wait(getattr(coordinator.aio, verb)(*args, **kwargs))
+    def call(self, coordinator: Any, operation: str, *args: Any, **kwargs: Any) -> Any:
+        return self._wait(getattr(coordinator.aio, operation)(*args, **kwargs))
 
-    def start_verb(self, coordinator: Any, verb: str, *args: Any, **kwargs: Any) -> Call:
-        return TaskCall(self.loop, getattr(coordinator.aio, verb)(*args, **kwargs))
+    def start_call(self, coordinator: Any, operation: str, *args: Any, **kwargs: Any) -> Call:
+        return TaskCall(self.loop, getattr(coordinator.aio, operation)(*args, **kwargs))
 
-    def record(self, coordinator: Any, verb: str, *args: Any, **kwargs: Any) -> Any:
-        return self._wait(getattr(coordinator.aio.records, verb)(*args, **kwargs))
+    def record(self, coordinator: Any, operation: str, *args: Any, **kwargs: Any) -> Any:
+        return self._wait(getattr(coordinator.aio.records, operation)(*args, **kwargs))
 
-    def on(self, lease: Any, verb: str, *args: Any, **kwargs: Any) -> Any:
-        return self._wait(getattr(lease, verb)(*args, **kwargs))
+    def on(self, lease: Any, operation: str, *args: Any, **kwargs: Any) -> Any:
+        return self._wait(getattr(lease, operation)(*args, **kwargs))
 
     def leases(self, coordinator: Any, prefix: str = "") -> list[Any]:
         async def collect() -> list[Any]:

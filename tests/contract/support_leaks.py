@@ -1,4 +1,4 @@
-"""Count leases, waiters, tasks, threads and file descriptors before and after rounds."""
+"""Detect leaked leases, waiters, tasks, threads and file descriptors."""
 
 from __future__ import annotations
 
@@ -13,44 +13,44 @@ from typing import Any
 
 from tenure.electors.background import background
 from tests.client.support import pending_counts
-from tests.contract.support_forms import PATIENCE_S
+from tests.contract.support_forms import TIMEOUT_S
 from tests.support import eventually
 
-AT_ONCE = 25
+BATCH_SIZE = 25
 
 
 def _descriptors() -> int:
     return len(os.listdir("/proc/self/fd" if sys.platform == "linux" else "/dev/fd"))
 
 
-class Count:
-    """The counts before the first round. They must be the same after the last."""
+class LeakCheck:
+    """A baseline of resource counts, which ``check`` compares with the counts at the end of the test."""
 
     def __init__(self, coordinator: Any, loop: asyncio.AbstractEventLoop | None) -> None:
         self._loop = loop
         self._coordinator = coordinator
-        # Make now what exists once per process: the background loop.
+        # Start the process-wide background loop now, so that it is part of the baseline.
         background()
         self._before = self._now()
 
     def _now(self) -> tuple[int, int, int]:
-        # The thread that writes log lines stays once it has started.
+        # The logging thread never exits once it has started, and worker threads are counted separately.
         threads = [each for each in threading.enumerate() if each.name not in ("tenure-worker", "tenure-log")]
         return _descriptors(), len(threads), len(background().closers)
 
     def left(self) -> dict[str, int]:
-        """Return what is there now and was not before."""
+        """Return the number of leaked resources of each kind."""
         counts = pending_counts(self._coordinator)
         workers = [each for each in threading.enumerate() if each.name == "tenure-worker"]
         found = {what: number for what, number in counts.items() if what != "timers"}
         found["leases in the table"] = len(list(self._coordinator.leases()))
         found["runs"] = background().live + len(background()._tasks)
-        # Idle threads end by themselves. There are never more than were busy at once, plus the two that hand over.
-        found["workers"] = max(0, len(workers) - 2 * AT_ONCE)
+        # Idle worker threads exit by themselves, so report only those beyond two for each concurrent run.
+        found["workers"] = max(0, len(workers) - 2 * BATCH_SIZE)
         now = (now - was for now, was in zip(self._now(), self._before, strict=True))
         found["descriptors"], found["threads"], found["to be closed at exit"] = now
         if self._loop is not None:
-            found["tasks"] = len(asyncio.run_coroutine_threadsafe(_tasks(), self._loop).result(PATIENCE_S)) - 1
+            found["tasks"] = len(asyncio.run_coroutine_threadsafe(_tasks(), self._loop).result(TIMEOUT_S)) - 1
         return {what: number for what, number in found.items() if number > 0}
 
     def check(self) -> None:
@@ -65,5 +65,5 @@ async def _tasks() -> set[Any]:
 
 
 def batches(rounds: int) -> Iterator[range]:
-    for first in range(0, rounds, AT_ONCE):
-        yield range(first, min(rounds, first + AT_ONCE))
+    for first in range(0, rounds, BATCH_SIZE):
+        yield range(first, min(rounds, first + BATCH_SIZE))

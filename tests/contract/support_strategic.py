@@ -1,4 +1,4 @@
-"""The strategic electors as forms of the contract suite."""
+"""Adapters that run the contract tests against the strategic electors."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ _candidates = itertools.count(1)
 
 
 class _Strategic(Form):
-    """Each elector is a candidate of its own, and all may claim at once, so that every rule of the other forms holds."""
+    """A form in which each elector is a separate candidate.
+
+    With ``claim_timeout=0`` any candidate may acquire the lease immediately, so the rules for ordinary electors apply.
+    """
 
     queues = False
 

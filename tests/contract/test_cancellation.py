@@ -1,4 +1,4 @@
-"""Runs that are cancelled, by their caller or because their lease is lost: in every form that can be, with every coordinator."""
+"""Tests for runs that are cancelled, either by the calling code or because the lease is lost."""
 
 from __future__ import annotations
 
@@ -8,97 +8,96 @@ import pytest
 
 from tenure import LeaseLostError
 from tenure.errors import LossReason
-from tests.contract.conftest import Coordinators
+from tests.contract.conftest import CoordinatorPair
 from tests.contract.support_forms import Asyncio, Form, Work, lost
 from tests.support import eventually
 
-# The first can cancel their actions, the others can only wait for them. Nobody can cancel a blocking call from outside.
+# The CANCELLABLE forms can cancel a running action, whereas the UNSTOPPABLE forms have to wait for it. The blocking
+# form is not listed because a blocking call cannot be cancelled from another thread.
 CANCELLABLE = ("asyncio", "future", "strategic-asyncio")
 UNSTOPPABLE = ("thread",)
-told_to_end = pytest.mark.parametrize("form", CANCELLABLE, indirect=True)
-given_up = pytest.mark.parametrize("form", [*CANCELLABLE, *UNSTOPPABLE], indirect=True)
+cancellable_forms = pytest.mark.parametrize("form", CANCELLABLE, indirect=True)
+interruptible_forms = pytest.mark.parametrize("form", [*CANCELLABLE, *UNSTOPPABLE], indirect=True)
 
 
-@given_up
+@interruptible_forms
 @pytest.mark.shows("rule 5", "C4")
 @pytest.mark.needs("fair_queue")
-def test_a_cancelled_wait_leaves_no_trace(ways: Coordinators, form: Form, name: str) -> None:
-    holder = form.acquire(ways.one, name)
+def test_cancelled_wait_leaves_queue(pair: CoordinatorPair, form: Form, name: str) -> None:
+    holder = form.acquire(pair.one, name)
     work = Work()
-    call = form.start(ways.other, name, work, wait_time=20)
+    call = form.start(pair.other, name, work, wait_time=20)
     if form.queues:
-        eventually(lambda: form.verb(ways.one, "state", name, consistent=True).waiters == 1, what="one waiter")
+        eventually(lambda: form.call(pair.one, "state", name, consistent=True).waiters == 1, what="one waiter")
     call.cancel()
     with pytest.raises(asyncio.CancelledError):
         call.result()
-    eventually(lambda: form.verb(ways.one, "state", name, consistent=True).waiters == 0, what="no waiter")
+    eventually(lambda: form.call(pair.one, "state", name, consistent=True).waiters == 0, what="no waiter")
     form.on(holder, "release")
-    assert form.is_free(ways.one, name)
+    assert form.is_free(pair.one, name)
     assert work.calls == 0
 
 
-@told_to_end
+@cancellable_forms
 @pytest.mark.shows("rule 5", "C9")
-def test_a_cancelled_call_ends_its_action_first_and_then_releases(ways: Coordinators, form: Form, name: str) -> None:
+def test_cancelled_call_stops_action_before_releasing(pair: CoordinatorPair, form: Form, name: str) -> None:
     work = Work()
-    call = form.start(ways.one, name, work)
+    call = form.start(pair.one, name, work)
     work.wait_started()
     call.cancel()
     with pytest.raises(asyncio.CancelledError):
         call.result()
     assert work.cancelled.is_set()
     assert work.ended.is_set()
-    assert form.is_free(ways.other, name)
+    assert form.is_free(pair.other, name)
 
 
-@given_up
+@interruptible_forms
 @pytest.mark.parametrize("result", [False, True])
 @pytest.mark.shows("rule 5")
-def test_an_action_that_swallows_the_callers_cancellation_does_not_swallow_it_for_the_caller(
-    ways: Coordinators, form: Form, name: str, result: bool
+def test_call_is_cancelled_even_if_action_ignores_cancellation(
+    pair: CoordinatorPair, form: Form, name: str, result: bool
 ) -> None:
-    work = Work(stubborn=True)
-    call = form.start(ways.one, name, work, result=result)
+    work = Work(ignore_cancel=True)
+    call = form.start(pair.one, name, work, result=result)
     work.wait_started()
     call.cancel()
     assert "thread" in form.name or work.cancelled.wait(5)
-    # The work has not ended, so the name is still held.
-    assert not form.is_free(ways.other, name)
+    # The action is still running, so the lease is still held.
+    assert not form.is_free(pair.other, name)
     work.finish("a value that nobody gets")
     with pytest.raises(asyncio.CancelledError):
         call.result()
-    assert form.is_free(ways.other, name)
+    assert form.is_free(pair.other, name)
 
 
-@told_to_end
+@cancellable_forms
 @pytest.mark.shows("rule 7")
-def test_a_lost_lease_cancels_the_action(ways: Coordinators, form: Form, name: str) -> None:
+def test_lost_lease_cancels_action(pair: CoordinatorPair, form: Form, name: str) -> None:
     work = Work()
-    call = form.start(ways.one, name, work, result=True, lease_time=0.4)
+    call = form.start(pair.one, name, work, result=True, lease_time=0.4)
     assert lost(call) == (None, None, work.lease.token, LossReason.EXPIRED)
     assert work.cancelled.is_set()
     with pytest.raises(LeaseLostError, match=name):
-        form.run(ways.one, name, Work(), lease_time=0.4, wait_time=20)
+        form.run(pair.one, name, Work(), lease_time=0.4, wait_time=20)
 
 
-@told_to_end
+@cancellable_forms
 @pytest.mark.shows("rule 7", "D4")
-def test_an_action_that_swallows_our_cancellation_is_lost_all_the_same(
-    ways: Coordinators, form: Form, name: str
-) -> None:
-    work = Work(stubborn=True)
-    call = form.start(ways.one, name, work, result=True, lease_time=0.4)
+def test_result_is_lease_lost_even_if_action_ignores_cancellation(pair: CoordinatorPair, form: Form, name: str) -> None:
+    work = Work(ignore_cancel=True)
+    call = form.start(pair.one, name, work, result=True, lease_time=0.4)
     work.wait_started()
     assert work.cancelled.wait(5)
     work.finish("late")
     assert lost(call) == ("late", None, work.lease.token, LossReason.EXPIRED)
 
 
-@told_to_end
+@cancellable_forms
 @pytest.mark.shows("rule 7")
-def test_a_lost_lease_is_only_signalled_when_asked_so(ways: Coordinators, form: Form, name: str) -> None:
+def test_on_lost_signal_does_not_cancel_action(pair: CoordinatorPair, form: Form, name: str) -> None:
     work = Work()
-    call = form.start(ways.one, name, work, result=True, lease_time=0.4, on_lost="signal")
+    call = form.start(pair.one, name, work, result=True, lease_time=0.4, on_lost="signal")
     work.wait_started()
     eventually(work.lease.lost.is_set, what="the lease is lost")
     work.finish("late")
@@ -107,21 +106,21 @@ def test_a_lost_lease_is_only_signalled_when_asked_so(ways: Coordinators, form: 
 
 
 @pytest.mark.shows("rule 7")
-def test_a_lost_lease_cancels_the_body_of_leading(ways: Coordinators, aio: Asyncio, name: str) -> None:
+def test_lost_lease_cancels_leading_block(pair: CoordinatorPair, aio: Asyncio, name: str) -> None:
     work = Work()
-    call = aio.start_leading(ways.one, name, work, lease_time=0.4)
+    call = aio.start_leading(pair.one, name, work, lease_time=0.4)
     with pytest.raises(LeaseLostError, match=name):
         call.result()
     assert work.cancelled.is_set()
 
 
 @pytest.mark.shows("rule 5")
-def test_a_cancelled_body_of_leading_releases(ways: Coordinators, aio: Asyncio, name: str) -> None:
+def test_cancelled_leading_block_releases_lease(pair: CoordinatorPair, aio: Asyncio, name: str) -> None:
     work = Work()
-    call = aio.start_leading(ways.one, name, work)
+    call = aio.start_leading(pair.one, name, work)
     work.wait_started()
     call.cancel()
     with pytest.raises(asyncio.CancelledError):
         call.result()
     assert work.cancelled.is_set()
-    assert aio.is_free(ways.other, name)
+    assert aio.is_free(pair.other, name)

@@ -1,4 +1,4 @@
-"""Latches: they lead, learn of a loss before anyone else leads, and wait for the name again."""
+"""Tests that a latch acquires its lease, reports a loss before a successor starts, and then rejoins the queue."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ import pytest
 import tenure
 from tenure import LeaderLatch, UsageError
 from tenure.electors import AsyncLeaderLatch
-from tests.contract.conftest import Coordinators
-from tests.contract.support_forms import PATIENCE_S, LoopThread
+from tests.contract.conftest import CoordinatorPair
+from tests.contract.support_forms import TIMEOUT_S, LoopThread
 from tests.support import eventually
 
 
 class CallbackLog:
-    """What a latch's callbacks were called with, in order, and who led meanwhile."""
+    """Records a latch's callbacks in order, along with the current lease during each ``on_elected``."""
 
     def __init__(self) -> None:
-        self.told: list[str] = []
+        self.calls: list[str] = []
         self.leases: list[Any] = []
         self.current: list[Any] = []
         self.hold = threading.Event()
@@ -30,46 +30,46 @@ class CallbackLog:
     def elected(self, lease: Any) -> None:
         self.leases.append(lease)
         self.current.append(tenure.current_lease())
-        self.told.append("elected")
+        self.calls.append("elected")
 
     def lost(self, lease: Any) -> None:
         assert lease.token == self.leases[-1].token
-        assert self.hold.wait(PATIENCE_S)
-        self.told.append("lost")
+        assert self.hold.wait(TIMEOUT_S)
+        self.calls.append("lost")
 
 
 class Latch:
-    """A latch of either form, driven by blocking calls."""
+    """A blocking adapter for ``LeaderLatch`` and ``AsyncLeaderLatch``."""
 
     def __init__(
-        self, form: str, loop: asyncio.AbstractEventLoop, way: Any, story: CallbackLog, **options: Any
+        self, form: str, loop: asyncio.AbstractEventLoop, coordinator: Any, log: CallbackLog, **options: Any
     ) -> None:
         self.loop = None if form == "blocking" else loop
         chosen = tenure.ElectionOptions(**options)
         kind: Any = LeaderLatch if form == "blocking" else AsyncLeaderLatch
-        self.latch = kind(way, chosen, on_elected=story.elected, on_lost=story.lost)
-        self._story = story
+        self.latch = kind(coordinator, chosen, on_elected=log.elected, on_lost=log.lost)
+        self._log = log
 
     def leads(self) -> bool:
-        """Wait until the latch leads and has called its callback."""
-        elected: bool = self.do("wait", PATIENCE_S)
+        """Wait until the latch is the leader and has called ``on_elected``."""
+        elected: bool = self.do("wait", TIMEOUT_S)
         if elected:
-            eventually(lambda: self._story.told[-1:] == ["elected"], PATIENCE_S, "its callback was called")
+            eventually(lambda: self._log.calls[-1:] == ["elected"], TIMEOUT_S, "on_elected is called")
         return elected
 
-    def do(self, verb: str, *args: Any) -> Any:
-        made = getattr(self.latch, verb)(*args)
-        return made if self.loop is None else asyncio.run_coroutine_threadsafe(made, self.loop).result(PATIENCE_S)
+    def do(self, operation: str, *args: Any) -> Any:
+        result = getattr(self.latch, operation)(*args)
+        return result if self.loop is None else asyncio.run_coroutine_threadsafe(result, self.loop).result(TIMEOUT_S)
 
 
-class Maker:
+class LatchFactory:
     def __init__(self, form: str, loop: asyncio.AbstractEventLoop) -> None:
         self.form = form
         self._loop = loop
         self._made: list[Latch] = []
 
-    def __call__(self, way: Any, story: CallbackLog, **options: Any) -> Latch:
-        self._made.append(Latch(self.form, self._loop, way, story, **options))
+    def __call__(self, coordinator: Any, log: CallbackLog, **options: Any) -> Latch:
+        self._made.append(Latch(self.form, self._loop, coordinator, log, **options))
         return self._made[-1]
 
     def close(self) -> None:
@@ -78,94 +78,96 @@ class Maker:
 
 
 @pytest.fixture(params=["blocking", "asyncio"])
-def made(request: pytest.FixtureRequest, loop_thread: LoopThread) -> Iterator[Maker]:
-    maker = Maker(request.param, loop_thread.loop)
+def make_latch(request: pytest.FixtureRequest, loop_thread: LoopThread) -> Iterator[LatchFactory]:
+    maker = LatchFactory(request.param, loop_thread.loop)
     yield maker
     maker.close()
 
 
 @pytest.mark.shows("I1")
 @pytest.mark.needs("fair_queue")
-def test_one_of_two_leads_and_the_other_follows_when_it_closes(ways: Coordinators, made: Maker, name: str) -> None:
-    stories = CallbackLog(), CallbackLog()
-    one, other = made(ways.one, stories[0]), made(ways.other, stories[1])
+def test_second_latch_takes_over_when_leader_closes(pair: CoordinatorPair, make_latch: LatchFactory, name: str) -> None:
+    logs = CallbackLog(), CallbackLog()
+    one, other = make_latch(pair.one, logs[0]), make_latch(pair.other, logs[1])
     one.do("start", name)
     assert one.leads()
     other.do("start", name)
-    eventually(lambda: ways.one.state(name, consistent=True).waiters == 1, what="the other stands in line")
+    eventually(lambda: pair.one.state(name, consistent=True).waiters == 1, what="the second latch is queued")
     assert other.do("wait", 0) is False
     assert (one.latch.is_leader, other.latch.is_leader) == (True, False)
-    # The callback ran under the latch's own lease.
-    assert [lease.token for lease in stories[0].current] == [one.latch.lease.token]
+    # Inside the callback, ``current_lease()`` returned the latch's lease.
+    assert [lease.token for lease in logs[0].current] == [one.latch.lease.token]
     assert other.latch.lease is None
     one.do("close")
-    assert (one.latch.is_leader, stories[0].told) == (False, ["elected", "lost"])
+    assert (one.latch.is_leader, logs[0].calls) == (False, ["elected", "lost"])
     assert other.leads()
-    assert stories[1].leases[0].token > stories[0].leases[0].token
+    assert logs[1].leases[0].token > logs[0].leases[0].token
     assert one.do("wait", 0) is False
 
 
-@pytest.mark.parametrize("ways", ["local", "client"], indirect=True)
-def test_a_latch_holds_on_past_its_lease_time(ways: Coordinators, made: Maker, name: str) -> None:
-    story = CallbackLog()
-    latch = made(ways.one, story, lease_time=1)
+@pytest.mark.parametrize("pair", ["local", "client"], indirect=True)
+def test_latch_renews_its_lease(pair: CoordinatorPair, make_latch: LatchFactory, name: str) -> None:
+    log = CallbackLog()
+    latch = make_latch(pair.one, log, lease_time=1)
     latch.do("start", name)
     assert latch.leads()
-    # The name would be granted after 1 s if the latch did not renew it.
-    assert ways.other.acquire(name, wait_time=1.2) is None
+    # Without renewal, the waiter would get the lease after 1 s.
+    assert pair.other.acquire(name, wait_time=1.2) is None
     assert latch.latch.is_leader
-    assert story.told == ["elected"]
+    assert log.calls == ["elected"]
 
 
 @pytest.mark.shows("C9")
-def test_nobody_else_leads_before_a_closing_latch_has_said_so(ways: Coordinators, made: Maker, name: str) -> None:
-    story = CallbackLog()
-    latch = made(ways.one, story)
+def test_closing_latch_holds_lease_until_on_lost_returns(
+    pair: CoordinatorPair, make_latch: LatchFactory, name: str
+) -> None:
+    log = CallbackLog()
+    latch = make_latch(pair.one, log)
     latch.do("start", name)
     assert latch.leads()
-    if made.form == "blocking":
-        story.hold.clear()
+    if make_latch.form == "blocking":
+        log.hold.clear()
         closing = threading.Thread(target=latch.do, args=("close",))
         closing.start()
-        eventually(lambda: not latch.latch.is_leader, what="it leads no more")
-        # The callback has not returned, so the name is not free.
-        assert ways.other.acquire(name) is None
-        story.hold.set()
-        closing.join(PATIENCE_S)
+        eventually(lambda: not latch.latch.is_leader, what="the latch steps down")
+        # ``on_lost`` has not returned yet, so the lease is still held.
+        assert pair.other.acquire(name) is None
+        log.hold.set()
+        closing.join(TIMEOUT_S)
     latch.do("close")
-    assert story.told == ["elected", "lost"]
-    lease = ways.other.acquire(name)
+    assert log.calls == ["elected", "lost"]
+    lease = pair.other.acquire(name)
     assert lease is not None
     lease.release()
 
 
-@pytest.mark.parametrize("ways", ["client"], indirect=True)
+@pytest.mark.parametrize("pair", ["client"], indirect=True)
 @pytest.mark.shows("rule 7")
-def test_a_latch_that_lost_its_lease_says_so_and_stands_in_line_again(
-    ways: Coordinators, made: Maker, name: str
+def test_revoked_latch_calls_on_lost_and_rejoins_queue(
+    pair: CoordinatorPair, make_latch: LatchFactory, name: str
 ) -> None:
-    story = CallbackLog()
-    latch = made(ways.one, story)
+    log = CallbackLog()
+    latch = make_latch(pair.one, log)
     latch.do("start", name)
     assert latch.leads()
-    successor = tenure.LeaderElector(ways.other, tenure.ElectionOptions(wait_time=20))
-    with tenure.connect(ways.endpoints, role="admin") as operator:
+    successor = tenure.LeaderElector(pair.other, tenure.ElectionOptions(wait_time=20))
+    with tenure.connect(pair.endpoints, role="admin") as operator:
         seen: list[list[str]] = []
-        following = threading.Thread(target=lambda: successor.run_if_leader(name, lambda: seen.append([*story.told])))
+        following = threading.Thread(target=lambda: successor.run_if_leader(name, lambda: seen.append([*log.calls])))
         following.start()
-        eventually(lambda: ways.one.state(name, consistent=True).waiters == 1, what="a successor stands in line")
+        eventually(lambda: pair.one.state(name, consistent=True).waiters == 1, what="the successor is queued")
         assert operator.revoke(name) == 1
-        following.join(PATIENCE_S)
-    # When the successor led, the latch had learned of its loss.
+        following.join(TIMEOUT_S)
+    # ``on_lost`` had already been called when the successor's action ran.
     assert seen == [["elected", "lost"]]
     assert latch.leads()
-    assert story.told == ["elected", "lost", "elected"]
-    assert story.leases[1].token > story.leases[0].token
+    assert log.calls == ["elected", "lost", "elected"]
+    assert log.leases[1].token > log.leases[0].token
 
 
 @pytest.mark.shows("F6")
-def test_a_tenants_latch_leads_the_tenants_name(ways: Coordinators, made: Maker, name: str) -> None:
-    latch = made(ways.one, CallbackLog())
+def test_tenant_latch_uses_prefixed_name(pair: CoordinatorPair, make_latch: LatchFactory, name: str) -> None:
+    latch = make_latch(pair.one, CallbackLog())
     latch.latch = latch.latch.for_tenant("acme")
     latch.do("start", name)
     assert latch.leads()
@@ -181,8 +183,10 @@ def test_a_tenants_latch_leads_the_tenants_name(ways: Coordinators, made: Maker,
 
 
 @pytest.mark.shows("B6")
-def test_a_latch_is_started_once_and_not_with_a_bad_name(ways: Coordinators, made: Maker, name: str) -> None:
-    latch = made(ways.one, CallbackLog())
+def test_latch_rejects_invalid_arguments_and_second_start(
+    pair: CoordinatorPair, make_latch: LatchFactory, name: str
+) -> None:
+    latch = make_latch(pair.one, CallbackLog())
     with pytest.raises(UsageError, match="not started"):
         latch.do("wait", 0)
     with pytest.raises(UsageError, match="name"):
@@ -194,7 +198,7 @@ def test_a_latch_is_started_once_and_not_with_a_bad_name(ways: Coordinators, mad
         latch.do("wait", -1)
     latch.do("close")
     latch.do("close")
-    closed = made(ways.one, CallbackLog())
+    closed = make_latch(pair.one, CallbackLog())
     closed.do("close")
     with pytest.raises(UsageError, match="closed"):
         closed.do("start", name)

@@ -1,5 +1,7 @@
-"""Disturbed latches leave nothing behind: no lease, waiter, task, thread or file descriptor. ``-m long`` runs a thousand rounds of
-each."""
+"""Tests that closed, failed or interrupted latches leak no leases, waiters, tasks, threads or file descriptors.
+
+``-m long`` runs each scenario 1,000 times.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +14,15 @@ from typing import Any
 import pytest
 
 from tenure.testing import FakeCoordinator
-from tests.contract.support_forms import PATIENCE_S, LoopThread
-from tests.contract.support_leaks import Count, batches
+from tests.contract.support_forms import TIMEOUT_S, LoopThread
+from tests.contract.support_leaks import LeakCheck, batches
 from tests.contract.test_latch import CallbackLog, Latch
 from tests.contract.test_run_leaks import Broken, interrupt
 from tests.support import eventually
 
 
-class Rounds:
-    """Makes latches of one form, each with a log of its callbacks."""
+class LatchFactory:
+    """Creates blocking or asyncio latches, each with its own callback log."""
 
     def __init__(self, form: str, loop: asyncio.AbstractEventLoop, coordinator: Any) -> None:
         self.loop = None if form == "blocking" else loop
@@ -28,13 +30,13 @@ class Rounds:
         self._make = functools.partial(Latch, form, loop)
 
     def started(
-        self, names: list[str], way: Any = None, story: type[CallbackLog] = CallbackLog
+        self, names: list[str], coordinator: Any = None, log: type[CallbackLog] = CallbackLog
     ) -> list[tuple[Latch, CallbackLog]]:
-        stories = [story() for _ in names]
-        latches = [self._make(way or self.coordinator, each) for each in stories]
+        logs = [log() for _ in names]
+        latches = [self._make(coordinator or self.coordinator, each) for each in logs]
         for name, latch in zip(names, latches, strict=True):
             latch.do("start", name)
-        return list(zip(latches, stories, strict=True))
+        return list(zip(latches, logs, strict=True))
 
 
 @pytest.fixture
@@ -45,29 +47,29 @@ def coordinator() -> Iterator[FakeCoordinator]:
 
 
 @pytest.fixture(params=["blocking", "asyncio"])
-def rounds_of(request: pytest.FixtureRequest, loop_thread: LoopThread, coordinator: FakeCoordinator) -> Rounds:
-    return Rounds(request.param, loop_thread.loop, coordinator)
+def factory(request: pytest.FixtureRequest, loop_thread: LoopThread, coordinator: FakeCoordinator) -> LatchFactory:
+    return LatchFactory(request.param, loop_thread.loop, coordinator)
 
 
-def in_line(of: Rounds, name: str) -> bool:
-    waiters: int = of.coordinator.state(name).waiters
+def has_waiter(factory: LatchFactory, name: str) -> bool:
+    waiters: int = factory.coordinator.state(name).waiters
     return waiters == 1
 
 
-def closed_while_it_waits(of: Rounds, names: list[str]) -> None:
-    holders = [of.coordinator.acquire(name) for name in names]
-    made = of.started(names)
-    eventually(lambda: all(in_line(of, name) for name in names), PATIENCE_S)
-    for latch, story in made:
+def closed_while_waiting(factory: LatchFactory, names: list[str]) -> None:
+    holders = [factory.coordinator.acquire(name) for name in names]
+    made = factory.started(names)
+    eventually(lambda: all(has_waiter(factory, name) for name in names), TIMEOUT_S)
+    for latch, log in made:
         latch.do("close")
-        assert story.told == []
-    assert [of.coordinator.state(name, consistent=True).waiters for name in names] == [0] * len(names)
+        assert log.calls == []
+    assert [factory.coordinator.state(name, consistent=True).waiters for name in names] == [0] * len(names)
     for holder in holders:
         holder.release()
 
 
-class Granting:
-    """A coordinator that closes the latch in the moment of the grant."""
+class GrantHook:
+    """A coordinator proxy that closes the latch just as the lease is granted."""
 
     def __init__(self, coordinator: Any) -> None:
         self._coordinator = coordinator
@@ -87,28 +89,28 @@ class Granting:
         return lease
 
 
-def closed_at_its_grant(of: Rounds, names: list[str]) -> None:
+def closed_at_grant(factory: LatchFactory, names: list[str]) -> None:
     for name in names:
-        holder = of.coordinator.acquire(name)
-        granting = Granting(of.coordinator)
-        ((latch, story),) = of.started([name], granting)
-        inner = latch.latch if of.loop is not None else latch.latch._inner
-        granting.close = inner.begin_close
+        holder = factory.coordinator.acquire(name)
+        granting = GrantHook(factory.coordinator)
+        ((latch, log),) = factory.started([name], granting)
+        inner = latch.latch if factory.loop is not None else latch.latch._inner
+        granting.close = inner._begin_close
         holder.release()
-        eventually(functools.partial(getattr, inner, "_over"), PATIENCE_S, "it has ended")
+        eventually(functools.partial(getattr, inner, "_over"), TIMEOUT_S, "the latch is closed")
         latch.do("close")
-        assert story.told == []
+        assert log.calls == []
 
 
-def closed_while_it_leads(of: Rounds, names: list[str]) -> None:
-    for latch, story in of.started(names):
+def closed_while_leader(factory: LatchFactory, names: list[str]) -> None:
+    for latch, log in factory.started(names):
         assert latch.leads()
         latch.do("close")
-        assert story.told == ["elected", "lost"]
+        assert log.calls == ["elected", "lost"]
 
 
 class Raising(CallbackLog):
-    """Raises in both callbacks, after logging them."""
+    """A callback log that raises an exception after recording each callback."""
 
     def elected(self, lease: Any) -> None:
         super().elected(lease)
@@ -119,19 +121,19 @@ class Raising(CallbackLog):
         raise Broken
 
 
-def raised_in_its_callbacks(of: Rounds, names: list[str]) -> None:
-    for latch, story in of.started(names, story=Raising):
+def callbacks_raise(factory: LatchFactory, names: list[str]) -> None:
+    for latch, log in factory.started(names, log=Raising):
         assert latch.leads()
         latch.do("close")
-        assert story.told == ["elected", "lost"]
+        assert log.calls == ["elected", "lost"]
 
 
-def lost_while_it_leads(of: Rounds, names: list[str]) -> None:
-    for (latch, story), name in zip(of.started(names), names, strict=True):
+def lease_lost(factory: LatchFactory, names: list[str]) -> None:
+    for (latch, log), name in zip(factory.started(names), names, strict=True):
         assert latch.leads()
-        assert of.coordinator.lose(name) == 1
-        eventually(functools.partial(story.told.__eq__, ["elected", "lost", "elected"]), PATIENCE_S, "it leads again")
-        assert story.leases[1].token > story.leases[0].token
+        assert factory.coordinator.lose(name) == 1
+        eventually(functools.partial(log.calls.__eq__, ["elected", "lost", "elected"]), TIMEOUT_S, "re-election")
+        assert log.leases[1].token > log.leases[0].token
         latch.do("close")
 
 
@@ -140,44 +142,44 @@ def wait_for(latch: Latch, about_to: threading.Event) -> None:
     latch.do("wait")
 
 
-def given_up_by_who_waits_for_it(of: Rounds, names: list[str]) -> None:
-    """Cancel the wait, not the latch."""
+def wait_cancelled(factory: LatchFactory, names: list[str]) -> None:
+    """Cancel a call to ``wait``, which must leave the latch running."""
     for name in names:
-        holder = of.coordinator.acquire(name)
-        ((latch, _),) = of.started([name])
-        if of.loop is None:
+        holder = factory.coordinator.acquire(name)
+        ((latch, _),) = factory.started([name])
+        if factory.loop is None:
             about_to = threading.Event()
             sender = interrupt(about_to.is_set)
             with pytest.raises(KeyboardInterrupt):
                 wait_for(latch, about_to)
             sender.join()
         else:
-            waiting = asyncio.run_coroutine_threadsafe(latch.latch.wait(), of.loop)
-            eventually(functools.partial(in_line, of, name), PATIENCE_S)
+            waiting = asyncio.run_coroutine_threadsafe(latch.latch.wait(), factory.loop)
+            eventually(functools.partial(has_waiter, factory, name), TIMEOUT_S)
             waiting.cancel()
         holder.release()
         assert latch.leads()
         latch.do("close")
 
 
-DISTURBANCES = [
-    closed_while_it_waits,
-    closed_at_its_grant,
-    closed_while_it_leads,
-    raised_in_its_callbacks,
-    lost_while_it_leads,
-    given_up_by_who_waits_for_it,
+SCENARIOS = [
+    closed_while_waiting,
+    closed_at_grant,
+    closed_while_leader,
+    callbacks_raise,
+    lease_lost,
+    wait_cancelled,
 ]
 
 
-@pytest.mark.parametrize("disturb", DISTURBANCES)
+@pytest.mark.parametrize("scenario", SCENARIOS)
 @pytest.mark.parametrize("rounds", [10, pytest.param(1000, marks=pytest.mark.long)])
 @pytest.mark.shows("C4")
-def test_a_disturbed_latch_leaves_nothing(
-    rounds_of: Rounds, name: str, disturb: Callable[[Rounds, list[str]], None], rounds: int
+def test_latch_leaks_nothing(
+    factory: LatchFactory, name: str, scenario: Callable[[LatchFactory, list[str]], None], rounds: int
 ) -> None:
-    disturb(rounds_of, [f"{name}/first"])
-    count = Count(rounds_of.coordinator, rounds_of.loop)
+    scenario(factory, [f"{name}/first"])
+    count = LeakCheck(factory.coordinator, factory.loop)
     for batch in batches(rounds):
-        disturb(rounds_of, [f"{name}/{number}" for number in batch])
+        scenario(factory, [f"{name}/{number}" for number in batch])
     count.check()

@@ -1,4 +1,4 @@
-"""What leases and coordinators promise, for every coordinator and form."""
+"""Tests for the basic lease operations on every kind of coordinator, in the blocking and asyncio forms."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import pytest
 
 from tenure import LeaseLostError, UsageError
 from tenure.types import Extended, NotHeld
-from tests.contract.conftest import Coordinators
+from tests.contract.conftest import CoordinatorPair
 from tests.contract.support_forms import Form
 from tests.support import eventually
 
 
 @pytest.mark.shows("B6")
-def test_a_free_name_is_granted_at_the_first_attempt(ways: Coordinators, form: Form, name: str) -> None:
-    lease = form.acquire(ways.one, name, wait_time=0, lease_time=30, node_id="me")
+def test_free_lease_is_granted_immediately(pair: CoordinatorPair, form: Form, name: str) -> None:
+    lease = form.acquire(pair.one, name, wait_time=0, lease_time=30, node_id="me")
     assert (lease.name, lease.slot, lease.node_id, lease.lease_time) == (name, 0, "me", 30.0)
     assert lease.confidence == "held"
     assert 20 < lease.remaining() <= 30
@@ -29,29 +29,29 @@ def test_a_free_name_is_granted_at_the_first_attempt(ways: Coordinators, form: F
 
 
 @pytest.mark.shows("I1")
-def test_a_held_name_is_not_granted(ways: Coordinators, form: Form, name: str) -> None:
-    lease = form.acquire(ways.one, name)
-    assert form.acquire(ways.one, name) is None
-    assert form.acquire(ways.other, name, wait_time=0.05) is None
+def test_held_lease_is_not_granted(pair: CoordinatorPair, form: Form, name: str) -> None:
+    lease = form.acquire(pair.one, name)
+    assert form.acquire(pair.one, name) is None
+    assert form.acquire(pair.other, name, wait_time=0.05) is None
     form.on(lease, "release")
 
 
 @pytest.mark.shows("I1")
-def test_as_many_slots_as_leaders_are_granted(ways: Coordinators, form: Form, name: str) -> None:
-    leases = [form.acquire(way, name, max_leaders=3) for way in (ways.one, ways.other, ways.one)]
+def test_grants_are_limited_to_max_leaders(pair: CoordinatorPair, form: Form, name: str) -> None:
+    leases = [form.acquire(coordinator, name, max_leaders=3) for coordinator in (pair.one, pair.other, pair.one)]
     assert sorted(lease.slot for lease in leases) == [0, 1, 2]
-    assert form.acquire(ways.other, name, max_leaders=3) is None
-    assert form.acquire(ways.other, name, max_leaders=5) is None
+    assert form.acquire(pair.other, name, max_leaders=3) is None
+    assert form.acquire(pair.other, name, max_leaders=5) is None
     form.on(leases[1], "release")
-    again = form.acquire(ways.other, name, max_leaders=3)
+    again = form.acquire(pair.other, name, max_leaders=3)
     assert again.slot == leases[1].slot
     for lease in (leases[0], leases[2], again):
         form.on(lease, "release")
 
 
 @pytest.mark.needs("fair_queue")
-def test_the_log_says_after_whom_a_waiting_process_got_the_name(
-    ways: Coordinators, form: Form, name: str, caplog: pytest.LogCaptureFixture
+def test_grant_log_names_previous_holder(
+    pair: CoordinatorPair, form: Form, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     def granted() -> list[str]:
         prefix = f"lease.granted name={name} slot=0 token="
@@ -59,23 +59,23 @@ def test_the_log_says_after_whom_a_waiting_process_got_the_name(
         return [line.removeprefix(prefix).partition(" ")[2] for line in lines if line.startswith(prefix)]
 
     with caplog.at_level(logging.INFO, "tenure"):
-        form.acquire(ways.one, name, lease_time=0.3, node_id="web-2:811")
-        second = form.acquire(ways.other, name, wait_time=10, node_id="web-3")
+        form.acquire(pair.one, name, lease_time=0.3, node_id="web-2:811")
+        second = form.acquire(pair.other, name, wait_time=10, node_id="web-3")
         assert second is not None
         release = threading.Timer(0.3, form.on, (second, "release"))
         release.start()
-        third = form.acquire(ways.one, name, wait_time=10)
+        third = form.acquire(pair.one, name, wait_time=10)
         release.join()
         form.on(third, "release")
         expected = ["", "after=expired previous=web-2:811", "after=completed previous=web-3"]
-        eventually(lambda: granted() == expected, 5.0, "the log says so")
+        eventually(lambda: granted() == expected, 5.0, "all three grants are logged")
 
 
 @pytest.mark.shows("I2")
-def test_tokens_only_rise(ways: Coordinators, form: Form, name: str) -> None:
+def test_tokens_strictly_increase(pair: CoordinatorPair, form: Form, name: str) -> None:
     tokens = []
-    for way in (ways.one, ways.other) * 4:
-        lease = form.acquire(way, name)
+    for coordinator in (pair.one, pair.other) * 4:
+        lease = form.acquire(coordinator, name)
         tokens.append(lease.token)
         form.on(lease, "release")
     assert tokens == sorted(set(tokens))
@@ -83,23 +83,23 @@ def test_tokens_only_rise(ways: Coordinators, form: Form, name: str) -> None:
 
 
 @pytest.mark.shows("I5")
-def test_release_is_idempotent_and_ends_the_handle(ways: Coordinators, form: Form, name: str) -> None:
-    lease = form.acquire(ways.one, name)
+def test_release_is_idempotent_and_invalidates_lease(pair: CoordinatorPair, form: Form, name: str) -> None:
+    lease = form.acquire(pair.one, name)
     assert form.on(lease, "release") is True
     form.on(lease, "release")
-    successor = form.acquire(ways.other, name)
+    successor = form.acquire(pair.other, name)
     assert form.on(lease, "extend") == NotHeld()
     form.on(lease, "release")
     with pytest.raises(LeaseLostError):
         lease.check()
-    assert not form.is_free(ways.one, name)
+    assert not form.is_free(pair.one, name)
     successor.check()
     form.on(successor, "release")
 
 
 @pytest.mark.shows("I4")
-def test_extend_keeps_the_token_and_never_shortens(ways: Coordinators, form: Form, name: str) -> None:
-    lease = form.acquire(ways.one, name, lease_time=30)
+def test_extend_keeps_the_token_and_never_shortens(pair: CoordinatorPair, form: Form, name: str) -> None:
+    lease = form.acquire(pair.one, name, lease_time=30)
     token = lease.token
     assert isinstance(form.on(lease, "extend", 1), Extended)
     assert lease.remaining() > 20
@@ -113,8 +113,8 @@ def test_extend_keeps_the_token_and_never_shortens(ways: Coordinators, form: For
 
 @pytest.mark.parametrize("bad", [0, -1, math.nan, math.inf, 10**9, "5", True])
 @pytest.mark.shows("B6")
-def test_extend_refuses_what_is_no_lease_time(ways: Coordinators, form: Form, name: str, bad: Any) -> None:
-    lease = form.acquire(ways.one, name)
+def test_extend_rejects_invalid_lease_time(pair: CoordinatorPair, form: Form, name: str, bad: Any) -> None:
+    lease = form.acquire(pair.one, name)
     with pytest.raises(UsageError, match="lease_time"):
         form.on(lease, "extend", bad)
     lease.check()
@@ -122,62 +122,62 @@ def test_extend_refuses_what_is_no_lease_time(ways: Coordinators, form: Form, na
 
 
 @pytest.mark.shows("I4")
-def test_an_expired_lease_is_lost_and_never_revived(ways: Coordinators, form: Form, name: str) -> None:
-    lease = form.acquire(ways.one, name, lease_time=0.3)
+def test_expired_lease_is_lost_and_cannot_be_extended(pair: CoordinatorPair, form: Form, name: str) -> None:
+    lease = form.acquire(pair.one, name, lease_time=0.3)
     eventually(lease.lost.is_set, what="the lease is lost")
     assert lease.confidence == "lost"
     assert lease.remaining() <= 0
     with pytest.raises(LeaseLostError, match=name):
         lease.check()
     assert form.on(lease, "extend", 30) == NotHeld()
-    eventually(lambda: form.is_free(ways.other, name), what="the name is free")
+    eventually(lambda: form.is_free(pair.other, name), what="the name is free")
 
 
 @pytest.mark.shows("C1")
-def test_a_late_release_changes_nothing_for_the_successor(ways: Coordinators, form: Form, name: str) -> None:
-    late = form.acquire(ways.one, name, lease_time=0.3)
-    successor = form.acquire(ways.other, name, wait_time=20)
+def test_late_release_does_not_affect_successor(pair: CoordinatorPair, form: Form, name: str) -> None:
+    late = form.acquire(pair.one, name, lease_time=0.3)
+    successor = form.acquire(pair.other, name, wait_time=20)
     assert successor.token > late.token
     form.on(late, "release")
-    assert not form.is_free(ways.one, name)
+    assert not form.is_free(pair.one, name)
     successor.check()
     form.on(successor, "release")
 
 
 @pytest.mark.shows("C1")
-def test_auto_extend_holds_past_the_lease_time(ways: Coordinators, form: Form, name: str) -> None:
-    lease = form.acquire(ways.one, name, lease_time=0.6, auto_extend=True)
-    # The waiter would get the name after 0.6 s if the holder did not renew it.
-    assert form.acquire(ways.other, name, wait_time=1.0) is None
+def test_auto_extend_holds_past_the_lease_time(pair: CoordinatorPair, form: Form, name: str) -> None:
+    lease = form.acquire(pair.one, name, lease_time=0.6, auto_extend=True)
+    # Without renewal, the waiter would get the lease after 0.6 s.
+    assert form.acquire(pair.other, name, wait_time=1.0) is None
     assert lease.confidence == "held"
     lease.check()
     assert form.on(lease, "release") is True
-    assert form.is_free(ways.other, name)
+    assert form.is_free(pair.other, name)
 
 
-def test_a_name_stays_occupied_for_its_minimum_lease(ways: Coordinators, form: Form, name: str) -> None:
-    lease = form.acquire(ways.one, name, lease_time=30, min_lease_time=0.8)
+def test_name_stays_occupied_for_min_lease_time(pair: CoordinatorPair, form: Form, name: str) -> None:
+    lease = form.acquire(pair.one, name, lease_time=30, min_lease_time=0.8)
     assert form.on(lease, "release") is True
-    assert form.acquire(ways.other, name) is None
-    successor = form.acquire(ways.other, name, wait_time=20)
+    assert form.acquire(pair.other, name) is None
+    successor = form.acquire(pair.other, name, wait_time=20)
     assert successor.token > lease.token
     form.on(successor, "release")
 
 
 @pytest.mark.needs("fair_queue")
-def test_waiters_are_served_in_the_order_they_came(ways: Coordinators, form: Form, name: str) -> None:
-    holder = form.acquire(ways.one, name)
+def test_waiters_are_served_in_fifo_order(pair: CoordinatorPair, form: Form, name: str) -> None:
+    holder = form.acquire(pair.one, name)
     waiting = []
-    for number, way in enumerate((ways.other, ways.one, ways.other, ways.one)):
-        waiting.append(form.start_verb(way, "acquire", name, wait_time=20, node_id=f"worker-{number}"))
+    for number, coordinator in enumerate((pair.other, pair.one, pair.other, pair.one)):
+        waiting.append(form.start_call(coordinator, "acquire", name, wait_time=20, node_id=f"worker-{number}"))
         eventually(
-            lambda: form.verb(ways.one, "state", name, consistent=True).waiters == len(waiting), what="one more waits"
+            lambda: form.call(pair.one, "state", name, consistent=True).waiters == len(waiting),
+            what="the client is queued",
         )
     line = ("worker-0", "worker-1", "worker-2", "worker-3")
-    assert form.verb(ways.other, "state", name).waiting == line
-    (listed,) = form.leases(ways.other, name)
+    assert form.call(pair.other, "state", name).waiting == line
+    (listed,) = form.leases(pair.other, name)
     assert (listed.waiters, listed.waiting) == (4, line)
-    # A new caller that does not wait cannot overtake one that does.
     form.on(holder, "release")
     tokens = []
     for call in waiting:
@@ -189,30 +189,31 @@ def test_waiters_are_served_in_the_order_they_came(ways: Coordinators, form: For
 
 @pytest.mark.shows("F1")
 @pytest.mark.needs("fair_queue")
-def test_a_name_is_a_shared_and_exclusive_lock(ways: Coordinators, form: Form, name: str) -> None:
-    """Readers and a writer exclude each other in both orders, and a writer that waits is not overtaken by new readers."""
-    readers = [form.acquire(way, name, max_leaders=1024) for way in (ways.one, ways.other)]
-    assert form.acquire(ways.other, name, max_leaders=1) is None
-    waiting = form.start_verb(ways.one, "acquire", name, max_leaders=1, wait_time=20)
-    eventually(lambda: form.verb(ways.one, "state", name, consistent=True).waiters == 1, what="the writer waits")
-    assert form.acquire(ways.other, name, max_leaders=1024) is None
+def test_max_leaders_works_as_read_write_lock(pair: CoordinatorPair, form: Form, name: str) -> None:
+    """Readers and a writer exclude each other, and new readers cannot overtake a waiting writer."""
+    readers = [form.acquire(coordinator, name, max_leaders=1024) for coordinator in (pair.one, pair.other)]
+    assert form.acquire(pair.other, name, max_leaders=1) is None
+    waiting = form.start_call(pair.one, "acquire", name, max_leaders=1, wait_time=20)
+    eventually(lambda: form.call(pair.one, "state", name, consistent=True).waiters == 1, what="the writer waits")
+    assert form.acquire(pair.other, name, max_leaders=1024) is None
     for reader in readers:
         form.on(reader, "release")
     writer = waiting.result()
-    assert form.acquire(ways.other, name, max_leaders=1024) is None
-    queued = [form.start_verb(way, "acquire", name, max_leaders=1024, wait_time=20) for way in (ways.one, ways.other)]
-    eventually(lambda: form.verb(ways.one, "state", name, consistent=True).waiters == 2, what="two readers wait")
+    assert form.acquire(pair.other, name, max_leaders=1024) is None
+    queued = [
+        form.start_call(coordinator, "acquire", name, max_leaders=1024, wait_time=20)
+        for coordinator in (pair.one, pair.other)
+    ]
+    eventually(lambda: form.call(pair.one, "state", name, consistent=True).waiters == 2, what="two readers wait")
     form.on(writer, "release")
     for reader in [call.result() for call in queued]:
         form.on(reader, "release")
 
 
 @pytest.mark.shows("A11")
-def test_a_lease_that_was_waited_for_longer_than_it_lasts_can_be_used(
-    ways: Coordinators, form: Form, name: str
-) -> None:
-    holder = form.acquire(ways.one, name, lease_time=0.9)
-    lease = form.acquire(ways.other, name, wait_time=20, lease_time=0.5)
+def test_lease_is_valid_after_waiting_longer_than_lease_time(pair: CoordinatorPair, form: Form, name: str) -> None:
+    holder = form.acquire(pair.one, name, lease_time=0.9)
+    lease = form.acquire(pair.other, name, wait_time=20, lease_time=0.5)
     assert lease.confidence == "held"
     assert 0.1 < lease.remaining() <= 0.5
     assert lease.token > holder.token
@@ -220,85 +221,85 @@ def test_a_lease_that_was_waited_for_longer_than_it_lasts_can_be_used(
 
 
 @pytest.mark.shows("C4")
-def test_a_wait_that_is_over_leaves_no_trace(ways: Coordinators, form: Form, name: str) -> None:
-    holder = form.acquire(ways.one, name)
-    assert form.acquire(ways.other, name, wait_time=0.1) is None
-    state = form.verb(ways.one, "state", name, consistent=True)
+def test_timed_out_wait_leaves_queue(pair: CoordinatorPair, form: Form, name: str) -> None:
+    holder = form.acquire(pair.one, name)
+    assert form.acquire(pair.other, name, wait_time=0.1) is None
+    state = form.call(pair.one, "state", name, consistent=True)
     assert (state.leader.token, state.waiters) == (holder.token, 0)
     form.on(holder, "release")
-    state = form.verb(ways.one, "state", name, consistent=True)
+    state = form.call(pair.one, "state", name, consistent=True)
     assert (state.leader, state.waiters) == (None, 0)
-    assert form.leases(ways.one, name) == []
+    assert form.leases(pair.one, name) == []
 
 
-def test_state_shows_the_leader(ways: Coordinators, form: Form, name: str) -> None:
-    lease = form.acquire(ways.one, name, lease_time=30, node_id="me")
-    for way in (ways.one, ways.other):
-        state = form.verb(way, "state", name, consistent=True)
+def test_state_shows_the_leader(pair: CoordinatorPair, form: Form, name: str) -> None:
+    lease = form.acquire(pair.one, name, lease_time=30, node_id="me")
+    for coordinator in (pair.one, pair.other):
+        state = form.call(coordinator, "state", name, consistent=True)
         assert (state.name, state.full_name) == (name, name)
         assert (state.leader.node_id, state.leader.token, state.leader.slot) == ("me", lease.token, 0)
         assert 20 < state.leader.expires_in <= 30
     form.on(lease, "release")
 
 
-def test_group_state_counts_the_slots(ways: Coordinators, form: Form, name: str) -> None:
-    leases = [form.acquire(ways.one, name, max_leaders=3) for _ in range(2)]
-    state = form.verb(ways.other, "group_state", name, consistent=True)
+def test_group_state_counts_the_slots(pair: CoordinatorPair, form: Form, name: str) -> None:
+    leases = [form.acquire(pair.one, name, max_leaders=3) for _ in range(2)]
+    state = form.call(pair.other, "group_state", name, consistent=True)
     assert (state.max_leaders, state.active_count, state.available_slots) == (3, 2, 1)
     assert [leader.token for leader in state.leaders] == [lease.token for lease in leases]
     for lease in leases:
         form.on(lease, "release")
 
 
-def test_leases_lists_what_is_live_under_a_prefix(ways: Coordinators, form: Form, name: str) -> None:
+def test_leases_lists_live_leases_by_prefix(pair: CoordinatorPair, form: Form, name: str) -> None:
     names = [f"{name}/a", f"{name}/b", f"{name}0"]
-    leases = [form.acquire(ways.one, each) for each in names]
-    assert [info.name for info in form.leases(ways.other, f"{name}/")] == names[:2]
-    assert [info.token for info in form.leases(ways.other, f"{name}/")] == [lease.token for lease in leases[:2]]
+    leases = [form.acquire(pair.one, each) for each in names]
+    assert [info.name for info in form.leases(pair.other, f"{name}/")] == names[:2]
+    assert [info.token for info in form.leases(pair.other, f"{name}/")] == [lease.token for lease in leases[:2]]
     for lease in leases:
         form.on(lease, "release")
-    assert form.leases(ways.other, name) == []
+    assert form.leases(pair.other, name) == []
 
 
 @pytest.mark.needs("acquire_all")
-def test_acquire_all_grants_all_or_none(ways: Coordinators, form: Form, name: str) -> None:
+def test_acquire_all_grants_all_or_none(pair: CoordinatorPair, form: Form, name: str) -> None:
     names = [f"{name}/{each}" for each in "cab"]
-    blocker = form.acquire(ways.other, names[1])
-    assert form.verb(ways.one, "acquire_all", names) is None
-    assert form.is_free(ways.one, names[0])
-    waiting = form.start_verb(ways.one, "acquire_all", names, wait_time=20)
+    blocker = form.acquire(pair.other, names[1])
+    assert form.call(pair.one, "acquire_all", names) is None
+    assert form.is_free(pair.one, names[0])
+    waiting = form.start_call(pair.one, "acquire_all", names, wait_time=20)
     form.on(blocker, "release")
     leases = waiting.result()
     assert [lease.name for lease in leases] == names
     assert len({lease.token for lease in leases}) == 3
-    assert not any(form.is_free(ways.other, each) for each in names)
+    assert not any(form.is_free(pair.other, each) for each in names)
     leases.check()
     form.on(leases, "extend", 90)
     assert all(80 < lease.remaining() <= 90 for lease in leases)
     form.on(leases, "release")
-    assert all(form.is_free(ways.other, each) for each in names)
+    assert all(form.is_free(pair.other, each) for each in names)
 
 
 @pytest.mark.parametrize("bad", ["", "-x", ".x", "a b", "a\n", "ä", "x" * 256, None, 7])
 @pytest.mark.shows("B6")
-def test_a_bad_name_is_refused(ways: Coordinators, form: Form, bad: Any) -> None:
+def test_invalid_name_is_rejected(pair: CoordinatorPair, form: Form, bad: Any) -> None:
     with pytest.raises(UsageError, match="name"):
-        form.acquire(ways.one, bad)
+        form.acquire(pair.one, bad)
 
 
 @pytest.mark.parametrize("field", ["lease_time", "wait_time", "min_lease_time"])
 @pytest.mark.parametrize("bad", [-1, math.nan, math.inf, -math.inf, 10**12, "5", None, True])
 @pytest.mark.shows("B6")
-def test_a_bad_duration_is_refused(ways: Coordinators, form: Form, name: str, field: str, bad: Any) -> None:
+def test_invalid_duration_is_rejected(pair: CoordinatorPair, form: Form, name: str, field: str, bad: Any) -> None:
     with pytest.raises(UsageError, match=field):
-        form.acquire(ways.one, name, **{field: bad})
+        form.acquire(pair.one, name, **{field: bad})
 
 
 @pytest.mark.shows("D5")
 @pytest.mark.needs("global_order")
-def test_one_coordinator_serves_many_callers_without_a_mix_up(ways: Coordinators, form: Form, name: str) -> None:
+def test_concurrent_calls_each_receive_their_own_lease(pair: CoordinatorPair, form: Form, name: str) -> None:
     names = [f"{name}/{index}" for index in range(60)]
-    calls = [form.start_verb(ways.one, "acquire", each, node_id=each[-40:]) for each in names]
+    calls = [form.start_call(pair.one, "acquire", each, node_id=each[-40:]) for each in names]
     leases = [call.result() for call in calls]
     assert [lease.name for lease in leases] == names
     assert [lease.node_id for lease in leases] == [each[-40:] for each in names]

@@ -1,4 +1,4 @@
-"""What listeners hear of a run, in every form and with every coordinator."""
+"""Tests for the events that listeners receive during a run, in every form and on every kind of coordinator."""
 
 from __future__ import annotations
 
@@ -9,107 +9,107 @@ import pytest
 import tenure
 from tenure.observe import ElectionEvent, ElectionListener
 from tenure.observe.listeners import flush
-from tests.contract.conftest import FORMS, STRATEGIC_FORMS, Coordinators
+from tests.contract.conftest import FORMS, STRATEGIC_FORMS, CoordinatorPair
 from tests.contract.support_forms import Form, Work
 from tests.support import eventually
 
 every_form = pytest.mark.parametrize("form", FORMS + STRATEGIC_FORMS, indirect=True)
 
-Told = tuple[str, ElectionEvent]
+Received = tuple[str, ElectionEvent]
 
 
-class Notes(ElectionListener):
+class RecordingListener(ElectionListener):
     def __init__(self) -> None:
-        self.told: list[Told] = []
+        self.received: list[Received] = []
         self.details: list[str] = []
 
     def on_elected(self, event: ElectionEvent) -> None:
-        self.told.append(("elected", event))
+        self.received.append(("elected", event))
 
     def on_lost(self, event: ElectionEvent) -> None:
         self.details.append(event.detail)
-        self.told.append(("lost", dataclasses.replace(event, detail="")))
+        self.received.append(("lost", dataclasses.replace(event, detail="")))
 
     def on_released(self, event: ElectionEvent) -> None:
-        self.told.append(("released", event))
+        self.received.append(("released", event))
 
     def on_skipped(self, event: ElectionEvent) -> None:
-        self.told.append(("skipped", event))
+        self.received.append(("skipped", event))
 
     def on_action_failed(self, event: ElectionEvent) -> None:
-        self.told.append(("failed", event))
+        self.received.append(("failed", event))
 
-    def all(self) -> list[Told]:
+    def all(self) -> list[Received]:
         assert flush(20)
-        return self.told
+        return self.received
 
 
-def events(name: str, lease: tenure.Lease, *told: tuple[str, str, BaseException | None]) -> list[Told]:
+def events(name: str, lease: tenure.Lease, *received: tuple[str, str, BaseException | None]) -> list[Received]:
     return [
         (what, ElectionEvent(name, reason, lease.node_id, lease.slot, lease.token, error))
-        for what, reason, error in told
+        for what, reason, error in received
     ]
 
 
 @every_form
-def test_a_run_is_told_from_its_grant_to_its_end(ways: Coordinators, form: Form, name: str) -> None:
-    notes, work = Notes(), Work()
-    call = form.start(ways.one, name, work, listeners=[notes])
+def test_successful_run_emits_elected_and_released(pair: CoordinatorPair, form: Form, name: str) -> None:
+    listener, work = RecordingListener(), Work()
+    call = form.start(pair.one, name, work, listeners=[listener])
     work.wait_started()
     elected = events(name, work.lease, ("elected", "", None))
-    eventually(lambda: notes.told == elected, what="told while the work runs")
+    eventually(lambda: listener.received == elected, what="the event arrives while the action is running")
     work.finish("value")
     assert call.result() == "value"
-    assert notes.all() == events(name, work.lease, ("elected", "", None), ("released", "completed", None))
+    assert listener.all() == events(name, work.lease, ("elected", "", None), ("released", "completed", None))
 
 
 @every_form
-def test_a_failed_action_is_told_with_its_error(ways: Coordinators, form: Form, name: str) -> None:
-    notes, work, error = Notes(), Work(), ValueError("mine")
-    call = form.start(ways.one, name, work, listeners=[notes])
+def test_failed_action_emits_event_with_error(pair: CoordinatorPair, form: Form, name: str) -> None:
+    listener, work, error = RecordingListener(), Work(), ValueError("mine")
+    call = form.start(pair.one, name, work, listeners=[listener])
     work.fail(error)
     with pytest.raises(ValueError, match="mine"):
         call.result()
-    assert notes.all() == events(
+    assert listener.all() == events(
         name, work.lease, ("elected", "", None), ("failed", "ValueError", error), ("released", "failed", None)
     )
 
 
 @every_form
-def test_contention_is_told_as_a_skip(ways: Coordinators, form: Form, name: str) -> None:
-    notes = Notes()
-    holder = form.acquire(ways.other, name)
-    assert form.run(ways.one, name, Work(), listeners=[notes], wait_time=0) is None
+def test_contention_emits_skipped(pair: CoordinatorPair, form: Form, name: str) -> None:
+    listener = RecordingListener()
+    holder = form.acquire(pair.other, name)
+    assert form.run(pair.one, name, Work(), listeners=[listener], wait_time=0) is None
     form.on(holder, "release")
-    assert notes.all() == [("skipped", ElectionEvent(name, "held" if form.queues else "not_elected"))]
+    assert listener.all() == [("skipped", ElectionEvent(name, "held" if form.queues else "not_elected"))]
 
 
 @every_form
 @pytest.mark.shows("rule 7")
-def test_a_lost_lease_is_told_before_its_work_has_ended(ways: Coordinators, form: Form, name: str) -> None:
-    notes, work = Notes(), Work(stubborn=True)
-    call = form.start(ways.one, name, work, result=True, listeners=[notes], lease_time=0.3)
+def test_lost_event_arrives_before_action_finishes(pair: CoordinatorPair, form: Form, name: str) -> None:
+    listener, work = RecordingListener(), Work(ignore_cancel=True)
+    call = form.start(pair.one, name, work, result=True, listeners=[listener], lease_time=0.3)
     work.wait_started()
     lost = events(name, work.lease, ("elected", "", None), ("lost", "expired", None))
-    eventually(lambda: notes.told == lost, within_s=20, what="told while the work runs")
+    eventually(lambda: listener.received == lost, within_s=20, what="the event arrives while the action is running")
     assert not call.done
     work.finish("late")
     assert isinstance(call.result(), tenure.LeaseLost)
-    assert notes.all() == lost
-    assert notes.details == [work.lease.lost.detail]
+    assert listener.all() == lost
+    assert listener.details == [work.lease.lost.detail]
 
 
-@pytest.mark.parametrize("ways", ["client"], indirect=True)
+@pytest.mark.parametrize("pair", ["client"], indirect=True)
 @pytest.mark.parametrize("form", FORMS, indirect=True)
-def test_a_revocation_is_told_as_the_reason_of_the_loss(ways: Coordinators, form: Form, name: str) -> None:
-    notes, work = Notes(), Work(stubborn=True)
-    call = form.start(ways.one, name, work, result=True, listeners=[notes])
+def test_lost_event_reports_revocation_as_reason(pair: CoordinatorPair, form: Form, name: str) -> None:
+    listener, work = RecordingListener(), Work(ignore_cancel=True)
+    call = form.start(pair.one, name, work, result=True, listeners=[listener])
     work.wait_started()
-    with tenure.connect(ways.endpoints, role="admin") as operator:
+    with tenure.connect(pair.endpoints, role="admin") as operator:
         assert operator.revoke(name) == 1
     lost = events(name, work.lease, ("elected", "", None), ("lost", "revoked", None))
-    eventually(lambda: notes.told == lost, within_s=20, what="told while the work runs")
+    eventually(lambda: listener.received == lost, within_s=20, what="the event arrives while the action is running")
     work.finish("late")
     assert isinstance(call.result(), tenure.LeaseLost)
-    assert notes.all() == lost
-    assert notes.details == [work.lease.lost.detail]
+    assert listener.all() == lost
+    assert listener.details == [work.lease.lost.detail]

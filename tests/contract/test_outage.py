@@ -1,4 +1,4 @@
-"""An outage is never reported as contention. Without a majority, every form raises ``Unavailable`` or ``Indeterminate``."""
+"""Tests that an outage raises ``Unavailable`` or ``Indeterminate`` and is never reported as contention."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeGroup]:
 
 
 @pytest.mark.shows("rule 6")
-def test_nobody_there_is_unavailable() -> None:
+def test_connect_to_closed_port_raises_unavailable() -> None:
     (port,) = free_ports(1)
     with pytest.raises(Unavailable, match=f"127.0.0.1:{port}"):
         tenure.connect(f"127.0.0.1:{port}", timeout=0.5)
@@ -32,7 +32,7 @@ def test_nobody_there_is_unavailable() -> None:
 
 @every_form
 @pytest.mark.shows("rule 6")
-def test_no_majority_is_unavailable_and_the_name_is_free_afterwards(group: NodeGroup, form: Form, name: str) -> None:
+def test_lost_majority_raises_and_leaves_name_free(group: NodeGroup, form: Form, name: str) -> None:
     group.start()
     work = Work()
     with tenure.connect(group.endpoints, timeout=1.0) as coordinator:
@@ -41,7 +41,8 @@ def test_no_majority_is_unavailable_and_the_name_is_free_afterwards(group: NodeG
         for node in frozen:
             node.pause()
         try:
-            # All at the same time, since each waits for its timeout. Each has a name of its own, so that none waits for another.
+            # The calls run concurrently because each one waits for its timeout. They use different names so that they
+            # do not queue behind each other.
             asked = [(f"{name}/{each}/{wait_s}", each, wait_s) for each in (False, True) for wait_s in (0, 0.5)]
             calls = [form.start(coordinator, one, work, result=each, wait_time=wait_s) for one, each, wait_s in asked]
             for call in calls:
@@ -51,7 +52,7 @@ def test_no_majority_is_unavailable_and_the_name_is_free_afterwards(group: NodeG
             for node in frozen:
                 node.resume()
         group.wait_ready()
-        # Attempts that were given up are abandoned in the background, and hold nothing.
+        # The timed-out requests are cancelled in the background, so they must not end up holding a lease.
         eventually(
             lambda: all(form.is_free(coordinator, each[0]) for each in asked), within_s=10, what="the names are free"
         )
@@ -59,7 +60,7 @@ def test_no_majority_is_unavailable_and_the_name_is_free_afterwards(group: NodeG
 
 
 @pytest.mark.shows("rule 6")
-def test_who_cannot_ask_is_no_verified_leader(group: NodeGroup, name: str) -> None:
+def test_assert_leader_with_verify_fails_without_majority(group: NodeGroup, name: str) -> None:
     group.start()
     with tenure.connect(group.endpoints, timeout=0.5) as coordinator, tenure.LeaderElector(coordinator).leading(name):
         tenure.assert_leader(verify=True)
@@ -67,7 +68,7 @@ def test_who_cannot_ask_is_no_verified_leader(group: NodeGroup, name: str) -> No
         for node in frozen:
             node.pause()
         try:
-            # The holder's own clock says that it leads. Nobody can ask the raft group.
+            # The local check still passes because the lease has not expired, but the Raft group cannot confirm it.
             tenure.assert_leader()
             with pytest.raises(Unavailable, match="verify"):
                 tenure.assert_leader(verify=True)
@@ -80,14 +81,14 @@ def test_who_cannot_ask_is_no_verified_leader(group: NodeGroup, name: str) -> No
 
 @every_form
 @pytest.mark.shows("A4")
-def test_a_killed_raft_leader_costs_no_lease_and_no_answer(group: NodeGroup, form: Form, name: str) -> None:
+def test_lease_survives_raft_leader_crash(group: NodeGroup, form: Form, name: str) -> None:
     group.start()
     work = Work()
     with tenure.connect(group.endpoints) as coordinator:
         call = form.start(coordinator, name, work, lease_time=8, auto_extend=True)
         work.wait_started()
         group.leader().kill()
-        # The same run holds the name through the election and after it.
+        # The run keeps its lease during and after the Raft election.
         assert form.acquire(coordinator, name, wait_time=0) is None
         assert work.lease.confidence == "held"
         work.finish("value")
@@ -98,21 +99,21 @@ def test_a_killed_raft_leader_costs_no_lease_and_no_answer(group: NodeGroup, for
 
 
 @pytest.mark.shows("D9")
-def test_a_watch_goes_on_over_killed_raft_leaders_without_a_gap(group: NodeGroup, name: str) -> None:
+def test_watch_misses_no_events_when_raft_leader_crashes(group: NodeGroup, name: str) -> None:
     group.start()
     with tenure.connect(group.endpoints) as coordinator, coordinator.watch(name) as watch:
-        told, tokens = [], []
+        events, tokens = [], []
         for _ in range(3):
             for _ in range(2):
                 lease = coordinator.acquire(name, wait_time=0)
                 assert lease is not None
                 tokens.append(lease.token)
                 lease.release()
-            told.append(watch.next(20))
-            # This request goes to a node that has not answered anything so far.
+            events.append(watch.next(20))
+            # Force the watch's next request to go to a different node.
             group.leader().kill()
             group.start()
-        told += [watch.next(20) for _ in range(9)]
-    assert [(event.kind, event.token) for event in told if isinstance(event, LeaseEvent)] == [
+        events += [watch.next(20) for _ in range(9)]
+    assert [(event.kind, event.token) for event in events if isinstance(event, LeaseEvent)] == [
         (kind, token) for token in tokens for kind in ("granted", "released")
     ]

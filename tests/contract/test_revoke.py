@@ -1,4 +1,4 @@
-"""An operator ends a lease: the holder learns of it, and the name is free when the holder confirms."""
+"""Tests for revocation, which notifies the holder and frees the name once the holder has released the lease."""
 
 from __future__ import annotations
 
@@ -15,89 +15,89 @@ import tenure.electors
 from tenure import NotLeaderError, UsageError
 from tenure.errors import LossReason
 from tenure.types import NotHeld
-from tests.contract.conftest import FORMS, Coordinators
+from tests.contract.conftest import FORMS, CoordinatorPair
 from tests.contract.support_forms import Form, Work, lost
 from tests.support import eventually
 
-pytestmark = pytest.mark.parametrize("ways", ["embedded", "client", "store"], indirect=True)
+pytestmark = pytest.mark.parametrize("pair", ["embedded", "client", "store"], indirect=True)
 
 
 @pytest.fixture
-def operator(ways: Coordinators) -> Iterator[Any]:
-    with tenure.connect(ways.endpoints, role="admin") as coordinator:
+def operator(pair: CoordinatorPair) -> Iterator[Any]:
+    with tenure.connect(pair.endpoints, role="admin") as coordinator:
         yield coordinator
 
 
 @pytest.mark.parametrize("form", FORMS, indirect=True)
 @pytest.mark.shows("rule 7")
-def test_a_revoked_lease_is_lost_and_frees_the_name_when_its_holder_confirms(
-    ways: Coordinators, form: Form, name: str, operator: Any
+def test_revoked_lease_is_freed_only_after_action_finishes(
+    pair: CoordinatorPair, form: Form, name: str, operator: Any
 ) -> None:
-    work = Work(stubborn=True)
-    call = form.start(ways.one, name, work, result=True, auto_extend=True)
+    work = Work(ignore_cancel=True)
+    call = form.start(pair.one, name, work, result=True, auto_extend=True)
     work.wait_started()
-    assert form.verb(operator, "revoke", name) == 1
-    eventually(work.lease.lost.is_set, what="the holder is told")
+    assert form.call(operator, "revoke", name) == 1
+    eventually(work.lease.lost.is_set, what="the holder is notified")
     assert work.lease.confidence == "lost"
-    # Not before its work has ended.
-    assert not form.is_free(ways.other, name)
+    # The name stays occupied until the action has finished.
+    assert not form.is_free(pair.other, name)
     work.finish("late")
     assert lost(call) == ("late", None, work.lease.token, LossReason.REVOKED)
-    assert form.is_free(ways.other, name)
+    assert form.is_free(pair.other, name)
 
 
 @pytest.mark.parametrize("form", ["asyncio", "future"], indirect=True)
 @pytest.mark.shows("rule 7")
-def test_a_revoked_lease_cancels_its_action(ways: Coordinators, form: Form, name: str, operator: Any) -> None:
+def test_revocation_cancels_action(pair: CoordinatorPair, form: Form, name: str, operator: Any) -> None:
     work = Work()
-    call = form.start(ways.one, name, work, result=True)
+    call = form.start(pair.one, name, work, result=True)
     work.wait_started()
     assert operator.revoke(name) == 1
     assert lost(call) == (None, None, work.lease.token, LossReason.REVOKED)
     assert work.cancelled.is_set()
-    assert form.is_free(ways.other, name)
+    assert form.is_free(pair.other, name)
 
 
 @pytest.mark.shows("I4")
-def test_a_revoked_lease_cannot_be_extended(ways: Coordinators, form: Form, name: str, operator: Any) -> None:
-    lease = form.acquire(ways.one, name)
+def test_revoked_lease_cannot_be_extended(pair: CoordinatorPair, form: Form, name: str, operator: Any) -> None:
+    lease = form.acquire(pair.one, name)
     assert operator.revoke(name) == 1
     assert operator.revoke(name) == 0
     assert form.on(lease, "extend", 90) == NotHeld()
     assert form.on(lease, "release") is False
-    assert form.is_free(ways.other, name)
+    assert form.is_free(pair.other, name)
 
 
 @pytest.mark.shows("F2")
-def test_a_slot_is_revoked_alone(ways: Coordinators, form: Form, name: str, operator: Any) -> None:
-    leases = [form.acquire(ways.one, name, max_leaders=2) for _ in range(2)]
+def test_revoking_one_slot_does_not_affect_others(pair: CoordinatorPair, form: Form, name: str, operator: Any) -> None:
+    leases = [form.acquire(pair.one, name, max_leaders=2) for _ in range(2)]
     assert operator.revoke(name, leases[1].slot) == 1
-    eventually(leases[1].lost.is_set, what="its holder is told")
+    eventually(leases[1].lost.is_set, what="the holder is notified")
     leases[0].check()
     assert not leases[0].lost.is_set()
     for lease in leases:
         form.on(lease, "release")
 
 
-def test_a_token_is_revoked_alone_and_never_its_successor(ways: Coordinators, name: str, operator: Any) -> None:
-    first, other = (ways.one.acquire(name, max_leaders=2) for _ in range(2))
+def test_revoke_by_token_does_not_affect_successor(pair: CoordinatorPair, name: str, operator: Any) -> None:
+    first, other = (pair.one.acquire(name, max_leaders=2) for _ in range(2))
     first.release()
-    successor = ways.one.acquire(name, max_leaders=2)
+    successor = pair.one.acquire(name, max_leaders=2)
     assert (operator.revoke(name, token=first.token, force=True), operator.revoke(name, token=other.token)) == (0, 1)
-    eventually(other.lost.is_set, what="its holder is told")
+    eventually(other.lost.is_set, what="the holder is notified")
     assert (successor.slot, successor.release(), other.release()) == (first.slot, True, False)
     with pytest.raises(UsageError, match="one of them"):
         operator.revoke(name, 0, token=first.token)
 
 
 @pytest.mark.long
-def test_a_token_is_checked_in_the_step_that_revokes(ways: Coordinators, name: str, operator: Any) -> None:
-    """The name changes hands all the time, so its holder is often gone between a look and the revocation."""
+def test_revoke_by_token_is_atomic(pair: CoordinatorPair, name: str, operator: Any) -> None:
+    """The lease changes hands constantly, so the holder often changes between ``state`` and ``revoke``."""
     asked, lost_tokens, over = set[int](), [], threading.Event()
 
     def take_turns() -> None:
         while not over.is_set():
-            if (lease := ways.one.acquire(name)) is not None and not lease.release():
+            if (lease := pair.one.acquire(name)) is not None and not lease.release():
                 lost_tokens.append(lease.token)
 
     def revoke_the_holder() -> bool:
@@ -116,30 +116,30 @@ def test_a_token_is_checked_in_the_step_that_revokes(ways: Coordinators, name: s
     assert set(lost_tokens) <= asked
 
 
-def test_force_frees_at_once(ways: Coordinators, form: Form, name: str, operator: Any) -> None:
-    lease = form.acquire(ways.one, name)
-    assert form.verb(operator, "revoke", name, force=True) == 1
-    successor = form.acquire(ways.other, name)
+def test_forced_revocation_frees_name_immediately(pair: CoordinatorPair, form: Form, name: str, operator: Any) -> None:
+    lease = form.acquire(pair.one, name)
+    assert form.call(operator, "revoke", name, force=True) == 1
+    successor = form.acquire(pair.other, name)
     assert successor.token > lease.token
-    eventually(lease.lost.is_set, what="the former holder is told")
+    eventually(lease.lost.is_set, what="the former holder is notified")
     form.on(lease, "release")
     successor.check()
     form.on(successor, "release")
 
 
 @pytest.mark.needs("raft_group")
-def test_revoking_needs_the_admin_role(ways: Coordinators, form: Form, name: str) -> None:
-    lease = form.acquire(ways.one, name)
+def test_revoking_needs_the_admin_role(pair: CoordinatorPair, form: Form, name: str) -> None:
+    lease = form.acquire(pair.one, name)
     with pytest.raises(UsageError, match="admin"):
-        form.verb(ways.other, "revoke", name)
+        form.call(pair.other, "revoke", name)
     lease.check()
     form.on(lease, "release")
 
 
 @pytest.mark.shows("rule 7")
-def test_a_verified_leader_is_what_the_raft_group_says(ways: Coordinators, name: str, operator: Any) -> None:
+def test_assert_leader_with_verify_detects_revocation(pair: CoordinatorPair, name: str, operator: Any) -> None:
     async def in_a_task() -> None:
-        async with tenure.electors.AsyncLeaderElector(ways.one, tenure.ElectionOptions(on_lost="signal")).leading(
+        async with tenure.electors.AsyncLeaderElector(pair.one, tenure.ElectionOptions(on_lost="signal")).leading(
             name
         ) as lease:
             assert await tenure.aio.assert_leader(verify=True) is lease
@@ -150,7 +150,7 @@ def test_a_verified_leader_is_what_the_raft_group_says(ways: Coordinators, name:
                 await tenure.aio.assert_leader(verify=True)
 
     def in_a_thread() -> None:
-        with tenure.LeaderElector(ways.one).leading(name) as lease:
+        with tenure.LeaderElector(pair.one).leading(name) as lease:
             assert tenure.assert_leader(name, verify=True) is lease
             assert operator.revoke(name, force=True) == 1
             with pytest.raises(NotLeaderError, match=name):

@@ -1,4 +1,4 @@
-"""The contract of ``run_if_leader``, rule by rule, for every coordinator and form."""
+"""Tests for each rule in the contract of ``run_if_leader``, in every form and on every kind of coordinator."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 
 from tenure import ActionFailed, Elected, LeaseLost, LeaseLostError, NotLeaderError, Skipped
 from tenure.errors import LossReason
-from tests.contract.conftest import FORMS, STRATEGIC_FORMS, Coordinators
+from tests.contract.conftest import FORMS, STRATEGIC_FORMS, CoordinatorPair
 from tests.contract.support_forms import Form, Work, lost
 from tests.support import eventually
 
@@ -32,9 +32,9 @@ def failing(error: BaseException) -> Work:
 
 
 @pytest.mark.shows("rule 1")
-def test_who_is_granted_runs_the_action_exactly_once(ways: Coordinators, form: Form, name: str) -> None:
+def test_leader_runs_action_exactly_once(pair: CoordinatorPair, form: Form, name: str) -> None:
     work = finished("value")
-    result = form.run(ways.one, name, work, result=True, node_id="me")
+    result = form.run(pair.one, name, work, result=True, node_id="me")
     assert isinstance(result, Elected)
     assert (result.value, result.node_id) == ("value", "me")
     assert result.token == work.lease.token > 0
@@ -42,24 +42,24 @@ def test_who_is_granted_runs_the_action_exactly_once(ways: Coordinators, form: F
 
 
 @pytest.mark.shows("rule 1")
-def test_the_plain_form_returns_the_value(ways: Coordinators, form: Form, name: str) -> None:
-    assert form.run(ways.one, name, finished("value")) == "value"
+def test_run_if_leader_returns_action_value(pair: CoordinatorPair, form: Form, name: str) -> None:
+    assert form.run(pair.one, name, finished("value")) == "value"
 
 
 @pytest.mark.shows("rule 1")
-def test_an_action_that_returns_none_is_elected(ways: Coordinators, form: Form, name: str) -> None:
-    result = form.run(ways.one, name, finished(None), result=True)
+def test_result_is_elected_when_action_returns_none(pair: CoordinatorPair, form: Form, name: str) -> None:
+    result = form.run(pair.one, name, finished(None), result=True)
     assert isinstance(result, Elected)
     assert result.value is None
 
 
 @pytest.mark.shows("rule 2")
-def test_contention_is_none_and_no_error(ways: Coordinators, form: Form, name: str) -> None:
+def test_contention_returns_none_without_raising(pair: CoordinatorPair, form: Form, name: str) -> None:
     holder, contender = Work(), Work()
-    call = form.start(ways.one, name, holder, node_id="the-holder")
+    call = form.start(pair.one, name, holder, node_id="the-holder")
     holder.wait_started()
-    assert form.run(ways.other, name, contender, wait_time=0) is None
-    result = form.run(ways.other, name, contender, result=True, wait_time=0.05)
+    assert form.run(pair.other, name, contender, wait_time=0) is None
+    result = form.run(pair.other, name, contender, result=True, wait_time=0.05)
     assert result == Skipped("held", "the-holder")
     assert contender.calls == 0
     holder.finish(1)
@@ -68,13 +68,13 @@ def test_contention_is_none_and_no_error(ways: Coordinators, form: Form, name: s
 
 @pytest.mark.shows("rule 2")
 @pytest.mark.needs("fair_queue")
-def test_who_waits_is_granted_when_the_name_is_free(ways: Coordinators, form: Form, name: str) -> None:
+def test_waiter_runs_after_holder_releases(pair: CoordinatorPair, form: Form, name: str) -> None:
     first, second = Work(), finished("second")
-    running = form.start(ways.one, name, first)
+    running = form.start(pair.one, name, first)
     first.wait_started()
-    waiting = form.start(ways.other, name, second, wait_time=20)
+    waiting = form.start(pair.other, name, second, wait_time=20)
     if form.queues:
-        eventually(lambda: form.verb(ways.one, "state", name, consistent=True).waiters == 1, what="one waiter")
+        eventually(lambda: form.call(pair.one, "state", name, consistent=True).waiters == 1, what="one waiter")
     assert not waiting.done
     first.finish("first")
     assert waiting.result() == "second"
@@ -83,59 +83,56 @@ def test_who_waits_is_granted_when_the_name_is_free(ways: Coordinators, form: Fo
 
 
 @pytest.mark.shows("rule 3")
-def test_what_the_action_raises_reaches_the_caller_unchanged_after_the_release(
-    ways: Coordinators, form: Form, name: str
-) -> None:
+def test_action_exception_propagates_after_release(pair: CoordinatorPair, form: Form, name: str) -> None:
     error = Broken("the action's own")
     with pytest.raises(Broken) as caught:
-        form.run(ways.one, name, failing(error))
+        form.run(pair.one, name, failing(error))
     assert caught.value is error
-    assert form.is_free(ways.other, name)
+    assert form.is_free(pair.other, name)
 
 
 @pytest.mark.shows("rule 3")
-def test_a_failure_is_a_value_of_the_result_form(ways: Coordinators, form: Form, name: str) -> None:
+def test_result_is_action_failed_when_action_raises(pair: CoordinatorPair, form: Form, name: str) -> None:
     error, work = Broken("the action's own"), Work()
     work.fail(error)
-    result = form.run(ways.one, name, work, result=True)
+    result = form.run(pair.one, name, work, result=True)
     assert result == ActionFailed(error, work.lease.token)
-    assert form.is_free(ways.other, name)
+    assert form.is_free(pair.other, name)
 
 
 @pytest.mark.shows("rule 4")
-def test_the_name_is_held_until_the_action_has_ended_and_free_then(ways: Coordinators, form: Form, name: str) -> None:
+def test_lease_is_held_until_action_finishes(pair: CoordinatorPair, form: Form, name: str) -> None:
     work = Work()
-    call = form.start(ways.one, name, work)
+    call = form.start(pair.one, name, work)
     work.wait_started()
-    assert not form.is_free(ways.other, name)
+    assert not form.is_free(pair.other, name)
     work.finish()
     call.result()
-    assert form.is_free(ways.other, name)
+    assert form.is_free(pair.other, name)
 
 
 @pytest.mark.shows("rule 4")
-def test_the_name_is_free_after_every_other_way_out(ways: Coordinators, form: Form, name: str) -> None:
-    # In a task, SystemExit and KeyboardInterrupt end the whole event loop. ``tests/electors`` tests them with loops of its own.
+def test_lease_is_released_after_base_exception(pair: CoordinatorPair, form: Form, name: str) -> None:
+    # In a task, SystemExit and KeyboardInterrupt stop the whole event loop, so ``tests/electors`` covers them with
+    # separate loops.
     others = [SystemExit(3), KeyboardInterrupt()] if form.name != "asyncio" else []
     for error in (GeneratorExit(), *others):
         with pytest.raises(type(error)) as caught:
-            form.run(ways.one, name, failing(error), result=True)
+            form.run(pair.one, name, failing(error), result=True)
         assert caught.value is error
-        assert form.is_free(ways.other, name)
+        assert form.is_free(pair.other, name)
 
 
 @pytest.mark.shows("rule 7")
-def test_an_expired_lease_makes_the_outcome_lost_and_the_plain_form_raise(
-    ways: Coordinators, form: Form, name: str
-) -> None:
-    # Both at the same time, because it takes a while.
-    work, plain, error = Work(stubborn=True), Work(stubborn=True), Broken("late")
-    call = form.start(ways.one, name, work, result=True, lease_time=0.4)
-    raising = form.start(ways.one, f"{name}/plain", plain, lease_time=0.4)
+def test_expired_lease_returns_lease_lost_or_raises(pair: CoordinatorPair, form: Form, name: str) -> None:
+    # The two runs are concurrent because each has to wait for its lease to expire.
+    work, plain, error = Work(ignore_cancel=True), Work(ignore_cancel=True), Broken("late")
+    call = form.start(pair.one, name, work, result=True, lease_time=0.4)
+    raising = form.start(pair.one, f"{name}/plain", plain, lease_time=0.4)
     for each in (work, plain):
         each.wait_started()
         eventually(each.lease.lost.is_set, what="the lease is lost")
-    eventually(lambda: form.is_free(ways.other, name), what="the name is free")
+    eventually(lambda: form.is_free(pair.other, name), what="the name is free")
     work.finish("late")
     assert lost(call) == ("late", None, work.lease.token, LossReason.EXPIRED)
     plain.fail(error)
@@ -145,76 +142,76 @@ def test_an_expired_lease_makes_the_outcome_lost_and_the_plain_form_raise(
 
 
 @pytest.mark.shows("rule 7", "I8")
-def test_a_holder_is_told_before_another_is_granted(ways: Coordinators, form: Form, name: str) -> None:
-    first, second = Work(stubborn=True), Work()
-    running = form.start(ways.one, name, first, result=True, lease_time=0.4)
+def test_holder_is_notified_before_successor_is_granted(pair: CoordinatorPair, form: Form, name: str) -> None:
+    first, second = Work(ignore_cancel=True), Work()
+    running = form.start(pair.one, name, first, result=True, lease_time=0.4)
     first.wait_started()
-    waiting = form.start(ways.other, name, second, wait_time=20)
+    waiting = form.start(pair.other, name, second, wait_time=20)
     second.wait_started()
     assert first.lease.lost.is_set()
     assert first.lease.confidence == "lost"
     # The late release of the first holder does not affect the second.
     first.finish()
     assert isinstance(running.result(), LeaseLost)
-    assert not form.is_free(ways.one, name)
+    assert not form.is_free(pair.one, name)
     assert second.lease.token > first.lease.token
     second.finish("mine")
     assert waiting.result() == "mine"
 
 
 @pytest.mark.shows("rule 8")
-def test_a_nested_call_is_an_ordinary_contender(ways: Coordinators, form: Form, name: str) -> None:
+def test_lease_is_not_reentrant(pair: CoordinatorPair, form: Form, name: str) -> None:
     outer, inner = Work(), Work()
-    call = form.start(ways.one, name, outer, node_id="same")
+    call = form.start(pair.one, name, outer, node_id="same")
     outer.wait_started()
-    assert form.run(ways.one, name, inner, wait_time=0, node_id="same") is None
+    assert form.run(pair.one, name, inner, wait_time=0, node_id="same") is None
     assert inner.calls == 0
     outer.finish()
     call.result()
 
 
 @pytest.mark.shows("I2")
-def test_tokens_only_rise(ways: Coordinators, form: Form, name: str) -> None:
+def test_tokens_strictly_increase(pair: CoordinatorPair, form: Form, name: str) -> None:
     tokens = []
-    for way in (ways.one, ways.other) * 5:
-        result = form.run(way, name, finished(), result=True)
+    for coordinator in (pair.one, pair.other) * 5:
+        result = form.run(coordinator, name, finished(), result=True)
         tokens.append(result.token)
     assert tokens == sorted(set(tokens))
 
 
-def test_leading_holds_the_name_for_its_body(ways: Coordinators, form: Form, name: str) -> None:
+def test_leading_holds_lease_during_block(pair: CoordinatorPair, form: Form, name: str) -> None:
     work = Work()
-    call = form.start_leading(ways.one, name, work)
+    call = form.start_leading(pair.one, name, work)
     work.wait_started()
-    assert not form.is_free(ways.other, name)
+    assert not form.is_free(pair.other, name)
     work.finish("value")
     assert call.result() == "value"
-    assert form.is_free(ways.other, name)
+    assert form.is_free(pair.other, name)
 
 
-def test_leading_without_the_name_never_enters_its_body(ways: Coordinators, form: Form, name: str) -> None:
+def test_leading_skips_work_when_lease_is_held(pair: CoordinatorPair, form: Form, name: str) -> None:
     holder, contender = Work(), Work()
-    call = form.start_leading(ways.one, name, holder)
+    call = form.start_leading(pair.one, name, holder)
     holder.wait_started()
     with pytest.raises(NotLeaderError, match=name):
-        form.start_leading(ways.other, name, contender, wait_time=0).result()
-    assert form.start_leading(ways.other, name, contender, optional=True, wait_time=0).result() is None
+        form.start_leading(pair.other, name, contender, wait_time=0).result()
+    assert form.start_leading(pair.other, name, contender, optional=True, wait_time=0).result() is None
     assert contender.calls == 0
     holder.finish()
     call.result()
 
 
-def test_the_body_of_leading_keeps_its_own_exception(ways: Coordinators, form: Form, name: str) -> None:
+def test_leading_propagates_exception_and_releases(pair: CoordinatorPair, form: Form, name: str) -> None:
     error = Broken("the body's own")
     with pytest.raises(Broken) as caught:
-        form.start_leading(ways.one, name, failing(error)).result()
+        form.start_leading(pair.one, name, failing(error)).result()
     assert caught.value is error
-    assert form.is_free(ways.other, name)
+    assert form.is_free(pair.other, name)
 
 
-def test_leading_says_that_the_lease_was_lost(ways: Coordinators, form: Form, name: str) -> None:
-    work = Work(stubborn=True)
-    call = form.start_leading(ways.one, name, work, lease_time=0.4)
+def test_leading_raises_if_lease_was_lost(pair: CoordinatorPair, form: Form, name: str) -> None:
+    work = Work(ignore_cancel=True)
+    call = form.start_leading(pair.one, name, work, lease_time=0.4)
     work.wait_started()
     eventually(work.lease.lost.is_set, what="the lease is lost")
     work.finish()

@@ -1,6 +1,7 @@
-"""Disturbed runs leave nothing behind: no lease, waiter, task, thread or file descriptor.
+"""Tests that interrupted or failed runs leak no leases, waiters, tasks, threads or file descriptors.
 
-Ctrl-C interrupts blocking calls. The other forms are cancelled. ``-m long`` runs a thousand rounds of each.
+Blocking calls are interrupted with Ctrl-C, and the other forms are cancelled. ``-m long`` runs each scenario 1,000
+times.
 """
 
 from __future__ import annotations
@@ -17,12 +18,12 @@ import pytest
 import tenure
 import tenure.types
 from tests.contract.conftest import FORMS, STRATEGIC_FORMS
-from tests.contract.support_forms import PATIENCE_S, Call, Form, Work
-from tests.contract.support_leaks import Count, batches
+from tests.contract.support_forms import TIMEOUT_S, Call, Form, Work
+from tests.contract.support_leaks import LeakCheck, batches
 from tests.core.test_interrupts import interrupted_at
 from tests.support import eventually
 
-# A blocking run takes at least this many instructions of ours.
+# A blocking run executes at least this many bytecode instructions inside tenure.
 INSTRUCTIONS = 150
 
 pytestmark = pytest.mark.parametrize("form", [*FORMS, *STRATEGIC_FORMS], indirect=True)
@@ -50,10 +51,10 @@ def ended(calls: list[Call]) -> list[type[BaseException] | None]:
 
 
 def interrupt(when: Callable[[], object]) -> threading.Thread:
-    """Send Ctrl-C to the main thread as soon as it is where the test wants it."""
+    """Start a thread that sends SIGINT to the main thread as soon as ``when()`` is true."""
 
     def run() -> None:
-        eventually(when, PATIENCE_S)
+        eventually(when, TIMEOUT_S)
         signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGINT)
 
     thread = threading.Thread(target=run)
@@ -62,24 +63,24 @@ def interrupt(when: Callable[[], object]) -> threading.Thread:
 
 
 def waits(form: Form, coordinator: Any, name: str) -> bool:
-    """Return whether somebody waits for the name, in line or as a candidate."""
+    """Return whether one client is waiting for the lease, either in the queue or as a candidate."""
     state: tenure.types.LeaderState = coordinator.state(name)
     return state.waiters == 1 if form.queues else len(coordinator.candidates(name)) == 1
 
 
-def given_up_waiting(form: Form, coordinator: Any, names: list[str]) -> None:
+def cancelled_while_waiting(form: Form, coordinator: Any, names: list[str]) -> None:
     works = [Work() for _ in names]
     holders = [coordinator.acquire(name) for name in names]
     if form.name == "blocking":
         for name, work in zip(names, works, strict=True):
-            run = form.method(coordinator, False, wait_time=PATIENCE_S)
+            run = form.method(coordinator, False, wait_time=TIMEOUT_S)
             sender = interrupt(functools.partial(waits, form, coordinator, name))
             with pytest.raises(KeyboardInterrupt):
                 run(name, work.run)
             sender.join()
     else:
-        calls = [form.start(coordinator, n, w, wait_time=PATIENCE_S) for n, w in zip(names, works, strict=True)]
-        eventually(lambda: all(waits(form, coordinator, name) for name in names), PATIENCE_S)
+        calls = [form.start(coordinator, n, w, wait_time=TIMEOUT_S) for n, w in zip(names, works, strict=True)]
+        eventually(lambda: all(waits(form, coordinator, name) for name in names), TIMEOUT_S)
         for call in calls:
             call.cancel()
         assert set(ended(calls)) == {asyncio.CancelledError}
@@ -88,8 +89,8 @@ def given_up_waiting(form: Form, coordinator: Any, names: list[str]) -> None:
     assert not any(work.calls for work in works)
 
 
-class Granting:
-    """A coordinator whose grants are given up in the moment of their arrival."""
+class GrantHook:
+    """A coordinator proxy that cancels the run just as its lease is granted."""
 
     def __init__(self, coordinator: Any, call: Callable[[], None]) -> None:
         self._coordinator = coordinator
@@ -104,13 +105,13 @@ class Granting:
         return self
 
     async def acquire(self, name: str, **options: Any) -> Any:
-        return await self._given_up("acquire", name, options)
+        return await self._acquire_then_cancel("acquire", name, options)
 
     async def acquire_elected(self, name: str, **options: Any) -> Any:
-        return await self._given_up("acquire_elected", name, options)
+        return await self._acquire_then_cancel("acquire_elected", name, options)
 
-    async def _given_up(self, verb: str, name: str, options: dict[str, Any]) -> Any:
-        lease = await getattr(self._coordinator.aio, verb)(name, **options)
+    async def _acquire_then_cancel(self, operation: str, name: str, options: dict[str, Any]) -> Any:
+        lease = await getattr(self._coordinator.aio, operation)(name, **options)
         self._call()
         return lease
 
@@ -118,18 +119,18 @@ class Granting:
         return await self._coordinator.aio.keep_candidate(*args)
 
 
-def give_up(form: Form, calls: list[Call], started: threading.Event) -> None:
-    """Cancel the run on its own loop, just after its grant."""
+def cancel_run(form: Form, calls: list[Call], started: threading.Event) -> None:
+    """Cancel the run from its own event loop, right after the lease is granted."""
     if form.name == "asyncio":
         task = asyncio.current_task()
         assert task is not None
         task.cancel()
     else:
-        assert started.wait(PATIENCE_S)
+        assert started.wait(TIMEOUT_S)
         calls[0].cancel()
 
 
-def given_up_at_the_start(form: Form, coordinator: Any, names: list[str]) -> None:
+def cancelled_at_grant(form: Form, coordinator: Any, names: list[str]) -> None:
     works = [Work() for _ in names]
     for at, (name, work) in enumerate(zip(names, works, strict=True)):
         work.finish()
@@ -140,14 +141,14 @@ def given_up_at_the_start(form: Form, coordinator: Any, names: list[str]) -> Non
         calls: list[Call] = []
         started = threading.Event()
 
-        granting = Granting(coordinator, functools.partial(give_up, form, calls, started))
+        granting = GrantHook(coordinator, functools.partial(cancel_run, form, calls, started))
         calls.append(form.start(granting, name, work))
         started.set()
         assert ended(calls) == [asyncio.CancelledError]
     assert all(work.calls <= 1 for work in works)
 
 
-def given_up_in_the_action(form: Form, coordinator: Any, names: list[str]) -> None:
+def cancelled_in_action(form: Form, coordinator: Any, names: list[str]) -> None:
     works = [Work() for _ in names]
     if form.name == "blocking":
         for name in names:
@@ -166,7 +167,7 @@ def given_up_in_the_action(form: Form, coordinator: Any, names: list[str]) -> No
         work.wait_ended()
 
 
-def raised_in_the_action(form: Form, coordinator: Any, names: list[str]) -> None:
+def action_raises(form: Form, coordinator: Any, names: list[str]) -> None:
     works = [Work() for _ in names]
     for work in works:
         work.fail(Broken())
@@ -178,35 +179,35 @@ def over(call: Call, work: Work) -> bool:
     return call.done or (work.lease is not None and work.lease.lost.is_set())
 
 
-def lost_in_the_action(form: Form, coordinator: Any, names: list[str]) -> None:
+def lease_lost_in_action(form: Form, coordinator: Any, names: list[str]) -> None:
     works = [Work() for _ in names]
     calls = [form.start(coordinator, n, w, lease_time=0.3) for n, w in zip(names, works, strict=True)]
     for call, work in zip(calls, works, strict=True):
-        # On a busy machine a lease may expire before its action begins. Then no action began.
-        eventually(functools.partial(over, call, work), PATIENCE_S)
+        # On a busy machine the lease may expire before the action starts, in which case the action never runs.
+        eventually(functools.partial(over, call, work), TIMEOUT_S)
         if form.name not in ("asyncio", "future"):
             work.finish()
-    # On a very busy machine a lease may expire before its grant arrives. Then nobody knows of the grant.
+    # On a very busy machine the lease may even expire before the response arrives, which raises ``Indeterminate``.
     assert set(ended(calls)) <= {tenure.LeaseLostError, tenure.Indeterminate}
 
 
-DISTURBANCES = [
-    given_up_waiting,
-    given_up_at_the_start,
-    given_up_in_the_action,
-    raised_in_the_action,
-    lost_in_the_action,
+SCENARIOS = [
+    cancelled_while_waiting,
+    cancelled_at_grant,
+    cancelled_in_action,
+    action_raises,
+    lease_lost_in_action,
 ]
 
 
-@pytest.mark.parametrize("disturb", DISTURBANCES)
+@pytest.mark.parametrize("scenario", SCENARIOS)
 @pytest.mark.parametrize("rounds", [10, pytest.param(1000, marks=pytest.mark.long)])
 @pytest.mark.shows("C4")
-def test_a_disturbed_run_leaves_nothing(
-    coordinator: Any, form: Form, name: str, disturb: Callable[[Form, Any, list[str]], None], rounds: int
+def test_run_leaks_nothing(
+    coordinator: Any, form: Form, name: str, scenario: Callable[[Form, Any, list[str]], None], rounds: int
 ) -> None:
-    disturb(form, coordinator, [f"{name}/first"])
-    count = Count(coordinator, getattr(form, "loop", None))
+    scenario(form, coordinator, [f"{name}/first"])
+    count = LeakCheck(coordinator, getattr(form, "loop", None))
     for batch in batches(rounds):
-        disturb(form, coordinator, [f"{name}/{number}" for number in batch])
+        scenario(form, coordinator, [f"{name}/{number}" for number in batch])
     count.check()

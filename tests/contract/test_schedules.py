@@ -1,4 +1,4 @@
-"""Schedules with every coordinator: each time is run for once, whoever is there."""
+"""Tests that each scheduled time runs once across all processes, on every kind of coordinator."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 import tenure
 import tenure.jobs
-from tests.contract.conftest import Coordinators
+from tests.contract.conftest import CoordinatorPair
 from tests.contract.support_forms import Asyncio, Form
 from tests.support import eventually
 
@@ -21,10 +21,10 @@ def name(name: str) -> str:
     return name.replace("/", "-")
 
 
-def started(form: Form, way: Any, name: str, due: list[datetime], **rhythm: Any) -> Any:
-    """Start a schedule, and return what closes it."""
+def started(form: Form, coordinator: Any, name: str, due: list[datetime], **options: Any) -> Any:
+    """Start a schedule and return a function that closes it."""
     if not isinstance(form, Asyncio):
-        schedule = tenure.scheduled(way, name, **rhythm)(due.append)
+        schedule = tenure.scheduled(coordinator, name, **options)(due.append)
         schedule.start()
         return schedule.close
 
@@ -32,7 +32,7 @@ def started(form: Form, way: Any, name: str, due: list[datetime], **rhythm: Any)
         due.append(at)
 
     async def begin() -> tenure.jobs.AsyncJob:
-        made = tenure.scheduled(way, name, **rhythm)(note)
+        made = tenure.scheduled(coordinator, name, **options)(note)
         made.start()
         return made
 
@@ -43,11 +43,14 @@ def started(form: Form, way: Any, name: str, due: list[datetime], **rhythm: Any)
     return lambda: wait(made.close())
 
 
-def test_each_time_is_run_for_once_by_one_of_all(ways: Coordinators, form: Form, name: str) -> None:
+def test_each_scheduled_time_runs_once_across_processes(pair: CoordinatorPair, form: Form, name: str) -> None:
     due: list[datetime] = []
-    closers = [started(form, way, name, due, every=0.1, jitter=0.01) for way in (ways.one, ways.other, ways.one)]
+    closers = [
+        started(form, coordinator, name, due, every=0.1, jitter=0.01)
+        for coordinator in (pair.one, pair.other, pair.one)
+    ]
     eventually(lambda: len(due) >= 3, 20)
-    # The remaining schedule goes on.
+    # Close two of the three schedules. The remaining one must keep running.
     closers.pop()()
     closers.pop(0)()
     count = len(due)
@@ -55,53 +58,54 @@ def test_each_time_is_run_for_once_by_one_of_all(ways: Coordinators, form: Form,
     closers.pop()()
     assert due == sorted(set(due))
     assert all(at.microsecond % 100_000 == 0 and at.utcoffset() is not None for at in due)
-    assert ways.one.state(name, consistent=True).leader is None
+    assert pair.one.state(name, consistent=True).leader is None
 
 
-def call(form: Form, way: Any, verb: str, name: str) -> Any:
-    """Call a verb of ``coordinator.jobs``."""
+def call(form: Form, coordinator: Any, operation: str, name: str) -> Any:
+    """Call the named method of ``coordinator.jobs``."""
     if isinstance(form, Asyncio):
-        return asyncio.run_coroutine_threadsafe(getattr(way.aio.jobs, verb)(name), form.loop).result(20)
-    return getattr(way.jobs, verb)(name)
+        return asyncio.run_coroutine_threadsafe(getattr(coordinator.aio.jobs, operation)(name), form.loop).result(20)
+    return getattr(coordinator.jobs, operation)(name)
 
 
-def times_pass() -> None:
-    """Return after five times of a schedule with ``every=0.1``."""
+def wait_five_periods() -> None:
+    """Wait for five periods of a schedule with ``every=0.1``."""
     until = datetime.now(timezone.utc) + timedelta(seconds=0.5)
     eventually(lambda: datetime.now(timezone.utc) > until, 20)
 
 
-def test_a_schedule_is_paused_run_on_request_and_resumed_for_all_processes(
-    ways: Coordinators, form: Form, name: str
-) -> None:
+def test_pause_run_now_and_resume_apply_to_all_processes(pair: CoordinatorPair, form: Form, name: str) -> None:
     due: list[datetime] = []
-    closers = [started(form, way, name, due, every=0.1, catch_up="all") for way in (ways.one, ways.other, ways.one)]
+    closers = [
+        started(form, coordinator, name, due, every=0.1, catch_up="all")
+        for coordinator in (pair.one, pair.other, pair.one)
+    ]
     eventually(lambda: len(due) >= 2, 20)
 
-    call(form, ways.other, "pause", name)
+    call(form, pair.other, "pause", name)
     paused = datetime.now(timezone.utc)
-    # One run may have been beginning.
-    times_pass()
+    # A run may have been starting when the schedule was paused.
+    wait_five_periods()
     count = len(due)
-    times_pass()
-    state = call(form, ways.one, "state", name)
+    wait_five_periods()
+    state = call(form, pair.one, "state", name)
     assert (len(due), state.paused, state.requested) == (count, True, False)
     assert [run.due for run in state.runs] == due[::-1][: len(state.runs)]
     assert {run.outcome for run in state.runs} == {"completed"}
 
-    call(form, ways.other, "run_now", name)
+    call(form, pair.other, "run_now", name)
     eventually(lambda: len(due) > count, 20)
-    times_pass()
-    state = call(form, ways.other, "state", name)
+    wait_five_periods()
+    state = call(form, pair.other, "state", name)
     assert (len(due), state.paused, state.requested) == (count + 1, True, False)
     assert state.runs[0].due == due[-1]
 
     resumed = datetime.now(timezone.utc)
-    call(form, ways.one, "resume", name)
+    call(form, pair.one, "resume", name)
     eventually(lambda: len([at for at in due if at > resumed]) >= 2, 20)
     for close in closers:
         close()
-    # A time that was missed before the pause is caught up after it, and so after the requested run.
+    # Exclude the manual run from the order check, because a time missed before the pause is caught up after that run.
     scheduled = due[:count] + due[count + 1 :]
     assert scheduled == sorted(set(scheduled))
     assert not [at for at in scheduled if paused < at < resumed - timedelta(milliseconds=1)]

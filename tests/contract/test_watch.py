@@ -1,4 +1,4 @@
-"""Watches with every coordinator: all agree on the numbers of events, and nothing is missed after the subscription."""
+"""Tests that watches miss no events after subscribing, and that all clients see the same sequence numbers."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 import tenure
 from tenure.cluster.client.lease_history import HistoryListing
 from tenure.types import LeaseEvent, WatchGap
-from tests.contract.conftest import Coordinators
+from tests.contract.conftest import CoordinatorPair
 from tests.contract.support_forms import Form
 
 STEP_S = 15.0
@@ -19,19 +19,19 @@ STEP_S = 15.0
 pytestmark = pytest.mark.needs("watches")
 
 
-def told(form: Form, watch: Any, count: int) -> list[Any]:
-    """Return the next events, and close the watch."""
+def next_events(form: Form, watch: Any, count: int) -> list[Any]:
+    """Return the next ``count`` events and close the watch."""
     found = [form.on(watch, "next", STEP_S) for _ in range(count)]
     form.on(watch, "close")
     return found
 
 
 @pytest.mark.shows("D9")
-def test_whoever_watches_is_told_of_everything_from_then_on(ways: Coordinators, form: Form, name: str) -> None:
-    watch = form.verb(ways.other, "watch", name)
-    lease = form.acquire(ways.one, name, node_id="host-a:1")
+def test_watch_receives_all_events_after_subscribing(pair: CoordinatorPair, form: Form, name: str) -> None:
+    watch = form.call(pair.other, "watch", name)
+    lease = form.acquire(pair.one, name, node_id="host-a:1")
     form.on(lease, "release")
-    granted, released = told(form, watch, 2)
+    granted, released = next_events(form, watch, 2)
     who = (name, lease.slot, lease.token, "host-a:1")
     assert granted == LeaseEvent(granted.sequence, "granted", *who, cluster_time=granted.cluster_time)
     assert released == LeaseEvent(released.sequence, "released", *who, "completed", released.cluster_time)
@@ -41,27 +41,27 @@ def test_whoever_watches_is_told_of_everything_from_then_on(ways: Coordinators, 
         assert abs((event.at - datetime.now(timezone.utc)).total_seconds()) < STEP_S
 
 
-def test_events_of_other_names_are_not_reported_as_a_gap(ways: Coordinators, name: str) -> None:
-    with ways.other.watch(f"{name}/mine") as watch:
+def test_events_of_other_names_are_not_reported_as_a_gap(pair: CoordinatorPair, name: str) -> None:
+    with pair.other.watch(f"{name}/mine") as watch:
         for _ in range(3):
             # The watcher is waiting on the server while the other name changes.
             with ThreadPoolExecutor(1) as pool:
                 received = pool.submit(lambda: [watch.next(STEP_S), watch.next(STEP_S)])
                 for each in ("other", "other", "mine"):
-                    lease = ways.one.acquire(f"{name}/{each}")
+                    lease = pair.one.acquire(f"{name}/{each}")
                     assert lease is not None
                     lease.release()
             assert [event and event.kind for event in received.result()] == ["granted", "released"]
 
 
-def test_the_history_of_a_name_says_who_held_it_and_why_it_changed(ways: Coordinators, form: Form, name: str) -> None:
-    first = form.acquire(ways.one, name, node_id="host-a:1", metadata={"worker_version": "1.4.2"})
+def test_lease_history_lists_holders_and_end_reasons(pair: CoordinatorPair, form: Form, name: str) -> None:
+    first = form.acquire(pair.one, name, node_id="host-a:1", metadata={"worker_version": "1.4.2"})
     form.on(first, "release")
-    form.acquire(ways.one, name, node_id="host-b:2", lease_time=0.3)
-    # A name that begins with the same text.
-    form.acquire(ways.one, f"{name}/other")
-    third = form.acquire(ways.other, name, node_id="host-c:3", wait_time=STEP_S)
-    held, expired, released = form.verb(ways.one, "lease_history", name)
+    form.acquire(pair.one, name, node_id="host-b:2", lease_time=0.3)
+    # A longer name with the same prefix must not appear in the history.
+    form.acquire(pair.one, f"{name}/other")
+    third = form.acquire(pair.other, name, node_id="host-c:3", wait_time=STEP_S)
+    held, expired, released = form.call(pair.one, "lease_history", name)
     assert [(period.node_id, period.over, period.end, period.reason) for period in (released, expired, held)] == [
         ("host-a:1", True, "released", "completed"),
         ("host-b:2", True, "expired", ""),
@@ -76,28 +76,28 @@ def test_the_history_of_a_name_says_who_held_it_and_why_it_changed(ways: Coordin
 
 @pytest.mark.shows("D9")
 @pytest.mark.needs("global_order")
-def test_all_give_an_event_the_same_number_and_any_resumes(ways: Coordinators, form: Form, name: str) -> None:
-    one, other = form.verb(ways.one, "watch", name), form.verb(ways.other, "watch", name)
-    leases = [form.acquire(ways.one, f"{name}/{number}") for number in range(3)]
+def test_sequence_numbers_match_across_clients_and_allow_resuming(pair: CoordinatorPair, form: Form, name: str) -> None:
+    one, other = form.call(pair.one, "watch", name), form.call(pair.other, "watch", name)
+    leases = [form.acquire(pair.one, f"{name}/{number}") for number in range(3)]
     for lease in leases:
         form.on(lease, "release")
-    seen = told(form, one, 6)
-    assert told(form, other, 6) == seen
+    seen = next_events(form, one, 6)
+    assert next_events(form, other, 6) == seen
     assert [event.kind for event in seen] == ["granted"] * 3 + ["released"] * 3
-    again = form.verb(ways.other, "watch", name, after=seen[2].sequence)
-    assert told(form, again, 3) == seen[3:]
+    again = form.call(pair.other, "watch", name, after=seen[2].sequence)
+    assert next_events(form, again, 3) == seen[3:]
 
 
-@pytest.mark.parametrize("ways", ["local", "client"], indirect=True)
+@pytest.mark.parametrize("pair", ["local", "client"], indirect=True)
 @pytest.mark.shows("D9")
-def test_the_end_of_a_lease_has_its_name(ways: Coordinators, form: Form, name: str) -> None:
-    watch = form.verb(ways.one, "watch", name, extended=True)
-    form.acquire(ways.one, f"{name}/over", lease_time=0.2)
-    kept = form.acquire(ways.one, f"{name}/kept", lease_time=20, min_lease_time=0.3)
+def test_expired_and_vacated_events_include_lease_name(pair: CoordinatorPair, form: Form, name: str) -> None:
+    watch = form.call(pair.one, "watch", name, extended=True)
+    form.acquire(pair.one, f"{name}/over", lease_time=0.2)
+    kept = form.acquire(pair.one, f"{name}/kept", lease_time=20, min_lease_time=0.3)
     form.on(kept, "extend", 30)
     form.on(kept, "release")
-    seen = told(form, watch, 6)
-    # An expiry is reported when the raft leader sweeps expired leases, which it does once a second if nothing else happens.
+    seen = next_events(form, watch, 6)
+    # The Raft leader reports an expiry when it sweeps expired leases, which it does once a second when it is idle.
     assert sorted((event.name.rpartition("/")[2], event.kind) for event in seen) == [
         ("kept", "extended"),
         ("kept", "granted"),
@@ -108,21 +108,21 @@ def test_the_end_of_a_lease_has_its_name(ways: Coordinators, form: Form, name: s
     ]
 
 
-@pytest.mark.parametrize("ways", ["embedded", "client"], indirect=True)
-def test_revocations_say_whether_by_force(ways: Coordinators, form: Form, name: str) -> None:
-    watch = form.verb(ways.one, "watch", name)
-    with tenure.connect(ways.endpoints, role="admin") as operator:
-        form.acquire(ways.one, name)
+@pytest.mark.parametrize("pair", ["embedded", "client"], indirect=True)
+def test_revoked_event_reports_whether_it_was_forced(pair: CoordinatorPair, form: Form, name: str) -> None:
+    watch = form.call(pair.one, "watch", name)
+    with tenure.connect(pair.endpoints, role="admin") as operator:
+        form.acquire(pair.one, name)
         operator.revoke(name)
         (revoked,) = operator.lease_history(name)
         operator.revoke(name, force=True)
         (freed,) = operator.lease_history(name)
-    # Its holder may still run, so the name is free at its deadline at the latest.
+    # The holder may still be running, so the period stays open until the lease's deadline at the latest.
     assert (revoked.over, revoked.end, revoked.reason) == (False, "revoked", "marked")
     assert revoked.until is not None
     assert revoked.until > datetime.now(timezone.utc)
     assert (freed.over, freed.end) == (True, "revoked")
-    assert [(event.kind, event.reason) for event in told(form, watch, 3)] == [
+    assert [(event.kind, event.reason) for event in next_events(form, watch, 3)] == [
         ("granted", ""),
         ("revoked", "marked"),
         ("revoked", "forced"),
@@ -130,9 +130,9 @@ def test_revocations_say_whether_by_force(ways: Coordinators, form: Form, name: 
 
 
 @pytest.mark.shows("D9")
-def test_what_is_not_known_any_more_is_said(ways: Coordinators, form: Form, name: str) -> None:
-    lease = form.acquire(ways.one, name)
-    watch = form.verb(ways.one, "watch", name, after=1)
+def test_watch_reports_gap_for_discarded_events(pair: CoordinatorPair, form: Form, name: str) -> None:
+    lease = form.acquire(pair.one, name)
+    watch = form.call(pair.one, "watch", name, after=1)
     gap = form.on(watch, "next", STEP_S)
     form.on(watch, "close")
     form.on(lease, "release")
@@ -140,7 +140,7 @@ def test_what_is_not_known_any_more_is_said(ways: Coordinators, form: Form, name
     assert (gap.after, gap.sequence > 1) == (1, True)
 
 
-def test_the_history_ends_although_something_happens_all_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_history_terminates_under_constant_activity(monkeypatch: pytest.MonkeyPatch) -> None:
     pages: list[int] = []
     take = HistoryListing.take
 
@@ -149,7 +149,7 @@ def test_the_history_ends_although_something_happens_all_the_time(monkeypatch: p
         def take_and_be_busy(listing: HistoryListing, page: Any) -> None:
             take(listing, page)
             pages.append(page[1])
-            assert len(pages) < 10, "it never ends"
+            assert len(pages) < 10, "the listing does not terminate"
             with coordinator.acquire("other"):  # type: ignore[union-attr]
                 pass
 

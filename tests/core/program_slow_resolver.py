@@ -1,4 +1,4 @@
-"""Connects to a host name without uvloop, and prints how many threads are left."""
+"""A test program that connects to a host name without uvloop and prints how many threads remain."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ here, resolve = threading.local(), socket.getaddrinfo
 
 
 class SlowEnd:
-    """Its thread takes a moment to end, as on a busy machine."""
+    """A thread-local value that delays its thread's exit, to simulate a busy machine."""
 
     def __del__(self) -> None:
         time.sleep(0.05)

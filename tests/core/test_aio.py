@@ -1,4 +1,6 @@
-"""``tenure.aio``: coordinators whose verbs you await, and the way from one kind to the other."""
+"""Tests for the asyncio coordinators in ``tenure.aio``, and for converting between blocking and asyncio
+coordinators.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ from tests.support_cluster import free_ports
 pytestmark = pytest.mark.fast
 
 
-def test_every_way_in_gives_a_coordinator_whose_verbs_are_awaited() -> None:
+def test_join_connect_and_local_return_async_coordinators() -> None:
     async def lead(coordinator: tenure.types.AsyncCoordinator) -> str:
         lease = await coordinator.acquire("job")
         assert lease is not None
@@ -42,7 +44,7 @@ def test_every_way_in_gives_a_coordinator_whose_verbs_are_awaited() -> None:
     assert asyncio.run(main()) == ["job"] * 3
 
 
-def test_each_kind_leads_to_the_other(tenure_local: tenure.Coordinator) -> None:
+def test_aio_and_blocking_properties_convert_coordinator(tenure_local: tenure.Coordinator) -> None:
     awaited = tenure_local.aio
     assert isinstance(awaited, tenure.types.AsyncCoordinator)
     assert awaited.blocking is tenure_local
@@ -73,12 +75,14 @@ ELECTORS: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize("run", ELECTORS.values(), ids=ELECTORS)
-def test_every_elector_takes_either_kind(run: Callable[[Any], Any], tenure_local: tenure.Coordinator) -> None:
+def test_electors_accept_blocking_and_async_coordinators(
+    run: Callable[[Any], Any], tenure_local: tenure.Coordinator
+) -> None:
     assert run(tenure_local) == "done"
     assert run(tenure_local.aio) == "done"
 
 
-def test_latches_and_schedules_take_either_kind(tenure_local: tenure.Coordinator) -> None:
+def test_latches_and_schedules_accept_blocking_and_async_coordinators(tenure_local: tenure.Coordinator) -> None:
     with tenure.LeaderLatch(tenure_local.aio) as latch:
         latch.start("latch")
         assert latch.wait(20)
@@ -100,11 +104,14 @@ def test_latches_and_schedules_take_either_kind(tenure_local: tenure.Coordinator
     asyncio.run(main())
 
 
-def test_aio_has_the_asyncio_form_of_every_name_that_has_one() -> None:
-    """Each name of the first look that has an ``AsyncX`` is in ``tenure.aio``, under its plain name."""
-    rooms = (tenure.electors, tenure.strategic, tenure.types)
+def test_aio_exports_every_async_counterpart() -> None:
+    """If ``tenure.X`` has an ``AsyncX`` counterpart, that class is available as ``tenure.aio.X``."""
+    modules = (tenure.electors, tenure.strategic, tenure.types)
     forms = {
-        name: getattr(room, f"Async{name}") for name in dir(tenure) for room in rooms if hasattr(room, f"Async{name}")
+        name: getattr(module, f"Async{name}")
+        for name in dir(tenure)
+        for module in modules
+        if hasattr(module, f"Async{name}")
     }
     assert len(forms) > 5
     assert {name: getattr(tenure.aio, name, None) for name in forms} == forms
@@ -140,18 +147,18 @@ asyncio.run(main())
         ('coordinator.acquire("job").release()', "loop.blocked by=Coordinator.acquire at=<string>:16 "),
         (
             'tenure.LeaderElector(coordinator).run_if_leader("job", int)',
-            "await tenure.aio.LeaderElector.run_if_leader(…) there",
+            "await tenure.aio.LeaderElector.run_if_leader(…) instead",
         ),
-        ('tenure.LeaderElector(coordinator).leading("job").__enter__()', "use async with there"),
+        ('tenure.LeaderElector(coordinator).leading("job").__enter__()', "use async with instead"),
     ],
 )
-def test_a_verb_that_blocks_a_running_loop_says_so_once(first: str, expected: str) -> None:
+def test_blocking_call_on_event_loop_warns_once(first: str, expected: str) -> None:
     program = PROGRAM.format(first=first)
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=60)
     assert done.stdout == "silent so far\n"
-    said = [line for line in done.stderr.splitlines() if line.startswith("loop.blocked")]
-    assert len(said) == 1, done.stderr
-    assert expected in said[0]
+    warnings = [line for line in done.stderr.splitlines() if line.startswith("loop.blocked")]
+    assert len(warnings) == 1, done.stderr
+    assert expected in warnings[0]
 
 
 JOINING = """
@@ -167,13 +174,13 @@ asyncio.run(main())
 
 
 @pytest.mark.slow
-def test_joining_from_a_running_loop_names_the_form_to_await() -> None:
+def test_blocking_join_on_event_loop_suggests_aio_join() -> None:
     command = [sys.executable, "-c", JOINING.format(port=free_ports(1)[0])]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
-    assert "await tenure.aio.join(…) there" in done.stderr
+    assert "await tenure.aio.join(…) instead" in done.stderr
 
 
-def test_a_cancelled_verb_leaves_nothing_behind(tenure_local: tenure.Coordinator) -> None:
+def test_cancelled_acquire_leaves_no_lease(tenure_local: tenure.Coordinator) -> None:
     async def give_up(work: Coroutine[Any, Any, Any]) -> None:
         task = asyncio.ensure_future(work)
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""Every argument is checked before anything is sent. Errors name the field, the value and the unit."""
+"""Tests for argument validation, whose errors must name the field, the value and the unit."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_bad_names(name: Any) -> None:
 
 @given(st.text(max_size=260))
 @settings(max_examples=200)
-def test_a_name_is_matched_whole(text: str) -> None:
+def test_name_is_validated_in_full(text: str) -> None:
     try:
         data = arguments.name(text)
     except UsageError:
@@ -100,7 +100,7 @@ def test_bad_lease_times_name_the_field_and_the_unit(seconds: Any) -> None:
 
 
 @pytest.mark.shows("B6")
-def test_a_short_wait_is_not_rounded_to_zero() -> None:
+def test_short_wait_is_not_rounded_to_zero() -> None:
     assert arguments.duration_ms(0, "wait_time", 0, arguments.WAIT_MAX_MS) == 0
     assert arguments.duration_ms(0.0001, "wait_time", 0, arguments.WAIT_MAX_MS) == 1
     assert arguments.duration_ms(-0.0, "wait_time", 0, arguments.WAIT_MAX_MS) == 0
@@ -138,16 +138,16 @@ def spec(**changes: Any) -> arguments.AcquireSpec:
         ({"meta": {"a": math.nan}}, "metadata"),
         ({"meta": {"a": object()}}, "metadata"),
         ({"meta": {"a": "\ud800"}}, "metadata"),
-        ({"meta": {"a": "x" * METADATA_MAX_BYTES}}, "metadata has"),
+        ({"meta": {"a": "x" * METADATA_MAX_BYTES}}, "metadata is too large"),
     ],
 )
 @pytest.mark.shows("B6")
-def test_bad_acquisitions_name_the_field(changes: dict[str, Any], field: str) -> None:
+def test_invalid_acquire_argument_is_named_in_error(changes: dict[str, Any], field: str) -> None:
     with pytest.raises(UsageError, match=field):
         spec(**changes)
 
 
-def test_metadata_is_compact_json_and_comes_back() -> None:
+def test_metadata_round_trips_as_compact_json() -> None:
     data = {"host": "ä", "n": 1.5, "list": [1, None, {"deep": True}]}
     assert arguments.metadata(data) == '{"host":"ä","n":1.5,"list":[1,null,{"deep":true}]}'.encode()
     assert arguments.read_metadata(arguments.metadata(data)) == data
@@ -213,7 +213,7 @@ def test_bad_endpoints(endpoints: Any) -> None:
 
 
 @pytest.mark.shows("G3")
-def test_an_error_never_shows_a_secret() -> None:
+def test_errors_do_not_reveal_secrets() -> None:
     for secret in ("", b"", 12345678, ["hunter2"], {"admin": 12345678}, {"peer": ""}, {"hunter3": "hunter2"}, {}):
         with pytest.raises(UsageError) as caught:
             Secrets.of(secret)

@@ -1,4 +1,4 @@
-"""Leases are renewed even if their own work blocks the event loop, or never lets another thread run."""
+"""Tests that leases are still renewed while the action blocks its event loop or thread."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import tenure.electors
 
 LEASE_S = 2.0
 BUSY_S = 3.0
-"""So long nothing else runs where the work runs: longer than the lease, and not by so much that waiting for it hurts."""
+"""How long the action blocks. This exceeds the lease time, but only slightly so that the test stays fast."""
 
 
 def busy() -> None:
@@ -21,7 +21,7 @@ def busy() -> None:
 
 @pytest.mark.parametrize("form", ["loop", "thread"])
 @pytest.mark.shows("A8")
-def test_work_that_lets_nothing_else_run_keeps_its_lease(form: str) -> None:
+def test_blocking_action_keeps_its_lease(form: str) -> None:
     options = tenure.ElectionOptions(lease_time=LEASE_S, auto_extend=True)
 
     async def blocks_its_loop() -> None:

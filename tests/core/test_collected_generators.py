@@ -1,4 +1,7 @@
-"""The garbage collector ends ``with lease:`` blocks on any thread, with or without an event loop, where nobody can wait for the release."""
+"""Tests for ``with lease:`` blocks that exit in a place where waiting for the release is impossible.
+
+The garbage collector can close a generator or coroutine on any thread, with or without a running event loop.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ NAMES = ("a", "b")
 @pytest.fixture
 def coordinator(tenure_local: Coordinator) -> Iterator[Coordinator]:
     yield tenure_local
-    eventually(lambda: not counts(tenure_local), 5, f"something is left: {counts(tenure_local)}")
+    eventually(lambda: not counts(tenure_local), 5, f"these resources are freed: {counts(tenure_local)}")
 
 
 def one(coordinator: Coordinator) -> Any:
@@ -59,7 +62,7 @@ def on_io_thread(coordinator: Coordinator, work: Callable[[], object]) -> None:
 
 
 @pytest.mark.parametrize("take", [one, many])
-def test_a_with_block_that_ends_on_the_io_thread_releases_without_waiting(
+def test_with_block_on_io_thread_releases_without_waiting(
     coordinator: Coordinator, take: Callable[[Coordinator], Any]
 ) -> None:
     leases = take(coordinator)
@@ -80,7 +83,7 @@ def test_a_with_block_that_ends_on_the_io_thread_releases_without_waiting(
 @pytest.mark.parametrize("take", [one_in_a_task, many_in_a_task])
 @pytest.mark.parametrize("how", ["by hand", "its loop is closed", "its body ends in another error"])
 @pytest.mark.shows("rule 4")
-def test_a_closed_coroutine_releases_its_lease_without_awaiting(
+def test_closed_coroutine_releases_lease_without_awaiting(
     coordinator: Coordinator, take: Callable[[Coordinator], Coroutine[Any, Any, Any]], how: str
 ) -> None:
     entered = asyncio.Event()
@@ -111,7 +114,7 @@ def test_a_closed_coroutine_releases_its_lease_without_awaiting(
         task = loop.create_task(run)
         loop.run_until_complete(entered.wait())
         loop.close()
-        # The task never runs again, and asyncio must not log that.
+        # The task stays pending on purpose, so suppress asyncio's warning about it.
         task._log_destroy_pending = False  # type: ignore[attr-defined]
         if how == "its loop is closed":
             run.close()

@@ -1,4 +1,4 @@
-"""A command or import whose extra is missing says which one to install."""
+"""Tests that the error for a missing optional dependency names the extra to install."""
 
 from __future__ import annotations
 

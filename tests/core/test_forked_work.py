@@ -1,4 +1,4 @@
-"""Forks around the threads that run your work."""
+"""Tests for forking a process while tenure's worker threads are running."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.core.test_processes import run
 pytestmark = pytest.mark.shows("J1")
 
 
-def test_child_of_a_job_ends_with_its_own_status() -> None:
+def test_child_forked_in_worker_thread_keeps_its_exit_status() -> None:
     status, out, err, _ = run(
         """
         coordinator = tenure.local()
@@ -36,11 +36,11 @@ def test_child_of_a_job_ends_with_its_own_status() -> None:
     assert (status, out) == (0, "[3, 3, 3, 3, 3]\n"), err
 
 
-def test_child_can_close_but_not_serve_what_its_parent_started() -> None:
+def test_forked_child_can_close_but_not_serve_parents_services() -> None:
     status, out, err, _ = run(
         """
         import ctypes, signal
-        # No other thread may ask for the interpreter at the fork: the child would wait for it.
+        # If another thread requested the GIL just before the fork, the child would wait for it forever.
         sys.setswitchinterval(100)
         coordinator = tenure.local()
         schedule = tenure.scheduled(coordinator, "a", every=3600)(print)
@@ -71,7 +71,7 @@ def test_connect_to_a_host_name_leaves_no_thread() -> None:
 
 
 @pytest.mark.shows("J19")
-def test_serve_in_asyncio_sees_a_signal_that_another_thread_gets() -> None:
+def test_aio_serve_handles_signal_delivered_to_another_thread() -> None:
     status, _, err, _ = run(
         """
         import asyncio, signal

@@ -1,4 +1,4 @@
-"""An exception from a signal handler releases an auto-extended lease, except at the points that no ``try`` can cover."""
+"""Tests that an exception from a signal handler releases an auto-extended lease wherever a ``try`` can catch it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.core.test_interrupts import CORE, TENURE, TimeLimitError, interrupted
 from tests.support import eventually
 
 Form = Callable[[Any], Callable[[], object]]
-# Not the logging hook, which asyncio calls while it creates an event loop.
+# Exclude the logging hook, because asyncio calls it while creating an event loop.
 SOURCES = tuple(str(path) for path in Path(TENURE).rglob("*.py") if path.name != "logs.py")
 
 
@@ -121,8 +121,8 @@ def async_limit_decorator(coordinator: Any) -> Callable[[], object]:
     return in_a_task(AsyncLimit(coordinator, "job", 1)(nothing))
 
 
-# Python handles signals before the first instruction of a function, where no ``try`` reaches. Each form lists the functions in which
-# that leaves the lease held.
+# Python can run a signal handler before the first instruction of a function, which no ``try`` can cover. Each form maps
+# to the functions in which such an interrupt leaves the lease held.
 FORMS: dict[Form, list[str]] = {
     lease: ["__enter__", "__exit__"],
     lease_set: ["__enter__", "__exit__"],
@@ -143,17 +143,17 @@ FORMS: dict[Form, list[str]] = {
 @pytest.fixture
 def coordinator() -> Iterator[tenure.Coordinator]:
     with tenure.connect("memory:") as opened:
-        # Makes the collections below quick.
+        # Freezing the existing objects speeds up the ``gc.collect()`` in ``left_held``.
         gc.freeze()
         yield opened
         gc.unfreeze()
 
 
 def left_held(coordinator: tenure.Coordinator) -> bool:
-    """Whether a lease is still held when all calls have ended. It is released then."""
+    """Return whether any lease is still held after all pending calls have finished, and release those that are."""
     backend: Any = coordinator._backend
     gc.collect()
-    # The I/O thread handles calls in order, so earlier releases have begun when this one returns.
+    # The I/O thread handles calls in order, so all earlier releases have started by the time this call returns.
     coordinator.state("job")
     eventually(lambda: not backend.loop.tasks)
     left = list(backend.held.leases.values())
@@ -177,7 +177,7 @@ def test_interrupt_releases_the_lease_except_at_the_known_points(
             break
         if left_held(coordinator):
             leaks.add(where)
-            # A limit keeps a reference to the lease of each open block.
+            # A ``Limit`` keeps a reference to the lease of each open block, so its handle is never reported as dropped.
             assert form in (limit, async_limit) or "lease.handle_dropped name=job" in caplog.text, where
     assert at > 50
     assert sorted(where.split()[-1] for where in leaks) == FORMS[form], leaks
@@ -185,7 +185,7 @@ def test_interrupt_releases_the_lease_except_at_the_known_points(
 
 def test_interrupted_release_still_releases(coordinator: tenure.Coordinator) -> None:
     for names in (["job"], ["another", "job"]):
-        # From the second point on: the first lies before the first instruction of ``release``.
+        # Skip the first interrupt point, because it comes before the first instruction of ``release``.
         for at in range(2, 2000):
             leases = coordinator.acquire_all(names, auto_extend=True)
             assert leases is not None
@@ -220,7 +220,7 @@ def test_lease_stays_held_when_its_context_manager_is_dropped(coordinator: tenur
     asyncio.run(work())
 
 
-def test_block_that_ends_without_exit_is_logged_and_stays_held(
+def test_lease_dropped_without_exit_is_logged_and_stays_held(
     coordinator: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     coordinator.acquire("job", auto_extend=True).__enter__()

@@ -1,4 +1,4 @@
-"""If the caller of ``close`` is interrupted, the client closes without it, and its I/O thread ends."""
+"""Tests that a coordinator finishes closing, and its I/O thread exits, even if ``close`` is interrupted."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def in_a_coroutine_whose_loop_is_closed(opened: Coordinator) -> None:
     task = loop.create_task(run)
     loop.run_until_complete(asyncio.sleep(0))
     loop.close()
-    # The task never runs again, and asyncio must not log that.
+    # The task stays pending on purpose, so suppress asyncio's warning about it.
     task._log_destroy_pending = False  # type: ignore[attr-defined]
     run.close()
 
@@ -71,17 +71,17 @@ def interrupted(opened: Coordinator) -> None:
     def interrupt(*_: object) -> None:
         if not over.is_set():
             over.set()
-            lease.release_soon()
+            lease._release_soon()
             raise KeyboardInterrupt
 
-    def pester() -> None:
-        # More than once: a signal just before the main thread blocks does not wake it.
+    def send_signals() -> None:
+        # Send the signal repeatedly, because one that arrives just before the main thread blocks does not wake it.
         closing.wait(WITHIN_S)
         while not over.wait(0.02):
             signal.pthread_kill(main, signal.SIGUSR1)
 
     before = signal.signal(signal.SIGUSR1, interrupt)
-    thread = threading.Thread(target=pester)
+    thread = threading.Thread(target=send_signals)
     thread.start()
     lease.lost.on_set(closing.set)
     try:
@@ -104,7 +104,7 @@ def interrupted(opened: Coordinator) -> None:
     ],
 )
 @pytest.mark.shows("D3")
-def test_an_interrupted_close_still_ends_the_io_thread(give_up: Callable[[Coordinator], None]) -> None:
+def test_interrupted_close_still_stops_io_thread(give_up: Callable[[Coordinator], None]) -> None:
     before = set(threading.enumerate())
     opened = tenure.local()
     (io,) = (thread for thread in set(threading.enumerate()) - before if thread.name == "tenure-local")
@@ -115,7 +115,7 @@ def test_an_interrupted_close_still_ends_the_io_thread(give_up: Callable[[Coordi
 
 @pytest.mark.slow
 @pytest.mark.shows("D3")
-def test_the_first_close_to_time_out_leaves_no_other_one_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_timeout_unblocks_concurrent_close(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.core.runtime.shutdown.FLUSH_S", 0.0)
     monkeypatch.setattr(backend, "CLOSE_GRACE_S", 0.0)
     opened = tenure.local()
@@ -124,7 +124,7 @@ def test_the_first_close_to_time_out_leaves_no_other_one_waiting(monkeypatch: py
     patient = threading.Thread(target=lambda: asyncio.run(opened.aio.close(limit=60)), daemon=True)
     patient.start()
     assert held.lost.wait(WITHIN_S)
-    # The I/O thread sees the second close only after that has timed out.
+    # Block the I/O thread, so that it only sees the second ``close`` after that call has timed out.
     raft_of(opened).dispatcher.post(time.sleep, 0.3)
     opened.close(limit=0.2)
     patient.join(3)

@@ -1,7 +1,8 @@
-"""Ctrl-C at any instruction of a blocking elector leaves no lease behind.
+"""Tests that Ctrl-C at any point in a blocking elector leaves no lease held.
 
-``sys.settrace`` raises the interrupt before a chosen instruction. Python itself looks for signals only at some instructions. The
-elector must pass the harder test. The client has locks, and must pass the real one.
+A trace function raises ``KeyboardInterrupt`` before a chosen bytecode instruction. The elector must survive this at
+every instruction. The client uses locks, so it is only tested at the instructions where Python really checks for
+signals.
 """
 
 from __future__ import annotations
@@ -33,18 +34,19 @@ from tests.support_cluster import NodeGroup
 TENURE = str(Path(tenure.__file__).parent)
 CORE = f"{TENURE}/core"
 
-# Python looks for signals when a function begins, after a call, and before it loops. These are the names in all versions.
+# Python checks for signals on function entry, after a call and at the end of a loop iteration. These sets list the
+# relevant opcodes of all supported Python versions.
 CALLS = frozenset(("CALL", "CALL_KW", "CALL_FUNCTION", "CALL_FUNCTION_KW", "CALL_FUNCTION_EX", "CALL_METHOD"))
 LOOPS = frozenset(("JUMP_BACKWARD", "JUMP_ABSOLUTE"))
 
 
 class Interrupter:
-    """Raises ``error`` before the ``at``-th instruction of some files.
+    """A trace function that raises ``error`` before a chosen bytecode instruction.
 
     Args:
-        at: the number of the instruction, from 1.
-        sources: beginnings of the files' paths.
-        anywhere: count every instruction, not only those before which Python looks for signals.
+        at: the position of the instruction to interrupt, counting from 1.
+        sources: path prefixes of the files whose instructions are counted.
+        anywhere: whether to count every instruction, or only those where Python checks for signals.
     """
 
     def __init__(self, at: int, sources: tuple[str, ...], *, anywhere: bool, error: type[BaseException]) -> None:
@@ -52,7 +54,7 @@ class Interrupter:
         self._error = error
         self._sources = sources
         self._anywhere = anywhere
-        # By identity: a kept frame would keep the variables of its function.
+        # Keyed by ``id(frame)``, because a reference to the frame would keep its local variables alive.
         self._before: dict[int, str] = {}
         self.where = ""
 
@@ -74,7 +76,7 @@ class Interrupter:
         instruction = opcode.opname[frame.f_code.co_code[frame.f_lasti]]
         before = self._before[id(frame)]
         self._before[id(frame)] = instruction
-        # Instructions between a call and the ``return`` of its value belong to the call.
+        # Python does not check for signals between a call and the ``return`` of its value.
         return not before or instruction == "RESUME" or (before in CALLS | LOOPS and instruction != "RETURN_VALUE")
 
 
@@ -86,14 +88,15 @@ def interrupted_at(
     anywhere: bool = True,
     error: type[BaseException] = KeyboardInterrupt,
 ) -> str:
-    """Run with one interrupt. Returns where it came, or nothing if the run was over before."""
+    """Call ``run`` with one injected interrupt, and return its location, or ``""`` if ``run`` finished first."""
     interrupter = Interrupter(at, sources, anywhere=anywhere, error=error)
     before = sys.gettrace()
-    # Python 3.12 traces instructions only if a frame asked for it before tracing began.
+    # Python 3.12 only traces opcodes if some frame enabled this before ``sys.settrace`` was called.
     sys._getframe().f_trace_opcodes = True
     sys.settrace(interrupter)
     try:
-        # In a generator, which has its own "exception being handled". An interrupt inside a handler can leave that set for ever.
+        # An interrupt inside an ``except`` block can leave ``sys.exc_info()`` set forever. Running in a generator
+        # prevents that from leaking, because a generator has its own exception state.
         next(run() for _ in range(1))
     except error:
         pass
@@ -142,24 +145,24 @@ def is_free(coordinator: Any) -> bool:
     return (state.leader, state.waiters) == (None, 0)
 
 
-WAYS = [plainly, failing, within, within_a_generator]
+SCENARIOS = [plainly, failing, within, within_a_generator]
 
 
 @pytest.fixture
 def _no_collector() -> Iterator[None]:
-    """The garbage collector must not release anything by luck."""
+    """Disable the garbage collector, so that it cannot hide a leak by releasing the lease."""
     gc.disable()
     yield
     gc.enable()
 
 
 @pytest.mark.usefixtures("_no_collector")
-@pytest.mark.parametrize("run", WAYS)
+@pytest.mark.parametrize("run", SCENARIOS)
 @pytest.mark.shows("D1")
-def test_an_interrupt_at_any_instruction_leaves_no_lease(run: Callable[[Any, list[int]], None]) -> None:
+def test_interrupt_at_any_elector_instruction_leaves_no_lease(run: Callable[[Any, list[int]], None]) -> None:
     for at in range(1, 2000):
         coordinator, calls = StubCoordinator(), list[int]()
-        # Python 3.14 has instructions between the last call and the release at which no signal arrives.
+        # Python 3.14 adds instructions between the last call and the release, but real signals cannot arrive there.
         anywhere = sys.version_info < (3, 14)
         where = interrupted_at(at, functools.partial(run, coordinator, calls), anywhere=anywhere)
         if not where:
@@ -168,7 +171,7 @@ def test_an_interrupt_at_any_instruction_leaves_no_lease(run: Callable[[Any, lis
         assert len(coordinator.acquired) <= 1
         assert len(calls) <= len(coordinator.acquired)
         if not calls and coordinator.outcomes:
-            # Nothing ran, so the minimum lease time must not keep the name occupied.
+            # The action never ran, so the name must not stay occupied for ``min_lease_time``.
             assert list(coordinator.outcomes.values()) in ([Outcome.NOT_STARTED], [Outcome.CANCELLED])
         assert tenure.current_lease() is None, f"instruction {at}, {where}"
     assert at > 100
@@ -176,7 +179,9 @@ def test_an_interrupt_at_any_instruction_leaves_no_lease(run: Callable[[Any, lis
 
 @pytest.fixture(params=["local", "connected"])
 def client(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tenure.Coordinator]:
-    """In one process, the I/O thread writes and reads. A connected caller's own thread does."""
+    """Provide a local coordinator, which does its I/O on the I/O thread, and a TCP client, which uses the calling
+    thread.
+    """
     with contextlib.ExitStack() as stack:
         if request.param == "local":
             yield stack.enter_context(tenure.local())
@@ -186,9 +191,9 @@ def client(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tenure.Co
 
 
 @pytest.mark.usefixtures("_no_collector")
-@pytest.mark.parametrize("run", [*WAYS, auto_extended])
+@pytest.mark.parametrize("run", [*SCENARIOS, auto_extended])
 @pytest.mark.shows("D1")
-def test_an_interrupt_anywhere_in_the_client_leaves_no_lease_either(
+def test_interrupt_anywhere_in_client_leaves_no_lease(
     client: tenure.Coordinator, run: Callable[[Any, list[int]], None]
 ) -> None:
     with client as coordinator:
@@ -211,7 +216,10 @@ def test_an_interrupt_anywhere_in_the_client_leaves_no_lease_either(
 
 
 class TimeLimitError(ValueError, TypeError, LookupError, RuntimeError):
-    """What a signal handler raises, as Celery's soft time limit does. It has the types that code likes to catch."""
+    """An exception raised by a signal handler, like Celery's soft time limit.
+
+    It inherits from commonly caught exception types to expose any ``except`` clause that would swallow it.
+    """
 
 
 def with_records(coordinator: Any, calls: list[int]) -> None:
@@ -225,36 +233,38 @@ def with_records(coordinator: Any, calls: list[int]) -> None:
 @pytest.mark.usefixtures("_no_collector")
 @pytest.mark.parametrize("run", [plainly, auto_extended, with_records])
 @pytest.mark.shows("J10")
-def test_error_of_a_signal_handler_reaches_the_caller(
+def test_exception_from_signal_handler_propagates(
     client: tenure.Coordinator, run: Callable[[Any, list[int]], None]
 ) -> None:
     for at in range(1, 2000):
         if not interrupted_at(at, functools.partial(run, client, []), anywhere=False, error=TimeLimitError):
             break
-        # A lease of the test's own may be left: the error came before its ``with``.
+        # Clean up the lease in case the exception came after ``acquire`` but before the ``with`` block was entered.
         for lease in list(raft_of(client).held.leases.values()):
             raft_of(client).begin_release(lease, Outcome.CANCELLED, None)
         eventually(functools.partial(is_free, client))
     assert at > 50
 
 
-@pytest.mark.parametrize("verb", ["acquire", "acquire_all", "resume"])
-def test_an_interrupt_of_a_task_right_after_its_grant_leaves_no_lease(verb: str) -> None:
+@pytest.mark.parametrize("operation", ["acquire", "acquire_all", "resume"])
+def test_task_interrupted_right_after_grant_leaves_no_lease(operation: str) -> None:
     with tenure.local() as coordinator:
-        what: object = ["job"] if verb == "acquire_all" else "job"
-        if verb == "resume":
+        what: object = ["job"] if operation == "acquire_all" else "job"
+        if operation == "resume":
             lease = coordinator.acquire("job")
             assert lease is not None
             what = lease.export()
-        assert interrupted_at(1, lambda: asyncio.run(getattr(coordinator.aio, verb)(what)), (f"{CORE}/lease.py",))
+        assert interrupted_at(1, lambda: asyncio.run(getattr(coordinator.aio, operation)(what)), (f"{CORE}/lease.py",))
         eventually(functools.partial(is_free, coordinator), what="the name is free")
 
 
 @pytest.mark.parametrize("make_loop", [asyncio.new_event_loop, new_loop])
-def test_results_reach_an_event_loop_that_is_interrupted_as_they_arrive(
+def test_results_are_delivered_after_event_loop_is_interrupted(
     make_loop: Callable[[], asyncio.AbstractEventLoop],
 ) -> None:
-    """``asyncio.run`` starts its loop again, and waits for the tasks that it cancels."""
+    """After an interrupt, ``asyncio.run`` restarts the loop to wait for the cancelled tasks, which need
+    these results.
+    """
 
     async def make_waiters() -> list[TaskWaiter]:
         return [TaskWaiter(), TaskWaiter()]

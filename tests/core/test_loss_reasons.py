@@ -1,4 +1,4 @@
-"""Why a lease was lost: one reason everywhere, and what was known. With real nodes that are killed, frozen or cut off."""
+"""Tests for the reason and detail reported for a lost lease, using real processes that are killed or paused."""
 
 from __future__ import annotations
 
@@ -50,9 +50,7 @@ class Losses(ElectionListener):
         self.events.append(event)
 
 
-def test_the_reason_is_the_same_everywhere_after_a_node_was_killed(
-    group: NodeGroup, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_killed_node_gives_same_loss_reason_in_every_report(group: NodeGroup, caplog: pytest.LogCaptureFixture) -> None:
     listener, metrics, sink = Losses(), MemoryMetrics(), MemorySink()
     leases: list[tenure.Lease] = []
 
@@ -85,7 +83,7 @@ def test_the_reason_is_the_same_everywhere_after_a_node_was_killed(
     assert pickle.loads(pickle.dumps(caught.value)).reason is LossReason.UNREACHABLE
 
 
-def test_a_frozen_node_is_named(group: NodeGroup) -> None:
+def test_loss_detail_names_unresponsive_node(group: NodeGroup) -> None:
     with tenure.connect(group.endpoints, timeout=1) as coordinator:
         lease = lost_lease(coordinator)
         group.nodes[0].pause()
@@ -95,18 +93,18 @@ def test_a_frozen_node_is_named(group: NodeGroup) -> None:
         coordinator.close(limit=0)
 
 
-def test_a_lease_that_nothing_renews_expires_whatever_the_connection(tenure_local: tenure.Coordinator) -> None:
+def test_lease_without_auto_extend_is_reported_as_expired(tenure_local: tenure.Coordinator) -> None:
     lease = lost_lease(tenure_local, auto_extend=False)
     assert lease.lost.wait(20)
     assert lease.lost.reason is LossReason.EXPIRED
     assert lease.lost.detail == "last renewed 1.5 s ago, without auto_extend"
 
 
-def test_a_revocation_a_close_and_a_release_are_told_apart(tenure_fake: FakeCoordinator) -> None:
+def test_revoke_close_and_release_have_distinct_reasons(tenure_fake: FakeCoordinator) -> None:
     leases = [tenure_fake.acquire(name) for name in ("revoked", "closing", "released")]
     revoked, closing, released = (lease for lease in leases if lease is not None)
     assert tenure_fake.revoke("revoked") == 1
-    eventually(revoked.lost.is_set, what="the holder learns of it")
+    eventually(revoked.lost.is_set, what="the holder is notified")
     released.release()
     with pytest.raises(tenure.LeaseLostError) as caught:
         released.check()
@@ -126,7 +124,7 @@ with tenure.connect(sys.argv[1]) as coordinator:
 """
 
 
-def test_a_process_that_stood_still_says_so(group: NodeGroup) -> None:
+def test_paused_process_reports_pause_as_reason(group: NodeGroup) -> None:
     command = [sys.executable, "-c", PAUSED, group.endpoints]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as holder:
         assert holder.stdin is not None
@@ -155,6 +153,6 @@ with tenure.local() as coordinator:
 """
 
 
-def test_a_forked_child_knows_whose_lease_it_is() -> None:
+def test_forked_child_reports_fork_as_reason() -> None:
     done = subprocess.run([sys.executable, "-c", FORKED], capture_output=True, text=True, check=True, timeout=60)
     assert done.stdout.splitlines() == ["<LossReason.PROCESS_FORKED: 'process_forked'>", "None True"]

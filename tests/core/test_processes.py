@@ -1,4 +1,4 @@
-"""Forks, and the end of the interpreter."""
+"""Tests for forking and for interpreter shutdown."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ print(time.monotonic(), flush=True)
 
 
 def run(program: str, *, within_s: float = 10.0) -> tuple[int, str, str, float]:
-    """Return the exit status, both outputs, and the seconds from the end of the imports to the exit."""
+    """Run a program and return its exit status, stdout, stderr and run time in seconds, excluding imports."""
     done = subprocess.run(
         [sys.executable, "-c", HEAD + textwrap.dedent(program)],
         cwd=ROOT,
@@ -62,10 +62,11 @@ def test_forked_child_cannot_use_a_local_coordinator() -> None:
                     print("entered")
             except LeaseLostError:
                 print("child not entered")
-            # The ordinary end of an interpreter, atexit and all.
+            # Exit normally, so that the atexit handlers run.
             sys.exit(7)
         _, status = os.waitpid(pid, 0)
-        print("parent", os.waitstatus_to_exitcode(status), lease.confidence, coordinator.acquire("job"), lease.release())
+        code = os.waitstatus_to_exitcode(status)
+        print("parent", code, lease.confidence, coordinator.acquire("job"), lease.release())
         coordinator.close()
         """
     )
@@ -84,7 +85,7 @@ def test_forked_child_cannot_use_a_local_coordinator() -> None:
     ["", "coordinator.close(limit=0.1)", "sys.exit(0)", "del coordinator, lease", "coordinator.close(limit=0)"],
 )
 @pytest.mark.shows("D3")
-def test_the_interpreter_ends_without_hanging(ending: str) -> None:
+def test_interpreter_exits_without_hanging(ending: str) -> None:
     status, _, err, took = run(
         f"""
         coordinator = tenure.local()
@@ -101,26 +102,26 @@ def test_the_interpreter_ends_without_hanging(ending: str) -> None:
 
 @pytest.mark.parametrize("forked", [False, True])
 @pytest.mark.shows("D3")
-def test_the_end_of_the_interpreter_finishes_releases_and_leaves_held_leases_alone(forked: bool) -> None:
+def test_exit_completes_pending_releases_but_keeps_held_leases(forked: bool) -> None:
     status, out, err, _ = run(
         f"""
         import atexit
         from tenure.cluster.client.backend import raft_of
-        # As a server that loads its application before it forks its workers.
+        # Simulate a server that loads the application before forking its workers.
         if {forked} and os.fork():
             os.wait()
             os._exit(0)
         coordinator = tenure.local()
         node = raft_of(coordinator).dispatcher.link._connector.node
         held = coordinator.acquire("held", lease_time=30)
-        let_go = coordinator.acquire("let_go", lease_time=30)
+        released = coordinator.acquire("released", lease_time=30)
         rows = lambda name: len(node.server.table.rows(name, node.server.table.time_ms))
         import tenure.core.runtime.io_thread as host
-        # Handlers run in the reverse order: look after the client's own.
-        atexit.unregister(host._leave_all)
-        atexit.register(lambda: print(rows(b"held"), rows(b"let_go")))
-        atexit.register(host._leave_all)
-        let_go.release_soon()
+        # atexit handlers run in reverse order, so register ours first to make it run after tenure's.
+        atexit.unregister(host._run_exit_hooks)
+        atexit.register(lambda: print(rows(b"held"), rows(b"released")))
+        atexit.register(host._run_exit_hooks)
+        released._release_soon()
         """
     )
     assert (status, out) == (0, "1 0\n")
@@ -128,7 +129,7 @@ def test_the_end_of_the_interpreter_finishes_releases_and_leaves_held_leases_alo
 
 
 @pytest.mark.shows("D3")
-def test_a_daemon_thread_that_waits_does_not_keep_the_interpreter() -> None:
+def test_waiting_daemon_thread_does_not_block_exit() -> None:
     status, _, err, took = run(
         """
         coordinator = tenure.local()
@@ -144,7 +145,7 @@ def test_a_daemon_thread_that_waits_does_not_keep_the_interpreter() -> None:
 
 
 @pytest.mark.shows("D1")
-def test_a_program_that_is_interrupted_in_join_ends_at_once() -> None:
+def test_program_exits_promptly_after_join_is_cancelled() -> None:
     here, elsewhere = free_ports(2)
     status, out, err, took = run(
         f"""
@@ -165,7 +166,7 @@ def test_a_program_that_is_interrupted_in_join_ends_at_once() -> None:
 
 
 @pytest.mark.shows("D1")
-def test_a_keyboard_interrupt_ends_a_program_that_waits() -> None:
+def test_keyboard_interrupt_aborts_wait_and_releases_lease() -> None:
     status, out, err, took = run(
         """
         import signal

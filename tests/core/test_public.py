@@ -1,4 +1,4 @@
-"""The public names of ``tenure``: they have docstrings, and their examples run."""
+"""Tests for the public names of ``tenure``, including their docstrings and doctests."""
 
 from __future__ import annotations
 
@@ -36,14 +36,14 @@ def test_there_are_examples() -> None:
     assert {"tenure", "tenure.testing", "tenure.core.coordinator"} <= set(modules_with_examples())
 
 
-def test_a_star_import_brings_every_public_name() -> None:
+def test_star_import_provides_every_public_name() -> None:
     found: dict[str, object] = {}
     exec("from tenure import *", found)
     assert "LeaderElector" in found
     assert found.keys() - {"__builtins__"} == set(dir(tenure))
 
 
-def test_first_look_is_small() -> None:
+def test_top_level_namespace_has_at_most_32_names() -> None:
     assert dir(tenure) == sorted(tenure.__all__)
     assert len(tenure.__all__) <= 32
 
@@ -53,7 +53,8 @@ def test_library_works_without_the_raft_backend() -> None:
     script = """
 import importlib, pkgutil, sys
 sys.modules["tenure.cluster"] = None
-import tenure, tenure.aio, tenure.electors, tenure.fencing, tenure.integrations, tenure.jobs, tenure.recipes, tenure.strategic
+import tenure, tenure.aio, tenure.electors, tenure.fencing
+import tenure.integrations, tenure.jobs, tenure.recipes, tenure.strategic
 for found in pkgutil.iter_modules(tenure.integrations.__path__):
     try:
         importlib.import_module(f"tenure.integrations.{found.name}")
@@ -62,7 +63,8 @@ for found in pkgutil.iter_modules(tenure.integrations.__path__):
 from tests.contract.support_backend import plain
 with plain() as coordinator:
     elector = tenure.LeaderElector(coordinator)
-    print(elector.run_if_leader("a", elector.run_if_leader, "b", lambda: [tenure.assert_leader(name).token for name in "ab"]))
+    tokens = lambda: [tenure.assert_leader(name).token for name in "ab"]
+    print(elector.run_if_leader("a", elector.run_if_leader, "b", tokens))
     try:
         coordinator.members.list()
     except tenure.UsageError as error:
@@ -71,18 +73,18 @@ with plain() as coordinator:
     found = subprocess.run(
         [sys.executable, "-c", script], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True, timeout=60
     )
-    assert found.stdout == "[1, 1]\nmembers does not work on a plain backend\n"
+    assert found.stdout == "[1, 1]\nmembers is not supported on a plain backend\n"
 
 
-def test_every_public_name_says_what_it_is() -> None:
+def test_every_public_name_has_docstring() -> None:
     assert not [name for name in dir(tenure) if not inspect.getdoc(getattr(tenure, name))]
 
 
-def test_what_opens_for_threads_opens_for_tasks_with_the_same_arguments() -> None:
+def test_aio_connect_and_join_match_blocking_signatures() -> None:
     for name in ("connect", "join"):
-        blocking, twin = getattr(tenure, name), getattr(tenure.aio, name)
-        assert inspect.iscoroutinefunction(twin)
-        assert inspect.signature(twin).parameters == inspect.signature(blocking).parameters
+        blocking, async_version = getattr(tenure, name), getattr(tenure.aio, name)
+        assert inspect.iscoroutinefunction(async_version)
+        assert inspect.signature(async_version).parameters == inspect.signature(blocking).parameters
 
 
 @pytest.mark.slow
@@ -92,7 +94,7 @@ def test_the_raft_engine_is_imported_only_when_a_node_starts() -> None:
     assert found.stdout.strip() == "False"
 
 
-def test_a_node_in_a_loop_is_joined_and_closed_without_blocking_it() -> None:
+def test_aio_join_and_close_do_not_block_event_loop() -> None:
     async def main() -> object:
         (port,) = free_ports(1)
         address = f"127.0.0.1:{port}"
@@ -108,8 +110,8 @@ def test_a_node_in_a_loop_is_joined_and_closed_without_blocking_it() -> None:
     assert asyncio.run(main()) is True
 
 
-def test_bad_doors_are_refused_at_once() -> None:
-    openings: list[Callable[[], object]] = [
+def test_connect_and_join_reject_invalid_arguments() -> None:
+    calls: list[Callable[[], object]] = [
         lambda: tenure.join("127.0.0.1:7101"),
         lambda: tenure.join("nowhere", single=True),
         lambda: tenure.join("127.0.0.1:7101", ["127.0.0.1:7102"], durability="perhaps"),  # type: ignore[arg-type]
@@ -117,10 +119,10 @@ def test_bad_doors_are_refused_at_once() -> None:
         lambda: tenure.connect("127.0.0.1"),
         lambda: tenure.connect("127.0.0.1:7101", timeout=0),
     ]
-    for opening in openings:
+    for call in calls:
         with pytest.raises(tenure.UsageError):
-            opening()
+            call()
 
 
-def test_reason_of_a_driver_that_ends_with_a_full_stop_gets_no_second_one() -> None:
+def test_error_detail_ending_in_period_gets_no_second_period() -> None:
     assert str(tenure.Unavailable("Connection refused.", "try again")) == "Connection refused. try again"

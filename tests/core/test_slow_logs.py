@@ -1,4 +1,4 @@
-"""Log handlers belong to the program and may be slow. No lease depends on them."""
+"""Tests that slow or broken log handlers in the application do not affect leases."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ pytestmark = pytest.mark.fast
 class Handler(logging.Handler):
     def __init__(self) -> None:
         super().__init__()
-        self.said: list[str] = []
+        self.messages: list[str] = []
 
     def emit(self, record: logging.LogRecord) -> None:
-        self.said.append(record.getMessage())
+        self.messages.append(record.getMessage())
 
 
 @pytest.fixture
 def handler() -> Iterator[Handler]:
-    """Gets everything that is logged during a test."""
+    """Provide a handler that collects every message logged at INFO or above during the test."""
     handler, root = Handler(), logging.getLogger()
     level = root.level
     root.addHandler(handler)
@@ -51,12 +51,12 @@ def embedded(directory: Path) -> Coordinator:
 @pytest.mark.slow
 @pytest.mark.parametrize("make", [lambda directory: tenure.local(), embedded], ids=["local", "embedded"])
 @pytest.mark.shows("I8")
-def test_a_blocked_log_handler_does_not_delay_the_news_of_a_loss(
+def test_blocked_log_handler_does_not_delay_loss_notification(
     make: Callable[[Path], Coordinator], handler: Handler, tmp_path: Path
 ) -> None:
     with make(tmp_path) as coordinator:
         lost = threading.Event()
-        # Like a signal handler that interrupted this thread while it logs, or a mail server that does not answer.
+        # Hold the handler's lock, as happens when a signal interrupts a log call or an SMTP handler hangs.
         handler.acquire()
         try:
             worker = threading.Thread(target=lambda: work(coordinator, lost), daemon=True)
@@ -66,13 +66,13 @@ def test_a_blocked_log_handler_does_not_delay_the_news_of_a_loss(
         finally:
             handler.release()
         assert lost.is_set()
-        eventually(lambda: any(line.startswith("lease.released name=job") for line in handler.said), WITHIN_S)
+        eventually(lambda: any(line.startswith("lease.released name=job") for line in handler.messages), WITHIN_S)
 
 
 @pytest.mark.usefixtures("handler")
 @pytest.mark.shows("I8")
-def test_slow_log_configuration_does_not_delay_the_news_of_a_loss() -> None:
-    """``logging.config`` holds this lock while it makes handlers, and one of them may wait for its server."""
+def test_slow_log_configuration_does_not_delay_loss_notification() -> None:
+    """``logging.config`` holds the module lock while creating handlers, which may block on a network connection."""
     with tenure.local() as coordinator:
         lost = threading.Event()
         with logging._lock:  # type: ignore[attr-defined]
@@ -88,42 +88,42 @@ def work(coordinator: Coordinator, lost: threading.Event) -> None:
     short = coordinator.acquire("short", lease_time=0.5)
     assert lease is not None
     assert short is not None
-    # This runs on the I/O thread, which has logged its warning before.
+    # The callback runs on the I/O thread after that thread has logged its warning about the lost lease.
     short.lost.on_set(lost.set)
     assert lost.wait(WITHIN_S)
     assert lease.release()
 
 
-def test_log_records_come_in_order_and_dropped_ones_are_counted(
+def test_log_records_keep_order_and_drops_are_counted(
     handler: Handler, tenure_local: Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     dispatcher, logger = raft_of(tenure_local).dispatcher, logging.getLogger("tenure.cluster.client.link.dispatcher")
 
-    def say(line: str) -> None:
+    def log_lines(line: str) -> None:
         for number in range(100):
             logger.info(line, number)
 
-    dispatcher.post(say, "line %d")
-    eventually(lambda: "line 99" in handler.said, WITHIN_S)
-    lines = [line for line in handler.said if line.startswith("line ")]
+    dispatcher.post(log_lines, "line %d")
+    eventually(lambda: "line 99" in handler.messages, WITHIN_S)
+    lines = [line for line in handler.messages if line.startswith("line ")]
     assert lines == [f"line {number}" for number in range(100)]
 
     monkeypatch.setattr(logs._threads.get(), "_most", 5)
     handler.acquire()
     try:
-        dispatcher.post(say, "more %d")
+        dispatcher.post(log_lines, "more %d")
         tenure_local.state("job")
     finally:
         handler.release()
     assert logs.flush(WITHIN_S)
     dispatcher.post(logger.info, "the last")
-    eventually(lambda: "the last" in handler.said, WITHIN_S)
-    assert sum(line.startswith("more ") for line in handler.said) < 100
-    assert any(line.startswith("log.dropped records=") for line in handler.said)
+    eventually(lambda: "the last" in handler.messages, WITHIN_S)
+    assert sum(line.startswith("more ") for line in handler.messages) < 100
+    assert any(line.startswith("log.dropped records=") for line in handler.messages)
 
 
-def test_a_log_filter_sees_each_record_once(handler: Handler) -> None:
-    """A filter may let each line through only once. It runs on a thread that may wait for it."""
+def test_log_filter_sees_each_record_once(handler: Handler) -> None:
+    """Filters may be stateful or slow, so they must run only once per record and only on the logging thread."""
     threads: list[str] = []
 
     def once(record: logging.LogRecord) -> bool:
@@ -133,12 +133,12 @@ def test_a_log_filter_sees_each_record_once(handler: Handler) -> None:
     logger = logging.getLogger("tenure.cluster.client.of_a_test")
     logger.addFilter(once)
     with tenure.local() as coordinator:
-        raft_of(coordinator).dispatcher.post(logger.warning, "said")
-        eventually(lambda: "said" in handler.said, WITHIN_S)
+        raft_of(coordinator).dispatcher.post(logger.warning, "logged")
+        eventually(lambda: "logged" in handler.messages, WITHIN_S)
     assert threads == ["tenure-log"]
 
 
-def test_an_error_in_a_log_handler_silences_no_other(
+def test_logging_continues_after_handler_raises(
     handler: Handler, tenure_local: Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def emit(record: logging.LogRecord) -> None:
@@ -150,12 +150,12 @@ def test_an_error_in_a_log_handler_silences_no_other(
         lease = tenure_local.acquire("job")
         assert lease is not None
         lease.release()
-    eventually(lambda: handler.said[-1:] and handler.said[-1].startswith("lease.released"), WITHIN_S)
+    eventually(lambda: handler.messages[-1:] and handler.messages[-1].startswith("lease.released"), WITHIN_S)
 
 
 @pytest.mark.slow
 @pytest.mark.shows("D2", "D3")
-def test_the_last_log_records_are_written_before_the_end() -> None:
+def test_queued_log_records_are_flushed_at_exit() -> None:
     status, out, err, _ = run(
         """
         import logging

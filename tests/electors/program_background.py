@@ -1,7 +1,8 @@
-"""A test program that exits while runs in the background are under way.
+"""A test program that exits while background runs are still in progress.
 
-Usage: ``program_background ADDRESS NAME FORM SECONDS``, with a form of ``FORMS`` or ``latch``. It prints ``waiting`` when a second
-run waits for the name, and then exits. Its action prints ``begun``, and ``ended`` this many seconds after the exit has begun.
+Usage: ``program_background ADDRESS NAME FORM SECONDS``, where ``FORM`` is a key of ``FORMS`` or ``latch``. The program
+prints ``waiting`` once a second run is queued for the lease, and then exits. The action prints ``begun`` when it
+starts, and ``ended`` ``SECONDS`` seconds after the program starts to exit.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import tenure
 import tenure.electors
 
 
-def say(word: str) -> None:
+def emit(word: str) -> None:
     sys.stdout.write(word + "\n")
     sys.stdout.flush()
 
@@ -25,14 +26,14 @@ leaving = threading.Event()
 
 
 def work() -> None:
-    say("begun")
+    emit("begun")
     leaving.wait()
     time.sleep(float(sys.argv[4]))
-    say("ended")
+    emit("ended")
 
 
 def started() -> concurrent.futures.Future[None]:
-    """Run the work on a daemon thread, as a program's own threads are."""
+    """Run the work on a daemon thread, which the interpreter does not wait for, and return its future."""
     future: concurrent.futures.Future[None] = concurrent.futures.Future()
 
     def run() -> None:
@@ -50,10 +51,10 @@ FORMS: dict[str, tuple[Any, Any]] = {
 
 
 def latch(coordinator: tenure.Coordinator) -> None:
-    leading = tenure.LeaderLatch(coordinator, on_lost=lambda lease: say("ended"))
+    leading = tenure.LeaderLatch(coordinator, on_lost=lambda lease: emit("ended"))
     leading.start(sys.argv[2])
     if leading.wait(60):
-        say("waiting")
+        emit("waiting")
 
 
 def main() -> None:
@@ -69,7 +70,7 @@ def main() -> None:
     elector.run_if_leader(sys.argv[2], action)
     while not coordinator.state(sys.argv[2]).waiters:
         time.sleep(0.01)
-    say("waiting")
+    emit("waiting")
     leaving.set()
 
 

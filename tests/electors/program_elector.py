@@ -1,7 +1,7 @@
-"""A test program that waits for a name, or works under it, until a signal ends it.
+"""A test program that waits for a lease and then holds it until the program is stopped by a signal.
 
-Usage: ``program_elector ADDRESS NAME FORM LEASE_SECONDS``, with a form of ``FORMS``. It prints ``waiting`` before it asks for the
-name, ``begun`` when the action runs, and ``ended`` after the action's clean-up.
+Usage: ``program_elector ADDRESS NAME FORM LEASE_SECONDS``, where ``FORM`` is a key of ``FORMS``. The program prints
+``waiting`` before it requests the lease, ``begun`` when the action starts, and ``ended`` after the action's cleanup.
 """
 
 from __future__ import annotations
@@ -19,52 +19,52 @@ def options() -> tenure.ElectionOptions:
     return tenure.ElectionOptions(wait_time=60, lease_time=float(sys.argv[4]), auto_extend=True)
 
 
-def say(word: str) -> None:
+def emit(word: str) -> None:
     sys.stdout.write(word + "\n")
     sys.stdout.flush()
 
 
 def work() -> None:
-    say("begun")
+    emit("begun")
     try:
         time.sleep(60)
     finally:
         time.sleep(0.2)
-        say("ended")
+        emit("ended")
 
 
 async def async_work() -> None:
-    say("begun")
+    emit("begun")
     try:
         await asyncio.sleep(60)
     finally:
         await asyncio.sleep(0.2)
-        say("ended")
+        emit("ended")
 
 
 def blocking(address: str, name: str) -> None:
     with tenure.connect(address) as coordinator:
-        say("waiting")
+        emit("waiting")
         tenure.LeaderElector(coordinator, options()).run_if_leader(name, work)
 
 
 def body(address: str, name: str) -> None:
     with tenure.connect(address) as coordinator:
-        say("waiting")
+        emit("waiting")
         with tenure.LeaderElector(coordinator, options()).leading(name):
             work()
 
 
 def without_close(address: str, name: str) -> None:
     coordinator = tenure.connect(address)
-    say("waiting")
+    emit("waiting")
     tenure.LeaderElector(coordinator, options()).run_if_leader(name, work)
 
 
 def in_a_loop(address: str, name: str) -> None:
     async def main() -> None:
         async with await tenure.aio.connect(address) as coordinator:
-            say("waiting")
+            emit("waiting")
             await tenure.electors.AsyncLeaderElector(coordinator, options()).run_if_leader(name, async_work)
 
     asyncio.run(main())

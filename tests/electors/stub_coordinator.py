@@ -1,4 +1,4 @@
-"""A stub that answers on the calling thread, so that a test decides the order of every step."""
+"""A stub coordinator that does everything on the calling thread, so that a test controls the order of events."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ class StubLost:
 
 
 def lost_run(value: Any, cause: BaseException | None, token: int) -> LeaseLost[Any]:
-    """Return the result of a run whose lease this coordinator has lost."""
+    """Return the result that an elector gives when it loses a ``StubLease``."""
     return LeaseLost(value, cause, token, StubLost.reason, StubLost.detail)
 
 
 class StubLease:
-    """The part that both kinds of leases share; also a ``Lease``."""
+    """A stub for ``Lease``, and the base class of the asyncio stub."""
 
     def __init__(self, owner: StubCoordinator, name: str, token: int, node_id: str) -> None:
         self._owner = owner
@@ -56,28 +56,28 @@ class StubLease:
         self.node_id = node_id
         self.lost = StubLost()
         self.warnings = 0
-        self._state = SimpleNamespace(cut_off=False)
+        self._state = SimpleNamespace(interrupted=False)
 
     def check(self) -> None:
         if self.lost.is_set():
-            raise LeaseLostError(f"{self.name!r} is over")
+            raise LeaseLostError(f"the lease on {self.name!r} was lost")
 
-    def release_soon(self, outcome: Outcome = Outcome.COMPLETED) -> None:
-        self._owner.give_back(self, outcome)
+    def _release_soon(self, outcome: Outcome = Outcome.COMPLETED) -> None:
+        self._owner.record_release(self, outcome)
 
     def release(self, outcome: Outcome = Outcome.COMPLETED) -> Any:
-        self._owner.give_back(self, outcome)
+        self._owner.record_release(self, outcome)
         if self._owner.release_error is not None:
             raise self._owner.release_error
         return True
 
 
 class StubAsyncLease(StubLease):
-    def for_threads(self) -> StubLease:
+    def _for_threads(self) -> StubLease:
         return self
 
-    def begin_release(self, outcome: Outcome = Outcome.COMPLETED) -> asyncio.Future[bool]:
-        self._owner.give_back(self, outcome)
+    def _begin_release(self, outcome: Outcome = Outcome.COMPLETED) -> asyncio.Future[bool]:
+        self._owner.record_release(self, outcome)
         future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         if self._owner.release_error is not None:
             future.set_exception(self._owner.release_error)
@@ -98,9 +98,9 @@ class StubAio:
         try:
             await asyncio.sleep(0)
         except asyncio.CancelledError:
-            # A real coordinator also gives back a grant whose caller was cancelled meanwhile.
+            # Like a real coordinator, release the lease if the call was cancelled after the grant.
             if lease is not None:
-                self._owner.give_back(lease, Outcome.NOT_STARTED)
+                self._owner.record_release(lease, Outcome.NOT_STARTED)
             raise
         return lease
 
@@ -110,15 +110,15 @@ class StubAio:
 
 
 class StubCoordinator:
-    """Grants every name that nobody holds.
+    """A coordinator that grants any lease that is not currently held.
 
     Attributes:
-        outcomes: how each lease was given back, by token.
-        acquired: the options of every attempt.
-        born_lost: grant leases that are lost already.
-        release_error: raised by every release, after it was done.
-        state_error: raised by every ``state``.
-        hold_releases: let asyncio releases wait until ``let_releases_go``.
+        outcomes: the outcome that each lease was released with, by token.
+        acquired: the options passed to each ``acquire`` call.
+        grant_lost_leases: whether new leases are already lost when they are granted.
+        release_error: an exception that every release raises after taking effect.
+        state_error: an exception that every call to ``state`` raises.
+        hold_releases: whether asyncio releases stay pending until ``finish_releases`` is called.
     """
 
     def __init__(self) -> None:
@@ -126,7 +126,7 @@ class StubCoordinator:
         self.held: dict[str, StubLease] = {}
         self.outcomes: dict[int, Outcome] = {}
         self.acquired: list[dict[str, Any]] = []
-        self.born_lost = False
+        self.grant_lost_leases = False
         self.release_error: Exception | None = None
         self.state_error: Exception | None = None
         self.hold_releases = False
@@ -155,21 +155,21 @@ class StubCoordinator:
         if name in self.held:
             return None
         lease = kind(self, name, next(self._tokens), options["node_id"] or "fake")
-        if self.born_lost:
+        if self.grant_lost_leases:
             lease.lost.set()
         self.held[name] = lease
         return lease
 
-    def give_back(self, lease: StubLease, outcome: Outcome) -> None:
+    def record_release(self, lease: StubLease, outcome: Outcome) -> None:
         if lease.token not in self.outcomes:
             self.outcomes[lease.token] = outcome
             if self.held.get(lease.name) is lease:
                 del self.held[lease.name]
 
-    def let_releases_go(self) -> None:
+    def finish_releases(self) -> None:
         for future in self.releasing:
             future.set_result(True)
 
     def lose(self, name: str) -> None:
-        """Lose the lease and free the name."""
+        """Mark the lease as lost and free its name."""
         self.held.pop(name).lost.set()

@@ -1,4 +1,4 @@
-"""Decorated functions that record what they saw."""
+"""Helpers for testing functions decorated with ``leader_only``."""
 
 from __future__ import annotations
 
@@ -11,28 +11,28 @@ from typing import Any
 import tenure
 import tenure.electors
 from tenure import Indeterminate, LeaderElector, Unavailable, leader_only
-from tenure.cluster.client.replies import Trouble, refusal, unanswered
+from tenure.cluster.client.replies import FailureInfo, refusal, timed_out
 from tenure.cluster.protocol.codes import Status
 from tenure.core.errors import CoordinationError, closing_error
 from tenure.electors import AsyncLeaderElector
 
 OUTAGES: list[CoordinationError] = [Unavailable("no majority"), Indeterminate("no answer")]
-# The error of a call whose coordinator this process closes.
+# The errors that ``acquire`` raises when this process closes its own coordinator.
 CLOSED = [closing_error("acquire 'job'", applied_unknown=unknown) for unknown in (False, True)]
 
-# Answers of the raft group: nothing is granted yet after a restore; the cluster, or the raft leader, has reached a limit.
-ANSWERS = [
+# Refusals from a reachable Raft group: it grants nothing yet after a restore, or it has reached a limit.
+REFUSALS = [
     refusal([int(Status.NOT_YET), 5_000], "acquire 'job'"),
     refusal([int(Status.LIMIT), 1], "acquire 'job'"),
     *(
-        unanswered("acquire 'job'", 5, Trouble("", reached="WAITERS_MAX"), applied_unknown=unknown, undone=True)
+        timed_out("acquire 'job'", 5, FailureInfo("", reached="WAITERS_MAX"), applied_unknown=unknown, undone=True)
         for unknown in (False, True)
     ),
 ]
 
 
 class Form:
-    """Decorates and calls one function, as a plain or a coroutine function."""
+    """An adapter that decorates a function as a plain or a coroutine function, and calls it synchronously."""
 
     def __init__(self, kind: str, coordinator: Any) -> None:
         self.in_tasks = kind == "asyncio"

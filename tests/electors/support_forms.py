@@ -1,4 +1,4 @@
-"""Every form of elector as one call, for tests that are the same for all of them."""
+"""One blocking function for each kind of elector, so that a test can be parametrized over all of them."""
 
 from __future__ import annotations
 
@@ -19,31 +19,31 @@ async def awaited(value: Any) -> Any:
     return await value
 
 
-def blocking(coordinator: Any, to: dict[str, Any], action: Callable[[], Any]) -> Any:
-    return tenure.LeaderElector(coordinator, **to).run_if_leader("job", action)
+def blocking(coordinator: Any, options: dict[str, Any], action: Callable[[], Any]) -> Any:
+    return tenure.LeaderElector(coordinator, **options).run_if_leader("job", action)
 
 
-def in_body(coordinator: Any, to: dict[str, Any], action: Callable[[], Any]) -> Any:
-    with tenure.LeaderElector(coordinator, **to).leading("job", optional=True) as lease:
+def in_body(coordinator: Any, options: dict[str, Any], action: Callable[[], Any]) -> Any:
+    with tenure.LeaderElector(coordinator, **options).leading("job", optional=True) as lease:
         return None if lease is None else action()
 
 
-def in_tasks(coordinator: Any, to: dict[str, Any], action: Callable[[], Any]) -> Any:
+def in_tasks(coordinator: Any, options: dict[str, Any], action: Callable[[], Any]) -> Any:
     async def work() -> Any:
         return action()
 
-    return asyncio.run(awaited(tenure.electors.AsyncLeaderElector(coordinator, **to).run_if_leader("job", work)))
+    return asyncio.run(awaited(tenure.electors.AsyncLeaderElector(coordinator, **options).run_if_leader("job", work)))
 
 
-def in_async_body(coordinator: Any, to: dict[str, Any], action: Callable[[], Any]) -> Any:
+def in_async_body(coordinator: Any, options: dict[str, Any], action: Callable[[], Any]) -> Any:
     async def main() -> Any:
-        async with tenure.electors.AsyncLeaderElector(coordinator, **to).leading("job", optional=True) as lease:
+        async with tenure.electors.AsyncLeaderElector(coordinator, **options).leading("job", optional=True) as lease:
             return None if lease is None else action()
 
     return asyncio.run(main())
 
 
-def as_future(coordinator: Any, to: dict[str, Any], action: Callable[[], Any]) -> Any:
+def as_future(coordinator: Any, options: dict[str, Any], action: Callable[[], Any]) -> Any:
     def begin() -> concurrent.futures.Future[Any]:
         future: concurrent.futures.Future[Any] = concurrent.futures.Future()
         try:
@@ -52,11 +52,11 @@ def as_future(coordinator: Any, to: dict[str, Any], action: Callable[[], Any]) -
             future.set_exception(error)
         return future
 
-    return tenure.electors.FutureLeaderElector(coordinator, **to).run_if_leader("job", begin).result(10)
+    return tenure.electors.FutureLeaderElector(coordinator, **options).run_if_leader("job", begin).result(10)
 
 
-def in_thread(coordinator: Any, to: dict[str, Any], action: Callable[[], Any]) -> Any:
-    with tenure.electors.ThreadLeaderElector(coordinator, **to) as elector:
+def in_thread(coordinator: Any, options: dict[str, Any], action: Callable[[], Any]) -> Any:
+    with tenure.electors.ThreadLeaderElector(coordinator, **options) as elector:
         return elector.run_if_leader("job", action).result(10)
 
 

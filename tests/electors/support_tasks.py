@@ -1,12 +1,12 @@
-"""Small coroutines for tests of tasks."""
+"""Small coroutines for asyncio tests."""
 
 from __future__ import annotations
 
 import asyncio
 
 
-async def turns(count: int) -> None:
-    """Let the event loop run some turns: enough for everything that does not wait."""
+async def spin_loop(count: int) -> None:
+    """Yield to the event loop ``count`` times, so that other ready tasks can run."""
     for _ in range(count):
         await asyncio.sleep(0)
 

@@ -1,4 +1,4 @@
-"""The asyncio elector with leases that are granted and lost on command."""
+"""Tests for ``AsyncLeaderElector``, using a stub coordinator."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from tenure.core.errors import CoordinationError, Indeterminate, LeaseLostError,
 from tenure.core.values import Outcome
 from tenure.electors import AsyncLeaderElector
 from tests.electors.stub_coordinator import StubAsyncLease, StubCoordinator, lost_run
-from tests.electors.support_tasks import raising, turns, waiting
+from tests.electors.support_tasks import raising, spin_loop, waiting
 
 pytestmark = pytest.mark.fast
 
 
-def made(**options: Any) -> tuple[Any, AsyncLeaderElector]:
+def make_elector(**options: Any) -> tuple[Any, AsyncLeaderElector]:
     coordinator: Any = StubCoordinator()
     return coordinator, AsyncLeaderElector(coordinator, ElectionOptions(**options))
 
 
-async def giving(value: object = None) -> object:
+async def returning(value: object = None) -> object:
     await asyncio.sleep(0)
     return value
 
 
-def test_arguments_go_to_the_action_and_options_to_the_acquisition() -> None:
-    coordinator, elector = made(wait_time=1, lease_time=60, node_id="me", min_lease_time=2, auto_extend=True)
+def test_arguments_reach_action_and_options_reach_acquire() -> None:
+    coordinator, elector = make_elector(wait_time=1, lease_time=60, node_id="me", min_lease_time=2, auto_extend=True)
 
     async def action(*args: int, **kwargs: int) -> object:
         return args, kwargs
@@ -43,23 +43,23 @@ def test_arguments_go_to_the_action_and_options_to_the_acquisition() -> None:
 
 
 @pytest.mark.shows("rule 1", "rule 2", "rule 3", "rule 4")
-def test_every_ending_is_told_and_released_by_its_name() -> None:
-    coordinator, elector = made()
+def test_results_and_release_outcomes_match_how_action_ended() -> None:
+    coordinator, elector = make_elector()
     error = ValueError("mine")
 
     async def main() -> None:
-        assert await elector.run_if_leader("job", giving, 5) == 5
-        assert await elector.run_if_leader_result("job", giving) == Elected(None, "fake", 2)
+        assert await elector.run_if_leader("job", returning, 5) == 5
+        assert await elector.run_if_leader_result("job", returning) == Elected(None, "fake", 2)
         with pytest.raises(ValueError, match="mine") as caught:
             await elector.run_if_leader("job", raising, error)
         assert caught.value is error
         assert error.__context__ is None
         assert await elector.run_if_leader_result("job", raising, error) == ActionFailed(error, 4)
         async with elector.leading("job"):
-            assert await elector.run_if_leader("job", giving) is None
-            assert await elector.run_if_leader_result("job", giving) == Skipped("held", "fake")
+            assert await elector.run_if_leader("job", returning) is None
+            assert await elector.run_if_leader_result("job", returning) == Skipped("held", "fake")
             coordinator.state_error = Unavailable("no majority")
-            assert await elector.run_if_leader_result("job", giving) == Skipped("held", None)
+            assert await elector.run_if_leader_result("job", returning) == Skipped("held", None)
             with pytest.raises(NotLeaderError, match="'job'"):
                 await elector.leading("job").__aenter__()
             async with elector.leading("job", optional=True) as lease:
@@ -71,12 +71,12 @@ def test_every_ending_is_told_and_released_by_its_name() -> None:
 
 
 @pytest.mark.shows("D8")
-def test_an_error_of_the_release_hides_nothing(caplog: pytest.LogCaptureFixture) -> None:
-    coordinator, elector = made()
+def test_release_error_does_not_mask_result_or_exception(caplog: pytest.LogCaptureFixture) -> None:
+    coordinator, elector = make_elector()
     coordinator.release_error = Indeterminate("no answer")
 
     async def main() -> None:
-        assert await elector.run_if_leader("job", giving, 1) == 1
+        assert await elector.run_if_leader("job", returning, 1) == 1
         with pytest.raises(ValueError, match="mine"):
             await elector.run_if_leader("job", raising, ValueError("mine"))
         async with elector.leading("job"):
@@ -89,16 +89,16 @@ def test_an_error_of_the_release_hides_nothing(caplog: pytest.LogCaptureFixture)
 
 @pytest.mark.parametrize("error", [Unavailable("no majority"), Indeterminate("no answer"), UsageError("bad name")])
 @pytest.mark.shows("rule 6")
-def test_an_error_of_the_acquisition_is_no_contention(error: CoordinationError) -> None:
-    coordinator, elector = made()
+def test_acquire_error_is_raised_instead_of_skipping(error: CoordinationError) -> None:
+    coordinator, elector = make_elector()
 
     def refuse(*_: object) -> None:
         raise error
 
     coordinator.grant = refuse
     calls: list[Callable[[], Awaitable[object]]] = [
-        lambda: elector.run_if_leader("job", giving),
-        lambda: elector.run_if_leader_result("job", giving),
+        lambda: elector.run_if_leader("job", returning),
+        lambda: elector.run_if_leader_result("job", returning),
         lambda: elector.leading("job", optional=True).__aenter__(),
     ]
     for call in calls:
@@ -112,9 +112,9 @@ async def _awaited(call: Callable[[], Awaitable[object]]) -> object:
 
 
 @pytest.mark.shows("rule 7")
-def test_a_lease_that_is_lost_before_the_start_runs_nothing() -> None:
-    coordinator, elector = made()
-    coordinator.born_lost = True
+def test_action_does_not_start_if_lease_is_already_lost() -> None:
+    coordinator, elector = make_elector()
+    coordinator.grant_lost_leases = True
 
     async def never() -> None:
         raise AssertionError("it ran")
@@ -131,7 +131,7 @@ def test_a_lease_that_is_lost_before_the_start_runs_nothing() -> None:
 
 
 async def stubborn(value: object) -> object:
-    """Swallow one cancellation."""
+    """Swallow one cancellation and return ``value``."""
     with contextlib.suppress(asyncio.CancelledError):
         await asyncio.Event().wait()
     return value
@@ -145,13 +145,13 @@ async def failing_when_cancelled(error: Exception) -> None:
 
 
 @pytest.mark.shows("rule 7", "D4")
-def test_a_lost_lease_cancels_the_action_and_decides_the_outcome() -> None:
-    coordinator, elector = made()
+def test_lost_lease_cancels_action_and_overrides_result() -> None:
+    coordinator, elector = make_elector()
     error = ValueError("late")
 
     async def ended(action: Callable[..., Coroutine[Any, Any, object]], *args: object) -> object:
         running = asyncio.ensure_future(elector.run_if_leader_result("job", action, *args))
-        await turns(8)
+        await spin_loop(8)
         lease = coordinator.held["job"]
         coordinator.lose("job")
         result = await running
@@ -171,16 +171,16 @@ def test_a_lost_lease_cancels_the_action_and_decides_the_outcome() -> None:
 
 
 async def lost_in(run: Coroutine[Any, Any, Any], coordinator: Any) -> Any:
-    """Await the run, and lose its lease once its action waits."""
+    """Start the run, make it lose its lease once the action is waiting, and return its result."""
     running = asyncio.ensure_future(run)
-    await turns(8)
+    await spin_loop(8)
     coordinator.lose("job")
     return await running
 
 
 @pytest.mark.shows("rule 7")
-def test_a_lost_lease_cancels_the_body_of_leading() -> None:
-    coordinator, elector = made()
+def test_lost_lease_cancels_leading_block() -> None:
+    coordinator, elector = make_elector()
 
     async def body(inside: Coroutine[Any, Any, object]) -> object:
         async with elector.leading("job"):
@@ -189,12 +189,12 @@ def test_a_lost_lease_cancels_the_body_of_leading() -> None:
     async def main() -> None:
         with pytest.raises(LeaseLostError):
             await lost_in(body(waiting()), coordinator)
-        # One body swallows the cancellation, and one raises another error.
+        # The first block below swallows the cancellation, and the second raises a different exception.
         with pytest.raises(LeaseLostError):
             await lost_in(body(stubborn(5)), coordinator)
         with pytest.raises(ValueError, match="late"):
             await lost_in(body(failing_when_cancelled(ValueError("late"))), coordinator)
-        # The task goes on as if it had never been cancelled.
+        # No cancellation may be left pending on the task.
         await asyncio.sleep(0)
 
     asyncio.run(main())
@@ -202,12 +202,12 @@ def test_a_lost_lease_cancels_the_body_of_leading() -> None:
 
 
 @pytest.mark.shows("rule 7")
-def test_a_body_of_leading_with_signal_runs_on() -> None:
-    coordinator, elector = made(on_lost="signal")
+def test_on_lost_signal_lets_leading_block_continue() -> None:
+    coordinator, elector = make_elector(on_lost="signal")
 
     async def body() -> None:
         async with elector.leading("job") as lease:
-            await turns(20)
+            await spin_loop(20)
             assert lease.lost.is_set()
 
     async def main() -> None:
@@ -222,8 +222,8 @@ def plain(value: int = 0) -> int:
 
 
 @pytest.mark.shows("D7")
-def test_what_is_no_coroutine_is_refused() -> None:
-    coordinator, elector = made()
+def test_plain_function_is_rejected() -> None:
+    coordinator, elector = make_elector()
 
     async def main() -> None:
         for run in (elector.run_if_leader, elector.run_if_leader_result):
@@ -231,8 +231,8 @@ def test_what_is_no_coroutine_is_refused() -> None:
                 await run("job", plain)  # type: ignore[arg-type]
             assert coordinator.acquired == []
         for run in (elector.run_if_leader, elector.run_if_leader_result):
-            # Only a call shows what a lambda returns.
-            with pytest.raises(UsageError, match="cannot await it"):
+            # A lambda might return an awaitable, so it can only be rejected after it has been called.
+            with pytest.raises(UsageError, match="expects an awaitable"):
                 await run("job", lambda value: plain(value) + 1, 1)  # type: ignore[arg-type, return-value]
 
     asyncio.run(main())
@@ -240,11 +240,11 @@ def test_what_is_no_coroutine_is_refused() -> None:
 
 
 @pytest.mark.shows("D7")
-def test_whatever_can_be_awaited_is_awaited() -> None:
-    coordinator, elector = made()
+def test_action_may_return_any_awaitable() -> None:
+    coordinator, elector = make_elector()
 
     async def main() -> None:
-        assert await elector.run_if_leader("job", lambda: giving(1)) == 1
+        assert await elector.run_if_leader("job", lambda: returning(1)) == 1
         future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         asyncio.get_running_loop().call_soon(future.set_result, 2)
         assert await elector.run_if_leader("job", lambda: future) == 2
@@ -254,19 +254,19 @@ def test_whatever_can_be_awaited_is_awaited() -> None:
 
 
 @pytest.mark.shows("rule 3")
-def test_what_an_action_raises_when_it_is_called_is_its_own() -> None:
-    _, elector = made()
+def test_type_error_from_calling_action_propagates() -> None:
+    _, elector = make_elector()
 
     async def main() -> None:
         with pytest.raises(TypeError, match="unexpected"):
-            await elector.run_if_leader("job", giving, unexpected=1)  # type: ignore[call-arg]
+            await elector.run_if_leader("job", returning, unexpected=1)  # type: ignore[call-arg]
 
     asyncio.run(main())
 
 
 @pytest.mark.shows("D5")
-def test_one_elector_serves_many_tasks_without_cross_talk() -> None:
-    coordinator, elector = made()
+def test_concurrent_tasks_each_see_their_own_lease() -> None:
+    coordinator, elector = make_elector()
 
     async def action(name: str) -> bool:
         good = True
@@ -287,8 +287,8 @@ def test_one_elector_serves_many_tasks_without_cross_talk() -> None:
     assert not coordinator.held
 
 
-def test_one_leading_is_for_one_with() -> None:
-    _, elector = made()
+def test_leading_cannot_be_entered_twice() -> None:
+    _, elector = make_elector()
 
     async def main() -> None:
         leading = elector.leading("job")

@@ -1,4 +1,4 @@
-"""Asyncio work that ends without a cancellation: closed generators and coroutines, interrupts, and loops that end."""
+"""Tests for asyncio work that stops without being cancelled: closed coroutines, interrupts and closed loops."""
 
 from __future__ import annotations
 
@@ -15,26 +15,26 @@ from tenure.core.values import Outcome
 from tenure.electors import AsyncLeaderElector, cancellation
 from tests.core.test_interrupts import TimeLimitError, interrupted_at
 from tests.electors.stub_coordinator import StubCoordinator
-from tests.electors.support_tasks import raising, turns, waiting
+from tests.electors.support_tasks import raising, spin_loop, waiting
 
 pytestmark = pytest.mark.fast
 
 
 @pytest.fixture(autouse=True)
 def collected() -> Iterator[None]:
-    """Collect tasks of closed loops here. Their log lines would disturb tests that count lines."""
+    """Collect the tasks of closed loops after each test, so that their warnings do not appear in other tests' logs."""
     yield
     gc.collect()
 
 
-def made() -> tuple[Any, AsyncLeaderElector]:
+def make_elector() -> tuple[Any, AsyncLeaderElector]:
     coordinator: Any = StubCoordinator()
     return coordinator, AsyncLeaderElector(coordinator)
 
 
 @pytest.mark.shows("rule 4")
-def test_a_closed_async_generator_releases() -> None:
-    coordinator, elector = made()
+def test_closed_async_generator_releases_lease() -> None:
+    coordinator, elector = make_elector()
 
     async def steps() -> AsyncGenerator[int, None]:
         async with elector.leading("job"):
@@ -51,8 +51,8 @@ def test_a_closed_async_generator_releases() -> None:
 
 
 @pytest.mark.shows("rule 4")
-def test_a_closed_coroutine_releases_without_awaiting() -> None:
-    coordinator, elector = made()
+def test_closed_coroutine_releases_lease_without_awaiting() -> None:
+    coordinator, elector = make_elector()
 
     async def body() -> None:
         async with elector.leading("job"):
@@ -60,13 +60,13 @@ def test_a_closed_coroutine_releases_without_awaiting() -> None:
 
     async def main() -> None:
         for run in (body(), elector.run_if_leader("job", waiting)):
-            # Driven by hand, to be closed at a certain point: twice through the acquisition, then into the work.
+            # Drive the coroutine manually: two steps get through ``acquire``, and the third starts the action.
             for _ in range(3):
                 run.send(None)
-                await turns(2)
+                await spin_loop(2)
             assert coordinator.held
             run.close()
-            await turns(4)
+            await spin_loop(4)
             assert not coordinator.held
 
     asyncio.run(main())
@@ -75,25 +75,25 @@ def test_a_closed_coroutine_releases_without_awaiting() -> None:
 
 @pytest.mark.shows("D1")
 @pytest.mark.parametrize("error", [KeyboardInterrupt, TimeLimitError])
-def test_an_interrupt_in_the_loop_ends_the_work_before_the_release(error: type[BaseException]) -> None:
-    coordinator, elector = made()
+def test_interrupt_stops_action_before_releasing(error: type[BaseException]) -> None:
+    coordinator, elector = make_elector()
     held_at_end: list[bool] = []
 
     async def action() -> None:
         try:
             await waiting()
         finally:
-            await turns(3)
+            await spin_loop(3)
             held_at_end.append("job" in coordinator.held)
 
     async def main() -> None:
         run = elector.run_if_leader("job", action)
         for _ in range(3):
             run.send(None)
-            await turns(2)
-        # A signal handler may raise like this while the task takes a step.
+            await spin_loop(2)
+        # Simulate a signal handler that raises while the task is running.
         run.throw(error())
-        await turns(10)
+        await spin_loop(10)
         with pytest.raises(error):
             run.send(None)
 
@@ -103,23 +103,23 @@ def test_an_interrupt_in_the_loop_ends_the_work_before_the_release(error: type[B
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-def test_error_of_a_signal_handler_never_leaves_work_running_without_its_lease() -> None:
+def test_signal_handler_exception_never_leaves_action_running_without_lease() -> None:
     held: list[bool] = []
 
     async def action(coordinator: Any) -> None:
         try:
-            await turns(4)
+            await spin_loop(4)
         finally:
-            await turns(3)
+            await spin_loop(3)
             held.append("job" in coordinator.held)
 
     async def main() -> None:
-        coordinator, elector = made()
+        coordinator, elector = make_elector()
         held.clear()
         try:
             await elector.run_if_leader("job", action, coordinator)
         finally:
-            await turns(20)
+            await spin_loop(20)
             assert not (held and coordinator.held), "the lease was not released after the work"
 
     for at in range(1, 2000):
@@ -132,12 +132,12 @@ def test_error_of_a_signal_handler_never_leaves_work_running_without_its_lease()
 
 
 @pytest.mark.shows("D3")
-def test_work_on_a_loop_that_was_closed_holds_nothing() -> None:
-    coordinator, elector = made()
+def test_run_on_closed_loop_releases_lease() -> None:
+    coordinator, elector = make_elector()
     loop = asyncio.new_event_loop()
     run = elector.run_if_leader("job", waiting)
     task = loop.create_task(run)
-    loop.run_until_complete(turns(8))
+    loop.run_until_complete(spin_loop(8))
     assert coordinator.held
     loop.close()
     run.close()
@@ -146,9 +146,9 @@ def test_work_on_a_loop_that_was_closed_holds_nothing() -> None:
 
 
 @pytest.mark.shows("rule 4")
-def test_system_exit_ends_the_loop_and_leaves_no_lease() -> None:
+def test_system_exit_stops_loop_and_releases_lease() -> None:
     for error in (SystemExit(3), KeyboardInterrupt()):
-        coordinator, elector = made()
+        coordinator, elector = make_elector()
         with pytest.raises(type(error)) as caught:
             asyncio.run(elector.run_if_leader("job", raising, error))
         assert caught.value is error
@@ -158,7 +158,7 @@ def test_system_exit_ends_the_loop_and_leaves_no_lease() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("latch", [True, False])
 @pytest.mark.shows("rule 4")
-def test_a_latch_or_a_schedule_of_a_closed_coroutine_ends_without_awaiting(latch: bool) -> None:
+def test_closed_coroutine_stops_latch_or_schedule_without_awaiting(latch: bool) -> None:
     async def work(due: Any) -> None: ...
 
     async def body(of: Any) -> None:

@@ -1,4 +1,4 @@
-"""The background loop and its threads, which all latches and futures of a process share."""
+"""Tests for the background event loop and thread pools that all latches and future electors in a process share."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from tests.support import eventually
 pytestmark = pytest.mark.fast
 
 
-def test_latches_that_work_while_they_lead_keep_neither_each_other_nor_futures_waiting(
+def test_blocking_latch_callbacks_do_not_starve_other_latches_or_futures(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     home = _background.background()
-    # So few threads that three latches are too many.
+    # Make the shared pool too small for the three latches.
     monkeypatch.setattr(home, "workers", ThreadPool("tenure-worker", 2))
     over = threading.Event()
     working: list[str] = []
@@ -35,7 +35,7 @@ def test_latches_that_work_while_they_lead_keep_neither_each_other_nor_futures_w
         for number, latch in enumerate(latches):
             latch.start(f"job-{number}")
         try:
-            eventually(lambda: len(working) == 3, 10, "each that leads works")
+            eventually(lambda: len(working) == 3, 10, "all three callbacks are running")
             assert (
                 tenure.electors.FutureLeaderElector(coordinator).run_if_leader("other", pool.submit, abs, -1).result(10)
                 == 1

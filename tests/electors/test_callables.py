@@ -1,4 +1,4 @@
-"""Which callables an elector takes."""
+"""Tests for which callables the electors accept as actions."""
 
 from __future__ import annotations
 
@@ -73,46 +73,46 @@ ASYNC: list[Callable[..., Any]] = [coroutine, functools.partial(coroutine, 1), O
 
 @pytest.mark.parametrize("action", [*PLAIN, runner])
 @pytest.mark.shows("D7")
-def test_a_sync_elector_takes_plain_callables(action: Callable[..., Any]) -> None:
+def test_sync_elector_accepts_plain_callables(action: Callable[..., Any]) -> None:
     check_sync(action)
 
 
 @pytest.mark.parametrize("action", [*ASYNC, *BOTH_REFUSE])
 @pytest.mark.shows("D7")
-def test_a_sync_elector_refuses_what_would_run_later(action: Any) -> None:
+def test_sync_elector_rejects_coroutines_generators_and_non_callables(action: Any) -> None:
     with pytest.raises(UsageError):
         check_sync(action)
 
 
 @pytest.mark.parametrize("action", [*ASYNC, wrapper, adapter, lambda: coroutine(1), AsyncMock()])
 @pytest.mark.shows("D7")
-def test_an_asyncio_elector_takes_what_gives_an_awaitable(action: Callable[..., Any]) -> None:
+def test_async_elector_accepts_callables_returning_awaitables(action: Callable[..., Any]) -> None:
     check_async(action)
 
 
 @pytest.mark.parametrize("action", [plain, functools.partial(plain, 1), Object().plain, *BOTH_REFUSE])
 @pytest.mark.shows("D7")
-def test_an_asyncio_elector_refuses_plain_functions(action: Any) -> None:
+def test_async_elector_rejects_plain_functions(action: Any) -> None:
     with pytest.raises(UsageError):
         check_async(action)
 
 
 @pytest.mark.shows("D7")
-def test_a_coroutine_object_is_no_action() -> None:
+def test_coroutine_object_is_rejected_as_action() -> None:
     for check in (check_sync, check_async):
-        # The refused coroutine is closed, so Python does not warn that it was never awaited.
+        # The check closes the rejected coroutine, so Python does not warn that it was never awaited.
         with pytest.raises(UsageError, match="run_if_leader"):
             check(coroutine(1))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("value", [None, 0, [], "text", plain])
 @pytest.mark.shows("D7")
-def test_a_value_is_a_value(value: object) -> None:
+def test_ordinary_return_value_is_accepted(value: object) -> None:
     assert check_returned(plain, value) is None
 
 
 @pytest.mark.shows("D7")
-def test_work_that_has_not_run_is_refused_and_called_off() -> None:
+def test_returned_coroutine_generator_or_future_is_rejected_and_cleaned_up() -> None:
     made = coroutine(1)
     assert "AsyncLeaderElector" in str(check_returned(plain, made))
     with pytest.raises(RuntimeError, match="cannot reuse already awaited"):
@@ -128,21 +128,21 @@ def test_work_that_has_not_run_is_refused_and_called_off() -> None:
 
 @pytest.mark.parametrize("error", [not_a_future, not_awaitable])
 @pytest.mark.shows("D7")
-def test_work_that_a_form_cannot_take_is_called_off(error: Callable[..., UsageError]) -> None:
+def test_rejected_generator_is_closed(error: Callable[..., UsageError]) -> None:
     lazy = generator()
     assert "generator" in str(error(plain, lazy))
     assert list(lazy) == []
 
 
 @pytest.mark.shows("D7")
-def test_a_future_that_an_asyncio_elector_cannot_await_is_cancelled() -> None:
+def test_async_elector_cancels_returned_concurrent_future() -> None:
     future: concurrent.futures.Future[int] = concurrent.futures.Future()
-    assert "cannot await it" in str(not_awaitable(plain, future))
+    assert "expects an awaitable" in str(not_awaitable(plain, future))
     assert future.cancelled()
 
 
 @pytest.mark.shows("D7")
-def test_a_task_that_a_plain_function_left_behind_is_cancelled() -> None:
+def test_task_returned_by_plain_function_is_cancelled() -> None:
     async def main() -> bool:
         task = asyncio.ensure_future(asyncio.Event().wait())
         assert "future" in str(check_returned(plain, task))

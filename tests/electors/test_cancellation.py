@@ -1,4 +1,4 @@
-"""Cancel an asyncio elector at every turn of the loop: it swallows no cancellation and leaves no lease."""
+"""Tests that cancelling an asyncio elector at any event loop iteration propagates and leaves no lease held."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from tenure import Elected, ElectionOptions, LeaseLost, LeaseLostError, current_
 from tenure.core.values import Outcome
 from tenure.electors import AsyncLeaderElector
 from tests.electors.stub_coordinator import StubCoordinator, lost_run
-from tests.electors.support_tasks import turns
+from tests.electors.support_tasks import spin_loop
 from tests.support import eventually
 
 pytestmark = pytest.mark.fast
 
 TURNS = 24
-GIVEN_BACK_WITHIN_S = 10.0
+RELEASE_TIMEOUT_S = 10.0
 
 
-class Diary:
-    """What an action recorded."""
+class ActionLog:
+    """A record of what happened inside an action."""
 
     def __init__(self) -> None:
         self.begun = 0
@@ -35,87 +35,89 @@ class Diary:
         self.held_at_end = True
 
 
-async def brief(diary: Diary, coordinator: Any, work: int = 4) -> int:
-    """Work for a few turns, and clean up for a few more, also after a cancellation."""
-    diary.begun += 1
+async def brief(log: ActionLog, coordinator: Any, work: int = 4) -> int:
+    """Work for ``work`` loop iterations, then clean up for three more, even if cancelled."""
+    log.begun += 1
     try:
-        await turns(work)
+        await spin_loop(work)
     finally:
         try:
-            await turns(3)
+            await spin_loop(3)
         except asyncio.CancelledError:
-            diary.swallowed = True
-        diary.ended += 1
+            log.swallowed = True
+        log.ended += 1
         if isinstance(coordinator, StubCoordinator):
-            diary.held_at_end = "job" in coordinator.held
+            log.held_at_end = "job" in coordinator.held
     return 5
 
 
-def by_call(elector: AsyncLeaderElector, diary: Diary, coordinator: Any) -> Coroutine[Any, Any, object]:
-    return elector.run_if_leader("job", brief, diary, coordinator)
+def by_call(elector: AsyncLeaderElector, log: ActionLog, coordinator: Any) -> Coroutine[Any, Any, object]:
+    return elector.run_if_leader("job", brief, log, coordinator)
 
 
-def by_result(elector: AsyncLeaderElector, diary: Diary, coordinator: Any) -> Coroutine[Any, Any, object]:
-    return elector.run_if_leader_result("job", brief, diary, coordinator)
+def by_result(elector: AsyncLeaderElector, log: ActionLog, coordinator: Any) -> Coroutine[Any, Any, object]:
+    return elector.run_if_leader_result("job", brief, log, coordinator)
 
 
-async def by_body(elector: AsyncLeaderElector, diary: Diary, coordinator: Any) -> object:
+async def by_body(elector: AsyncLeaderElector, log: ActionLog, coordinator: Any) -> object:
     async with elector.leading("job"):
-        return await brief(diary, coordinator)
+        return await brief(log, coordinator)
 
 
-WAYS = [by_call, by_result, by_body]
+STARTERS = [by_call, by_result, by_body]
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("start", STARTERS)
 @pytest.mark.parametrize("hold_releases", [False, True])
 @pytest.mark.shows("rule 5", "C10")
-def test_a_cancellation_at_any_turn_is_raised_and_leaves_no_lease(
-    way: Callable[..., Coroutine[Any, Any, object]], hold_releases: bool
+def test_cancellation_at_any_point_propagates_and_releases_lease(
+    start: Callable[..., Coroutine[Any, Any, object]], hold_releases: bool
 ) -> None:
     cancelled = []
     for at in range(TURNS):
         coordinator: Any = StubCoordinator()
         coordinator.hold_releases = hold_releases
-        diary = Diary()
-        cancelled.append(asyncio.run(cancel_at(at, way, coordinator, diary)))
+        log = ActionLog()
+        cancelled.append(asyncio.run(cancel_at(at, start, coordinator, log)))
         assert not coordinator.held
-        assert diary.begun == diary.ended <= 1
-        assert diary.held_at_end, "released while the work still ran"
-        if not diary.begun:
+        assert log.begun == log.ended <= 1
+        assert log.held_at_end, "released while the work still ran"
+        if not log.begun:
             assert set(coordinator.outcomes.values()) <= {Outcome.NOT_STARTED, Outcome.CANCELLED}
     assert cancelled[0]
     assert hold_releases or not cancelled[-1]
 
 
-async def cancel_at(at: int, way: Callable[..., Coroutine[Any, Any, object]], coordinator: Any, diary: Diary) -> bool:
-    """Cancel at this turn. Returns whether there was anything to cancel. If so, the result is the cancellation."""
-    task = asyncio.ensure_future(way(AsyncLeaderElector(coordinator), diary, coordinator))
-    await turns(at)
+async def cancel_at(
+    at: int, start: Callable[..., Coroutine[Any, Any, object]], coordinator: Any, log: ActionLog
+) -> bool:
+    """Cancel a run after ``at`` loop iterations, check its result, and return whether it was still running."""
+    task = asyncio.ensure_future(start(AsyncLeaderElector(coordinator), log, coordinator))
+    await spin_loop(at)
     was_cancelled = task.cancel()
-    await turns(TURNS)
-    coordinator.let_releases_go()
+    await spin_loop(TURNS)
+    coordinator.finish_releases()
     await asyncio.wait({task})
-    # The elector never sees what the body of its ``async with`` swallows.
-    assert task.cancelled() == was_cancelled or (way is by_body and diary.swallowed)
+    # The elector cannot see a cancellation that the body of the ``async with`` block swallows.
+    assert task.cancelled() == was_cancelled or (start is by_body and log.swallowed)
     return was_cancelled
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("start", STARTERS)
 @pytest.mark.shows("C4")
-def test_a_cancellation_at_any_turn_leaves_nothing_with_a_real_coordinator(
-    way: Callable[..., Coroutine[Any, Any, object]],
+def test_cancellation_at_any_point_leaks_nothing_on_real_coordinator(
+    start: Callable[..., Coroutine[Any, Any, object]],
 ) -> None:
     async def main(coordinator: Any) -> None:
         for at in range(TURNS):
-            diary = Diary()
-            task = asyncio.ensure_future(way(AsyncLeaderElector(coordinator), diary, coordinator))
-            await turns(at)
+            log = ActionLog()
+            task = asyncio.ensure_future(start(AsyncLeaderElector(coordinator), log, coordinator))
+            await spin_loop(at)
             task.cancel()
             await asyncio.wait({task})
-            assert diary.begun == diary.ended <= 1
-            # A grant that was on its way is answered first, and then given back.
-            until = time.monotonic() + GIVEN_BACK_WITHIN_S
+            assert log.begun == log.ended <= 1
+            # A grant that was in flight is only released after its response arrives, so poll for a while.
+            until = time.monotonic() + RELEASE_TIMEOUT_S
             state = await coordinator.aio.state("job", consistent=True)
             while (state.leader or state.waiters) and time.monotonic() < until:
                 state = await coordinator.aio.state("job", consistent=True)
@@ -127,47 +129,47 @@ def test_a_cancellation_at_any_turn_leaves_nothing_with_a_real_coordinator(
 
 
 @pytest.mark.shows("C8")
-def test_the_release_is_waited_for_through_cancellations() -> None:
+def test_repeated_cancellation_still_waits_for_release() -> None:
     coordinator: Any = StubCoordinator()
     coordinator.hold_releases = True
 
     async def main() -> None:
-        task = asyncio.ensure_future(AsyncLeaderElector(coordinator).run_if_leader("job", turns, 1))
-        await turns(10)
+        task = asyncio.ensure_future(AsyncLeaderElector(coordinator).run_if_leader("job", spin_loop, 1))
+        await spin_loop(10)
         assert coordinator.releasing
         for _ in range(3):
             task.cancel()
-            await turns(3)
+            await spin_loop(3)
             assert not task.done()
-        coordinator.let_releases_go()
+        coordinator.finish_releases()
         await asyncio.wait({task})
         assert task.cancelled()
 
     asyncio.run(main())
-    # The action had ended.
+    # The action had already finished when the task was cancelled.
     assert coordinator.outcomes == {1: Outcome.COMPLETED}
 
 
-async def stubborn(diary: list[str]) -> str:
+async def stubborn(log: list[str]) -> str:
     while True:
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError as error:
-            diary.append(str(error))
-            if len(diary) == 2:
+            log.append(str(error))
+            if len(log) == 2:
                 return "value"
 
 
 @pytest.mark.shows("rule 5")
-def test_every_cancellation_of_the_caller_reaches_the_action() -> None:
+def test_each_cancellation_is_forwarded_to_action() -> None:
     coordinator: Any = StubCoordinator()
-    diary: list[str] = []
+    log: list[str] = []
 
     async def main() -> None:
-        task = asyncio.ensure_future(AsyncLeaderElector(coordinator).run_if_leader("job", stubborn, diary))
+        task = asyncio.ensure_future(AsyncLeaderElector(coordinator).run_if_leader("job", stubborn, log))
         for count in range(2):
-            await turns(8)
-            assert (not task.done(), len(diary), "job" in coordinator.held) == (True, count, True)
+            await spin_loop(8)
+            assert (not task.done(), len(log), "job" in coordinator.held) == (True, count, True)
             task.cancel("the service stops")
         await asyncio.wait({task})
         assert task.cancelled()
@@ -177,18 +179,16 @@ def test_every_cancellation_of_the_caller_reaches_the_action() -> None:
 
 
 @pytest.mark.shows("rule 5")
-def test_a_cancellation_that_is_repeated_in_every_turn_does_not_cut_off_the_clean_up() -> None:
+def test_cancel_scope_does_not_interrupt_action_cleanup() -> None:
     coordinator: Any = StubCoordinator()
-    diary = Diary()
+    log = ActionLog()
 
     async def main() -> None:
-        task = asyncio.ensure_future(
-            AsyncLeaderElector(coordinator).run_if_leader("job", brief, diary, coordinator, 99)
-        )
-        await turns(8)
+        task = asyncio.ensure_future(AsyncLeaderElector(coordinator).run_if_leader("job", brief, log, coordinator, 99))
+        await spin_loop(8)
 
         def cancel() -> None:
-            # Cancel in every turn, as a cancel scope of anyio does until the task leaves it.
+            # Cancel on every loop iteration, as an AnyIO cancel scope does until the task leaves it.
             if not task.done():
                 task.cancel("Cancelled via cancel scope 7f01")
                 asyncio.get_running_loop().call_soon(cancel)
@@ -198,15 +198,15 @@ def test_a_cancellation_that_is_repeated_in_every_turn_does_not_cut_off_the_clea
         assert task.cancelled()
 
     asyncio.run(main())
-    assert (diary.begun, diary.ended, diary.swallowed) == (1, 1, False)
+    assert (log.begun, log.ended, log.swallowed) == (1, 1, False)
     assert coordinator.outcomes == {1: Outcome.CANCELLED}
 
 
-async def cancel_all_at(at: int, coordinator: Any, diary: Diary) -> None:
-    """Cancel every other task, as ``asyncio.run`` does at its end."""
+async def cancel_all_at(at: int, coordinator: Any, log: ActionLog) -> None:
+    """Cancel all other tasks after ``at`` loop iterations, as ``asyncio.run`` does on exit."""
     elector = AsyncLeaderElector(coordinator)
-    task = asyncio.ensure_future(elector.run_if_leader("job", brief, diary, coordinator, 99))
-    await turns(at)
+    task = asyncio.ensure_future(elector.run_if_leader("job", brief, log, coordinator, 99))
+    await spin_loop(at)
     for each in asyncio.all_tasks() - {asyncio.current_task()}:
         each.cancel()
     await asyncio.wait({task})
@@ -214,24 +214,24 @@ async def cancel_all_at(at: int, coordinator: Any, diary: Diary) -> None:
 
 
 @pytest.mark.shows("D1")
-def test_who_cancels_all_tasks_cancels_the_action_once() -> None:
+def test_cancelling_all_tasks_cancels_action_only_once() -> None:
     for at in range(TURNS):
         coordinator: Any = StubCoordinator()
-        diary = Diary()
-        asyncio.run(cancel_all_at(at, coordinator, diary))
-        assert diary.begun == diary.ended
-        assert not diary.swallowed, f"turn {at}: cancelled a second time, in its clean-up"
+        log = ActionLog()
+        asyncio.run(cancel_all_at(at, coordinator, log))
+        assert log.begun == log.ended
+        assert not log.swallowed, f"iteration {at}: the action was cancelled again during its cleanup"
         assert not coordinator.held
 
 
 @pytest.mark.parametrize("lost_first", [False, True])
 @pytest.mark.shows("rule 5", "rule 7")
-def test_the_callers_cancellation_and_ours_in_the_same_turn_are_told_apart(lost_first: bool) -> None:
+def test_cancellation_propagates_when_lease_is_lost_simultaneously(lost_first: bool) -> None:
     coordinator: Any = StubCoordinator()
 
     async def main() -> None:
-        task = asyncio.ensure_future(AsyncLeaderElector(coordinator).run_if_leader_result("job", turns, 99))
-        await turns(8)
+        task = asyncio.ensure_future(AsyncLeaderElector(coordinator).run_if_leader_result("job", spin_loop, 99))
+        await spin_loop(8)
         if lost_first:
             coordinator.lose("job")
             task.cancel()
@@ -245,18 +245,18 @@ def test_the_callers_cancellation_and_ours_in_the_same_turn_are_told_apart(lost_
     assert coordinator.outcomes == {1: Outcome.LOST}
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="on Python 3.10 the two are one, as documented")
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="Python 3.10 cannot distinguish two simultaneous cancellations")
 @pytest.mark.shows("rule 5", "rule 7")
-def test_a_body_tells_the_two_apart_in_the_same_turn() -> None:
+def test_leading_propagates_cancellation_when_lease_is_lost_simultaneously() -> None:
     coordinator: Any = StubCoordinator()
 
     async def body() -> None:
         async with AsyncLeaderElector(coordinator).leading("job"):
-            await turns(99)
+            await spin_loop(99)
 
     async def main() -> None:
         task = asyncio.ensure_future(body())
-        await turns(8)
+        await spin_loop(8)
         coordinator.lose("job")
         asyncio.get_running_loop().call_soon(task.cancel)
         await asyncio.wait({task})
@@ -266,11 +266,11 @@ def test_a_body_tells_the_two_apart_in_the_same_turn() -> None:
 
 
 @pytest.mark.shows("rule 5")
-def test_a_cancellation_of_the_actions_own_is_not_lost() -> None:
+def test_cancelled_error_raised_by_action_propagates() -> None:
     coordinator: Any = StubCoordinator()
 
     async def action() -> None:
-        inner = asyncio.ensure_future(turns(99))
+        inner = asyncio.ensure_future(spin_loop(99))
         inner.cancel()
         await inner
 
@@ -281,24 +281,24 @@ def test_a_cancellation_of_the_actions_own_is_not_lost() -> None:
 
 
 @pytest.mark.shows("rule 5")
-def test_what_the_action_raised_on_the_way_out_is_the_cause_of_the_cancellation() -> None:
+def test_cleanup_exception_becomes_cause_of_cancellation() -> None:
     coordinator: Any = StubCoordinator()
     error = ValueError("while cleaning up")
 
     async def action() -> None:
         try:
-            await turns(99)
+            await spin_loop(99)
         finally:
             raise error
 
     async def main() -> None:
         task = asyncio.ensure_future(inner())
-        await turns(8)
+        await spin_loop(8)
         task.cancel()
         await asyncio.wait({task})
         assert task.cancelled()
 
-    # Catch it in the same task: on Python 3.10, awaiting a cancelled task raises a new exception.
+    # Catch the exception in the same task, because on Python 3.10 awaiting a cancelled task raises a new one.
     async def inner() -> None:
         with pytest.raises(asyncio.CancelledError) as caught:
             await AsyncLeaderElector(coordinator).run_if_leader("job", action)
@@ -309,7 +309,7 @@ def test_what_the_action_raised_on_the_way_out_is_the_cause_of_the_cancellation(
 
 
 @pytest.mark.shows("rule 5")
-def test_a_timeout_around_the_call_is_a_timeout() -> None:
+def test_asyncio_timeout_around_run_raises_timeout_error() -> None:
     coordinator: Any = StubCoordinator()
     with pytest.raises(asyncio.TimeoutError):
         asyncio.run(_timed_out(coordinator))
@@ -325,8 +325,8 @@ async def _timed_out(coordinator: Any) -> None:
         await asyncio.wait_for(elector.run_if_leader("job", asyncio.Event().wait), 0.02)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 11), reason="asyncio.timeout came with Python 3.11")
-def test_a_timeout_inside_a_body_and_a_loss_stay_apart() -> None:
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="asyncio.timeout requires Python 3.11")
+def test_leading_distinguishes_timeout_from_lost_lease() -> None:
     if sys.version_info < (3, 11):
         return
     coordinator: Any = StubCoordinator()
@@ -336,13 +336,13 @@ def test_a_timeout_inside_a_body_and_a_loss_stay_apart() -> None:
         async with elector.leading("job"):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(0.01):
-                    await turns(10**9)
+                    await spin_loop(10**9)
             coordinator.lose("job")
-            await turns(10**9)
+            await spin_loop(10**9)
 
     async def outside() -> None:
         async with asyncio.timeout(0.02), elector.leading("job"):
-            await turns(10**9)
+            await spin_loop(10**9)
 
     with pytest.raises(LeaseLostError):
         asyncio.run(inside())
@@ -351,8 +351,8 @@ def test_a_timeout_inside_a_body_and_a_loss_stay_apart() -> None:
     assert not coordinator.held
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks came with Python 3.12")
-def test_an_eager_task_is_under_its_lease_from_its_first_step() -> None:
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks require Python 3.12")
+def test_eager_task_sees_lease_from_first_step() -> None:
     coordinator: Any = StubCoordinator()
 
     async def action() -> object:
@@ -365,8 +365,8 @@ def test_an_eager_task_is_under_its_lease_from_its_first_step() -> None:
         asyncio.get_running_loop().set_task_factory(factory)
         elector = AsyncLeaderElector(coordinator)
         assert await elector.run_if_leader("job", action) is True
-        task = asyncio.ensure_future(elector.run_if_leader("job", turns, 99))
-        await turns(8)
+        task = asyncio.ensure_future(elector.run_if_leader("job", spin_loop, 99))
+        await spin_loop(8)
         coordinator.lose("job")
         with pytest.raises(LeaseLostError):
             await task
@@ -374,25 +374,25 @@ def test_an_eager_task_is_under_its_lease_from_its_first_step() -> None:
     asyncio.run(main())
 
 
-async def lose_at(at: int, coordinator: Any, diary: Diary) -> object:
+async def lose_at(at: int, coordinator: Any, log: ActionLog) -> object:
     elector = AsyncLeaderElector(coordinator)
-    task = asyncio.ensure_future(elector.run_if_leader_result("job", brief, diary, coordinator))
-    await turns(at)
+    task = asyncio.ensure_future(elector.run_if_leader_result("job", brief, log, coordinator))
+    await spin_loop(at)
     if "job" in coordinator.held:
         coordinator.lose("job")
     return await task
 
 
 @pytest.mark.shows("rule 7")
-def test_a_loss_at_any_turn_is_lost_or_came_too_late() -> None:
+def test_loss_at_any_point_gives_consistent_result_and_outcome() -> None:
     kinds = []
     for at in range(TURNS):
         coordinator: Any = StubCoordinator()
-        diary = Diary()
-        result = asyncio.run(lose_at(at, coordinator, diary))
+        log = ActionLog()
+        result = asyncio.run(lose_at(at, coordinator, log))
         kinds.append(type(result))
         assert isinstance(result, (Elected, LeaseLost))
-        assert diary.begun == diary.ended <= 1
+        assert log.begun == log.ended <= 1
         assert not coordinator.held
         assert (coordinator.outcomes[1] is Outcome.COMPLETED) == isinstance(result, Elected)
     assert LeaseLost in kinds
@@ -400,13 +400,13 @@ def test_a_loss_at_any_turn_is_lost_or_came_too_late() -> None:
 
 
 @pytest.mark.shows("rule 7")
-def test_a_thread_tells_of_the_loss_as_the_real_client_does() -> None:
+def test_loss_reported_from_another_thread_cancels_action() -> None:
     coordinator: Any = StubCoordinator()
 
     async def main() -> None:
         elector = AsyncLeaderElector(coordinator, ElectionOptions())
         task = asyncio.ensure_future(elector.run_if_leader_result("job", asyncio.Event().wait))
-        await turns(8)
+        await spin_loop(8)
         await asyncio.get_running_loop().run_in_executor(None, coordinator.lose, "job")
         assert await task == lost_run(None, None, 1)
 

@@ -1,4 +1,4 @@
-"""The lease that running code works under: in tasks, threads and generators."""
+"""Tests for how ``current_lease`` and related functions behave in tasks, threads and generators."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def elector() -> tuple[Any, LeaderElector]:
 
 
 @pytest.mark.shows("rule 8")
-def test_the_innermost_lease_is_shown_unless_a_name_is_given() -> None:
+def test_current_lease_is_innermost_unless_name_is_given() -> None:
     _, leader = elector()
     assert current_lease() is None
     with leader.leading("outer") as outer, leader.leading("inner") as inner:
@@ -35,7 +35,7 @@ def test_the_innermost_lease_is_shown_unless_a_name_is_given() -> None:
     assert current_lease() is None
 
 
-def test_a_thread_sees_the_lease_only_with_the_context() -> None:
+def test_thread_sees_lease_only_with_copied_context() -> None:
     _, leader = elector()
     seen: list[object] = []
     with leader.leading("job") as lease:
@@ -48,7 +48,7 @@ def test_a_thread_sees_the_lease_only_with_the_context() -> None:
 
 
 @pytest.mark.shows("D5")
-def test_child_tasks_see_the_lease_and_change_nothing_for_their_parent() -> None:
+def test_child_tasks_inherit_lease_without_affecting_parent() -> None:
     coordinator: Any = StubCoordinator()
     leader = AsyncLeaderElector(coordinator)
 
@@ -71,7 +71,7 @@ def test_child_tasks_see_the_lease_and_change_nothing_for_their_parent() -> None
     asyncio.run(main())
 
 
-def test_a_generator_that_is_closed_in_another_context_takes_nothing_else_with_it() -> None:
+def test_closing_generator_in_another_context_keeps_current_lease() -> None:
     _, leader = elector()
 
     def steps() -> Generator[int, None, None]:
@@ -85,7 +85,7 @@ def test_a_generator_that_is_closed_in_another_context_takes_nothing_else_with_i
         assert current_lease() is other
 
 
-def test_assert_leader_needs_a_lease_that_is_not_lost() -> None:
+def test_assert_leader_requires_valid_lease() -> None:
     coordinator, leader = elector()
     for name in (None, "job"):
         with pytest.raises(NotLeaderError, match="'job'" if name else "any name"):
@@ -97,7 +97,7 @@ def test_assert_leader_needs_a_lease_that_is_not_lost() -> None:
         with pytest.raises(NotLeaderError, match="'other'"):
             assert_leader("other")
         coordinator.lose("job")
-        # The code still runs under the lost lease.
+        # ``current_lease`` still returns the lease after it is lost, but ``assert_leader`` raises.
         assert current_lease() is lease
         for name in (None, "job"):
             with pytest.raises(NotLeaderError, match="job"):
@@ -107,7 +107,7 @@ def test_assert_leader_needs_a_lease_that_is_not_lost() -> None:
 
 
 @pytest.mark.shows("I4")
-def test_the_lease_is_extended_from_inside() -> None:
+def test_extend_lease_extends_current_lease() -> None:
     options = ElectionOptions(lease_time=30)
     with tenure.local() as coordinator:
 

@@ -1,4 +1,4 @@
-"""Which functions fit which electors, what is refused when, and what a decorated function keeps."""
+"""Tests for which functions and electors ``leader_only`` accepts, and which function attributes it preserves."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Service:
         return 5
 
 
-def test_methods_keep_their_signature_and_their_words() -> None:
+def test_decorated_method_keeps_signature_name_and_docstring() -> None:
     assert Service().run(3) == "run-3"
     assert Service.static() == 5
     assert inspect.signature(Service.run) == inspect.signature(inspect.unwrap(Service.run))
@@ -79,7 +79,7 @@ async def _async_steps() -> Any:
 
 
 @pytest.mark.shows("D7")
-def test_a_function_of_the_wrong_kind_is_refused_when_decorated(coordinator: Any) -> None:
+def test_wrong_kind_of_function_is_rejected_at_decoration(coordinator: Any) -> None:
     blocking: Any = leader_only(LeaderElector(coordinator), "job")
     tasks: Any = leader_only(AsyncLeaderElector(coordinator), "job")
     for wrong in _wrong(
@@ -95,7 +95,7 @@ def test_a_function_of_the_wrong_kind_is_refused_when_decorated(coordinator: Any
         for wrapped in (method(inner) for method in methods):
             with pytest.raises(UsageError, match="below @staticmethod"):
                 decorate(wrapped)
-    with pytest.raises(UsageError, match="no signature"):
+    with pytest.raises(UsageError, match=r"signature of .* cannot be inspected"):
         blocking(Unsigned())
     for decorate in (blocking, tasks, leader_only(lambda: LeaderElector(coordinator), "job")):
         for generator in (_steps, _async_steps):
@@ -104,7 +104,7 @@ def test_a_function_of_the_wrong_kind_is_refused_when_decorated(coordinator: Any
 
 
 @pytest.mark.shows("D7")
-def test_work_that_has_not_run_yet_is_refused_when_called_with_a_lease_or_without(coordinator: Any) -> None:
+def test_returned_coroutine_generator_or_future_is_rejected_with_or_without_lease(coordinator: Any) -> None:
     future: concurrent.futures.Future[int] = concurrent.futures.Future()
     late: list[Callable[[], Any]] = [_coroutine, _steps, _async_steps, lambda: future]
     for mode in ("raise", "run_anyway"):
@@ -117,15 +117,15 @@ def test_work_that_has_not_run_yet_is_refused_when_called_with_a_lease_or_withou
                         lambda m=make: m()
                     )()
     assert future.cancelled()
-    with pytest.raises(UsageError, match="cannot await it"):
+    with pytest.raises(UsageError, match="expects an awaitable"):
         asyncio.run(leader_only(AsyncLeaderElector(coordinator), "job", failure_mode="run_anyway")(lambda: 5)())  # type: ignore[arg-type,return-value]
     assert seen() == (None, False)
 
 
-def test_an_elector_that_does_not_fit_is_refused_at_once(coordinator: Any) -> None:
+def test_invalid_elector_and_options_are_rejected_immediately(coordinator: Any) -> None:
     other: list[Any] = [tenure.electors.FutureLeaderElector(coordinator), coordinator, None, LeaderElector]
     for wrong in other:
-        with pytest.raises(UsageError, match="the elector of a decorator is"):
+        with pytest.raises(UsageError, match="leader_only needs an elector, got"):
             leader_only(wrong, "job")
     unknown: list[Any] = ["RAISE", "", None, True, []]
     for mode in unknown:
@@ -138,7 +138,7 @@ def test_an_elector_that_does_not_fit_is_refused_at_once(coordinator: Any) -> No
 
 
 @pytest.mark.shows("F1")
-def test_a_group_lets_as_many_in_as_it_has_slots() -> None:
+def test_decorator_admits_up_to_max_leaders() -> None:
     with tenure.local() as coordinator:
         elector = LeaderElector(coordinator, ElectionOptions(max_leaders=2, wait_time=0))
 
@@ -166,7 +166,7 @@ def _with_db(function: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def test_a_function_whose_inner_decorator_adds_arguments_is_called_as_it_is_without_ours(coordinator: Any) -> None:
+def test_inner_decorator_may_inject_arguments(coordinator: Any) -> None:
     elector = LeaderElector(coordinator)
 
     def name(day: str) -> str:
@@ -186,13 +186,13 @@ def test_a_function_whose_inner_decorator_adds_arguments_is_called_as_it_is_with
     patched: Any = leader_only(elector, "patched")(unittest.mock.patch("os.getcwd")(lambda getcwd: getcwd))
     assert isinstance(patched(), unittest.mock.Mock)
 
-    # A field is looked up in the signature that the function shows. Its argument must be given.
+    # Name templates are bound against the visible signature, so the injected argument shifts ``day`` out of place.
     named: Any = leader_only(elector, "nightly-{day}")(_with_db(lambda db, day: day))
     with pytest.raises(TypeError, match="day"):
         named("monday")
 
 
-def test_wrong_arguments_are_refused_before_anybody_is_asked(coordinator: Any) -> None:
+def test_wrong_arguments_are_rejected_before_acquiring(coordinator: Any) -> None:
     plain: Any = leader_only(LeaderElector(coordinator), "job")(_plain)
     cached: Any = leader_only(LeaderElector(coordinator), "job")(functools.lru_cache(_plain))
     for function in (plain, cached):

@@ -1,4 +1,4 @@
-"""Decorated functions: names, refusals, outages, and how a run without a lease is marked."""
+"""Tests for ``leader_only``: lease names, contention, outages and running without a lease."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tenure.core.errors import CoordinationError
 from tenure.core.values import Outcome
 from tenure.electors import Unled
 from tests.electors.stub_coordinator import StubCoordinator, lost_run
-from tests.electors.support_decorated import ANSWERS, CLOSED, OUTAGES, Form, failing, outage, seen
+from tests.electors.support_decorated import CLOSED, OUTAGES, REFUSALS, Form, failing, outage, seen
 from tests.support import eventually
 
 pytestmark = pytest.mark.fast
@@ -36,7 +36,7 @@ def form(request: pytest.FixtureRequest, coordinator: Any) -> Form:
 
 
 @pytest.mark.shows("rule 1")
-def test_a_call_runs_under_its_name_and_gives_it_back(form: Form, coordinator: Any) -> None:
+def test_call_acquires_and_releases_templated_name(form: Form, coordinator: Any) -> None:
     def report(region: str, *, times: int = 1) -> Any:
         lease = tenure.current_lease()
         assert lease is not None
@@ -49,8 +49,8 @@ def test_a_call_runs_under_its_name_and_gives_it_back(form: Form, coordinator: A
     assert coordinator.outcomes == {1: Outcome.COMPLETED, 2: Outcome.COMPLETED}
 
 
-def test_a_function_that_returns_the_elector_is_called_by_each_call(form: Form) -> None:
-    """So a forked worker can make its own. Bad names are still refused when decorated."""
+def test_elector_factory_is_called_lazily(form: Form) -> None:
+    """A factory lets each forked worker create its own elector. Invalid names are still rejected at decoration."""
     elector, made = form.elector, []
 
     def make() -> Any:
@@ -67,7 +67,7 @@ def test_a_function_that_returns_the_elector_is_called_by_each_call(form: Form) 
 
 
 @pytest.mark.shows("rule 2")
-def test_a_name_that_others_hold_is_a_skip_in_every_mode(form: Form, coordinator: Any) -> None:
+def test_contention_skips_in_every_failure_mode(form: Form, coordinator: Any) -> None:
     coordinator.grant(_Lease, "job", {"node_id": "the-holder"})
     calls: list[int] = []
     for mode in ("raise", "skip", "run_anyway"):
@@ -83,13 +83,13 @@ class _Lease:
 
 
 @pytest.mark.shows("rule 3")
-def test_endings_are_values_where_results_are_wanted(form: Form, coordinator: Any) -> None:
+def test_result_true_returns_result_objects(form: Form, coordinator: Any) -> None:
     error = ValueError("mine")
     assert form.decorated(lambda: 5, result=True)() == Elected(5, "fake", 1)
     assert form.decorated(lambda: failing(error), result=True)() == ActionFailed(error, 2)
-    coordinator.born_lost = True
+    coordinator.grant_lost_leases = True
     assert form.decorated(lambda: 5, result=True)() == lost_run(None, None, 3)
-    coordinator.born_lost = False
+    coordinator.grant_lost_leases = False
     with pytest.raises(ValueError, match="mine") as caught:
         form.decorated(lambda: failing(error))()
     assert caught.value is error
@@ -97,7 +97,7 @@ def test_endings_are_values_where_results_are_wanted(form: Form, coordinator: An
 
 @pytest.mark.parametrize("error", OUTAGES)
 @pytest.mark.shows("rule 6")
-def test_an_outage_is_raised_unless_said_otherwise(form: Form, coordinator: Any, error: Exception) -> None:
+def test_outage_raises_unless_failure_mode_is_skip(form: Form, coordinator: Any, error: Exception) -> None:
     outage(coordinator, error)
     calls: list[int] = []
     for result in (False, True):
@@ -110,7 +110,7 @@ def test_an_outage_is_raised_unless_said_otherwise(form: Form, coordinator: Any,
 
 
 @pytest.mark.parametrize("error", OUTAGES)
-def test_a_run_without_a_lease_is_marked_and_not_taken_for_a_led_one(
+def test_run_anyway_is_marked_as_running_without_lease(
     form: Form, coordinator: Any, error: CoordinationError, caplog: pytest.LogCaptureFixture
 ) -> None:
     outage(coordinator, error)
@@ -138,7 +138,7 @@ def test_a_run_without_a_lease_is_marked_and_not_taken_for_a_led_one(
 
 
 @pytest.mark.parametrize("error", CLOSED)
-def test_nothing_runs_without_a_lease_since_its_own_process_closed_the_coordinator(
+def test_run_anyway_does_not_run_after_coordinator_is_closed(
     form: Form, coordinator: Any, error: CoordinationError
 ) -> None:
     outage(coordinator, error)
@@ -149,11 +149,9 @@ def test_nothing_runs_without_a_lease_since_its_own_process_closed_the_coordinat
     assert calls == []
 
 
-@pytest.mark.parametrize("error", ANSWERS)
-def test_what_the_raft_group_answers_is_no_outage_to_run_in(
-    form: Form, coordinator: Any, error: CoordinationError
-) -> None:
-    """After a restore nothing is granted, because earlier holders may still run."""
+@pytest.mark.parametrize("error", REFUSALS)
+def test_run_anyway_does_not_run_when_backend_refuses(form: Form, coordinator: Any, error: CoordinationError) -> None:
+    """A refusal is not an outage. After a restore, for example, it means that earlier holders may still be running."""
     outage(coordinator, error)
     calls: list[int] = []
     with pytest.raises(type(error)) as caught:
@@ -163,7 +161,7 @@ def test_what_the_raft_group_answers_is_no_outage_to_run_in(
     assert calls == []
 
 
-def test_who_stands_in_line_when_the_coordinator_is_closed_does_not_run_beside_the_holder() -> None:
+def test_run_anyway_waiter_does_not_run_when_coordinator_closes() -> None:
     calls: list[int] = []
     endings: list[CoordinationError] = []
     with tenure.local() as coordinator:
@@ -184,7 +182,7 @@ def test_who_stands_in_line_when_the_coordinator_is_closed_does_not_run_beside_t
     assert (calls, len(endings)) == ([], 1)
 
 
-def test_an_unled_run_within_a_led_one_does_not_stand_under_its_lease(coordinator: Any) -> None:
+def test_nested_run_without_lease_does_not_see_outer_lease(coordinator: Any) -> None:
     elector = LeaderElector(coordinator)
     inner = leader_only(elector, "inner", failure_mode="run_anyway")(seen)
 
@@ -197,7 +195,7 @@ def test_an_unled_run_within_a_led_one_does_not_stand_under_its_lease(coordinato
     elector.run_if_leader("outer", outer)
 
 
-def test_an_error_of_an_unled_run_is_its_own(form: Form, coordinator: Any) -> None:
+def test_exception_in_run_without_lease_is_not_chained_to_outage(form: Form, coordinator: Any) -> None:
     outage(coordinator, OUTAGES[0])
     error = ValueError("mine")
     with pytest.raises(ValueError, match="mine") as caught:
@@ -210,7 +208,7 @@ def test_an_error_of_an_unled_run_is_its_own(form: Form, coordinator: Any) -> No
 
 
 @pytest.mark.parametrize("mode", ["skip", "run_anyway"])
-def test_an_outage_that_the_function_met_is_its_own_error_and_it_runs_once(form: Form, mode: str) -> None:
+def test_unavailable_raised_by_function_propagates_without_rerun(form: Form, mode: str) -> None:
     calls: list[int] = []
 
     def work() -> None:
@@ -224,7 +222,7 @@ def test_an_outage_that_the_function_met_is_its_own_error_and_it_runs_once(form:
 
 @pytest.mark.parametrize("mode", ["raise", "skip", "run_anyway"])
 @pytest.mark.shows("rule 6")
-def test_what_is_no_outage_is_raised_in_every_mode(form: Form, coordinator: Any, mode: str) -> None:
+def test_other_errors_are_raised_in_every_failure_mode(form: Form, coordinator: Any, mode: str) -> None:
     calls: list[int] = []
     for error in (tenure.errors.AuthenticationError("no"), tenure.errors.ProtocolError("no"), UsageError("no")):
         outage(coordinator, error)
@@ -257,7 +255,7 @@ class Evil:
     __str__ = __repr__ = lambda self: self.__format__("")
 
 
-def test_a_field_is_an_argument_as_it_is(form: Form, coordinator: Any) -> None:
+def test_name_template_accepts_only_strings_integers_and_their_enums(form: Form, coordinator: Any) -> None:
     def work(a: object, /, b: object = 2, *, c: object = "z") -> Any:
         lease = tenure.current_lease()
         return lease and lease.name
@@ -267,7 +265,7 @@ def test_a_field_is_an_argument_as_it_is(form: Form, coordinator: Any) -> None:
     assert call(Region.EU, c=Level.HIGH, b=-1) == "n-eu/3:-1"
     wrong: list[Any] = [None, True, 1.5, b"x", ["x"], Evil()]
     for value in wrong:
-        with pytest.raises(UsageError, match="the argument a is"):
+        with pytest.raises(UsageError, match="the argument a must be a string or an integer"):
             call(value)
     with pytest.raises(UsageError, match="not a valid name"):
         call("a b")
@@ -283,14 +281,14 @@ def test_a_field_is_an_argument_as_it_is(form: Form, coordinator: Any) -> None:
      "x{{a}}", "x" * 256, None, 7],
 )  # fmt: skip
 @pytest.mark.shows("B6")
-def test_a_name_that_can_be_none_is_refused_when_decorated(form: Form, name: Any) -> None:
+def test_invalid_name_template_is_rejected_at_decoration(form: Form, name: Any) -> None:
     def work(a: object, *args: object, **kwargs: object) -> None: ...
 
     with pytest.raises(UsageError, match="name"):
         form.decorated(work, name)
 
 
-def test_a_function_says_the_name_from_the_calls_own_arguments(form: Form) -> None:
+def test_name_function_receives_call_arguments(form: Form) -> None:
     def work(day: object, **rest: object) -> Any:
         lease = tenure.current_lease()
         return lease and lease.name
@@ -310,7 +308,7 @@ def same(n: object) -> object:
 
 
 @pytest.mark.shows("F6")
-def test_a_tenants_elector_leads_its_own_names(coordinator: Any) -> None:
+def test_tenant_elector_prefixes_name(coordinator: Any) -> None:
     elector = LeaderElector(coordinator).for_tenant("acme")
     lease: Any = leader_only(elector, "job")(tenure.current_lease)()
     assert lease.name == "tenant:acme:job"

@@ -1,4 +1,4 @@
-"""The blocking elector with leases that are granted and lost on command."""
+"""Tests for the blocking ``LeaderElector``, using a stub coordinator."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.electors.stub_coordinator import StubCoordinator, StubLease, lost_run
 pytestmark = pytest.mark.fast
 
 
-def made(options: ElectionOptions | None = None) -> tuple[Any, LeaderElector]:
+def make_elector(options: ElectionOptions | None = None) -> tuple[Any, LeaderElector]:
     coordinator: Any = StubCoordinator()
     return coordinator, LeaderElector(coordinator, options)
 
@@ -42,21 +42,21 @@ def ending(error: BaseException | None) -> None:
 
 
 def in_body(elector: LeaderElector, name: str, action: Callable[..., object], *args: object) -> None:
-    """Run the action as the body of ``leading``."""
+    """Run the action inside a ``with elector.leading(name)`` block."""
     with elector.leading(name):
         action(*args)
 
 
-def test_arguments_go_to_the_action_and_options_to_the_acquisition() -> None:
+def test_arguments_reach_action_and_options_reach_acquire() -> None:
     options = ElectionOptions(
         wait_time=1, lease_time=timedelta(minutes=1), node_id="me", min_lease_time=2, auto_extend=True
     )
-    coordinator, elector = made(options)
+    coordinator, elector = make_elector(options)
 
     def action(*args: int, **kwargs: int) -> object:
         return args, kwargs
 
-    # These are also names of parameters of ``run_if_leader``.
+    # ``name`` and ``action`` must reach the action even though ``run_if_leader`` has parameters with the same names.
     assert elector.run_if_leader("job", action, 1, 2, name=3, action=4) == ((1, 2), {"name": 3, "action": 4})
     expected = {"wait_time": 1.0, "lease_time": 60.0, "min_lease_time": 2.0, "auto_extend": True}
     assert coordinator.acquired == [
@@ -76,8 +76,8 @@ def test_arguments_go_to_the_action_and_options_to_the_acquisition() -> None:
     ],
 )
 @pytest.mark.shows("rule 4")
-def test_the_release_says_how_the_action_ended(error: BaseException | None, outcome: Outcome) -> None:
-    coordinator, elector = made()
+def test_release_outcome_matches_how_action_ended(error: BaseException | None, outcome: Outcome) -> None:
+    coordinator, elector = make_elector()
     for run in (elector.run_if_leader, elector.run_if_leader_result, functools.partial(in_body, elector)):
         raised: BaseException | None = None
         try:
@@ -91,8 +91,8 @@ def test_the_release_says_how_the_action_ended(error: BaseException | None, outc
 
 
 @pytest.mark.shows("D8")
-def test_an_error_of_the_release_hides_nothing(caplog: pytest.LogCaptureFixture) -> None:
-    coordinator, elector = made()
+def test_release_error_does_not_mask_result_or_exception(caplog: pytest.LogCaptureFixture) -> None:
+    coordinator, elector = make_elector()
     coordinator.release_error = Indeterminate("no answer")
     assert elector.run_if_leader("job", lambda: 1) == 1
     with pytest.raises(ValueError, match="mine"):
@@ -106,8 +106,8 @@ def test_an_error_of_the_release_hides_nothing(caplog: pytest.LogCaptureFixture)
 
 @pytest.mark.parametrize("error", [Unavailable("no majority"), Indeterminate("no answer"), UsageError("bad name")])
 @pytest.mark.shows("rule 6")
-def test_an_error_of_the_acquisition_is_no_contention(error: CoordinationError) -> None:
-    coordinator, elector = made()
+def test_acquire_error_is_raised_instead_of_skipping(error: CoordinationError) -> None:
+    coordinator, elector = make_elector()
     coordinator.grant = lambda *_: raising(error)
     calls: list[int] = []
     for run in (elector.run_if_leader, elector.run_if_leader_result):
@@ -120,9 +120,9 @@ def test_an_error_of_the_acquisition_is_no_contention(error: CoordinationError) 
 
 
 @pytest.mark.shows("rule 7")
-def test_a_lease_that_is_lost_before_the_start_runs_nothing() -> None:
-    coordinator, elector = made()
-    coordinator.born_lost = True
+def test_action_does_not_start_if_lease_is_already_lost() -> None:
+    coordinator, elector = make_elector()
+    coordinator.grant_lost_leases = True
     calls: list[int] = []
     assert elector.run_if_leader_result("job", calls.append, 1) == lost_run(None, None, 1)
     with pytest.raises(LeaseLostError):
@@ -134,8 +134,8 @@ def test_a_lease_that_is_lost_before_the_start_runs_nothing() -> None:
 
 
 @pytest.mark.shows("rule 7")
-def test_a_lost_lease_is_told_with_the_value_and_the_cause() -> None:
-    coordinator, elector = made()
+def test_lease_lost_result_includes_value_and_cause() -> None:
+    coordinator, elector = make_elector()
 
     def losing(error: Exception | None = None) -> int:
         coordinator.lose("job")
@@ -155,8 +155,8 @@ def test_a_lost_lease_is_told_with_the_value_and_the_cause() -> None:
 
 
 @pytest.mark.shows("D8")
-def test_a_lost_lease_does_not_hide_the_exception_of_a_body() -> None:
-    coordinator, elector = made()
+def test_lost_lease_does_not_mask_exception_in_leading_block() -> None:
+    coordinator, elector = make_elector()
 
     def losing(error: BaseException | None) -> None:
         coordinator.lose("job")
@@ -169,8 +169,8 @@ def test_a_lost_lease_does_not_hide_the_exception_of_a_body() -> None:
     assert set(coordinator.outcomes.values()) == {Outcome.LOST}
 
 
-def test_the_callers_own_release_inside_the_action_is_no_loss() -> None:
-    coordinator, elector = made()
+def test_explicit_release_inside_action_is_not_a_loss() -> None:
+    coordinator, elector = make_elector()
 
     def action() -> str:
         lease: Any = current_lease()
@@ -185,8 +185,8 @@ async def coroutine() -> None: ...
 
 
 @pytest.mark.shows("D7")
-def test_what_cannot_run_here_is_refused_before_anything_is_acquired() -> None:
-    coordinator, elector = made()
+def test_coroutine_function_is_rejected_before_acquiring() -> None:
+    coordinator, elector = make_elector()
     for run in (elector.run_if_leader, elector.run_if_leader_result):
         with pytest.raises(UsageError, match="AsyncLeaderElector"):
             run("job", coroutine)
@@ -194,23 +194,23 @@ def test_what_cannot_run_here_is_refused_before_anything_is_acquired() -> None:
 
 
 @pytest.mark.shows("D7")
-def test_a_coroutine_that_comes_back_is_refused_after_the_release() -> None:
-    coordinator, elector = made()
+def test_returned_coroutine_is_rejected_after_release() -> None:
+    coordinator, elector = make_elector()
     for run in (elector.run_if_leader, elector.run_if_leader_result):
         with pytest.raises(UsageError, match="AsyncLeaderElector"):
             run("job", lambda value: coroutine(), 1)
     assert coordinator.outcomes == {1: Outcome.FAILED, 2: Outcome.FAILED}
 
 
-def test_a_running_function_cannot_be_cancelled_so_nobody_may_ask_for_it() -> None:
+def test_on_lost_cancel_is_rejected() -> None:
     with pytest.raises(UsageError, match="on_lost"):
-        made(ElectionOptions(on_lost="cancel"))
-    made(ElectionOptions(on_lost="signal"))
+        make_elector(ElectionOptions(on_lost="cancel"))
+    make_elector(ElectionOptions(on_lost="signal"))
 
 
 @pytest.mark.shows("rule 8")
-def test_a_nested_call_is_a_contender_and_the_outer_lease_is_still_seen() -> None:
-    _, elector = made()
+def test_nested_call_is_skipped_and_outer_lease_stays_current() -> None:
+    _, elector = make_elector()
 
     def inner() -> None:
         raise AssertionError("it ran")
@@ -225,8 +225,8 @@ def test_a_nested_call_is_a_contender_and_the_outer_lease_is_still_seen() -> Non
     assert current_lease() is None
 
 
-def test_skipped_asks_who_holds_and_goes_without_the_answer(monkeypatch: pytest.MonkeyPatch) -> None:
-    coordinator, elector = made()
+def test_skipped_names_holder_unless_lookup_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    coordinator, elector = make_elector()
     with elector.leading("job"):
         assert elector.run_if_leader_result("job", int) == Skipped("held", "fake")
         coordinator.state_error = Unavailable("no majority")
@@ -236,7 +236,7 @@ def test_skipped_asks_who_holds_and_goes_without_the_answer(monkeypatch: pytest.
 
 
 def test_optional_yields_none_and_releases_nothing() -> None:
-    coordinator, elector = made()
+    coordinator, elector = make_elector()
     with elector.leading("job") as outer:
         with elector.leading("job", optional=True) as inner:
             assert inner is None
@@ -245,37 +245,37 @@ def test_optional_yields_none_and_releases_nothing() -> None:
     assert coordinator.outcomes == {1: Outcome.COMPLETED}
 
 
-def test_one_leading_is_for_one_with() -> None:
-    _, elector = made()
+def test_leading_cannot_be_entered_twice() -> None:
+    _, elector = make_elector()
     leading = elector.leading("job")
     with leading, pytest.raises(UsageError, match="twice"):
         leading.__enter__()
 
 
-def test_a_leading_that_is_never_entered_holds_nothing() -> None:
-    coordinator, elector = made()
+def test_leading_acquires_nothing_until_entered() -> None:
+    coordinator, elector = make_elector()
     elector.leading("job")
     assert coordinator.acquired == []
 
 
 @pytest.mark.shows("A8")
-def test_a_with_that_is_left_without_its_exit_is_released_when_it_is_collected() -> None:
-    coordinator, elector = made()
+def test_leading_without_exit_is_released_on_garbage_collection() -> None:
+    coordinator, elector = make_elector()
     elector.leading("job").__enter__()
     assert not coordinator.held
     assert current_lease() is None
 
 
-def test_a_thread_that_must_not_block_releases_without_waiting() -> None:
-    coordinator, elector = made()
+def test_run_succeeds_when_blocking_release_is_not_allowed() -> None:
+    coordinator, elector = make_elector()
     coordinator.release_error = UsageError("this is the I/O thread")
     assert elector.run_if_leader("job", lambda: 1) == 1
     assert not coordinator.held
 
 
 @pytest.mark.shows("D5")
-def test_one_elector_serves_many_threads() -> None:
-    coordinator, elector = made()
+def test_concurrent_threads_each_see_their_own_lease() -> None:
+    coordinator, elector = make_elector()
     barrier = threading.Barrier(8)
     seen: dict[str, bool] = {}
 
@@ -300,7 +300,7 @@ def test_user_can_mock_the_whole_coordinator() -> None:
     assert LeaderElector(coordinator).run_if_leader("job", lambda: 1) is None
 
 
-def test_an_acquire_that_a_test_replaces_after_the_first_run_is_called(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_acquire_can_be_patched_after_first_run(monkeypatch: pytest.MonkeyPatch) -> None:
     coordinator: Any = StubCoordinator()
     elector = LeaderElector(coordinator)
     assert elector.run_if_leader("job", lambda: 1) == 1

@@ -1,4 +1,4 @@
-"""With ``free_early=False``, the lease of work that was cut off runs out."""
+"""Tests that with ``free_early=False``, the lease of interrupted work is left to expire instead of being released."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ pytestmark = pytest.mark.shows("J5")
 
 @pytest.fixture(autouse=True, params=["local", "store"])
 def backend(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run each test on a store, too."""
+    """Run each test on the local coordinator and on a SQLite store."""
 
     def connect() -> tenure.Coordinator:
         return tenure.connect(f"sqlite:///{tmp_path}/tenure.db")
 
     if request.param == "store":
         if request.node.callspec.params.get("form") == "resumed":
-            pytest.skip("stores have no hand-over of leases")
+            pytest.skip("stores do not support lease handover")
         monkeypatch.setattr(tenure, "local", connect)
         monkeypatch.setattr(tenure.aio, "local", lambda: connect().aio)
 
 
-def test_interrupted_work_keeps_its_name_until_the_lease_is_over() -> None:
+def test_interrupted_work_keeps_lease_until_it_expires() -> None:
     options = tenure.ElectionOptions(lease_time=1.0, auto_extend=True, free_early=False)
     with tenure.local() as coordinator:
-        # Its renewals must not keep the other lease alive.
+        # Renewing this second lease must not keep the lease on "job" alive.
         other = coordinator.acquire("other", lease_time=1.0, auto_extend=True)
         assert other is not None
         with other:
@@ -57,7 +57,7 @@ def leave(*_: object) -> None:
 
 
 @pytest.mark.parametrize("form", ["latch", "acquire_all", "resumed"])
-def test_exit_keeps_the_name_in_every_form(form: str) -> None:
+def test_system_exit_keeps_lease_in_every_form(form: str) -> None:
     with tenure.local() as coordinator:
         with contextlib.suppress(SystemExit):
             if form == "latch":
@@ -77,7 +77,7 @@ def test_exit_keeps_the_name_in_every_form(form: str) -> None:
 
 @pytest.mark.parametrize("cleanup_fails", [False, True])
 @pytest.mark.parametrize("form", ["elector", "lease", "latch", "supervisor"])
-def test_cancelled_work_keeps_its_name_in_every_form(form: str, cleanup_fails: bool) -> None:
+def test_cancelled_work_keeps_lease_in_every_form(form: str, cleanup_fails: bool) -> None:
     async def main() -> None:
         async def work(*_: object) -> None:
             running.cancel()

@@ -1,4 +1,7 @@
-"""Future and thread electors: futures, threads, contexts, closing. ``tests/contract`` has what all forms share."""
+"""Tests for behavior specific to ``FutureLeaderElector`` and ``ThreadLeaderElector``.
+
+``tests/contract`` covers the behavior that all electors share.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,7 @@ def is_free(coordinator: Any) -> bool:
 
 
 @pytest.mark.shows("rule 5", "C9")
-def test_a_cancelled_future_is_not_done_before_its_work(coordinator: Any, futures: Any) -> None:
+def test_cancelled_future_stays_pending_until_work_finishes(coordinator: Any, futures: Any) -> None:
     inner: Future[str] = Future()
     inner.set_running_or_notify_cancel()
     called = threading.Event()
@@ -82,7 +85,7 @@ def test_a_cancelled_future_is_not_done_before_its_work(coordinator: Any, future
 
 @pytest.mark.parametrize("how", ["cancelled", "revoked"])
 @pytest.mark.shows("rule 4")
-def test_work_is_not_released_under_where_no_thread_is_left_to_cancel_it(
+def test_lease_is_held_until_work_finishes_when_no_thread_can_be_started(
     how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     coordinator: Any = FakeCoordinator(real_time=True)
@@ -92,7 +95,7 @@ def test_work_is_not_released_under_where_no_thread_is_left_to_cancel_it(
     class Busy(Future[str]):
         def cancel(self) -> bool:
             not_a_future.set()
-            # A callback of that future may raise it.
+            # ``cancel`` runs the future's callbacks, and one of them could raise SystemExit.
             raise SystemExit(3)
 
     def no_thread(job: object) -> None:
@@ -122,7 +125,7 @@ def test_work_is_not_released_under_where_no_thread_is_left_to_cancel_it(
     coordinator.close(limit=0)
 
 
-def test_a_future_that_is_done_cannot_be_cancelled(futures: Any) -> None:
+def test_finished_future_cannot_be_cancelled(futures: Any) -> None:
     outer = futures.run_if_leader("job", done, "value")
     assert outer.result(WITHIN_S) == "value"
     assert not outer.cancel()
@@ -130,20 +133,20 @@ def test_a_future_that_is_done_cannot_be_cancelled(futures: Any) -> None:
 
 
 @pytest.mark.shows("rule 5")
-def test_a_run_that_is_given_up_in_its_last_moment_ends_cancelled() -> None:
+def test_cancel_just_before_result_is_set_takes_effect() -> None:
     calls: list[str] = []
     late: ThreadFuture[str] = ThreadFuture(lambda: calls.append("called off"))
-    # The work has ended with a value, and nobody has it yet.
+    # The work has produced a value, but the future has not received it yet.
     assert late.cancel()
-    late.settle(lambda: "value")
+    late._settle(lambda: "value")
     assert (late.cancelled(), late.cancel(), calls) == (True, True, ["called off"])
     over: ThreadFuture[str] = ThreadFuture(lambda: calls.append("too late"))
-    over.settle(lambda: "value")
+    over._settle(lambda: "value")
     assert (over.cancel(), over.result(), calls) == (False, "value", ["called off"])
 
 
 @pytest.mark.shows("rule 3")
-def test_an_inner_future_that_others_cancel_cancels_the_outer(coordinator: Any, futures: Any) -> None:
+def test_cancelling_inner_future_cancels_outer_future(coordinator: Any, futures: Any) -> None:
     inner: Future[None] = Future()
     outers = [futures.run_if_leader("job", lambda: inner), futures.run_if_leader_result("job", lambda: inner)]
     eventually(lambda: coordinator.state("job").leader, what="the lease is held")
@@ -157,7 +160,7 @@ def test_an_inner_future_that_others_cancel_cancels_the_outer(coordinator: Any, 
 
 @pytest.mark.parametrize("result", [False, True])
 @pytest.mark.shows("D7")
-def test_a_future_elector_refuses_what_is_no_future(coordinator: Any, futures: Any, result: bool) -> None:
+def test_future_elector_rejects_action_that_returns_no_future(coordinator: Any, futures: Any, result: bool) -> None:
     async def coroutine() -> None: ...
 
     def generator() -> Iterator[int]:
@@ -169,13 +172,13 @@ def test_a_future_elector_refuses_what_is_no_future(coordinator: Any, futures: A
             run("job", wrong)
     makers: list[Callable[[], Any]] = [lambda: 7, lambda: None, coroutine, generator]
     for make in makers:
-        with pytest.raises(UsageError, match=r"not a concurrent\.futures\.Future"):
+        with pytest.raises(UsageError, match=r"expects a concurrent\.futures\.Future"):
             run("job", lambda make=make: make()).result(WITHIN_S)
     assert is_free(coordinator)
 
 
 @pytest.mark.shows("D7")
-def test_a_thread_elector_refuses_work_that_would_run_later(coordinator: Any, threads: Any) -> None:
+def test_thread_elector_rejects_returned_future(coordinator: Any, threads: Any) -> None:
     with pytest.raises(UsageError, match="returned a future"):
         threads.run_if_leader("job", Future).result(WITHIN_S)
     assert is_free(coordinator)
@@ -183,7 +186,7 @@ def test_a_thread_elector_refuses_work_that_would_run_later(coordinator: Any, th
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), SystemExit(3), GeneratorExit(), StopIteration(1)])
 @pytest.mark.shows("rule 3")
-def test_whatever_an_action_raises_arrives_and_ends_no_thread_of_ours(
+def test_any_exception_reaches_future_without_killing_worker_thread(
     coordinator: Any, futures: Any, threads: Any, error: BaseException
 ) -> None:
     for elector in (futures, threads):
@@ -200,22 +203,22 @@ def test_whatever_an_action_raises_arrives_and_ends_no_thread_of_ours(
     assert is_free(coordinator)
 
 
-def test_a_callback_that_blocks_holds_up_nobody_else(futures: Any, threads: Any) -> None:
-    go_on = threading.Event()
+def test_blocking_done_callback_does_not_delay_other_runs(futures: Any, threads: Any) -> None:
+    proceed = threading.Event()
     seen: list[Any] = []
 
     def nested(_: Any) -> None:
         seen.append(futures.run_if_leader("other", done, "nested").result(WITHIN_S))
 
     blocked = threads.run_if_leader("job", lambda: 1).to_future()
-    blocked.add_done_callback(lambda _: go_on.wait(WITHIN_S))
+    blocked.add_done_callback(lambda _: proceed.wait(WITHIN_S))
     futures.run_if_leader("third", done).add_done_callback(nested)
     try:
         assert futures.run_if_leader("job", done, 2).result(WITHIN_S) == 2
         assert threads.run_if_leader("other", lambda: 3).result(WITHIN_S) == 3
         eventually(lambda: seen, WITHIN_S)
     finally:
-        go_on.set()
+        proceed.set()
     assert seen == ["nested"]
 
 
@@ -223,9 +226,7 @@ variable: contextvars.ContextVar[str] = contextvars.ContextVar("variable", defau
 
 
 @pytest.mark.shows("D5")
-def test_the_action_sees_its_callers_context_and_a_lease_that_can_be_waited_for(
-    coordinator: Any, futures: Any, threads: Any
-) -> None:
+def test_action_sees_callers_context_and_blocking_lease(coordinator: Any, futures: Any, threads: Any) -> None:
     def action() -> Any:
         lease = tenure.current_lease()
         assert isinstance(lease, Lease)
@@ -251,7 +252,7 @@ def test_the_action_sees_its_callers_context_and_a_lease_that_can_be_waited_for(
         tenure.assert_leader()
 
 
-def test_waiting_for_a_name_takes_no_thread(coordinator: Any, threads: Any) -> None:
+def test_waiting_runs_do_not_use_threads(coordinator: Any, threads: Any) -> None:
     with coordinator.acquire("job"):
         before = threading.active_count()
         waiting = [threads.run_if_leader("job", lambda: 1) for _ in range(100)]
@@ -266,7 +267,7 @@ def test_waiting_for_a_name_takes_no_thread(coordinator: Any, threads: Any) -> N
 
 
 @pytest.mark.shows("rule 5")
-def test_a_task_awaits_a_thread_and_gives_it_up_when_it_is_cancelled(coordinator: Any, threads: Any) -> None:
+def test_thread_future_can_be_awaited_and_cancelled_from_task(coordinator: Any, threads: Any) -> None:
     async def main() -> None:
         assert await threads.run_if_leader("job", lambda: "value") == "value"
         assert (await threads.run_if_leader_result("job", lambda: None)).value is None
@@ -293,28 +294,28 @@ def test_a_task_awaits_a_thread_and_gives_it_up_when_it_is_cancelled(coordinator
 
 
 @pytest.mark.shows("D3")
-def test_a_loop_that_ends_before_its_run_harms_nobody(
+def test_run_finishes_after_awaiting_loop_is_closed(
     coordinator: Any, threads: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    go_on = threading.Event()
+    proceed = threading.Event()
 
     async def begin() -> tuple[Any, Any]:
-        future = threads.run_if_leader("job", go_on.wait, WITHIN_S)
+        future = threads.run_if_leader("job", proceed.wait, WITHIN_S)
         steps = future.__await__()
-        # Driven by hand up to its wait, like a task that never gets further.
+        # Advance the awaitable to its first suspension, like a task that is never resumed.
         next(steps)
         return future, steps
 
     future, steps = asyncio.run(begin())
     eventually(lambda: coordinator.state("job").leader, WITHIN_S, "the action runs")
-    go_on.set()
+    proceed.set()
     assert future.result(WITHIN_S) is True
     assert is_free(coordinator)
     assert not [record for record in caplog.records if record.exc_info]
     steps.close()
 
 
-def test_a_closed_coordinator_ends_those_who_wait_and_tells_those_who_run(threads: Any, coordinator: Any) -> None:
+def test_closing_coordinator_fails_waiting_runs_and_notifies_running_ones(threads: Any, coordinator: Any) -> None:
     begun = threading.Event()
 
     def action() -> bool:
@@ -338,14 +339,14 @@ def test_a_closed_coordinator_ends_those_who_wait_and_tells_those_who_run(thread
 @pytest.mark.parametrize("held", [True, False])
 @pytest.mark.parametrize("when", ["before it is begun", "once it is begun"])
 @pytest.mark.shows("rule 5")
-def test_a_run_that_a_close_overtakes_is_given_up(
+def test_run_racing_with_close_is_cancelled(
     coordinator: Any, when: str, held: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     elector = ThreadLeaderElector(coordinator, ElectionOptions(wait_time=60))
     begin, ran = elector._begin, threading.Event()
 
     def overtaken(*args: Any, **kwargs: Any) -> Any:
-        # Another thread does this in the same moment.
+        # Simulate another thread closing the elector at this moment.
         if when == "before it is begun":
             elector.close()
         future = begin(*args, **kwargs)
@@ -364,7 +365,7 @@ def test_a_run_that_a_close_overtakes_is_given_up(
             run.result(WITHIN_S)
         assert not ran.is_set()
     else:
-        # The run may have been faster.
+        # The action may have started before ``close`` could cancel it.
         assert not concurrent.futures.wait([run.to_future()], WITHIN_S).not_done
         assert run.to_future().cancelled() or ran.is_set()
     if blocker is not None:
@@ -373,13 +374,13 @@ def test_a_run_that_a_close_overtakes_is_given_up(
 
 
 @pytest.mark.shows("C4")
-def test_closing_gives_up_who_waits_and_waits_for_who_runs(coordinator: Any) -> None:
+def test_close_cancels_waiting_runs_and_lets_running_ones_finish(coordinator: Any) -> None:
     elector = ThreadLeaderElector(coordinator, ElectionOptions(wait_time=20))
-    begun, go_on = threading.Event(), threading.Event()
+    begun, proceed = threading.Event(), threading.Event()
 
     def action() -> str:
         begun.set()
-        go_on.wait(WITHIN_S)
+        proceed.wait(WITHIN_S)
         return "done"
 
     running = elector.run_if_leader("job", action)
@@ -392,7 +393,7 @@ def test_closing_gives_up_who_waits_and_waits_for_who_runs(coordinator: Any) -> 
         waiting.result(WITHIN_S)
     assert not running.done()
     assert coordinator.acquire("job") is None
-    go_on.set()
+    proceed.set()
     assert running.result(WITHIN_S) == "done"
     assert elector.close() is True
     assert is_free(coordinator)
@@ -405,11 +406,11 @@ def test_closing_gives_up_who_waits_and_waits_for_who_runs(coordinator: Any) -> 
 
 
 @pytest.mark.shows("D1")
-def test_an_interrupt_while_waiting_for_the_future_leaves_the_run_alone(threads: Any) -> None:
-    go_on = threading.Event()
-    future = threads.run_if_leader("job", go_on.wait, WITHIN_S)
+def test_result_timeout_does_not_cancel_run(threads: Any) -> None:
+    proceed = threading.Event()
+    future = threads.run_if_leader("job", proceed.wait, WITHIN_S)
     with pytest.raises(concurrent.futures.TimeoutError):
         future.result(0.01)
     assert not future.done()
-    go_on.set()
+    proceed.set()
     assert future.result(WITHIN_S) is True

@@ -1,6 +1,6 @@
-"""Latches: callbacks that misbehave, closes from inside, coordinators that close, loops that end.
+"""Tests for latch edge cases: failing callbacks, closing from a callback, and closed coordinators or event loops.
 
-``tests/contract/test_latch.py`` has what holds for every coordinator.
+``tests/contract/test_latch.py`` covers the behavior that depends on the backend.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tenure.cluster.client.backend import raft_of
 from tenure.electors import AsyncLeaderLatch, aio_latch
 from tenure.electors.background import background
 from tenure.testing import FakeCoordinator
-from tests.electors.support_tasks import turns, waiting
+from tests.electors.support_tasks import spin_loop, waiting
 from tests.support import eventually
 
 WITHIN_S = 10.0
@@ -34,7 +34,7 @@ def is_free(coordinator: Any) -> bool:
 
 @pytest.mark.parametrize("error", [ValueError("mine"), SystemExit(3)])
 @pytest.mark.shows("D9")
-def test_a_callback_that_raises_is_logged_and_harmless(error: BaseException, caplog: pytest.LogCaptureFixture) -> None:
+def test_callback_exception_is_logged_and_ignored(error: BaseException, caplog: pytest.LogCaptureFixture) -> None:
     def raising(_: Any) -> None:
         raise error
 
@@ -47,7 +47,7 @@ def test_a_callback_that_raises_is_logged_and_harmless(error: BaseException, cap
 
 
 @pytest.mark.shows("D9")
-def test_a_cancellation_of_a_callbacks_own_is_logged_and_harmless(caplog: pytest.LogCaptureFixture) -> None:
+def test_cancelled_error_in_callback_is_logged_and_ignored(caplog: pytest.LogCaptureFixture) -> None:
     async def cancelled(_: Any) -> None:
         inner = asyncio.ensure_future(waiting())
         inner.cancel()
@@ -68,7 +68,7 @@ def test_a_cancellation_of_a_callbacks_own_is_logged_and_harmless(caplog: pytest
 
 @pytest.mark.parametrize("ask", ["is_leader", "wait"])
 @pytest.mark.shows("D3")
-def test_a_callback_may_work_for_as_long_as_its_latch_leads(ask: str) -> None:
+def test_close_does_not_deadlock_with_callback_that_loops_while_leader(ask: str) -> None:
     lost, done = threading.Event(), list[int]()
 
     def work(_: Any) -> None:
@@ -82,18 +82,18 @@ def test_a_callback_may_work_for_as_long_as_its_latch_leads(ask: str) -> None:
         closing = threading.Thread(target=latch.close, daemon=True)
         closing.start()
         closing.join(WITHIN_S)
-        assert not closing.is_alive(), "the close and the callback wait for each other"
+        assert not closing.is_alive(), "close() deadlocked with the callback"
         assert lost.is_set()
         assert is_free(coordinator)
 
 
 @pytest.mark.shows("D3")
-def test_so_may_one_of_an_asyncio_latch() -> None:
+def test_async_close_does_not_deadlock_with_callback_that_loops_while_leader() -> None:
     latch: Any = None
 
     async def work(_: Any) -> None:
         while latch.is_leader:
-            await turns(1)
+            await spin_loop(1)
 
     async def main(coordinator: Any) -> None:
         nonlocal latch
@@ -108,7 +108,7 @@ def test_so_may_one_of_an_asyncio_latch() -> None:
 
 
 @pytest.mark.parametrize("which", ["on_elected", "on_lost"])
-def test_a_latch_can_be_closed_by_its_own_callbacks(which: str) -> None:
+def test_callback_can_close_its_latch(which: str) -> None:
     over = threading.Event()
 
     def close(_: Any) -> None:
@@ -130,7 +130,7 @@ def test_a_latch_can_be_closed_by_its_own_callbacks(which: str) -> None:
 
 @pytest.mark.parametrize("by", ["itself", "its task"])
 @pytest.mark.parametrize("which", ["on_elected", "on_lost"])
-def test_an_asyncio_latch_can_be_closed_by_its_own_callbacks(which: str, by: str) -> None:
+def test_async_callback_can_close_its_latch(which: str, by: str) -> None:
     async def main(coordinator: Any) -> None:
         over = asyncio.Event()
 
@@ -152,8 +152,8 @@ def test_an_asyncio_latch_can_be_closed_by_its_own_callbacks(which: str, by: str
         assert is_free(coordinator)
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks came with Python 3.12")
-def test_an_eager_callback_can_close_its_latch() -> None:
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks require Python 3.12")
+def test_eager_callback_can_close_its_latch() -> None:
     async def main(coordinator: Any) -> None:
         asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory"))  # noqa: B009
         over = asyncio.Event()
@@ -172,10 +172,10 @@ def test_an_eager_callback_can_close_its_latch() -> None:
         assert is_free(coordinator)
 
 
-def test_a_closed_coordinator_ends_the_latch_that_leads_and_the_one_that_waits() -> None:
-    told: list[str] = []
+def test_closing_coordinator_stops_leading_and_waiting_latches() -> None:
+    events: list[str] = []
     coordinator = tenure.local()
-    one = LeaderLatch(coordinator, on_lost=lambda lease: told.append("lost"))
+    one = LeaderLatch(coordinator, on_lost=lambda lease: events.append("lost"))
     one.start("job")
     assert one.wait(WITHIN_S)
     other = LeaderLatch(coordinator)
@@ -184,29 +184,29 @@ def test_a_closed_coordinator_ends_the_latch_that_leads_and_the_one_that_waits()
     coordinator.close()
     assert one.wait(WITHIN_S) is False
     assert other.wait(WITHIN_S) is False
-    assert told == ["lost"]
+    assert events == ["lost"]
     for latch in (one, other):
         latch.close()
 
 
 @pytest.mark.shows("D3")
-def test_a_latch_whose_loop_ends_gives_its_name_back() -> None:
-    told: list[str] = []
+def test_latch_releases_lease_when_event_loop_exits() -> None:
+    events: list[str] = []
 
     async def main(coordinator: Any) -> None:
-        latch = AsyncLeaderLatch(coordinator, on_lost=lambda lease: told.append("lost"))
+        latch = AsyncLeaderLatch(coordinator, on_lost=lambda lease: events.append("lost"))
         await latch.start("job")
         assert await latch.wait(WITHIN_S)
 
     with tenure.local() as coordinator:
-        # ``asyncio.run`` cancels the latch's task at its end.
+        # ``asyncio.run`` cancels the latch's task on exit.
         asyncio.run(main(coordinator))
-        assert told == ["lost"]
+        assert events == ["lost"]
         eventually(lambda: is_free(coordinator), WITHIN_S)
 
 
 @pytest.mark.shows("C4")
-def test_a_latch_that_waits_when_its_loop_ends_leaves_nobody_in_line() -> None:
+def test_waiting_latch_leaves_queue_when_event_loop_exits() -> None:
     async def main(coordinator: Any) -> None:
         latch = AsyncLeaderLatch(coordinator)
         await latch.start("job")
@@ -219,7 +219,7 @@ def test_a_latch_that_waits_when_its_loop_ends_leaves_nobody_in_line() -> None:
 
 
 @pytest.mark.shows("rule 5")
-def test_a_wait_that_is_cancelled_leaves_the_latch_alone() -> None:
+def test_cancelling_wait_does_not_stop_latch() -> None:
     async def main(coordinator: Any) -> None:
         async with AsyncLeaderLatch(coordinator) as latch:
             lease = await coordinator.aio.acquire("job")
@@ -238,7 +238,7 @@ def test_a_wait_that_is_cancelled_leaves_the_latch_alone() -> None:
 
 
 @pytest.mark.shows("rule 5")
-def test_a_wait_that_is_cancelled_as_its_latch_is_elected_is_cancelled() -> None:
+def test_wait_cancelled_during_election_raises_cancelled_error() -> None:
     async def main(coordinator: Any) -> None:
         elected = asyncio.Event()
 
@@ -250,7 +250,7 @@ def test_a_wait_that_is_cancelled_as_its_latch_is_elected_is_cancelled() -> None
             lease = await coordinator.aio.acquire("job")
             await latch.start("job")
             waits = asyncio.ensure_future(latch.wait(WITHIN_S))
-            await turns(2)
+            await spin_loop(2)
             await lease.release()
             await asyncio.wait_for(elected.wait(), WITHIN_S)
             with pytest.raises(asyncio.CancelledError):
@@ -260,7 +260,7 @@ def test_a_wait_that_is_cancelled_as_its_latch_is_elected_is_cancelled() -> None
         asyncio.run(main(coordinator))
 
 
-def test_a_wait_of_no_time_says_whether_it_leads() -> None:
+def test_wait_with_zero_timeout_returns_leadership() -> None:
     async def main(coordinator: Any) -> None:
         async with AsyncLeaderLatch(coordinator) as latch:
             await latch.start("job")
@@ -273,13 +273,13 @@ def test_a_wait_of_no_time_says_whether_it_leads() -> None:
         asyncio.run(main(coordinator))
 
 
-def test_an_unusable_node_id_is_refused_at_the_start_and_later_ends_the_latch(caplog: pytest.LogCaptureFixture) -> None:
-    said = ["me", "me", ""]
+def test_start_validates_node_id_from_callable(caplog: pytest.LogCaptureFixture) -> None:
+    node_ids = ["me", "me", ""]
     with tenure.local() as coordinator:
         with pytest.raises(UsageError, match="node_id"):
             LeaderLatch(coordinator, ElectionOptions(node_id=lambda: "")).start("job")
         caplog.set_level(logging.WARNING)
-        latch = LeaderLatch(coordinator, ElectionOptions(node_id=iter(said).__next__))
+        latch = LeaderLatch(coordinator, ElectionOptions(node_id=iter(node_ids).__next__))
         latch.start("job")
         assert latch.wait(WITHIN_S)
         assert latch.lease is not None
@@ -289,11 +289,11 @@ def test_an_unusable_node_id_is_refused_at_the_start_and_later_ends_the_latch(ca
 
 
 @pytest.mark.parametrize(("raised", "error"), [(LookupError("no"), LookupError), (SystemExit(3), UsageError)])
-def test_a_start_that_fails_leaves_a_latch_that_can_be_started(raised: BaseException, error: type[Exception]) -> None:
-    said: list[Any] = [raised, "me"]
+def test_latch_can_be_started_after_failed_start(raised: BaseException, error: type[Exception]) -> None:
+    node_ids: list[Any] = [raised, "me"]
 
     def node_id() -> str:
-        first = said.pop(0) if len(said) > 1 else said[0]
+        first = node_ids.pop(0) if len(node_ids) > 1 else node_ids[0]
         if isinstance(first, BaseException):
             raise first
         return str(first)
@@ -308,14 +308,14 @@ def test_a_start_that_fails_leaves_a_latch_that_can_be_started(raised: BaseExcep
         assert latch.wait(WITHIN_S)
 
 
-def test_a_node_id_that_cannot_be_told_for_a_moment_ends_no_latch(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_latch_survives_temporary_node_id_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(aio_latch, "PAUSE_S", 0.01)
-    said: list[str | None] = ["me", "me", None, "me again"]
+    node_ids: list[str | None] = ["me", "me", None, "me again"]
 
     def node_id() -> str:
-        text = said.pop(0)
+        text = node_ids.pop(0)
         if text is None:
-            raise LookupError("whoever knows does not answer")
+            raise LookupError("the metadata service is unavailable")
         return text
 
     with (
@@ -334,10 +334,10 @@ def test_a_node_id_that_cannot_be_told_for_a_moment_ends_no_latch(monkeypatch: p
         lambda coordinator, work: raft_of(coordinator).dispatcher.post(work),
         lambda coordinator, work: background().call(work),
     ],
-    ids=["on the I/O thread", "on the loop in the background"],
+    ids=["on the I/O thread", "on the background loop"],
 )
 @pytest.mark.shows("D5")
-def test_a_latch_that_is_collected_where_nobody_may_wait_ends_all_the_same(where: Any) -> None:
+def test_latch_closes_when_collected_on_thread_that_cannot_block(where: Any) -> None:
     def steps(coordinator: Any) -> Generator[None, None, None]:
         with LeaderLatch(coordinator) as latch:
             latch.start("job")
@@ -356,12 +356,12 @@ def test_a_latch_that_is_collected_where_nobody_may_wait_ends_all_the_same(where
 
         where(coordinator, drop)
         assert left.wait(WITHIN_S)
-        eventually(lambda: is_free(coordinator), WITHIN_S, "the name is given back")
-        eventually(lambda: len(background().closers) == others, WITHIN_S, "it is not kept")
+        eventually(lambda: is_free(coordinator), WITHIN_S, "the lease is released")
+        eventually(lambda: len(background().closers) == others, WITHIN_S, "the latch is unregistered")
 
 
 @pytest.mark.shows("D1")
-def test_an_interrupt_of_the_start_leaves_nothing_that_takes_part() -> None:
+def test_interrupted_start_leaves_no_lease_or_waiter() -> None:
     interrupted = threading.Event()
     main = threading.main_thread().ident or 0
     asked: list[None] = []
@@ -369,7 +369,7 @@ def test_an_interrupt_of_the_start_leaves_nothing_that_takes_part() -> None:
     def node_id() -> str:
         asked.append(None)
         if len(asked) == 1:
-            # Repeated: a signal just before the main thread falls asleep does not wake it.
+            # Repeat the signal, because one that arrives just before the main thread blocks does not wake it.
             while not interrupted.wait(0.02):
                 signal.pthread_kill(main, signal.SIGINT)
         return "me"
@@ -385,7 +385,7 @@ def test_an_interrupt_of_the_start_leaves_nothing_that_takes_part() -> None:
             with pytest.raises(KeyboardInterrupt):
                 latch.start("job")
             assert latch not in background().closers
-            eventually(lambda: is_free(coordinator), WITHIN_S, "nobody takes part")
+            eventually(lambda: is_free(coordinator), WITHIN_S, "there is no holder or waiter")
             latch.start("job")
             assert latch.wait(WITHIN_S)
     finally:
@@ -393,18 +393,18 @@ def test_an_interrupt_of_the_start_leaves_nothing_that_takes_part() -> None:
 
 
 @pytest.mark.parametrize("field", ["on_elected", "on_lost"])
-def test_a_callback_that_cannot_be_called_is_refused_when_the_latch_is_made(field: str) -> None:
+def test_constructor_rejects_invalid_callback(field: str) -> None:
     wrong: dict[str, Any] = {field: 5}
     unawaited: dict[str, Any] = {field: asyncio.sleep}
     with tenure.local() as coordinator:
         for make in (LeaderLatch, AsyncLeaderLatch):
-            with pytest.raises(UsageError, match=f"{field} is int"):
+            with pytest.raises(UsageError, match=f"{field} must be callable, got int"):
                 make(coordinator, **wrong)
         with pytest.raises(UsageError, match=f"{field} is a coroutine function"):
             LeaderLatch(coordinator, **unawaited)
 
 
-def test_a_latch_without_options_has_a_short_lease(tenure_local: tenure.Coordinator) -> None:
+def test_default_lease_time_is_short(tenure_local: tenure.Coordinator) -> None:
     with LeaderLatch(tenure_local) as latch:
         latch.start("job")
         assert latch.wait(WITHIN_S)

@@ -1,4 +1,4 @@
-"""A latch's own worker closes the latch while ``on_lost`` waits for the worker. Neither waits for ever."""
+"""Tests that there is no deadlock when a worker closes its latch while ``on_lost`` is waiting for that worker."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ WITHIN_S = 10.0
 
 
 @pytest.mark.shows("D3")
-def test_a_task_that_steps_down_may_be_waited_for() -> None:
+def test_on_lost_can_await_task_that_closes_latch() -> None:
     async def main(coordinator: Any) -> None:
         elected, over = asyncio.Event(), asyncio.Event()
         working: list[asyncio.Task[None]] = []
@@ -47,7 +47,7 @@ def test_a_task_that_steps_down_may_be_waited_for() -> None:
 
 
 @pytest.mark.shows("D3")
-def test_so_may_a_thread_that_sees_the_lease() -> None:
+def test_on_lost_can_join_thread_that_closes_latch() -> None:
     elected = threading.Event()
     working: list[threading.Thread] = []
 

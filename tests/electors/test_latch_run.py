@@ -1,4 +1,4 @@
-"""``latch.run``: work that goes on for as long as this process leads."""
+"""Tests for ``latch.run``, which runs a function while this process is the leader."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support import eventually
 pytestmark = pytest.mark.fast
 
 
-def test_a_task_is_cancelled_when_the_lease_is_lost_and_begins_again() -> None:
+def test_async_work_is_cancelled_on_loss_and_restarted() -> None:
     async def main(coordinator: FakeCoordinator) -> Any:
         tokens: list[int] = []
         cancelled = asyncio.Event()
@@ -43,7 +43,7 @@ def test_a_task_is_cancelled_when_the_lease_is_lost_and_begins_again() -> None:
         assert coordinator.state("poller").status == "free"
 
 
-def test_a_function_looks_whether_it_leads_and_is_called_again() -> None:
+def test_blocking_work_is_called_again_after_loss() -> None:
     with FakeCoordinator() as coordinator:
         latch = tenure.LeaderLatch(coordinator)
         tokens: list[int] = []
@@ -52,7 +52,7 @@ def test_a_function_looks_whether_it_leads_and_is_called_again() -> None:
             tokens.append(tenure.assert_leader().token)
             if len(tokens) == 1:
                 coordinator.lose("poller")
-                eventually(lambda: not latch.is_leader, 10, "it leads no more")
+                eventually(lambda: not latch.is_leader, 10, "the latch loses its lease")
             return answer
 
         assert latch.run("poller", work, "done") == "done"
@@ -60,7 +60,7 @@ def test_a_function_looks_whether_it_leads_and_is_called_again() -> None:
         assert coordinator.state("poller").status == "free"
 
 
-def test_what_the_work_raises_reaches_the_caller_after_the_release() -> None:
+def test_exception_propagates_after_release() -> None:
     async def breaks() -> None:
         raise OSError("no route")
 
@@ -76,7 +76,7 @@ def test_what_the_work_raises_reaches_the_caller_after_the_release() -> None:
         assert coordinator.state("poller").status == "free"
 
 
-def test_closing_the_latch_ends_the_run_and_the_name_is_free_only_when_the_work_has_ended() -> None:
+def test_close_holds_lease_until_work_finishes() -> None:
     with tenure.local() as coordinator:
         latch = tenure.LeaderLatch(coordinator)
         states: list[str] = []
@@ -84,7 +84,7 @@ def test_closing_the_latch_ends_the_run_and_the_name_is_free_only_when_the_work_
 
         def work() -> str:
             closer.start()
-            eventually(lambda: not latch.is_leader, 10, "it is being closed")
+            eventually(lambda: not latch.is_leader, 10, "the latch starts closing")
             states.append(coordinator.state("poller").status)
             return "ignored"
 
@@ -94,7 +94,7 @@ def test_closing_the_latch_ends_the_run_and_the_name_is_free_only_when_the_work_
         closer.join()
 
 
-def test_a_cancelled_run_ends_its_work_and_gives_the_name_back() -> None:
+def test_cancelled_run_stops_work_and_releases_lease() -> None:
     async def main(coordinator: tenure.Coordinator) -> list[str]:
         story: list[str] = []
         begun = asyncio.Event()
@@ -118,7 +118,7 @@ def test_a_cancelled_run_ends_its_work_and_gives_the_name_back() -> None:
         assert asyncio.run(main(coordinator)) == ["held", "free"]
 
 
-def test_work_of_the_wrong_kind_is_refused_before_anything_begins() -> None:
+def test_wrong_kind_of_function_is_rejected_before_acquiring() -> None:
     async def coroutine() -> None: ...
 
     with tenure.local() as coordinator:
@@ -135,7 +135,7 @@ def test_work_of_the_wrong_kind_is_refused_before_anything_begins() -> None:
         assert coordinator.state("poller").status == "free"
 
 
-def test_work_begins_although_on_elected_raised() -> None:
+def test_work_starts_even_if_on_elected_raises() -> None:
     def breaks(lease: Any) -> None:
         raise OSError("no pager")
 
@@ -154,7 +154,7 @@ def test_work_begins_although_on_elected_raised() -> None:
         closer.cancel()
 
 
-def test_no_work_begins_under_a_lease_that_was_lost_during_on_elected() -> None:
+def test_work_does_not_start_with_lease_lost_during_on_elected() -> None:
     def tokens_seen(coordinator: FakeCoordinator) -> tuple[list[int], Any]:
         lost: list[int] = []
 
@@ -174,7 +174,7 @@ def test_no_work_begins_under_a_lease_that_was_lost_during_on_elected() -> None:
             tokens.append(tenure.assert_leader().token)
 
         async def elected(lease: Any) -> None:
-            await asyncio.to_thread(lose_the_first, lease.for_threads())
+            await asyncio.to_thread(lose_the_first, lease._for_threads())
 
         await tenure.aio.LeaderLatch(coordinator, on_elected=elected).run("poller", work)
         assert len(tokens) == 1
@@ -192,7 +192,7 @@ def test_no_work_begins_under_a_lease_that_was_lost_during_on_elected() -> None:
         assert tokens > lost
 
 
-def test_work_runs_once_after_a_start_that_failed() -> None:
+def test_work_runs_once_after_failed_start() -> None:
     broken = [OSError("no node id yet")]
 
     def node_id() -> str:
@@ -209,8 +209,8 @@ def test_work_runs_once_after_a_start_that_failed() -> None:
         assert ran == ["second"]
 
 
-def test_the_name_stays_taken_while_cancelled_work_cleans_up_however_often_the_latch_is_cancelled() -> None:
-    """As at the end of ``asyncio.run``, which cancels every task, also one that is just ending."""
+def test_lease_is_held_during_cleanup_despite_repeated_cancellation() -> None:
+    """On exit, ``asyncio.run`` cancels all tasks, including those that are already cleaning up."""
     states: list[str] = []
 
     async def main(coordinator: tenure.Coordinator) -> None:
@@ -239,7 +239,7 @@ def test_the_name_stays_taken_while_cancelled_work_cleans_up_however_often_the_l
         assert coordinator.state("poller").status == "free"
 
 
-def test_a_latch_that_gets_no_thread_for_its_work_does_not_lead(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_is_released_if_work_thread_cannot_start(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(job: object) -> None:
         raise RuntimeError("can't start new thread")
 

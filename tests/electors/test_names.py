@@ -1,4 +1,4 @@
-"""Names, tenants, node ids and options mean the same in every form."""
+"""Tests that lease names, tenants, node ids and options behave the same in every kind of elector."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ async def _waited(value: Any) -> Any:
     return await value
 
 
-def led(elector: Any, name: Any) -> Any:
-    """Return the lease that an action of this elector runs under."""
+def lease_seen_by(elector: Any, name: Any) -> Any:
+    """Run an action with this elector and return the lease that the action saw."""
 
     async def work() -> Any:
         return tenure.current_lease()
@@ -39,21 +39,19 @@ def led(elector: Any, name: Any) -> Any:
 
 @pytest.mark.parametrize("kind", EVERY)
 @pytest.mark.shows("F6")
-def test_a_tenants_name_is_stored_with_its_tenant_and_shared_with_no_other(
-    kind: Any, tenure_local: Coordinator
-) -> None:
+def test_tenant_names_are_prefixed_and_distinct(kind: Any, tenure_local: Coordinator) -> None:
     elector = kind(tenure_local)
     acme = elector.for_tenant("acme")
     assert (elector.tenant, acme.tenant, acme.options) == (None, "acme", elector.options)
     assert type(acme) is kind
-    assert led(acme, "job").name == "tenant:acme:job"
-    assert led(elector, "job").name == "job"
-    assert led(elector.for_tenant("acme/b"), "job").name != led(acme, "b/job").name
+    assert lease_seen_by(acme, "job").name == "tenant:acme:job"
+    assert lease_seen_by(elector, "job").name == "job"
+    assert lease_seen_by(elector.for_tenant("acme/b"), "job").name != lease_seen_by(acme, "b/job").name
 
 
 @pytest.mark.parametrize("kind", BLOCKING)
 @pytest.mark.shows("F6")
-def test_tenants_do_not_contend_and_see_their_own_names_in_states(kind: Any, tenure_local: Coordinator) -> None:
+def test_tenants_do_not_contend_and_state_shows_short_name(kind: Any, tenure_local: Coordinator) -> None:
     elector = kind(tenure_local)
     acme, other = elector.for_tenant("acme"), elector.for_tenant("other")
     with acme.leading("job") as one, other.leading("job"), elector.leading("job"):
@@ -65,7 +63,7 @@ def test_tenants_do_not_contend_and_see_their_own_names_in_states(kind: Any, ten
 
 @pytest.mark.parametrize("kind", EVERY)
 @pytest.mark.shows("F6")
-def test_no_tenant_reaches_the_names_of_another(kind: Any) -> None:
+def test_tenant_cannot_reach_names_of_another_tenant(kind: Any) -> None:
     coordinator: Any = StubCoordinator()
     elector = kind(coordinator)
     for bad in ("a:b", "", ":", "-a", "a b", None, 7, "x" * 256):
@@ -76,32 +74,32 @@ def test_no_tenant_reaches_the_names_of_another(kind: Any) -> None:
         acme.for_tenant("other")
     for bad in ("a:b", "", "-a", None):
         with pytest.raises(UsageError, match="name"):
-            led(acme, bad)
+            lease_seen_by(acme, bad)
         with pytest.raises(UsageError, match="name"):
             acme.leading(bad)
-    # 255 characters with the tenant's prefix.
+    # The limit of 255 characters includes the tenant prefix.
     longest = "x" * (255 - len("tenant:acme:"))
-    assert led(acme, longest).name == f"tenant:acme:{longest}"
+    assert lease_seen_by(acme, longest).name == f"tenant:acme:{longest}"
     with pytest.raises(UsageError, match="full name"):
-        led(acme, longest + "x")
+        lease_seen_by(acme, longest + "x")
     assert len(coordinator.acquired) == 1
 
 
 @pytest.mark.parametrize("kind", EVERY)
 @pytest.mark.shows("B6")
-def test_a_bad_name_is_refused_before_anything_is_asked(kind: Any) -> None:
+def test_invalid_name_is_rejected_before_acquiring(kind: Any) -> None:
     coordinator: Any = StubCoordinator()
     for bad in ("", "a\n", "ä", "x" * 256, None):
         with pytest.raises(UsageError, match="name"):
-            led(kind(coordinator), bad)
+            lease_seen_by(kind(coordinator), bad)
     assert not coordinator.acquired
 
 
 @pytest.mark.parametrize("kind", EVERY)
-def test_every_elector_asks_for_its_max_leaders(kind: Any) -> None:
+def test_elector_passes_max_leaders_to_acquire(kind: Any) -> None:
     coordinator: Any = StubCoordinator()
     for options in (None, ElectionOptions(max_leaders=5)):
-        led(kind(coordinator, options), "job")
+        lease_seen_by(kind(coordinator, options), "job")
     assert [request["max_leaders"] for request in coordinator.acquired] == [2 if kind in GROUPS else 1, 5]
     with pytest.raises(UsageError, match="ElectionOptions"):
         kind(coordinator, {"max_leaders": 5})
@@ -116,7 +114,7 @@ def test_latches_share_the_slots_of_a_name(tenure_local: Coordinator) -> None:
         assert one.is_leader
 
 
-def test_several_leaders_are_refused_where_one_is_needed(tenure_local: Coordinator) -> None:
+def test_max_leaders_above_one_is_rejected_by_single_leader_apis(tenure_local: Coordinator) -> None:
     options = ElectionOptions(max_leaders=2)
     makers: list[Any] = [
         lambda: tenure.StrategicLeaderElector(tenure_local, options),
@@ -136,12 +134,12 @@ def test_max_leaders_out_of_range_is_refused(bad: Any) -> None:
 
 
 @pytest.mark.shows("B6")
-def test_both_ends_of_max_leaders_are_taken() -> None:
+def test_max_leaders_accepts_boundary_values() -> None:
     assert [ElectionOptions(max_leaders=limit).max_leaders for limit in (1, 1024)] == [1, 1024]
 
 
 @pytest.mark.shows("F1")
-def test_a_group_that_nobody_leads_has_all_its_slots_free(tenure_local: Coordinator) -> None:
+def test_group_without_leaders_has_all_slots_free(tenure_local: Coordinator) -> None:
     elector = LeaderGroupElector(tenure_local, ElectionOptions(max_leaders=3))
     state = elector.group_state("job")
     assert (state.max_leaders, state.active_count, state.available_slots) == (3, 0, 3)
@@ -152,21 +150,24 @@ def test_a_group_that_nobody_leads_has_all_its_slots_free(tenure_local: Coordina
 
 @pytest.mark.parametrize("kind", EVERY)
 @pytest.mark.shows("C7")
-def test_the_node_id_is_hostname_and_pid_unless_said_otherwise(kind: Any, tenure_local: Coordinator) -> None:
-    said = iter(["first", "second"])
-    assert led(kind(tenure_local), "job").node_id == identity.host_and_pid()
-    assert led(kind(tenure_local, ElectionOptions(node_id="me")), "job").node_id == "me"
-    elector = kind(tenure_local, ElectionOptions(node_id=lambda: next(said)))
-    assert [led(elector, "job").node_id for _ in range(2)] == ["first", "second"]
+def test_node_id_defaults_to_hostname_and_pid(kind: Any, tenure_local: Coordinator) -> None:
+    node_ids = iter(["first", "second"])
+    assert lease_seen_by(kind(tenure_local), "job").node_id == identity.host_and_pid()
+    assert lease_seen_by(kind(tenure_local, ElectionOptions(node_id="me")), "job").node_id == "me"
+    elector = kind(tenure_local, ElectionOptions(node_id=lambda: next(node_ids)))
+    assert [lease_seen_by(elector, "job").node_id for _ in range(2)] == ["first", "second"]
     drawn = kind(tenure_local, ElectionOptions(node_id=identity.random()))
-    assert led(drawn, "job").node_id == led(drawn, "job").node_id
+    assert lease_seen_by(drawn, "job").node_id == lease_seen_by(drawn, "job").node_id
     composed = identity.composed("eu", identity.host_and_pid)
-    assert led(kind(tenure_local, ElectionOptions(node_id=composed)), "job").node_id == f"eu/{identity.host_and_pid()}"
+    assert (
+        lease_seen_by(kind(tenure_local, ElectionOptions(node_id=composed)), "job").node_id
+        == f"eu/{identity.host_and_pid()}"
+    )
     assert identity.host_and_pid().endswith(f":{os.getpid()}")
 
 
 @pytest.mark.parametrize("kind", EVERY)
-def test_a_node_id_that_cannot_be_shown_is_refused_and_holds_nothing(kind: Any, tenure_local: Coordinator) -> None:
+def test_invalid_node_id_is_rejected_without_acquiring(kind: Any, tenure_local: Coordinator) -> None:
     with pytest.raises(UsageError, match="node_id"):
         ElectionOptions(node_id="")
 
@@ -176,13 +177,13 @@ def test_a_node_id_that_cannot_be_shown_is_refused_and_holds_nothing(kind: Any, 
     unshowable: list[Any] = ["", "x" * 256, "a\nb", 7]
     for wrong in unshowable:
         with pytest.raises(UsageError, match="node_id"):
-            led(kind(tenure_local, ElectionOptions(node_id=itertools.repeat(wrong).__next__)), "job")
+            lease_seen_by(kind(tenure_local, ElectionOptions(node_id=itertools.repeat(wrong).__next__)), "job")
     with pytest.raises(LookupError, match="no identity"):
-        led(kind(tenure_local, ElectionOptions(node_id=broken)), "job")
+        lease_seen_by(kind(tenure_local, ElectionOptions(node_id=broken)), "job")
     assert not list(tenure_local.leases())
 
 
-def test_a_composed_identity_needs_parts_that_can_be_said() -> None:
+def test_composed_identity_rejects_invalid_parts() -> None:
     wrong: list[Any] = [(), (7,), ("a", None)]
     for parts in wrong:
         with pytest.raises(UsageError, match="composed"):
@@ -190,28 +191,28 @@ def test_a_composed_identity_needs_parts_that_can_be_said() -> None:
 
 
 @pytest.mark.parametrize("kind", EVERY)
-def test_the_workers_version_is_kept_with_the_lease_and_shown(kind: Any, tenure_local: Coordinator) -> None:
+def test_worker_version_is_listed_with_lease(kind: Any, tenure_local: Coordinator) -> None:
     def shown() -> list[str | None]:
         return [lease.worker_version for lease in tenure_local.leases("job")]
 
     async def shown_async() -> list[str | None]:
         return shown()
 
-    look = shown if kind in BLOCKING else shown_async
+    action = shown if kind in BLOCKING else shown_async
     outcomes = []
     for version in (None, "1.4.2"):
-        outcome = kind(tenure_local, ElectionOptions(worker_version=version)).run_if_leader("job", look)
+        outcome = kind(tenure_local, ElectionOptions(worker_version=version)).run_if_leader("job", action)
         outcomes.append(outcome if kind in BLOCKING else asyncio.run(_waited(outcome)))
     assert outcomes == [[None], ["1.4.2"]]
 
 
-def test_a_version_that_is_no_text_is_not_shown(tenure_local: Coordinator) -> None:
+def test_non_string_worker_version_is_ignored(tenure_local: Coordinator) -> None:
     tenure_local.acquire("job", metadata={"worker_version": 7})
     assert [lease.worker_version for lease in tenure_local.leases()] == [None]
 
 
 @pytest.mark.shows("C7")
-def test_two_electors_with_one_node_id_are_two_contenders(tenure_local: Coordinator) -> None:
+def test_electors_with_same_node_id_exclude_each_other(tenure_local: Coordinator) -> None:
     one, other = (LeaderElector(tenure_local, ElectionOptions(node_id="me", wait_time=0)) for _ in range(2))
     with one.leading("job"):
         assert other.run_if_leader("job", lambda: True) is None

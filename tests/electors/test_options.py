@@ -1,4 +1,4 @@
-"""Options are checked when you make them."""
+"""Tests for the defaults and validation of ``ElectionOptions``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tenure.electors.options import ElectionOptions
 pytestmark = pytest.mark.fast
 
 
-def test_the_defaults_are_the_contract() -> None:
+def test_default_values() -> None:
     assert dataclasses.asdict(ElectionOptions()) == {
         "wait_time": 5.0,
         "lease_time": 60.0,
@@ -33,7 +33,7 @@ def test_the_defaults_are_the_contract() -> None:
     }
 
 
-def test_durations_are_seconds_whatever_they_were_written_as() -> None:
+def test_durations_are_normalized_to_seconds() -> None:
     options = ElectionOptions(wait_time=0, lease_time=timedelta(minutes=1), min_lease_time=timedelta(milliseconds=1500))
     assert (options.wait_time, options.lease_time, options.min_lease_time) == (0.0, 60.0, 1.5)
     assert options == ElectionOptions(wait_time=0.0, lease_time=60, min_lease_time=1.5)
@@ -66,29 +66,29 @@ def test_durations_are_seconds_whatever_they_were_written_as() -> None:
         ("worker_version", "", "worker_version"),
         ("worker_version", "x" * (WORKER_VERSION_MAX_BYTES + 1), "1 to 64 bytes"),
         ("worker_version", "1.4\n2", "worker_version"),
-        ("worker_version", 1.4, "must be a str, not float"),
+        ("worker_version", 1.4, "must be a string, got float"),
     ],
 )
 @pytest.mark.shows("B6")
-def test_a_value_out_of_range_is_refused_with_its_field_and_unit(field: str, value: Any, shown: str) -> None:
+def test_invalid_value_error_names_field_and_unit(field: str, value: Any, shown: str) -> None:
     with pytest.raises(UsageError, match=shown) as caught:
         ElectionOptions(**{field: value})
     assert field in str(caught.value)
     assert isinstance(caught.value, ValueError)
 
 
-def test_the_ends_of_the_ranges_are_allowed() -> None:
+def test_boundary_values_are_accepted() -> None:
     ElectionOptions(wait_time=0, lease_time=0.1, min_lease_time=0.1)
     ElectionOptions(lease_time=timedelta(days=7), min_lease_time=timedelta(days=7), node_id="x" * 255)
     ElectionOptions(worker_version="x" * WORKER_VERSION_MAX_BYTES)
 
 
-def test_options_cannot_be_changed() -> None:
+def test_options_are_immutable() -> None:
     with pytest.raises(dataclasses.FrozenInstanceError):
         ElectionOptions().wait_time = 1.0  # type: ignore[misc]
 
 
-def test_a_short_lease_is_warned_about(caplog: pytest.LogCaptureFixture) -> None:
+def test_short_lease_time_logs_warning(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING):
         ElectionOptions(lease_time=3)
         assert not caplog.records
@@ -99,13 +99,13 @@ def test_a_short_lease_is_warned_about(caplog: pytest.LogCaptureFixture) -> None
 
 
 @pytest.mark.parametrize("elector", [LeaderElector, AsyncLeaderElector, LeaderGroupElector, AsyncLeaderGroupElector])
-def test_an_elector_says_what_it_needs(elector: Any) -> None:
+def test_elector_rejects_invalid_coordinator(elector: Any) -> None:
     wrong: list[Any] = [None, {}, "127.0.0.1:7101"]
     for nothing in wrong:
-        with pytest.raises(UsageError, match="needs a coordinator, not"):
+        with pytest.raises(UsageError, match="needs a coordinator, got"):
             elector(nothing)
 
 
-def test_a_range_is_shown_in_whole_seconds() -> None:
-    with pytest.raises(UsageError, match=r"wait_time=2592001 s is out of range\. give 0 to 2592000 seconds"):
+def test_error_shows_range_in_whole_seconds() -> None:
+    with pytest.raises(UsageError, match=r"wait_time=2592001 s is out of range\. pass 0 to 2592000 seconds"):
         ElectionOptions(wait_time=2592001)

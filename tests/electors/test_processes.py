@@ -1,4 +1,4 @@
-"""Signals end a process that waits for a name or works under it. Its work ends, and the name is free within a second."""
+"""Tests for what happens to a lease when its process is interrupted, is killed or exits."""
 
 from __future__ import annotations
 
@@ -37,22 +37,22 @@ class Program:
     def __init__(
         self, node: Node, name: str, form: str, directory: Path, number_s: float = 60.0, module: str = "program_elector"
     ) -> None:
-        self._said = directory / "stdout"
-        self._complained = directory / "stderr"
-        with self._said.open("wb") as said, self._complained.open("wb") as complained:
+        self._stdout_path = directory / "stdout"
+        self._stderr_path = directory / "stderr"
+        with self._stdout_path.open("wb") as stdout, self._stderr_path.open("wb") as stderr:
             arguments = [node.address, name, form, str(number_s)]
             command = [sys.executable, "-m", f"tests.electors.{module}", *arguments]
-            self.process = subprocess.Popen(command, stdout=said, stderr=complained)
+            self.process = subprocess.Popen(command, stdout=stdout, stderr=stderr)
 
-    def said(self) -> list[str]:
-        return self._said.read_text().split()
+    def stdout(self) -> list[str]:
+        return self._stdout_path.read_text().split()
 
-    def complaints(self) -> str:
-        return self._complained.read_text()
+    def stderr_text(self) -> str:
+        return self._stderr_path.read_text()
 
     def wait_for(self, word: str) -> None:
-        eventually(lambda: word in self.said() or self.process.poll() is not None, 20, f"the program says {word}")
-        assert word in self.said(), self.complaints()
+        eventually(lambda: word in self.stdout() or self.process.poll() is not None, 20, f"the program prints {word}")
+        assert word in self.stdout(), self.stderr_text()
 
     def __enter__(self) -> Program:
         return self
@@ -64,7 +64,7 @@ class Program:
 
 @pytest.mark.parametrize(
     ("form", "number"),
-    # asyncio does not support a signal handler that raises in the middle of a loop.
+    # asyncio does not support signal handlers that raise while the event loop is running.
     [
         (form, number)
         for form in FORMS
@@ -73,7 +73,7 @@ class Program:
     ],
 )
 @pytest.mark.shows("D1")
-def test_a_signal_ends_the_work_and_then_frees_the_name(
+def test_signal_stops_work_and_then_releases_lease(
     node: Node, form: str, number: signal.Signals, tmp_path: Path
 ) -> None:
     name = f"work/{form}/{number}"
@@ -86,34 +86,34 @@ def test_a_signal_ends_the_work_and_then_frees_the_name(
         assert lease is not None, "the name was not free within a second"
         assert program.process.wait(ENDS_WITHIN_S) in (143, -signal.SIGINT, 1)
         lease.release()
-        assert_only_the_interrupt(program.complaints(), number)
+        assert_only_the_interrupt(program.stderr_text(), number)
 
 
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.shows("D1", "C4")
-def test_a_signal_while_waiting_leaves_no_trace(node: Node, form: str, tmp_path: Path) -> None:
+def test_signal_while_waiting_leaves_queue(node: Node, form: str, tmp_path: Path) -> None:
     name = f"wait/{form}"
     with node.coordinator.acquire(name) as lease, Program(node, name, form, tmp_path) as program:
         program.wait_for("waiting")
-        eventually(lambda: node.coordinator.state(name).waiters == 1, what="it waits")
+        eventually(lambda: node.coordinator.state(name).waiters == 1, what="the program is queued")
         program.process.send_signal(signal.SIGINT)
         assert program.process.wait(ENDS_WITHIN_S) in (-signal.SIGINT, 1)
-        eventually(lambda: node.coordinator.state(name).waiters == 0, what="nobody waits")
-        assert "begun" not in program.said()
-        assert_only_the_interrupt(program.complaints(), signal.SIGINT)
+        eventually(lambda: node.coordinator.state(name).waiters == 0, what="the queue is empty")
+        assert "begun" not in program.stdout()
+        assert_only_the_interrupt(program.stderr_text(), signal.SIGINT)
         lease.release()
         node.coordinator.acquire(name).release()
 
 
-def assert_only_the_interrupt(complaints: str, number: signal.Signals) -> None:
-    """The output has the program's own traceback, and none of our threads."""
-    assert "Exception in thread" not in complaints
-    assert "Exception ignored" not in complaints
-    assert complaints.count("Traceback") <= (4 if number == signal.SIGINT else 0), complaints
+def assert_only_the_interrupt(stderr_text: str, number: signal.Signals) -> None:
+    """Assert that stderr contains no tracebacks other than those of the interrupt itself."""
+    assert "Exception in thread" not in stderr_text
+    assert "Exception ignored" not in stderr_text
+    assert stderr_text.count("Traceback") <= (4 if number == signal.SIGINT else 0), stderr_text
 
 
 @pytest.mark.shows("rule 4")
-def test_a_killed_holder_keeps_the_name_until_its_lease_is_over(node: Node, tmp_path: Path) -> None:
+def test_killed_holder_keeps_lease_until_it_expires(node: Node, tmp_path: Path) -> None:
     with Program(node, "killed", "blocking", tmp_path, 1.0) as program:
         program.wait_for("begun")
         (info,) = node.coordinator.leases("killed")
@@ -126,40 +126,38 @@ def test_a_killed_holder_keeps_the_name_until_its_lease_is_over(node: Node, tmp_
 
 @pytest.mark.parametrize("form", DETACHED)
 @pytest.mark.shows("D3")
-def test_the_end_of_the_interpreter_lets_short_work_end_and_frees_its_name(
-    node: Node, form: str, tmp_path: Path
-) -> None:
+def test_exit_waits_for_short_work_and_releases_lease(node: Node, form: str, tmp_path: Path) -> None:
     name = f"exit/{form}"
     with Program(node, name, form, tmp_path, 0.2, "program_background") as program:
         program.wait_for("waiting")
         assert program.process.wait(ENDS_WITHIN_S) == 0
-        assert program.said() == ["begun", "waiting", "ended"]
-        assert not program.complaints()
-        # The name was released: otherwise the lease would last for seconds.
+        assert program.stdout() == ["begun", "waiting", "ended"]
+        assert not program.stderr_text()
+        # The lease lasts 3 s, so this only succeeds if it was released.
         with node.coordinator.acquire(name, wait_time=0.5) as lease:
             assert lease is not None
         assert node.coordinator.state(name, consistent=True).waiters == 0
 
 
 @pytest.mark.shows("D3")
-def test_the_end_of_the_interpreter_closes_a_latch(node: Node, tmp_path: Path) -> None:
+def test_exit_closes_latch(node: Node, tmp_path: Path) -> None:
     with Program(node, "exit-latch", "latch", tmp_path, 0.0, "program_background") as program:
         assert program.process.wait(ENDS_WITHIN_S) == 0
-        assert program.said() == ["waiting", "ended"]
-        assert not program.complaints()
+        assert program.stdout() == ["waiting", "ended"]
+        assert not program.stderr_text()
         with node.coordinator.acquire("exit-latch", wait_time=0.5) as lease:
             assert lease is not None
 
 
 @pytest.mark.shows("D3")
-def test_the_end_of_the_interpreter_does_not_wait_for_ever_nor_release_under_work(node: Node, tmp_path: Path) -> None:
+def test_exit_neither_waits_for_long_work_nor_releases_its_lease(node: Node, tmp_path: Path) -> None:
     name = "exit-long"
     with Program(node, name, "thread", tmp_path, 60.0, "program_background") as program:
         program.wait_for("waiting")
         assert program.process.wait(ENDS_WITHIN_S) == 0
-        assert program.said() == ["begun", "waiting"]
-        assert program.complaints() == "client.closed_with_leases count=1: they run out by themselves\n"
-        # The program does not release the lease. It ends with the process, or expires.
+        assert program.stdout() == ["begun", "waiting"]
+        assert program.stderr_text() == "client.closed_with_leases count=1: they are left to expire\n"
+        # The lease is freed when the process's death is detected (on Linux) or when it expires.
         with node.coordinator.acquire(name, wait_time=10) as successor:
             assert successor is not None
         reason = node.coordinator.lease_history(name)[1].reason

@@ -1,4 +1,4 @@
-"""What each end of a run means, without a coordinator."""
+"""Unit tests for ``ElectorRun``, which determines the result and the release outcome of a run."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def begun(lease: Stub | None = None) -> ElectorRun[Any]:
 
 
 @pytest.mark.shows("rule 1")
-def test_an_action_begins_once_and_only_after_the_grant() -> None:
+def test_action_starts_once_and_only_after_grant() -> None:
     run: ElectorRun[int] = ElectorRun("job")
     assert not run.may_begin()
     lease: Any = Stub()
@@ -53,7 +53,7 @@ def test_an_action_begins_once_and_only_after_the_grant() -> None:
 
 
 @pytest.mark.shows("rule 3")
-def test_a_failure_is_the_actions_own_exception() -> None:
+def test_failed_run_reraises_original_exception() -> None:
     run, error = begun(), ValueError("mine")
     run.failed(error)
     assert run.outcome() is Outcome.FAILED
@@ -61,13 +61,13 @@ def test_a_failure_is_the_actions_own_exception() -> None:
     with pytest.raises(ValueError, match="mine") as caught:
         run.value()
     assert caught.value is error
-    # Tests that interrupt single instructions can leave an exception behind that Python takes for one being handled.
+    # Compare with ``sys.exc_info()`` rather than None, because the interrupt tests can leave an exception set.
     assert caught.value.__context__ is sys.exc_info()[1]
 
 
 @pytest.mark.parametrize("error", [KeyboardInterrupt(), SystemExit(), GeneratorExit(), asyncio.CancelledError()])
 @pytest.mark.shows("rule 5")
-def test_what_is_no_exception_never_becomes_a_result(error: BaseException) -> None:
+def test_base_exception_is_raised_instead_of_returned(error: BaseException) -> None:
     for lost in (False, True):
         lease = Stub()
         run = begun(lease)
@@ -81,7 +81,7 @@ def test_what_is_no_exception_never_becomes_a_result(error: BaseException) -> No
 
 
 @pytest.mark.shows("rule 5")
-def test_the_callers_cancellation_wins_over_every_ending() -> None:
+def test_callers_cancellation_overrides_any_result() -> None:
     mine = ValueError("mine")
     endings: list[Callable[[ElectorRun[Any]], None]] = [
         lambda run: run.completed(1),
@@ -103,7 +103,7 @@ def test_the_callers_cancellation_wins_over_every_ending() -> None:
 
 
 @pytest.mark.shows("rule 7")
-def test_a_lease_that_is_lost_after_the_work_ended_was_not_lost() -> None:
+def test_loss_after_work_finished_is_ignored() -> None:
     lease = Stub()
     run = begun(lease)
     run.completed(1)
@@ -113,7 +113,7 @@ def test_a_lease_that_is_lost_after_the_work_ended_was_not_lost() -> None:
     assert run.result() == Elected(1, "me", 7)
 
 
-def test_results_are_made_for_match() -> None:
+def test_results_support_pattern_matching() -> None:
     endings: list[RunResult[int]] = [
         Elected(1, "me", 7),
         Skipped("held", "you"),
@@ -134,6 +134,6 @@ def test_results_are_made_for_match() -> None:
     assert seen == [(1, "me", 7), ("held", "you"), (ValueError, 7), (2, None, 7)]
 
 
-def test_results_cannot_be_changed() -> None:
+def test_results_are_immutable() -> None:
     with pytest.raises(AttributeError):
         Elected(1, "me", 7).value = 2  # type: ignore[misc]

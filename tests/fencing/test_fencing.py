@@ -1,4 +1,4 @@
-"""The fencing gate, and tokens as HTTP headers."""
+"""Tests for ``FencingGate`` and ``fencing_headers``."""
 
 from __future__ import annotations
 
@@ -16,19 +16,21 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.shows("A2")
-def test_a_smaller_token_is_refused_and_changes_nothing() -> None:
+def test_smaller_token_is_rejected() -> None:
     gate = FencingGate()
     gate.check("stock", 7)
     gate.check("stock", 7)
     gate.check("stock", 9)
-    with pytest.raises(FencedError, match=r"'stock' refuses token 8: token 9 was here\. stop this work"):
+    with pytest.raises(
+        FencedError, match=r"'stock' rejected token 8 because it has already seen token 9\. stop this work"
+    ):
         gate.check("stock", 8)
     assert gate.largest("stock") == 9
     gate.check("stock", 9)
 
 
 @pytest.mark.shows("F6")
-def test_resources_are_apart() -> None:
+def test_resources_are_tracked_separately() -> None:
     gate = FencingGate()
     gate.check("job", 9)
     gate.check("job/1", 1)
@@ -37,7 +39,7 @@ def test_resources_are_apart() -> None:
 
 
 @pytest.mark.shows("A7")
-def test_the_lease_of_an_elector_passes_until_its_successor_has_passed() -> None:
+def test_old_token_is_accepted_until_newer_token_is_seen() -> None:
     gate = FencingGate()
     with tenure.local() as coordinator:
         first = coordinator.acquire("stock")
@@ -53,7 +55,7 @@ def test_the_lease_of_an_elector_passes_until_its_successor_has_passed() -> None
         second.release()
 
 
-def test_who_guards_keeps_the_next_writer_waiting() -> None:
+def test_guard_blocks_other_writers() -> None:
     gate = FencingGate()
     seen: list[str] = []
 
@@ -76,7 +78,7 @@ def test_who_guards_keeps_the_next_writer_waiting() -> None:
     assert seen == ["first", "successor"]
 
 
-def test_a_body_that_raises_leaves_the_gate_open() -> None:
+def test_guard_releases_lock_after_exception() -> None:
     gate = FencingGate()
     with pytest.raises(RuntimeError, match="disk"), gate.guard("stock", 7):
         raise RuntimeError("disk")
@@ -87,7 +89,7 @@ def test_a_body_that_raises_leaves_the_gate_open() -> None:
 
 
 @pytest.mark.shows("D5")
-def test_the_largest_of_many_threads_stays() -> None:
+def test_concurrent_writes_are_accepted_in_token_order() -> None:
     gate = FencingGate()
     written: list[int] = []
 
@@ -108,7 +110,7 @@ def test_the_largest_of_many_threads_stays() -> None:
     assert gate.largest("stock") == max(written) == 3999
 
 
-def test_forgetting_while_another_waits_leaves_one_lock() -> None:
+def test_forget_during_guard_preserves_mutual_exclusion() -> None:
     gate = FencingGate()
     inside: list[int] = []
     together: list[int] = []
@@ -130,11 +132,11 @@ def test_forgetting_while_another_waits_leaves_one_lock() -> None:
     assert gate.largest("stock") == 9
 
 
-def test_its_memory_is_bounded_and_it_says_so() -> None:
+def test_gate_rejects_resources_beyond_its_limit() -> None:
     gate = FencingGate(resources_max=2)
     gate.check("a", 5)
     gate.check("b", 5)
-    with pytest.raises(UsageError, match=r"'c' is one resource too many: this gate may know 2.*forget"):
+    with pytest.raises(UsageError, match=r"cannot track 'c': this gate is at its limit of 2.*forget"):
         gate.check("c", 6)
     with pytest.raises(FencedError):
         gate.check("a", 4)
@@ -144,14 +146,14 @@ def test_its_memory_is_bounded_and_it_says_so() -> None:
 
 
 @pytest.mark.parametrize("token", [0, -1, True, 1.0, "7", None, 1 << 53])
-def test_what_is_no_token_is_refused(token: Any) -> None:
+def test_invalid_token_is_rejected(token: Any) -> None:
     gate = FencingGate()
     with pytest.raises(UsageError, match="is not a fencing token"):
         gate.check("stock", token)
     assert len(gate) == 0
 
 
-def test_other_bad_arguments_are_refused() -> None:
+def test_invalid_resource_and_limit_are_rejected() -> None:
     for resource in ("", None, b"stock"):
         with pytest.raises(UsageError, match="resource"):
             FencingGate().check(resource, 1)  # type: ignore[arg-type]
@@ -161,7 +163,7 @@ def test_other_bad_arguments_are_refused() -> None:
     FencingGate(resources_max=1).check("stock", (1 << 53) - 1)
 
 
-def test_headers_carry_the_token_while_the_lease_lives() -> None:
+def test_headers_contain_token_until_lease_is_released() -> None:
     with tenure.local() as coordinator:
         lease = coordinator.acquire("tenant:acme:stock", max_leaders=2)
         assert lease is not None
@@ -175,7 +177,7 @@ def test_headers_carry_the_token_while_the_lease_lives() -> None:
             fencing_headers(lease)
 
 
-def test_headers_of_an_asyncio_lease() -> None:
+def test_headers_accept_async_lease() -> None:
     async def run() -> dict[str, str]:
         async with tenure.aio.local() as coordinator:
             lease = await coordinator.acquire("stock")

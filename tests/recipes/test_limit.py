@@ -1,4 +1,4 @@
-"""Blocks of one ``Limit`` that overlap on one thread or task: each ends its own lease."""
+"""Tests that overlapping ``Limit`` blocks in one thread or task each release their own lease."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tenure.recipes import AsyncLimit, Limit
 pytestmark = [pytest.mark.fast, pytest.mark.shows("J7")]
 
 
-def test_generators_end_their_own_leases() -> None:
+def test_generators_release_their_own_leases() -> None:
     def dependency() -> Iterator[tenure.Lease]:
         with limit as lease:
             yield lease
@@ -29,7 +29,7 @@ def test_generators_end_their_own_leases() -> None:
         next(newer, None)
 
 
-def test_async_generators_end_their_own_leases() -> None:
+def test_async_generators_release_their_own_leases() -> None:
     async def main() -> None:
         async def dependency() -> AsyncIterator[tenure.types.AsyncLease]:
             async with limit as lease:
@@ -46,7 +46,7 @@ def test_async_generators_end_their_own_leases() -> None:
     asyncio.run(main())
 
 
-def test_exit_stacks_end_their_own_leases() -> None:
+def test_exit_stacks_release_their_own_leases() -> None:
     with tenure.local() as coordinator, ExitStack() as older, ExitStack() as newer:
         limit = Limit(coordinator, "api", 2)
         leases = older.enter_context(limit), newer.enter_context(limit)
@@ -54,7 +54,7 @@ def test_exit_stacks_end_their_own_leases() -> None:
         assert [lease.confidence for lease in leases] == ["lost", "held"]
 
 
-def test_unknown_owner_ends_no_lease_while_a_block_is_open() -> None:
+def test_exit_from_unknown_owner_does_not_release_lease_of_open_block() -> None:
     with tenure.local() as coordinator:
         limit = Limit(coordinator, "api", 2)
         with ExitStack() as stack:

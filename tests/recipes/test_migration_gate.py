@@ -1,4 +1,4 @@
-"""``MigrationGate``: one of many processes migrates, and an unknown state is never taken for "not applied"."""
+"""Tests that ``MigrationGate`` runs a migration in only one process, and never when its state is unknown."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ BRIEF = tenure.ElectionOptions(wait_time=0, auto_extend=True)
 
 @pytest.fixture(params=["blocking", "asyncio"])
 def run(request: pytest.FixtureRequest) -> Run:
-    """Call ``run`` of either form. The functions are plain ones."""
+    """Provide a blocking function that calls ``run`` on the blocking or the asyncio gate with ordinary callbacks."""
     if request.param == "blocking":
 
         def blocking(coordinator: tenure.Coordinator, id: str, *functions: Any, **options: Any) -> MigrationOutcome:
@@ -38,14 +38,14 @@ def run(request: pytest.FixtureRequest) -> Run:
 
         return blocking
 
-    def twin(function: Any) -> Any:
+    def as_coroutine_function(function: Any) -> Any:
         async def called() -> Any:
             return function()
 
         return called
 
     def tasks(coordinator: tenure.Coordinator, id: str, *functions: Any, **options: Any) -> MigrationOutcome:
-        return asyncio.run(AsyncMigrationGate(coordinator, **options).run(id, *map(twin, functions)))
+        return asyncio.run(AsyncMigrationGate(coordinator, **options).run(id, *map(as_coroutine_function, functions)))
 
     return tasks
 
@@ -56,7 +56,7 @@ def coordinator() -> Iterator[tenure.Coordinator]:
         yield coordinator
 
 
-def test_one_of_three_migrates_and_the_others_find_it_applied(run: Run, coordinator: tenure.Coordinator) -> None:
+def test_concurrent_replicas_migrate_once(run: Run, coordinator: tenure.Coordinator) -> None:
     calls: list[int] = []
     together = threading.Barrier(3)
 
@@ -71,7 +71,7 @@ def test_one_of_three_migrates_and_the_others_find_it_applied(run: Run, coordina
     assert all(outcome.applied for outcome in outcomes)
 
 
-def test_a_failed_migration_is_tried_again_by_the_next_call(run: Run, coordinator: tenure.Coordinator) -> None:
+def test_failed_migration_is_retried_by_next_call(run: Run, coordinator: tenure.Coordinator) -> None:
     def breaks() -> None:
         raise OSError("disk full")
 
@@ -82,7 +82,7 @@ def test_a_failed_migration_is_tried_again_by_the_next_call(run: Run, coordinato
     assert isinstance(run(coordinator, "fix", lambda: None), Migrated)
 
 
-def test_a_marker_that_cannot_be_read_is_not_taken_for_undone(run: Run, coordinator: tenure.Coordinator) -> None:
+def test_unreadable_marker_fails_without_migrating(run: Run, coordinator: tenure.Coordinator) -> None:
     calls: list[int] = []
     coordinator.records.put("once/odd", b"?")
     assert isinstance(run(coordinator, "odd", lambda: calls.append(1)), Failed)
@@ -96,7 +96,7 @@ def test_a_marker_that_cannot_be_read_is_not_taken_for_undone(run: Run, coordina
     assert calls == []
 
 
-def test_the_application_may_keep_the_marker(run: Run, coordinator: tenure.Coordinator) -> None:
+def test_custom_is_applied_replaces_marker_record(run: Run, coordinator: tenure.Coordinator) -> None:
     rows: set[str] = set()
     outcome = run(coordinator, "own", lambda: rows.add("own"), lambda: "own" in rows)
     assert isinstance(outcome, Migrated)
@@ -104,20 +104,20 @@ def test_the_application_may_keep_the_marker(run: Run, coordinator: tenure.Coord
     assert rows == {"own"}
     forgetful = run(coordinator, "forgets", lambda: None, lambda: False)
     assert isinstance(forgetful, Failed)
-    assert "write its marker" in str(forgetful.cause)
+    assert "write the marker" in str(forgetful.cause)
 
 
-def test_who_does_not_get_the_name_in_time_skips(run: Run, coordinator: tenure.Coordinator) -> None:
+def test_migration_is_skipped_when_lease_is_held(run: Run, coordinator: tenure.Coordinator) -> None:
     lease = coordinator.acquire("busy", node_id="web-1")
     assert lease is not None
     assert run(coordinator, "busy", lambda: None, options=BRIEF) == Skipped("held", "web-1")
-    # One name for all migrations of a gate.
+    # With ``name=``, all migrations of the gate share one lease.
     assert run(coordinator, "other", lambda: None, options=BRIEF, name="busy") == Skipped("held", "web-1")
     lease.release()
     assert run(coordinator, "other", lambda: None, options=BRIEF, name="busy").applied
 
 
-def test_a_lease_that_is_lost_meanwhile_is_a_failure(run: Run) -> None:
+def test_migration_fails_when_lease_is_lost(run: Run) -> None:
     with FakeCoordinator() as coordinator:
 
         def migrate() -> None:
@@ -129,7 +129,7 @@ def test_a_lease_that_is_lost_meanwhile_is_a_failure(run: Run) -> None:
         assert coordinator.records.get("once/long") is None
 
 
-def test_what_is_no_function_is_refused(coordinator: tenure.Coordinator) -> None:
+def test_coroutine_function_and_overlong_id_are_rejected(coordinator: tenure.Coordinator) -> None:
     async def migrate() -> None: ...
 
     with pytest.raises(tenure.UsageError):
@@ -138,7 +138,7 @@ def test_what_is_no_function_is_refused(coordinator: tenure.Coordinator) -> None
         MigrationGate(coordinator).run("n" * 251, lambda: None)
 
 
-def test_an_is_applied_that_returns_a_coroutine_is_not_taken_for_yes(coordinator: tenure.Coordinator) -> None:
+def test_is_applied_returning_coroutine_is_rejected(coordinator: tenure.Coordinator) -> None:
     async def asks(database: str) -> bool:
         return False
 

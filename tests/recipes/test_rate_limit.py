@@ -1,4 +1,4 @@
-"""``Limit`` with ``per``: a rate limit across processes."""
+"""Tests for ``Limit`` with ``per``, which enforces a rate limit across processes."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def async_decorator(*args: Any, **options: Any) -> Call:
 
 
 def admitted(call: Call) -> int:
-    """How many calls in a row get in."""
+    """Return how many consecutive calls the limit allows, up to 10."""
     for count in range(10):
         try:
             call()
@@ -67,7 +67,7 @@ def admitted(call: Call) -> int:
 
 @pytest.mark.fast
 @pytest.mark.parametrize("form", [block, decorator, async_block, async_decorator])
-def test_no_period_has_more_entries_than_the_limit(tenure_fake: FakeCoordinator, form: Callable[..., Call]) -> None:
+def test_calls_per_period_never_exceed_limit(tenure_fake: FakeCoordinator, form: Callable[..., Call]) -> None:
     call = form(tenure_fake, "api", 3, per=timedelta(minutes=1), wait_time=0)
     call()
     counts = []
@@ -88,7 +88,7 @@ def test_slow_call_does_not_lower_the_rate_and_a_failed_call_counts(tenure_fake:
 
 
 @pytest.mark.fast
-def test_caller_waits_for_a_period_of_more_than_30_seconds(tenure_fake: FakeCoordinator) -> None:
+def test_default_wait_time_covers_period_longer_than_30_seconds(tenure_fake: FakeCoordinator) -> None:
     async def main() -> None:
         call = AsyncLimit(tenure_fake, "api", 1, per=40)(nothing)
         await call()
@@ -104,13 +104,13 @@ def test_caller_waits_for_a_period_of_more_than_30_seconds(tenure_fake: FakeCoor
 
 @pytest.mark.fast
 @pytest.mark.parametrize("per", [0, -1, "1", timedelta(days=8)])
-def test_bad_period_is_refused(tenure_fake: FakeCoordinator, per: Any) -> None:
+def test_invalid_period_is_rejected(tenure_fake: FakeCoordinator, per: Any) -> None:
     with pytest.raises(tenure.UsageError, match="per"):
         Limit(tenure_fake, "api", 1, per=per)
 
 
 @pytest.mark.fast
-def test_step_that_gets_no_place_records_no_intent(tenure_fake: FakeCoordinator) -> None:
+def test_rate_limited_step_is_not_recorded_as_started(tenure_fake: FakeCoordinator) -> None:
     limit = Limit(tenure_fake, "api", 1, per=60, wait_time=0)
 
     @tenure.job(tenure_fake, "job")
@@ -155,11 +155,11 @@ def test_processes_share_one_rate(tmp_path: Path) -> None:
         print(file=each.stdin, flush=True)
     times = sorted(float(line) for each in processes for line in each.communicate(timeout=100)[0].split())
     assert len(times) == 15
-    # These are lower bounds, so a busy machine cannot break them.
+    # Only lower bounds are checked, so that a busy machine cannot make the test fail.
     assert all(at - began >= 0.49 * (number // 3) for number, at in enumerate(times)), times
 
 
-def test_rate_that_does_not_fit_into_a_store_is_refused() -> None:
+def test_rate_above_store_slot_limit_is_rejected() -> None:
     with tenure.connect("memory:") as coordinator:
         with Limit(coordinator, "most", 256, per=0.001):
             pass

@@ -1,4 +1,4 @@
-"""``Supervisor`` and ``Limit``, blocking and asyncio."""
+"""Tests for the blocking and asyncio versions of ``Supervisor`` and ``Limit``."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def fake() -> Iterator[FakeCoordinator]:
 
 
 class Service:
-    """Counts who serves which key, and two at once."""
+    """Records which process serves each key, and how often a key is served by two at the same time."""
 
     def __init__(self) -> None:
         self.now: Counter[str] = Counter()
@@ -58,18 +58,18 @@ class Service:
         return serve
 
     def keys_of(self, process: str) -> set[str]:
-        """Those that the process serves from now on."""
+        """Return the keys that ``process`` serves during the next 200 calls."""
         self.served.clear()
         eventually(lambda: sum(self.served.values()) > 200, 20.0, "keys are served")
         return {key for who, key in self.served if who == process}
 
 
-def test_keys_are_shared_and_follow_the_processes_and_the_list(coordinator: tenure.Coordinator) -> None:
+def test_keys_are_rebalanced_when_processes_or_keys_change(coordinator: tenure.Coordinator) -> None:
     service, wanted = Service(), {f"tenant-{number}" for number in range(8)}
     first = Supervisor(coordinator, lambda: wanted, service.of("first"), spread=True, **QUICK)
     second = Supervisor(coordinator, lambda: wanted, service.of("second"), spread=True, **QUICK)
     with first:
-        eventually(lambda: service.keys_of("first") == wanted, 20.0, "one process serves all")
+        eventually(lambda: service.keys_of("first") == wanted, 20.0, "the first process serves all keys")
         with second:
             eventually(lambda: len(service.keys_of("second")) == 4, 20.0, "each serves half of them")
             wanted.discard("tenant-0")
@@ -77,12 +77,12 @@ def test_keys_are_shared_and_follow_the_processes_and_the_list(coordinator: tenu
             eventually(
                 lambda: service.keys_of("first") | service.keys_of("second") == wanted, 20.0, "the list has changed"
             )
-        eventually(lambda: service.keys_of("first") == wanted, 20.0, "the first has all again")
+        eventually(lambda: service.keys_of("first") == wanted, 20.0, "the first process serves all keys again")
     assert service.overlaps == 0
     assert all(coordinator.state(f"supervisor/{key}").status == "free" for key in wanted)
 
 
-def test_a_failure_touches_no_other_key_and_is_tried_again(
+def test_failing_key_is_retried_without_affecting_others(
     coordinator: tenure.Coordinator, caplog: pytest.LogCaptureFixture
 ) -> None:
     calls: Counter[str] = Counter()
@@ -97,19 +97,21 @@ def test_a_failure_touches_no_other_key_and_is_tried_again(
     assert "supervisor.work_raised name=supervisor/broken" in caplog.text
 
 
-def test_a_key_that_goes_is_not_called_again(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its pause ends early, and its latch closes a moment later."""
+def test_work_is_not_called_again_during_shutdown(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Shutdown interrupts the pause between calls slightly before the latch closes."""
     begin_close = tenure.LeaderLatch._begin_close
     monkeypatch.setattr(
         tenure.LeaderLatch, "_begin_close", lambda latch: threading.Timer(0.05, begin_close, (latch,)).start()
     )
     calls: list[str] = []
     with Supervisor(coordinator, lambda: ["job"], calls.append, refresh=0.02, pause=60.0):
-        eventually(lambda: calls, 20.0, "it is called")
+        eventually(lambda: calls, 20.0, "the work function is called")
     assert calls == ["job"]
 
 
-def test_tasks_by_a_record_are_cancelled_when_their_key_goes(coordinator: tenure.Coordinator) -> None:
+def test_task_is_cancelled_when_its_key_is_removed_from_record(coordinator: tenure.Coordinator) -> None:
     running: set[str] = set()
 
     async def serve(key: str) -> None:
@@ -120,7 +122,7 @@ def test_tasks_by_a_record_are_cancelled_when_their_key_goes(coordinator: tenure
             running.discard(key)
 
     async def until(keys: set[str]) -> None:
-        await asyncio.to_thread(eventually, lambda: running == keys, 20.0, "these tasks run")
+        await asyncio.to_thread(eventually, lambda: running == keys, 20.0, "the expected tasks are running")
 
     async def main() -> None:
         records = coordinator.aio.records
@@ -150,7 +152,7 @@ def test_shares_are_even_complete_and_stable() -> None:
     assert share_of("web-0:1", [], keys) == set()
 
 
-def test_a_limit_holds_for_threads_and_for_tasks(coordinator: tenure.Coordinator) -> None:
+def test_limit_caps_concurrency_of_threads_and_tasks(coordinator: tenure.Coordinator) -> None:
     inside, most = Counter[str](), Counter[str]()
     guard = threading.Lock()
 
@@ -166,7 +168,7 @@ def test_a_limit_holds_for_threads_and_for_tasks(coordinator: tenure.Coordinator
     @Limit(coordinator, "api/threads", 2)
     def call() -> None:
         enter("threads")
-        eventually(lambda: most["threads"] >= 2, 20.0, "a second one gets in")
+        eventually(lambda: most["threads"] >= 2, 20.0, "two threads hold a slot")
         threading.Event().wait(0.01)
         leave("threads")
 
@@ -181,7 +183,7 @@ def test_a_limit_holds_for_threads_and_for_tasks(coordinator: tenure.Coordinator
     async def task() -> None:
         async with limit:
             enter("tasks")
-            await asyncio.to_thread(eventually, lambda: most["tasks"] >= 3, 20.0, "three get in")
+            await asyncio.to_thread(eventually, lambda: most["tasks"] >= 3, 20.0, "three tasks hold a slot")
             for _ in range(20):
                 await asyncio.sleep(0)
             leave("tasks")
@@ -193,7 +195,7 @@ def test_a_limit_holds_for_threads_and_for_tasks(coordinator: tenure.Coordinator
     assert most == {"threads": 2, "tasks": 3}
 
 
-def test_who_finds_no_place_in_time_is_refused(coordinator: tenure.Coordinator) -> None:
+def test_limit_raises_when_no_slot_is_free(coordinator: tenure.Coordinator) -> None:
     limit = Limit(coordinator, "api", 1, wait_time=0)
     with limit, pytest.raises(tenure.NotLeaderError), limit:
         pass
@@ -201,7 +203,7 @@ def test_who_finds_no_place_in_time_is_refused(coordinator: tenure.Coordinator) 
         assert lease.slot == 0
 
 
-def test_a_key_is_served_again_after_its_work_was_cancelled_from_inside(coordinator: tenure.Coordinator) -> None:
+def test_work_is_restarted_after_raising_cancelled_error(coordinator: tenure.Coordinator) -> None:
     served: list[str] = []
 
     async def main() -> None:
@@ -220,14 +222,14 @@ def test_a_key_is_served_again_after_its_work_was_cancelled_from_inside(coordina
     assert served == ["acme", "acme"]
 
 
-def test_a_limit_for_threads_refuses_a_coroutine_function(coordinator: tenure.Coordinator) -> None:
+def test_blocking_limit_rejects_coroutine_function(coordinator: tenure.Coordinator) -> None:
     async def charge() -> None: ...
 
     with pytest.raises(tenure.UsageError, match="coroutine function"):
         Limit(coordinator, "api/stripe", 1)(charge)
 
 
-def test_a_system_without_threads_for_a_moment_ends_no_supervisor(
+def test_supervisor_survives_thread_start_failure(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     start, failures = supervisor._Thread.start, ["acme"]
@@ -244,8 +246,8 @@ def test_a_system_without_threads_for_a_moment_ends_no_supervisor(
         assert served.wait(10)
 
 
-def test_a_place_is_given_back_by_another_thread_or_task_than_took_it(coordinator: tenure.Coordinator) -> None:
-    """FastAPI does so with a dependency that yields inside ``with limit``."""
+def test_limit_can_be_exited_from_another_thread_or_task(coordinator: tenure.Coordinator) -> None:
+    """FastAPI does this when a dependency yields inside ``with limit``."""
     limit = Limit(coordinator, "api/stripe", 1, wait_time=0)
     for _ in range(2):
         with ThreadPoolExecutor(1) as entering:
@@ -272,7 +274,7 @@ def test_shares_differ_by_one_key_at_most() -> None:
 
 @pytest.mark.shows("I1")
 @pytest.mark.parametrize("cleanup_fails", [False, True])
-def test_work_that_hides_its_cancellation_is_not_called_without_the_lease(
+def test_work_that_swallows_cancellation_is_not_called_without_lease(
     fake: FakeCoordinator, cleanup_fails: bool
 ) -> None:
     held: list[bool] = []
@@ -298,7 +300,7 @@ def test_work_that_hides_its_cancellation_is_not_called_without_the_lease(
     assert held == [True, True]
 
 
-def test_a_cancelled_supervisor_waits_for_the_cleanup_of_a_removed_key(coordinator: tenure.Coordinator) -> None:
+def test_cancelled_supervisor_waits_for_cleanup_of_removed_key(coordinator: tenure.Coordinator) -> None:
     wanted = ["acme"]
 
     async def main() -> None:
@@ -336,7 +338,7 @@ def test_work_can_close_its_supervisor(coordinator: tenure.Coordinator) -> None:
     loops.close()
 
 
-def test_a_process_that_never_knew_the_keys_gets_no_share(
+def test_process_that_cannot_list_keys_gets_no_share(
     coordinator: tenure.Coordinator, caplog: pytest.LogCaptureFixture
 ) -> None:
     def unknown() -> list[str]:
@@ -344,9 +346,9 @@ def test_a_process_that_never_knew_the_keys_gets_no_share(
 
     served: set[str] = set()
     with Supervisor(coordinator, unknown, served.add, spread=True, **QUICK):
-        eventually(lambda: "no database" in caplog.text, 10.0, "the first process has tried")
+        eventually(lambda: "no database" in caplog.text, 10.0, "the first process logs its error")
         with Supervisor(coordinator, lambda: ["a", "b"], served.add, spread=True, **QUICK):
-            eventually(lambda: served == {"a", "b"}, 10.0, "the second serves all")
+            eventually(lambda: served == {"a", "b"}, 10.0, "the second process serves all keys")
 
 
 def test_keys_are_taken_over_while_the_list_cannot_be_read(coordinator: tenure.Coordinator) -> None:
@@ -354,30 +356,30 @@ def test_keys_are_taken_over_while_the_list_cannot_be_read(coordinator: tenure.C
     first: set[str] = set()
     second: set[str] = set()
     with Supervisor(coordinator, lambda: ["a", "b"], first.add, spread=True, **QUICK) as leaving:
-        eventually(lambda: first, 10.0, "the first process serves")
+        eventually(lambda: first, 10.0, "the first process serves a key")
         with Supervisor(coordinator, lists.pop, second.add, spread=True, **QUICK):
-            eventually(lambda: second, 10.0, "the second has its share")
+            eventually(lambda: second, 10.0, "the second process serves a key")
             leaving.close()
-            eventually(lambda: second == {"a", "b"}, 10.0, "the second serves all")
+            eventually(lambda: second == {"a", "b"}, 10.0, "the second process serves all keys")
 
 
 @pytest.mark.parametrize(
     "wrong", [{"refresh": 0}, {"refresh": "1"}, {"pause": -1}, {"name": "my tenants"}, {"keys": "acme, globex"}]
 )
-def test_a_bad_argument_is_refused_at_once(coordinator: tenure.Coordinator, wrong: dict[str, Any]) -> None:
+def test_constructor_rejects_invalid_argument(coordinator: tenure.Coordinator, wrong: dict[str, Any]) -> None:
     given: dict[str, Any] = {"keys": list, "work": print, **wrong}
     with pytest.raises(tenure.UsageError, match=next(iter(wrong))):
         Supervisor(coordinator, **given)
 
 
-def test_times_may_be_timedeltas(coordinator: tenure.Coordinator) -> None:
+def test_durations_accept_timedelta(coordinator: tenure.Coordinator) -> None:
     calls: list[str] = []
     moment = timedelta(milliseconds=10)
     with Supervisor(coordinator, lambda: ["acme"], calls.append, refresh=moment, pause=moment):
-        eventually(lambda: len(calls) > 2, 10.0, "it is called again")
+        eventually(lambda: len(calls) > 2, 10.0, "the work function is called again")
 
 
-def test_one_text_is_not_served_letter_by_letter(
+def test_string_is_not_treated_as_list_of_keys(
     coordinator: tenure.Coordinator, caplog: pytest.LogCaptureFixture
 ) -> None:
     calls: list[str] = []
@@ -386,7 +388,7 @@ def test_one_text_is_not_served_letter_by_letter(
     assert not calls
 
 
-def test_supervisors_end_with_their_coordinator() -> None:
+def test_supervisor_stops_when_coordinator_closes() -> None:
     served = threading.Event()
     with tenure.local() as coordinator:
         loops = Supervisor(coordinator, lambda: ["acme"], lambda key: served.set(), name="orphan", spread=True, **QUICK)
@@ -394,7 +396,7 @@ def test_supervisors_end_with_their_coordinator() -> None:
         assert served.wait(10)
     try:
         eventually(
-            lambda: not any("orphan" in thread.name for thread in threading.enumerate()), 10.0, "its threads end"
+            lambda: not any("orphan" in thread.name for thread in threading.enumerate()), 10.0, "the threads exit"
         )
     finally:
         loops.close()
@@ -404,7 +406,7 @@ def test_supervisors_end_with_their_coordinator() -> None:
     asyncio.run(asyncio.wait_for(tenure.aio.Supervisor(coordinator, lambda: ["acme"], work, spread=True).run(), 10))
 
 
-def test_tasks_and_threads_share_keys_also_after_a_lost_membership(fake: FakeCoordinator) -> None:
+def test_async_and_blocking_supervisors_rebalance_after_losing_membership(fake: FakeCoordinator) -> None:
     running: set[str] = set()
 
     async def work(key: str) -> None:
@@ -423,7 +425,7 @@ def test_tasks_and_threads_share_keys_also_after_a_lost_membership(fake: FakeCoo
             eventually(lambda: len(running) == 1, 10.0, "one key moves")
             before = members()
             fake.lose("supervisor:processes")
-            eventually(lambda: len(members() - before) == 2 and len(running) == 1, 10.0, "both take part again")
+            eventually(lambda: len(members() - before) == 2 and len(running) == 1, 10.0, "both supervisors rejoin")
         eventually(lambda: len(running) == 2, 10.0, "the key comes back")
 
     async def main() -> None:
@@ -433,10 +435,10 @@ def test_tasks_and_threads_share_keys_also_after_a_lost_membership(fake: FakeCoo
         await asyncio.wait({task})
 
     asyncio.run(main())
-    eventually(lambda: not members(), 10.0, "nobody counts any more")
+    eventually(lambda: not members(), 10.0, "all members have left")
 
 
-def test_a_limit_for_tasks_refuses_a_plain_function(coordinator: tenure.Coordinator) -> None:
+def test_async_limit_rejects_plain_function(coordinator: tenure.Coordinator) -> None:
     def charge() -> Any: ...
 
     with pytest.raises(tenure.UsageError, match="not a coroutine function"):
@@ -444,7 +446,7 @@ def test_a_limit_for_tasks_refuses_a_plain_function(coordinator: tenure.Coordina
 
 
 @pytest.mark.shows("J9")
-def test_pause_grows_while_the_refresh_fails(
+def test_failing_refresh_backs_off(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def refuse(thread: threading.Thread) -> None:

@@ -1,10 +1,12 @@
-"""A test program: a candidate in a process of its own.
+"""A test program that runs a strategic candidate in its own process.
 
-Usage: ``program_candidate ADDRESS NAME NODE_ID RANK WHAT FILE``. ``WHAT`` is one of these:
+Usage: ``program_candidate ADDRESS NAME NODE_ID RANK MODE FILE``. The program registers, prints ``standing``, and then
+acts according to ``MODE``:
 
-- ``stand``: print ``standing``, and never ask for the name.
-- ``lead``: print ``waiting``, ask for the name, print ``leading``, and lead.
-- ``rounds``: lead as often as possible, always taking itself for the winner. Write ``begin TOKEN`` and ``end TOKEN`` to the file.
+- ``stand``: stay registered without ever requesting the lease.
+- ``lead``: print ``waiting``, acquire the lease, print ``leading``, and keep holding it.
+- ``rounds``: acquire the lease in a loop, always electing itself, and append ``begin TOKEN`` and ``end TOKEN`` to
+  ``FILE`` each time.
 """
 
 from __future__ import annotations
@@ -20,12 +22,12 @@ import tenure.strategic
 CLAIM_TIMEOUT_S = 1.0
 
 
-def say(word: str) -> None:
+def emit(word: str) -> None:
     sys.stdout.write(word + "\n")
     sys.stdout.flush()
 
 
-class Me:
+class AlwaysElectSelf:
     """A strategy that always elects this process."""
 
     def __init__(self, node_id: str) -> None:
@@ -35,10 +37,10 @@ class Me:
         return tenure.strategic.ElectionResult(self._node_id, {self._node_id: 1.0})
 
 
-def work_in_turns(path: Path) -> None:
+def record_round(path: Path) -> None:
     lease = tenure.current_lease()
     assert lease is not None
-    # One write for each line, at the end of the file: the order of the lines is the order of events.
+    # Each line is a single append, so the order of the lines in the file is the order of the events.
     file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
     os.write(file, f"begin {lease.token}\n".encode())
     time.sleep(0.002)
@@ -46,14 +48,16 @@ def work_in_turns(path: Path) -> None:
     os.close(file)
 
 
-def hold_on() -> None:
-    say("leading")
+def hold_lease() -> None:
+    emit("leading")
     time.sleep(60)
 
 
-def main(address: str, name: str, node_id: str, rank: str, what: str, path: str) -> None:
+def main(address: str, name: str, node_id: str, rank: str, mode: str, path: str) -> None:
     options = tenure.ElectionOptions(wait_time=60, lease_time=30, node_id=node_id)
-    strategy: tenure.strategic.Strategy = Me(node_id) if what == "rounds" else tenure.strategic.RankedStrategy()
+    strategy: tenure.strategic.Strategy = (
+        AlwaysElectSelf(node_id) if mode == "rounds" else tenure.strategic.RankedStrategy()
+    )
     with (
         tenure.connect(address) as coordinator,
         tenure.StrategicLeaderElector(
@@ -61,14 +65,14 @@ def main(address: str, name: str, node_id: str, rank: str, what: str, path: str)
         ) as elector,
     ):
         elector.stand(name)
-        say("standing")
-        if what == "stand":
+        emit("standing")
+        if mode == "stand":
             time.sleep(60)
-        elif what == "lead":
-            say("waiting")
-            elector.run_if_leader(name, hold_on)
-        while what == "rounds":
-            elector.run_if_leader(name, work_in_turns, Path(path))
+        elif mode == "lead":
+            emit("waiting")
+            elector.run_if_leader(name, hold_lease)
+        while mode == "rounds":
+            elector.run_if_leader(name, record_round, Path(path))
 
 
 if __name__ == "__main__":

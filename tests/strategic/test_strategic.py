@@ -1,4 +1,7 @@
-"""Strategic electors: when they are candidates, whom they let lead, and how they end. ``tests/contract`` covers rules 1 to 8."""
+"""Tests for how strategic electors register as candidates, choose a leader and close.
+
+``tests/contract`` covers the rules that they share with other electors.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ def coordinator() -> Iterator[tenure.Coordinator]:
 
 
 class Form:
-    """Both electors, as blocking calls."""
+    """A blocking adapter for the blocking and asyncio strategic electors."""
 
     def __init__(self, kind: str, coordinator: tenure.Coordinator) -> None:
         self._in_tasks = kind == "asyncio"
@@ -40,8 +43,8 @@ class Form:
         options = ElectionOptions(wait_time=wait_time, node_id=node_id)
         return make(self._coordinator, options, history=history, **{"strategy": RankedStrategy(), **more})
 
-    def call(self, verb: Callable[..., Any], *args: Any) -> Any:
-        return asyncio.run(verb(*args)) if self._in_tasks else verb(*args)
+    def call(self, method: Callable[..., Any], *args: Any) -> Any:
+        return asyncio.run(method(*args)) if self._in_tasks else method(*args)
 
     def run(self, elector: Any, name: str, work: Callable[[], Any] = lambda: "done") -> Any:
         async def task() -> Any:
@@ -55,26 +58,28 @@ def form(request: pytest.FixtureRequest, coordinator: tenure.Coordinator) -> For
     return Form(request.param, coordinator)
 
 
-def stands(coordinator: tenure.Coordinator, name: str) -> list[str]:
+def candidate_ids(coordinator: tenure.Coordinator, name: str) -> list[str]:
     return [info.node_id for info in coordinator.candidates(name)]
 
 
-def test_it_stands_from_its_first_run_until_it_is_closed(form: Form, coordinator: tenure.Coordinator) -> None:
+def test_elector_is_candidate_from_first_run_until_closed(form: Form, coordinator: tenure.Coordinator) -> None:
     elector = form.elector("a")
-    assert stands(coordinator, "job") == []
+    assert candidate_ids(coordinator, "job") == []
     assert isinstance(form.run(elector, "job"), Elected)
-    assert stands(coordinator, "job") == ["a"]
+    assert candidate_ids(coordinator, "job") == ["a"]
     form.call(elector.stand, "other")
-    assert stands(coordinator, "other") == ["a"]
+    assert candidate_ids(coordinator, "other") == ["a"]
     elector.close()
     elector.close()
-    eventually(lambda: not stands(coordinator, "job") and not stands(coordinator, "other"), what="unregistered")
+    eventually(
+        lambda: not candidate_ids(coordinator, "job") and not candidate_ids(coordinator, "other"), what="unregistered"
+    )
     with pytest.raises(UsageError, match="closed"):
         form.run(elector, "job")
 
 
 @pytest.mark.shows("H3")
-def test_with_a_name_for_each_order_it_stands_for_the_last_ones_only(
+def test_only_recently_used_names_stay_registered(
     form: Form, coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(strategic_elector, "NAMES_KEPT", 5)
@@ -85,17 +90,18 @@ def test_with_a_name_for_each_order_it_stands_for_the_last_ones_only(
     for name in orders:
         assert isinstance(form.run(elector, name), Elected)
     eventually(
-        lambda: [name for name in orders if stands(coordinator, name)] == orders[-4:], what="the others are withdrawn"
+        lambda: [name for name in orders if candidate_ids(coordinator, name)] == orders[-4:],
+        what="older names are unregistered",
     )
-    assert stands(coordinator, "always") == ["a"]
-    # A withdrawn candidate can register again.
+    assert candidate_ids(coordinator, "always") == ["a"]
+    # The next run for an unregistered name registers the candidate again.
     assert isinstance(form.run(elector, orders[0]), Elected)
-    assert stands(coordinator, orders[0]) == ["a"]
+    assert candidate_ids(coordinator, orders[0]) == ["a"]
     elector.close()
 
 
 @pytest.mark.shows("H3")
-def test_a_name_that_a_run_may_wait_for_is_not_withdrawn(
+def test_name_stays_registered_for_at_least_wait_time(
     form: Form, coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(strategic_elector, "NAMES_KEPT", 1)
@@ -103,11 +109,11 @@ def test_a_name_that_a_run_may_wait_for_is_not_withdrawn(
     elector = form.elector("a", wait_time=30.0)
     for number in range(5):
         assert isinstance(form.run(elector, f"order/{number}"), Elected)
-    assert all(stands(coordinator, f"order/{number}") for number in range(5))
+    assert all(candidate_ids(coordinator, f"order/{number}") for number in range(5))
     elector.close()
 
 
-def test_it_says_of_itself_what_it_was_given(form: Form, coordinator: tenure.Coordinator) -> None:
+def test_candidate_has_electors_weight_rank_and_metadata(form: Form, coordinator: tenure.Coordinator) -> None:
     elector = form.elector(None, weight=2.5, rank=3, metadata={"zone": "eu"}, ttl=60)
     form.call(elector.stand, "job")
     (info,) = coordinator.candidates("job")
@@ -115,7 +121,7 @@ def test_it_says_of_itself_what_it_was_given(form: Form, coordinator: tenure.Coo
     elector.close()
 
 
-def test_which_release_stands_is_said_with_it(coordinator: tenure.Coordinator) -> None:
+def test_candidate_and_lease_report_worker_version(coordinator: tenure.Coordinator) -> None:
     options = ElectionOptions(node_id="a", worker_version="1.4.2")
     with tenure.StrategicLeaderElector(coordinator, options, metadata={"zone": "eu"}) as elector:
         with elector.leading("job"):
@@ -125,15 +131,15 @@ def test_which_release_stands_is_said_with_it(coordinator: tenure.Coordinator) -
 
 
 @pytest.mark.slow
-def test_one_that_is_forgotten_stands_no_more(form: Form, coordinator: tenure.Coordinator) -> None:
+def test_garbage_collected_elector_is_unregistered(form: Form, coordinator: tenure.Coordinator) -> None:
     elector = form.elector("a")
     form.run(elector, "job")
     del elector
     gc.collect()
-    eventually(lambda: not stands(coordinator, "job"), what="unregistered")
+    eventually(lambda: not candidate_ids(coordinator, "job"), what="unregistered")
 
 
-def test_the_elected_leads_and_the_others_are_not_elected(form: Form, coordinator: tenure.Coordinator) -> None:
+def test_winner_runs_and_others_are_skipped(form: Form, coordinator: tenure.Coordinator) -> None:
     first, second = form.elector("a", rank=1, claim_timeout=600), form.elector("b", rank=2, claim_timeout=600)
     form.call(first.stand, "job")
     assert form.run(second, "job") == Skipped("not_elected")
@@ -142,13 +148,13 @@ def test_the_elected_leads_and_the_others_are_not_elected(form: Form, coordinato
     with coordinator.acquire("job", node_id="outsider") or pytest.fail("the name is free"):
         assert form.run(first, "job") == Skipped("held", "outsider")
     first.close()
-    eventually(lambda: stands(coordinator, "job") == ["b"], what="only one is left")
+    eventually(lambda: candidate_ids(coordinator, "job") == ["b"], what="only one candidate remains")
     assert form.run(second, "job").node_id == "b"
     second.close()
 
 
 @pytest.mark.shows("F4")
-def test_who_comes_next_leads_when_the_winner_does_not_ask(form: Form, coordinator: tenure.Coordinator) -> None:
+def test_runner_up_leads_when_winner_does_not_claim(form: Form, coordinator: tenure.Coordinator) -> None:
     idle = form.elector("idle", rank=0)
     form.call(idle.stand, "job")
     elector = form.elector("next", rank=1, wait_time=20, claim_timeout=0.1)
@@ -158,7 +164,7 @@ def test_who_comes_next_leads_when_the_winner_does_not_ask(form: Form, coordinat
 
 
 @pytest.mark.shows("F5")
-def test_what_its_runs_came_to_is_counted(form: Form, coordinator: tenure.Coordinator) -> None:
+def test_successes_and_failures_are_counted(form: Form, coordinator: tenure.Coordinator) -> None:
     def broken() -> None:
         raise ValueError("the work's own")
 
@@ -170,7 +176,7 @@ def test_what_its_runs_came_to_is_counted(form: Form, coordinator: tenure.Coordi
     elector.close()
 
 
-def test_runs_are_recorded_like_any_others(form: Form, coordinator: tenure.Coordinator) -> None:
+def test_runs_are_recorded_in_history(form: Form, coordinator: tenure.Coordinator) -> None:
     sink = MemorySink()
     with History(sink, skipped=True) as history:
         first, second = (
@@ -185,20 +191,20 @@ def test_runs_are_recorded_like_any_others(form: Form, coordinator: tenure.Coord
 
 
 @pytest.mark.shows("F6")
-def test_a_tenants_candidates_are_its_own(form: Form, coordinator: tenure.Coordinator) -> None:
+def test_candidates_are_scoped_to_tenant(form: Form, coordinator: tenure.Coordinator) -> None:
     elector = form.elector("a")
     acme, zeta = elector.for_tenant("acme"), elector.for_tenant("zeta")
     form.run(acme, "job")
-    assert (stands(coordinator, "tenant:acme:job"), stands(coordinator, "job")) == (["a"], [])
+    assert (candidate_ids(coordinator, "tenant:acme:job"), candidate_ids(coordinator, "job")) == (["a"], [])
     form.call(zeta.stand, "job")
     assert form.call(zeta.elect, "job").winner == "a"
     elector.close()
-    eventually(lambda: not stands(coordinator, "tenant:acme:job"), what="twins end with their elector")
+    eventually(lambda: not candidate_ids(coordinator, "tenant:acme:job"), what="the tenant's candidate is unregistered")
     with pytest.raises(UsageError, match="closed"):
         form.run(zeta, "job")
 
 
-def test_candidates_of_one_node_id_stand_until_the_last_of_them_is_closed(
+def test_closing_one_elector_keeps_another_with_same_node_id_registered(
     form: Form, coordinator: tenure.Coordinator
 ) -> None:
     one, two = form.elector("a"), form.elector("a")
@@ -206,11 +212,11 @@ def test_candidates_of_one_node_id_stand_until_the_last_of_them_is_closed(
     form.run(two, "job")
     one.close()
     assert form.run(two, "job").node_id == "a"
-    assert stands(coordinator, "job") == ["a"]
+    assert candidate_ids(coordinator, "job") == ["a"]
     two.close()
 
 
-def test_decorators_take_them(coordinator: tenure.Coordinator) -> None:
+def test_leader_only_accepts_strategic_elector(coordinator: tenure.Coordinator) -> None:
     with tenure.StrategicLeaderElector(coordinator, ElectionOptions(wait_time=0), rank=1) as elector:
 
         @tenure.leader_only(elector, "report-{region}")
@@ -218,7 +224,7 @@ def test_decorators_take_them(coordinator: tenure.Coordinator) -> None:
             return region
 
         assert report("eu") == "eu"
-        assert stands(coordinator, "report-eu") == [coordinator.node_id]
+        assert candidate_ids(coordinator, "report-eu") == [coordinator.node_id]
 
 
 def test_leading_and_decorated_coroutines(coordinator: tenure.Coordinator) -> None:
@@ -239,10 +245,10 @@ def test_leading_and_decorated_coroutines(coordinator: tenure.Coordinator) -> No
 
 
 @pytest.mark.parametrize(
-    ("given", "says"),
+    ("given", "message"),
     [
-        ({"strategy": "fifo"}, "strategy is str"),
-        ({"strategy": RankedStrategy}, "strategy is the class RankedStrategy"),
+        ({"strategy": "fifo"}, "strategy must be .*, got str"),
+        ({"strategy": RankedStrategy}, "strategy must be .*, got the class RankedStrategy"),
         ({"weight": float("nan")}, "weight=nan"),
         ({"weight": 10**400}, "weight=1000"),
         ({"rank": 10**5000}, "rank=an int"),
@@ -253,19 +259,19 @@ def test_leading_and_decorated_coroutines(coordinator: tenure.Coordinator) -> No
         ({"claim_timeout": float("inf")}, "claim_timeout"),
     ],
 )
-def test_what_cannot_be_honoured_is_refused(form: Form, given: dict[str, Any], says: str) -> None:
-    with pytest.raises(UsageError, match=says):
+def test_invalid_argument_is_rejected(form: Form, given: dict[str, Any], message: str) -> None:
+    with pytest.raises(UsageError, match=message):
         form.elector("a", **given)
 
 
-def test_a_node_id_that_is_computed_is_computed_once(coordinator: tenure.Coordinator) -> None:
+def test_node_id_callable_is_called_once(coordinator: tenure.Coordinator) -> None:
     made = iter(["one", "two"])
     with tenure.StrategicLeaderElector(coordinator, ElectionOptions(node_id=lambda: next(made))) as elector:
         assert [elector.run_if_leader_result("job", int).node_id for _ in range(2)] == ["one", "one"]  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize("place", [-1, 1, 10**6, 2**70, 0.0, True, "first"])
-def test_a_strategy_that_says_an_impossible_place_is_refused_and_harms_nobody(form: Form, place: Any) -> None:
+def test_invalid_place_from_strategy_is_rejected_without_affecting_others(form: Form, place: Any) -> None:
     class Strange:
         def elect(self, candidates: Any) -> Any:
             return self
@@ -273,12 +279,12 @@ def test_a_strategy_that_says_an_impossible_place_is_refused_and_harms_nobody(fo
         def place_of(self, node_id: str) -> Any:
             return place
 
-    with pytest.raises(UsageError, match="Strange says place"):
+    with pytest.raises(UsageError, match="Strange returned the invalid place"):
         form.run(form.elector("a", strategy=Strange()), "job")
     assert isinstance(form.run(form.elector("b", rank=-1, claim_timeout=0), "job"), Elected)
 
 
-def test_a_strategy_that_returns_no_result_is_refused(form: Form) -> None:
+def test_strategy_returning_none_is_rejected(form: Form) -> None:
     class Forgetful:
         def elect(self, candidates: Any) -> Any:
             return None

@@ -1,5 +1,7 @@
-"""Candidates in several processes: one wins, whatever each of them sees. A killed candidate delays the next one, and never blocks
-it."""
+"""Tests for strategic candidates in separate processes.
+
+Only one candidate leads at a time even if their strategies disagree, and a killed winner only delays the runner-up.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,7 @@ from tests.support import eventually
 from tests.support_cluster import free_ports
 
 ROUNDS = 60
-# On a busy machine a candidate may be this much later than its turn.
+# How late a candidate may claim the lease on a busy machine.
 SLACK_S = 10.0
 
 
@@ -36,22 +38,22 @@ def node() -> Iterator[Node]:
 
 
 class Candidate:
-    """A process that is a candidate. Killed at the end."""
+    """A candidate subprocess, which is killed when the ``with`` block exits."""
 
-    def __init__(self, node: Node, name: str, node_id: str, rank: int, what: str, directory: Path) -> None:
-        self._said = directory / f"{node_id}.stdout"
-        self._complained = directory / f"{node_id}.stderr"
-        with self._said.open("wb") as said, self._complained.open("wb") as complained:
-            arguments = [node.address, name, node_id, str(rank), what, str(directory / "rounds")]
+    def __init__(self, node: Node, name: str, node_id: str, rank: int, mode: str, directory: Path) -> None:
+        self._stdout_path = directory / f"{node_id}.stdout"
+        self._stderr_path = directory / f"{node_id}.stderr"
+        with self._stdout_path.open("wb") as stdout, self._stderr_path.open("wb") as stderr:
+            arguments = [node.address, name, node_id, str(rank), mode, str(directory / "rounds")]
             command = [sys.executable, "-m", "tests.strategic.program_candidate", *arguments]
-            self.process = subprocess.Popen(command, stdout=said, stderr=complained)
+            self.process = subprocess.Popen(command, stdout=stdout, stderr=stderr)
 
     def wait_for(self, word: str, within_s: float = 30.0) -> None:
-        def has_said() -> bool:
-            return word in self._said.read_text().split()
+        def has_printed() -> bool:
+            return word in self._stdout_path.read_text().split()
 
-        eventually(lambda: has_said() or self.process.poll() is not None, within_s, f"the candidate says {word}")
-        assert has_said(), self._complained.read_text()
+        eventually(lambda: has_printed() or self.process.poll() is not None, within_s, f"the candidate prints {word}")
+        assert has_printed(), self._stderr_path.read_text()
 
     def kill(self) -> None:
         self.process.kill()
@@ -65,7 +67,7 @@ class Candidate:
 
 
 @pytest.mark.shows("F4")
-def test_of_two_who_take_themselves_for_the_winner_one_leads_at_a_time(node: Node, tmp_path: Path) -> None:
+def test_self_electing_candidates_never_lead_concurrently(node: Node, tmp_path: Path) -> None:
     name, rounds = "work/two-views", tmp_path / "rounds"
 
     def lines() -> list[str]:
@@ -77,17 +79,17 @@ def test_of_two_who_take_themselves_for_the_winner_one_leads_at_a_time(node: Nod
     ):
         one.wait_for("standing")
         other.wait_for("standing")
-        eventually(lambda: len(lines()) >= 2 * ROUNDS, 60.0, "both have worked")
+        eventually(lambda: len(lines()) >= 2 * ROUNDS, 60.0, "enough rounds have run")
         (a, b) = sorted(node.coordinator.candidates(name), key=lambda info: str(info.node_id))
         assert a.success_count + b.success_count >= ROUNDS - 1
     tokens = [line.split()[1] for line in lines() if line.startswith("begin")]
     assert len(set(tokens)) == len(tokens), "a token was used twice"
     for begin, end in zip(lines()[::2], lines()[1::2], strict=False):
-        assert (begin.split()[0], end) == ("begin", begin.replace("begin", "end")), "two led at once"
+        assert (begin.split()[0], end) == ("begin", begin.replace("begin", "end")), "two leaders overlapped"
 
 
 @pytest.mark.shows("F4")
-def test_a_winner_that_is_killed_before_it_claims_delays_the_next_by_its_turn(node: Node, tmp_path: Path) -> None:
+def test_killed_winner_delays_runner_up_by_claim_timeout(node: Node, tmp_path: Path) -> None:
     name = "work/dead-winner"
     held = node.coordinator.acquire(name, lease_time=600)
     with (
@@ -97,7 +99,7 @@ def test_a_winner_that_is_killed_before_it_claims_delays_the_next_by_its_turn(no
         winner.wait_for("standing")
         successor.wait_for("waiting")
         winner.kill()
-        assert node.coordinator.elect(name, tenure.strategic.RankedStrategy()).winner == "winner", "it still stands"
+        assert node.coordinator.elect(name, tenure.strategic.RankedStrategy()).winner == "winner", "still registered"
         before = node.coordinator.candidates(name).cluster_time
         held.release()
         successor.wait_for("leading")

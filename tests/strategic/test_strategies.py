@@ -1,4 +1,4 @@
-"""Strategies and scorers are pure functions, agree for the same view, and never elect a candidate without a comparable score."""
+"""Tests that strategies and scorers are deterministic, and never elect a candidate without a finite score."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def view(*candidates: CandidateInfo, revision: int = 1, last_token: int = 0) -> 
 @pytest.mark.parametrize("strategy", STRATEGIES, ids=repr)
 @given(views)
 @settings(max_examples=30, derandomize=True, database=None, deadline=None)
-def test_every_strategy_keeps_the_common_rules(strategy: strategic.Strategy, candidates: Candidates) -> None:
+def test_every_strategy_satisfies_common_invariants(strategy: strategic.Strategy, candidates: Candidates) -> None:
     result = strategy.elect(candidates)
     everybody = {info.node_id: info for info in candidates}
     assert set(result.scores) | set(result.eliminations) == set(everybody)
@@ -72,28 +72,28 @@ def test_every_strategy_keeps_the_common_rules(strategy: strategic.Strategy, can
     assert result.winner == next(iter(result.scores), None)
     place = {info.node_id: at for at, info in enumerate(candidates)}
     order = [(-score, everybody[who].registered_at, place[who]) for who, score in result.scores.items()]
-    assert order == sorted(order), "the best first; of equals, whoever registered first"
+    assert order == sorted(order), "scores must be in descending order, with ties in order of registration"
     assert [result.place_of(who) for who in result.scores] == list(range(len(order)))
     again = strategy.elect(candidates)
-    assert again == result, "who sees the same candidates elects the same"
+    assert again == result, "the same candidates must give the same result"
     assert list(again.scores) == list(result.scores)
 
 
-def test_of_equals_the_first_to_register_wins() -> None:
+def test_tie_goes_to_earliest_registration() -> None:
     early = [CandidateInfo(who, registered_at=3.0) for who in ("c", "b")]
     result = strategic.RankedStrategy().elect(view(*early, CandidateInfo("a", registered_at=9.0)))
     assert list(result.scores) == ["c", "b", "a"]
 
 
-def test_fifo_elects_the_first_of_two_that_registered_in_one_millisecond(tenure_fake: FakeCoordinator) -> None:
+def test_fifo_keeps_order_of_registrations_in_same_millisecond(tenure_fake: FakeCoordinator) -> None:
     for who in ("b", "a"):
         tenure_fake.register_candidate("job", CandidateInfo(who), ttl=60)
     registered = tenure_fake.candidates("job")
-    assert len({info.registered_at for info in registered}) == 1, "the clock stands still"
+    assert len({info.registered_at for info in registered}) == 1, "the clock is frozen"
     assert strategic.FifoStrategy().elect(registered).winner == "b"
 
 
-def test_nobody_stands() -> None:
+def test_no_candidates_gives_no_winner() -> None:
     for strategy in STRATEGIES:
         assert strategy.elect(view()) == ElectionResult(None, {}, {})
 
@@ -105,20 +105,20 @@ def test_nobody_stands() -> None:
         (math.inf, "its score is inf"),
         (-math.inf, "its score is -inf"),
         (10**400, "its score is too large for a float"),
-        ("9", "its score is str, no number"),
-        (None, "its score is NoneType, no number"),
-        (True, "its score is bool, no number"),
+        ("9", "its score has type str, not a number"),
+        (None, "its score has type NoneType, not a number"),
+        (True, "its score has type bool, not a number"),
     ],
 )
 @pytest.mark.shows("F5")
-def test_what_cannot_be_compared_is_eliminated_with_the_reason(score: Any, why: str) -> None:
+def test_invalid_score_eliminates_candidate_with_reason(score: Any, why: str) -> None:
     strategy = strategic.ScoredStrategy(lambda candidate, now: score if candidate.node_id == "bad" else 1.0)
     result = strategy.elect(view(CandidateInfo("bad"), CandidateInfo("good", registered_at=50.0)))
     assert result == ElectionResult("good", {"good": 1.0}, {"bad": why})
 
 
 @pytest.mark.shows("F5")
-def test_a_scorer_that_raises_eliminates_whom_it_raised_for() -> None:
+def test_scorer_exception_eliminates_only_that_candidate() -> None:
     def scorer(candidate: CandidateInfo, now: float) -> float:
         if candidate.node_id != "good":
             raise KeyError("no such load")
@@ -130,7 +130,7 @@ def test_a_scorer_that_raises_eliminates_whom_it_raised_for() -> None:
     assert strategic.ScoredStrategy(scorer).elect(view(CandidateInfo("bad"))).winner is None
 
 
-def test_what_interrupts_a_scorer_is_no_elimination() -> None:
+def test_keyboard_interrupt_in_scorer_propagates() -> None:
     def scorer(candidate: CandidateInfo, now: float) -> float:
         raise KeyboardInterrupt
 
@@ -138,7 +138,7 @@ def test_what_interrupts_a_scorer_is_no_elimination() -> None:
         strategic.ScoredStrategy(scorer).elect(view(CandidateInfo("a")))
 
 
-def test_a_random_draw_changes_with_the_view_unless_it_has_a_seed() -> None:
+def test_random_winner_varies_with_revision_unless_seeded() -> None:
     crowd = [CandidateInfo(f"n{i}") for i in range(4)]
     drawn = {strategic.RandomStrategy().elect(view(*crowd, revision=revision)).winner for revision in range(50)}
     assert drawn == {"n0", "n1", "n2", "n3"}
@@ -150,14 +150,14 @@ def test_a_random_draw_changes_with_the_view_unless_it_has_a_seed() -> None:
     assert len({strategic.RandomStrategy(seed).elect(view(*crowd)).winner for seed in range(50)}) == 4
 
 
-def test_a_weighted_draw_is_in_proportion_and_leaves_out_the_weightless() -> None:
+def test_weighted_random_is_proportional_and_excludes_zero_weight() -> None:
     crowd = [CandidateInfo("light"), CandidateInfo("heavy", weight=3.0), CandidateInfo("none", weight=0.0)]
     results = [strategic.WeightedRandomStrategy().elect(view(*crowd, revision=revision)) for revision in range(2_000)]
     assert 0.71 < sum(result.winner == "heavy" for result in results) / len(results) < 0.79
-    assert all("not above 0" in result.eliminations["none"] for result in results)
+    assert all("must be positive" in result.eliminations["none"] for result in results)
 
 
-def test_scorers_say_what_they_say() -> None:
+def test_built_in_scorers_return_expected_values() -> None:
     veteran = CandidateInfo(
         "v", weight=4.0, registered_at=10.0, last_start=60.0, last_completion=80.0, success_count=3, failure_count=1
     )
@@ -174,7 +174,7 @@ def test_scorers_say_what_they_say() -> None:
     assert mixed(veteran, 100.0) == pytest.approx(6.0)
 
 
-def _says(number: float) -> Scorer:
+def _constant_scorer(number: float) -> Scorer:
     return lambda candidate, cluster_time: number
 
 
@@ -190,15 +190,15 @@ def _says(number: float) -> Scorer:
     ],
 )
 @pytest.mark.shows("F5")
-def test_a_weighted_score_is_the_same_number_on_every_python(numbers: list[float], total: float) -> None:
-    scorer = strategic.WeightedScorer(*((_says(number), 1) for number in numbers))
+def test_weighted_score_is_identical_across_python_versions(numbers: list[float], total: float) -> None:
+    scorer = strategic.WeightedScorer(*((_constant_scorer(number), 1) for number in numbers))
     assert repr(scorer(CandidateInfo("a"), 0.0)) == repr(total)
     result = strategic.ScoredStrategy(scorer).elect(view(CandidateInfo("a")))
     assert (result.winner is not None) == math.isfinite(total)
 
 
 @pytest.mark.parametrize(
-    ("make", "says"),
+    ("make", "message"),
     [
         (lambda: strategic.RecentSuccessScorer(0), "half_life=0 s"),
         (lambda: strategic.RecentSuccessScorer(math.inf), "half_life=inf s"),
@@ -206,15 +206,15 @@ def test_a_weighted_score_is_the_same_number_on_every_python(numbers: list[float
         (lambda: strategic.RecentSuccessScorer(10**400), "half_life=1000"),
         (lambda: strategic.WeightedScorer((strategic.WeightScorer(), 10**400)), "factor 1000"),
         (lambda: strategic.WeightedScorer((strategic.WeightScorer(), 10**5000)), "factor an int"),
-        (lambda: strategic.WeightedScorer((strategic.WeightScorer, 1.0)), r"not \(scorer, factor\)"),  # type: ignore[arg-type]
-        (lambda: strategic.ScoredStrategy(strategic.SuccessRateScorer), "scorer is the class"),  # type: ignore[arg-type]
-        (strategic.WeightedScorer, "no parts"),
+        (lambda: strategic.WeightedScorer((strategic.WeightScorer, 1.0)), r"expects \(scorer, factor\)"),  # type: ignore[arg-type]
+        (lambda: strategic.ScoredStrategy(strategic.SuccessRateScorer), "scorer must .* got the class"),  # type: ignore[arg-type]
+        (strategic.WeightedScorer, "at least one scorer"),
         (lambda: strategic.WeightedScorer((strategic.WeightScorer(), math.nan)), "factor nan"),
-        (lambda: strategic.WeightedScorer((1, 2.0)), r"not \(scorer, factor\)"),  # type: ignore[arg-type]
-        (lambda: strategic.ScoredStrategy(3), "scorer is int"),  # type: ignore[arg-type]
-        (lambda: strategic.RandomStrategy(1.5), "seed must be an int, not float"),  # type: ignore[arg-type]
+        (lambda: strategic.WeightedScorer((1, 2.0)), r"expects \(scorer, factor\)"),  # type: ignore[arg-type]
+        (lambda: strategic.ScoredStrategy(3), "scorer must .* got int"),  # type: ignore[arg-type]
+        (lambda: strategic.RandomStrategy(1.5), "seed must be an integer, got float"),  # type: ignore[arg-type]
     ],
 )
-def test_a_bad_strategy_is_refused_where_it_is_written(make: Any, says: str) -> None:
-    with pytest.raises(tenure.UsageError, match=says):
+def test_constructor_rejects_invalid_argument(make: Any, message: str) -> None:
+    with pytest.raises(tenure.UsageError, match=message):
         make()

@@ -1,4 +1,4 @@
-"""Run pytest on a small project, with the plugin as in an installed tenure."""
+"""Run pytest on a temporary project, with tenure's plugin loaded as if the package were installed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.house import ROOT
 
-# The files of an installer. Through them pytest finds the plugin of a checkout.
+# Minimal package metadata, so that pytest discovers the plugin's entry point in a source checkout.
 _DIST_INFO = {
     "METADATA": "Metadata-Version: 2.1\nName: tenure-checkout\nVersion: 0\n",
     "entry_points.txt": "[pytest11]\ntenure = pytest_tenure\n",

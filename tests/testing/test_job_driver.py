@@ -1,4 +1,4 @@
-"""``JobDriver``: a job's times and crashes in a unit test."""
+"""Tests for ``JobDriver``, which simulates the passing of time and worker crashes in unit tests of jobs."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def declare(coordinator: tenure.Coordinator, form: str, function: Any, **options
     return tenure.aio.job(coordinator, "job", **options)(awaited)
 
 
-def test_clock_passes_each_time_of_a_job_without_its_own_coordinator(tenure_local: tenure.Coordinator) -> None:
+def test_advance_runs_each_scheduled_time_without_using_real_coordinator(tenure_local: tenure.Coordinator) -> None:
     times: list[datetime] = []
     job = tenure.job(tenure_local, "job", cron="0 2 * * *", timezone="Asia/Seoul")(lambda run: times.append(run.due))
     with JobDriver(job) as driver:
@@ -37,7 +37,7 @@ def test_clock_passes_each_time_of_a_job_without_its_own_coordinator(tenure_loca
     assert not list(tenure_local.records.list())
 
 
-def test_every_crash_visits_each_place_and_finds_an_effect_outside_a_step(tenure_local: tenure.Coordinator) -> None:
+def test_every_crash_visits_each_crash_point_and_exposes_effect_outside_step(tenure_local: tenure.Coordinator) -> None:
     mails: list[str] = []
     counts = {}
 
@@ -69,7 +69,7 @@ def test_asyncio_job_is_driven_from_a_plain_test(tenure_local: tenure.Coordinato
 
 
 @both_forms
-def test_exception_is_raised_after_one_attempt_and_its_on_error(tenure_local: tenure.Coordinator, form: str) -> None:
+def test_exception_is_raised_after_one_attempt_and_on_error_call(tenure_local: tenure.Coordinator, form: str) -> None:
     seen: list[Exception] = []
     job = declare(
         tenure_local, form, lambda run: 1 / len(seen), on_error=lambda run, error: seen.append(error), **QUICK
@@ -110,7 +110,7 @@ def test_every_kind_of_failure_is_raised(
         driver.run("a")
 
 
-def test_exception_of_a_schedule_is_raised_but_its_crash_is_not(tenure_local: tenure.Coordinator) -> None:
+def test_schedule_exception_is_raised_but_simulated_crash_is_not(tenure_local: tenure.Coordinator) -> None:
     divisors = [0, 1]
     schedule = tenure.scheduled(tenure_local, "job", every=60)(lambda due: 1 / divisors.pop())
     with JobDriver(schedule, crash := Crash("end")) as driver, pytest.raises(ZeroDivisionError):
@@ -169,7 +169,7 @@ def test_call_that_hangs_times_out_in_real_time(tenure_local: tenure.Coordinator
 
 
 @both_forms
-def test_delayed_runs_begin_at_their_times(tenure_local: tenure.Coordinator, form: str) -> None:
+def test_delayed_runs_start_when_due(tenure_local: tenure.Coordinator, form: str) -> None:
     ran: list[str] = []
     with JobDriver(declare(tenure_local, form, lambda run: ran.append(run.id))) as driver:
         assert driver.submit("at", at=driver.now() + timedelta(hours=2))
@@ -180,7 +180,7 @@ def test_delayed_runs_begin_at_their_times(tenure_local: tenure.Coordinator, for
             assert ran == expected
 
 
-def test_jobs_submit_each_other_through_the_application(tenure_local: tenure.Coordinator) -> None:
+def test_driven_jobs_can_submit_each_other(tenure_local: tenure.Coordinator) -> None:
     mails: list[str] = []
 
     @tenure.job(tenure_local, "audit")

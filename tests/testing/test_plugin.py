@@ -1,4 +1,4 @@
-"""The pytest plugin in other projects: what it imports, how to switch it off, and what a failure shows."""
+"""Tests for the pytest plugin as other projects use it: lazy imports, disabling it, and its failure reports."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.testing.support_plugin import run_pytest
 UNUSED = """
 import sys
 
-def test_nothing_of_it_is_imported(request):
+def test_tenure_is_not_imported(request):
     assert request.config.pluginmanager.has_plugin("tenure")
     assert not {"tenure", "cluster", "pysyncobj"} & set(sys.modules)
 """
@@ -33,7 +33,7 @@ def test_it(tenure_local, caplog):
     for _ in range(3):
         tenure_local.acquire("job").release()
 
-def test_the_next_one_hears_nothing_of_it(caplog):
+def test_next_test_gets_no_leftover_records(caplog):
     from tenure.core.runtime import logs
     logs.flush()
     assert not caplog.records
@@ -47,7 +47,7 @@ import tenure
 pytestmark = pytest.mark.asyncio
 
 
-async def test_time_moves_for_tasks(tenure_fake):
+async def test_fake_clock_works_with_tasks(tenure_fake):
     held = await tenure_fake.aio.acquire("job", lease_time=30)
     waits = asyncio.create_task(tenure_fake.aio.acquire("job", wait_time=60))
     await asyncio.sleep(0)
@@ -55,7 +55,7 @@ async def test_time_moves_for_tasks(tenure_fake):
     assert (await waits).token > held.token
 
 
-async def test_a_real_group_serves_tasks(tenure_group, tenure_coordinator, request):
+async def test_node_group_works_with_tasks(tenure_group, tenure_coordinator, request):
     elector = tenure.aio.LeaderElector(tenure_coordinator)
     assert await elector.run_if_leader(request.node.name, asyncio.sleep, 0, "led") == "led"
     tenure_group.leader().kill()
@@ -73,17 +73,17 @@ def test_without():
 """
 
 
-def test_a_project_that_uses_no_fixture_imports_nothing(tmp_path: Path) -> None:
+def test_plugin_does_not_import_tenure_unless_fixture_is_used(tmp_path: Path) -> None:
     result = run_pytest(tmp_path, {"test_unused.py": UNUSED})
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_what_a_fixture_has_to_log_is_logged_in_its_test(tmp_path: Path) -> None:
+def test_fixture_logs_do_not_leak_into_next_test(tmp_path: Path) -> None:
     result = run_pytest(tmp_path, {"test_logging.py": LOGGING})
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_the_fixtures_work_beside_pytest_asyncio_and_in_each_worker_of_pytest_xdist(tmp_path: Path) -> None:
+def test_fixtures_work_with_pytest_asyncio_and_xdist(tmp_path: Path) -> None:
     pytest.importorskip("pytest_asyncio")
     files = {"test_tasks_1.py": TASKS, "test_tasks_2.py": TASKS}
     options = ["-n", "2", "--dist", "loadfile", "-p", "asyncio", "-o", "asyncio_default_fixture_loop_scope=function"]
@@ -91,15 +91,15 @@ def test_the_fixtures_work_beside_pytest_asyncio_and_in_each_worker_of_pytest_xd
     assert re.search(r"^4 passed", result.stdout, re.MULTILINE), result.stdout + result.stderr
 
 
-def test_it_is_switched_off_by_its_name(tmp_path: Path) -> None:
+def test_plugin_can_be_disabled(tmp_path: Path) -> None:
     result = run_pytest(tmp_path, {"test_used.py": USED}, "-p", "no:tenure")
     assert "fixture 'tenure_local' not found" in result.stdout
 
 
-def test_a_failure_shows_the_logs_of_the_raft_group_and_nothing_is_left_running(tmp_path: Path) -> None:
+def test_failure_shows_node_logs_and_leaves_no_processes(tmp_path: Path) -> None:
     result = run_pytest(tmp_path, {"test_failing.py": FAILING})
     assert result.stdout.count("Raft group") == 1, result.stdout + result.stderr
-    assert "(ended)" in result.stdout
+    assert "(stopped)" in result.stdout
     assert "epoch.open" in result.stdout
     assert not subprocess.run(["pgrep", "-f", str(tmp_path)], capture_output=True, text=True, check=False).stdout
 

@@ -1,4 +1,4 @@
-"""``tenure.testing``: a clock that a test moves, leases that are lost on command, and outages."""
+"""Tests for ``tenure.testing``: the manual clock, simulated lease loss and outages, and ``NodeGroup``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tenure.core.limits import WAIT_MAX_S
 from tenure.observe.listeners import flush
 from tenure.observe.metrics import MemoryMetrics
 from tenure.testing import FakeCoordinator, ManualClock, NodeGroup, eventually
-from tenure.testing._manual_clock import TIMERS_FEW, ManualEnv
+from tenure.testing._manual_clock import PURGE_MIN_TIMERS, ManualEnv
 
 pytestmark = pytest.mark.fast
 
@@ -30,7 +30,7 @@ def in_thread(results: list[Any], call: Any) -> threading.Thread:
     return thread
 
 
-def test_time_stands_still_until_it_is_moved(tenure_fake: FakeCoordinator) -> None:
+def test_clock_is_frozen_until_advanced(tenure_fake: FakeCoordinator) -> None:
     lease = tenure_fake.acquire("job", lease_time=60)
     assert lease is not None
     left = lease.remaining()
@@ -46,7 +46,7 @@ def test_time_stands_still_until_it_is_moved(tenure_fake: FakeCoordinator) -> No
     assert following.token > lease.token
 
 
-def test_an_extended_lease_lives_as_long_as_time_is_moved_and_what_waits_gets_its_turn(
+def test_advance_renews_auto_extended_lease_and_serves_waiter(
     tenure_fake: FakeCoordinator,
 ) -> None:
     kept = tenure_fake.acquire("kept", lease_time=3, auto_extend=True)
@@ -63,7 +63,7 @@ def test_an_extended_lease_lives_as_long_as_time_is_moved_and_what_waits_gets_it
     assert kept.confidence == "held"
 
 
-def test_who_waits_is_refused_at_the_end_of_its_wait_and_not_before(tenure_fake: FakeCoordinator) -> None:
+def test_wait_times_out_only_after_wait_time(tenure_fake: FakeCoordinator) -> None:
     tenure_fake.acquire("job", lease_time=60)
     refused: list[Any] = []
     waiting = in_thread(refused, lambda: tenure_fake.acquire("job", wait_time=20))
@@ -76,7 +76,7 @@ def test_who_waits_is_refused_at_the_end_of_its_wait_and_not_before(tenure_fake:
 
 
 @pytest.mark.parametrize("real_time", [False, True])
-def test_a_lease_is_lost_on_command_and_its_name_is_free(real_time: bool) -> None:
+def test_lose_invalidates_lease_and_frees_name(real_time: bool) -> None:
     coordinator = FakeCoordinator(real_time=real_time)
     taken = coordinator.acquire("job", lease_time=60, auto_extend=True)
     other = coordinator.acquire("other")
@@ -94,7 +94,7 @@ def test_a_lease_is_lost_on_command_and_its_name_is_free(real_time: bool) -> Non
 
 
 @pytest.mark.parametrize("real_time", [False, True])
-def test_who_stands_in_line_is_granted_what_was_lost_and_keeps_it(real_time: bool) -> None:
+def test_lose_passes_lease_to_waiter(real_time: bool) -> None:
     coordinator = FakeCoordinator(real_time=real_time)
     coordinator.acquire("job", lease_time=60)
     granted: list[Any] = []
@@ -107,7 +107,7 @@ def test_who_stands_in_line_is_granted_what_was_lost_and_keeps_it(real_time: boo
     coordinator.close(limit=0)
 
 
-def test_one_lease_of_a_set_is_lost_and_the_others_stay(tenure_fake: FakeCoordinator) -> None:
+def test_lose_affects_only_one_lease_of_a_set(tenure_fake: FakeCoordinator) -> None:
     taken = tenure_fake.acquire_all(["a", "b"], lease_time=60)
     assert taken is not None
     assert tenure_fake.lose("a") == 1
@@ -116,7 +116,7 @@ def test_one_lease_of_a_set_is_lost_and_the_others_stay(tenure_fake: FakeCoordin
     assert tenure_fake.acquire("b") is None
 
 
-def test_an_action_is_cancelled_when_its_lease_is_lost(tenure_fake: FakeCoordinator) -> None:
+def test_lose_cancels_running_action(tenure_fake: FakeCoordinator) -> None:
     async def main() -> Any:
         started = asyncio.Event()
 
@@ -135,7 +135,7 @@ def test_an_action_is_cancelled_when_its_lease_is_lost(tenure_fake: FakeCoordina
 
 @pytest.mark.parametrize("elector", [tenure.LeaderElector, tenure.LeaderGroupElector])
 @pytest.mark.shows("G1")
-def test_metrics_measure_the_time_that_the_test_lets_pass(tenure_fake: FakeCoordinator, elector: Any) -> None:
+def test_metrics_use_manual_clock(tenure_fake: FakeCoordinator, elector: Any) -> None:
     metrics = MemoryMetrics()
     elector(tenure_fake, metrics=metrics).for_tenant("acme").run_if_leader("job", lambda: tenure_fake.clock.advance(30))
     assert flush(20)
@@ -143,20 +143,20 @@ def test_metrics_measure_the_time_that_the_test_lets_pass(tenure_fake: FakeCoord
     assert metrics.observed("wait_seconds").total == 0.0
 
 
-def test_a_watch_tells_a_command_to_lose_from_an_expiry(tenure_fake: FakeCoordinator) -> None:
+def test_watch_distinguishes_lose_from_expiry(tenure_fake: FakeCoordinator) -> None:
     watch = tenure_fake.watch("job")
     tenure_fake.acquire("job-1")
     tenure_fake.lose("job-1")
     tenure_fake.acquire("job-2", lease_time=5)
     tenure_fake.clock.advance(7)
-    told = [next(watch) for _ in range(4)]
+    events = [next(watch) for _ in range(4)]
     watch.close()
-    assert [(event.kind, event.reason) for event in told if isinstance(event, tenure.types.LeaseEvent)] == [
+    assert [(event.kind, event.reason) for event in events if isinstance(event, tenure.types.LeaseEvent)] == [
         ("granted", ""), ("released", "abandoned"), ("granted", ""), ("expired", "")
     ]  # fmt: skip
 
 
-def test_an_outage_makes_calls_unavailable_and_ends_leases_and_passes(tenure_fake: FakeCoordinator) -> None:
+def test_outage_fails_calls_and_expires_leases_until_it_ends(tenure_fake: FakeCoordinator) -> None:
     def ask() -> Any:
         try:
             return tenure_fake.state("job")
@@ -189,7 +189,7 @@ def test_two_coordinators_may_share_a_clock() -> None:
         assert all(lease is not None and lease.lost.is_set() for lease in leases)
 
 
-def test_it_closes_by_itself_while_its_clock_stands_still() -> None:
+def test_close_does_not_hang_with_frozen_clock() -> None:
     coordinator = FakeCoordinator()
     lease = coordinator.acquire("job", lease_time=60)
     coordinator.close(limit=0.05)
@@ -198,19 +198,19 @@ def test_it_closes_by_itself_while_its_clock_stands_still() -> None:
 
 
 @pytest.mark.parametrize("seconds", [-0.001, WAIT_MAX_S + 1, float("nan"), "1"])
-def test_a_clock_is_moved_forwards_only(seconds: Any) -> None:
+def test_advance_rejects_invalid_duration(seconds: Any) -> None:
     with pytest.raises(tenure.UsageError, match="seconds"):
         ManualClock().advance(seconds)
 
 
-def test_a_clock_is_moved_as_far_as_a_wait_may_last() -> None:
+def test_advance_accepts_maximum_wait_time() -> None:
     clock = ManualClock()
     before = clock.now()
     clock.advance(WAIT_MAX_S)
     assert clock.now() == before + WAIT_MAX_S
 
 
-def test_a_clock_is_not_moved_from_within(tenure_fake: FakeCoordinator) -> None:
+def test_advance_from_callback_is_rejected(tenure_fake: FakeCoordinator) -> None:
     errors: list[Exception] = []
 
     def move() -> None:
@@ -228,7 +228,7 @@ def test_a_clock_is_not_moved_from_within(tenure_fake: FakeCoordinator) -> None:
 
 
 @pytest.mark.parametrize("disturb", ["lose", "outage"])
-def test_nothing_is_disturbed_from_within_and_nothing_hangs(tenure_fake: FakeCoordinator, disturb: str) -> None:
+def test_lose_and_outage_from_callback_raise_instead_of_hanging(tenure_fake: FakeCoordinator, disturb: str) -> None:
     errors: list[Exception] = []
 
     def again() -> None:
@@ -237,7 +237,7 @@ def test_nothing_is_disturbed_from_within_and_nothing_hangs(tenure_fake: FakeCoo
                 tenure_fake.lose("other")
             else:
                 with tenure_fake.outage():
-                    """It is refused before."""
+                    """Never reached, because entering the block raises."""
         except tenure.UsageError as error:
             errors.append(error)
 
@@ -251,11 +251,11 @@ def test_nothing_is_disturbed_from_within_and_nothing_hangs(tenure_fake: FakeCoo
     assert "I/O thread" in str(errors[0])
 
 
-def test_an_outage_lasts_until_the_last_of_those_who_asked_for_it_is_done() -> None:
+def test_nested_outage_lasts_until_outermost_block_exits() -> None:
     with FakeCoordinator(real_time=True, timeout=timedelta(seconds=0.1)) as coordinator:
         with coordinator.outage():
             with coordinator.outage():
-                """One within the other."""
+                """Leaving the inner block must not end the outer outage."""
             with pytest.raises(tenure.Unavailable):
                 coordinator.acquire("job")
         lease = coordinator.acquire("job", timeout=10)
@@ -263,31 +263,31 @@ def test_an_outage_lasts_until_the_last_of_those_who_asked_for_it_is_done() -> N
         lease.release()
 
 
-def test_a_closed_coordinator_is_not_disturbed_and_may_be_closed_in_an_outage() -> None:
+def test_close_works_during_outage_and_disables_lose_and_outage() -> None:
     coordinator = FakeCoordinator()
     with coordinator.outage():
         coordinator.close(limit=0)
     with pytest.raises(tenure.UsageError, match="closed"):
         coordinator.lose("job")
     with pytest.raises(tenure.UsageError, match="closed"), coordinator.outage():
-        """It is refused before."""
+        """Never reached, because entering the block raises."""
 
 
-def test_timers_that_were_cancelled_are_not_kept_while_time_stands_still(tenure_fake: FakeCoordinator) -> None:
-    for _ in range(10 * TIMERS_FEW):
+def test_cancelled_timers_do_not_accumulate_with_frozen_clock(tenure_fake: FakeCoordinator) -> None:
+    for _ in range(10 * PURGE_MIN_TIMERS):
         lease = tenure_fake.acquire("job", auto_extend=True)
         assert lease is not None
         lease.release()
     env = tenure_fake._io.env
     assert isinstance(env, ManualEnv)
-    assert len(env._timers) <= 3 * TIMERS_FEW
+    assert len(env._timers) <= 3 * PURGE_MIN_TIMERS
     held = tenure_fake.acquire("job", lease_time=5)
     assert held is not None
     tenure_fake.clock.advance(6)
     assert held.lost.is_set()
 
 
-def test_a_signal_handler_cannot_move_the_clock_that_is_being_moved(tenure_fake: FakeCoordinator) -> None:
+def test_reentrant_advance_from_signal_handler_is_rejected(tenure_fake: FakeCoordinator) -> None:
     errors: list[Exception] = []
 
     def handler(number: int, frame: object) -> None:
@@ -297,7 +297,7 @@ def test_a_signal_handler_cannot_move_the_clock_that_is_being_moved(tenure_fake:
             errors.append(error)
 
     def handled() -> bool:
-        # A signal that arrives just before the main thread blocks does not wake it, so send it until the handler has run.
+        # A signal that arrives just before the main thread blocks does not wake it, so repeat it until it is handled.
         if errors:
             return True
         os.kill(os.getpid(), signal.SIGUSR1)
@@ -305,7 +305,7 @@ def test_a_signal_handler_cannot_move_the_clock_that_is_being_moved(tenure_fake:
 
     lease = tenure_fake.acquire("job", lease_time=5)
     assert lease is not None
-    # The clock is moving then, until the handler has run.
+    # Keep ``advance`` in progress until the signal handler has run.
     lease.lost.on_set(lambda: eventually(handled))
     before = signal.signal(signal.SIGUSR1, handler)
     try:
@@ -325,7 +325,7 @@ def test_a_signal_handler_cannot_move_the_clock_that_is_being_moved(tenure_fake:
         {"timeout": -1},
     ],
 )
-def test_a_fake_coordinator_of_bad_arguments_is_refused(given: dict[str, Any]) -> None:
+def test_fake_coordinator_rejects_invalid_arguments(given: dict[str, Any]) -> None:
     with pytest.raises(tenure.UsageError, match=next(iter(given))):
         FakeCoordinator(**given)
 
@@ -333,12 +333,12 @@ def test_a_fake_coordinator_of_bad_arguments_is_refused(given: dict[str, Any]) -
 @pytest.mark.parametrize(
     "given", [{"size": 0}, {"size": "3"}, {"size": True}, {"options": "--single"}, {"directory": "/no/such/place"}]
 )
-def test_a_raft_group_of_bad_arguments_is_refused(tmp_path: Path, given: dict[str, Any]) -> None:
+def test_node_group_rejects_invalid_arguments(tmp_path: Path, given: dict[str, Any]) -> None:
     with pytest.raises(tenure.UsageError, match=next(iter(given))):
         NodeGroup(**{"directory": str(tmp_path), **given})
 
 
-def test_what_does_not_run_is_not_frozen_and_what_is_no_node_is_said(tmp_path: Path) -> None:
+def test_helpers_reject_stopped_node_unknown_address_and_nan_timeout(tmp_path: Path) -> None:
     group = NodeGroup(tmp_path, size=1)
     with pytest.raises(AssertionError, match="is not running"):
         group.nodes[0].pause()
@@ -350,16 +350,14 @@ def test_what_does_not_run_is_not_frozen_and_what_is_no_node_is_said(tmp_path: P
 
 @pytest.mark.slow
 @pytest.mark.shows("H5")
-def test_a_raft_group_ignores_the_options_of_the_service_that_it_is_tested_in(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_node_group_ignores_tenure_environment_variables(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_LISTEN", "127.0.0.1:1")
     monkeypatch.setenv("TENURE_SECRET_FILE", "/no/such/file")
     with NodeGroup(tmp_path, size=1) as group, tenure.connect(group.endpoints) as coordinator:
         assert coordinator.status().has_quorum
 
 
-def test_leases_are_handed_over_records_watched_and_schedules_steered_while_time_stands_still(
+def test_handover_record_watch_and_job_commands_work_with_frozen_clock(
     tenure_fake: FakeCoordinator,
 ) -> None:
     lease = tenure_fake.acquire("job", lease_time=60, auto_extend=True)
