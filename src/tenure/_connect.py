@@ -64,8 +64,7 @@ def connect(
             ``PostgresDsn`` or SQLAlchemy's ``engine.url``. Defaults to the environment variable ``TENURE_CONNECT``, in
             which case ``secret`` and ``tls`` default to ``TENURE_SECRET_FILE`` and ``TENURE_TLS_CERT``, ``_KEY`` and
             ``_CA``.
-        namespace: separates applications that share a store. Defaults to the URL's ``namespace`` parameter, or
-            ``"default"``.
+        namespace: separates applications that share a store. Defaults to the one in the URL, or ``"default"``.
         secret: Raft only. The group's shared secret, or a mapping from roles to secrets, from which the client picks
             the entry for ``role``.
         tls: Raft only. This client's certificate and key, and the certificate authority. By default TLS is off.
@@ -111,9 +110,8 @@ def connect(
 
     if by_environment:
         secret, tls = _credentials(secret, tls)
-    return connect_to_nodes(
-        cast("Iterable[str]", target), secret=secret, tls=tls, timeout=timeout, role=role, wait=wait
-    )
+    addresses = cast("Iterable[str]", target)
+    return connect_to_nodes(addresses, secret=secret, tls=tls, timeout=timeout, role=role, wait=wait)
 
 
 def _credentials(secret: Secret, tls: Tls | None) -> tuple[Secret, Tls | None]:

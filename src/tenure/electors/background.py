@@ -104,7 +104,7 @@ class Background:
         def settle() -> None:
             # Remove the run first, so that it no longer counts as live when the future's waiters wake up.
             self._live.pop(future, None)
-            future.settle(ending)
+            future._settle(ending)
 
         try:
             self.workers.submit(settle)

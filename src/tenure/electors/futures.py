@@ -34,7 +34,7 @@ class BackgroundMixin(LeadingMixin):
 
     async def _work(self, run: ElectorRun[Any], lease: AsyncLease, call: partial[Any]) -> None:
         """Run the action in the run's child task, wait for it even if cancelled, and record its result in ``run``."""
-        raise AssertionError("subclasses must implement _work")
+        raise NotImplementedError
 
     def _begin(
         self, name: str, call: partial[Any], ending: Callable[[ElectorRun[T]], R], *, holder: bool = False

@@ -54,7 +54,7 @@ class ThreadFuture(concurrent.futures.Future[T]):
         self._cancel_work()
         return True
 
-    def settle(self, ending: Callable[[], T]) -> None:
+    def _settle(self, ending: Callable[[], T]) -> None:
         """Complete the future with the result or exception of ``ending()``, unless cancellation was requested."""
         with self._guard:
             self._settled = True

@@ -31,6 +31,8 @@ from typing import Final
 from tenure.core.errors import FencedError, UsageError
 from tenure.core.limits import NAME_MAX_BYTES
 
+__all__ = ["add_column", "assignment", "column_definition", "condition", "confirm", "fences_schema", "raise_fence"]
+
 COLUMN: Final = "fencing_token"
 TABLE: Final = "tenure_fences"
 
