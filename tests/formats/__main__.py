@@ -12,7 +12,7 @@ from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.server.batcher import batch_of
 from tests.formats.samples import make, stored_path
-from tests.table.random_scripts import Author
+from tests.table.random_scripts import BatchGenerator
 
 SCRIPTS = 8
 BATCHES = 120
@@ -20,12 +20,12 @@ BATCHES = 120
 
 def script(seed: int) -> list[str]:
     """Return a list of random batches for the current format level, in hex."""
-    author, table = Author(random.Random(seed)), LeaseTable()
+    generator, table = BatchGenerator(random.Random(seed)), LeaseTable()
     batches = [batch_of(pack([int(Op.RAISE_LEVEL), FORMAT_LEVEL]), 0, 0)]
     table.apply(batches[0])
     while len(batches) < BATCHES:
-        batch = author.next_batch()
-        author.heard(table.apply(batch)[0])
+        batch = generator.next_batch()
+        generator.record_replies(table.apply(batch)[0])
         if table.level > FORMAT_LEVEL:
             break
         # Skip batches of a higher level, because a later release would interpret them differently.

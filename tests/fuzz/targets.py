@@ -27,7 +27,7 @@ from tenure.core.errors import UsageError
 from tests.fuzz.fuzzer import Target
 from tests.storage.test_damage import segments_of, written
 from tests.table.encoding import batch
-from tests.table.random_scripts import Author, Stage, perform
+from tests.table.random_scripts import BatchGenerator, TableComparison, run_script
 from tests.wire.frames import EPOCH, request
 
 NODE = Hello("peer", "10.0.0.2:7101", b"N" * 16, b"C" * 16, {"blank": False})
@@ -45,7 +45,7 @@ def _crc(data: bytes) -> bytes:
 
 def _frames() -> list[bytes]:
     rng = random.Random(1)
-    author = Author(rng)
+    author = BatchGenerator(rng)
     frames = [request(number + 1, author.operation(), EPOCH) for number in range(60)]
     return [*frames, b"".join(frames), b"".join(frames[:7])]
 
@@ -86,7 +86,7 @@ def _answers(frames: bytes) -> list[Any]:
 
 
 def _batches() -> list[bytes]:
-    author = Author(random.Random(4), ops_max=8)
+    author = BatchGenerator(random.Random(4), ops_max=8)
     return [author.next_batch() for _ in range(60)]
 
 
@@ -111,7 +111,7 @@ def _states() -> list[bytes]:
     found = []
     for seed in range(6):
         table = LeaseTable()
-        perform(Stage([table]), Author(random.Random(seed), names=6, ops_max=8), 25)
+        run_script(TableComparison([table]), BatchGenerator(random.Random(seed), names=6, ops_max=8), 25)
         found.append(table.snapshot())
     return found
 
@@ -169,7 +169,7 @@ def _read_value(data: bytes) -> object:
 
 
 def _requests() -> list[bytes]:
-    author = Author(random.Random(3))
+    author = BatchGenerator(random.Random(3))
     own: list[Any] = [[64], [65, b"job", True], [66, b"", b"", 0, 10], [67], [69, b"i" * 16]]
     operations = [author.operation() for _ in range(40)]
     return [pack(operation) for operation in [*own, *operations, *([68, 500, operation] for operation in operations)]]

@@ -1,4 +1,4 @@
-"""Messages that arrive twice, and state machines that fail once."""
+"""Simulated faults: duplicated messages and transient state machine failures."""
 
 from __future__ import annotations
 
@@ -8,21 +8,25 @@ from typing import Final
 
 from tenure.cluster.raft.messages import ANSWERS, decode
 from tests.raft.lab import Link
-from tests.raft.returning_leaders import Returns
+from tests.raft.returning_leaders import LeaderReturns
 
 INSIDE: Final = frozenset({"ChangedTooEarly", "CommittedRemoved", "OldConnection", "PiecesMixed", "StoodUnread"})
-"""Damage in one node that another piece of its variant, or another node, would mend before anybody is hurt."""
+"""Violations inside a single node that another safeguard or another node would repair before a client is affected."""
 
 
-class Faults(Returns):
-    """``unread``: senders of the messages that a node has not read yet, while its timers fire after a pause."""
+class Faults(LeaderReturns):
+    """Injects duplicated messages and state machine failures.
+
+    Attributes:
+        unread: for each node that is resuming from a pause, the senders whose messages it has not read yet.
+    """
 
     def __init__(self, *args: object, **kwargs: object) -> None:
         self.unread: dict[str, Collection[str]] = {}
         super().__init__(*args, **kwargs)
 
     def echo(self, receiver: str, sender: str, link: Link, payload: bytes) -> None:
-        """Deliver a message again that was sent on this connection or an earlier one."""
+        """Redeliver a message that was sent on the current connection or on an earlier one."""
         node = self[receiver]
         if sender not in node.net.links:
             return
@@ -30,13 +34,13 @@ class Faults(Returns):
         if node.net.links[sender] is link or kind not in ANSWERS or term != node.raft.term:
             node.net.on_frame(sender, payload)
             return
-        before = self.believed(receiver, sender)
+        before = self.replication_state(receiver, sender)
         node.net.on_frame(sender, payload)
-        if (after := self.believed(receiver, sender)) != before:
-            text = f"{receiver} believed {before} of {sender}, and {after} after an answer that an older connection had brought"
+        if (after := self.replication_state(receiver, sender)) != before:
+            text = f"a stale reply changed {receiver}'s replication state for {sender} from {before} to {after}"
             self.damage("OldConnection", text)
 
-    def believed(self, name: str, other: str) -> tuple[object, ...]:
+    def replication_state(self, name: str, other: str) -> tuple[object, ...]:
         peer = self[name].raft._members.peers[other]
         return peer.match, peer.next, peer.answered, tuple(peer.in_flight)
 
@@ -45,14 +49,14 @@ class Faults(Returns):
         if self.profile.inside:
             self.checker.fail(rule, what)
 
-    def some_failure(self) -> None:
-        """A state machine will fail in the middle of its next command or snapshot."""
-        node = self[self.some()]
+    def random_machine_failure(self) -> None:
+        """Make a random node's state machine fail while it applies its next command or snapshot."""
+        node = self[self.random_node()]
         if node.alive:
             node.machine.fails = True
 
     def failed(self, name: str) -> None:
-        """A node stopped because its state machine failed. It is started again."""
+        """Restart a node that stopped because its state machine failed."""
         self[name].fatal.clear()
         self.died(name)
 

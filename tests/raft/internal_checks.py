@@ -1,4 +1,4 @@
-"""Damage inside one node that another of its functions, or another node, would repair before anyone notices."""
+"""Detects violations inside a node that would otherwise be repaired before they become visible from outside."""
 
 from __future__ import annotations
 
@@ -14,23 +14,24 @@ from tenure.cluster.raft.snapshots import Identity, SnapshotReceiver
 from tests.raft.variants import Variant
 
 if TYPE_CHECKING:
-    from tests.raft.sim import Weather
+    from tests.raft.sim import Simulation
 
 
-def watched(world: Weather) -> Variant:
-    """Nodes that report such damage to ``world``.
+def watched(world: Simulation) -> Variant:
+    """Return a variant whose nodes report the following violations to `world`.
 
-    - Pieces mixed: what was put together from undamaged pieces is what the leader sent.
-    - Committed, and removed: no snapshot removes what was committed and is in the log after it.
-    - Stood unread: a node that was paused does not stand for election while its leader's messages are in its sockets.
-    - Changed too early: no leader changes the members before an entry of its own term, and the change before, are committed.
+    - PiecesMixed: a snapshot reassembled from intact chunks differs from the one that the leader sent.
+    - CommittedRemoved: installing a snapshot removed committed entries that follow it in the log.
+    - StoodUnread: a node started an election after a pause, although messages from its leader were waiting to be read.
+    - ChangedTooEarly: a leader changed the membership before it had committed both an entry from its own term and the
+      previous change.
     """
 
     class Receiver(SnapshotReceiver):
         def _install(self, peer: Peer, sent: float, identity: Identity, data: bytes) -> None:
             if zlib.crc32(data) != identity.crc:
                 name = self._runtime.node_id
-                world.damage("PiecesMixed", f"{name} has another snapshot of {identity.index} than was sent")
+                world.damage("PiecesMixed", f"{name} received a snapshot of {identity.index} that was not sent")
             super()._install(peer, sent, identity, data)
 
         def _saved(self, identity: Identity, *args: Any) -> None:
@@ -38,7 +39,7 @@ def watched(world: Weather) -> Variant:
             had = world.checker.committed_through(journal)
             super()._saved(identity, *args)
             if journal[-1][1] < had:
-                text = f"{name} had what was committed through {had}, and has {journal[-1][1]} after the snapshot"
+                text = f"{name} had committed entries through {had}, but its log now ends at {journal[-1][1]}"
                 world.damage("CommittedRemoved", text)
 
     class Listed(Members):
@@ -48,7 +49,7 @@ def watched(world: Weather) -> Variant:
                 log, names = raft._log, decode_member_list(index, command).names
                 early = log.term_at(log.commit_index) != raft.term or self.lists[-1].index > log.commit_index
                 if early and names != self.names:
-                    world.damage("ChangedTooEarly", f"{self._me} makes {names} of {self.names}")
+                    world.damage("ChangedTooEarly", f"{self._me} changed the members from {self.names} to {names}")
             super().appended(index, command)
 
     late_s: dict[Any, float] = {}
@@ -63,7 +64,7 @@ def watched(world: Weather) -> Variant:
             name, leader = self._runtime.node_id, self._engine.leader
             late = late_s.get(self, 0.0) >= LATE_S
             if not forced and late and leader is not None and leader.id in world.unread.get(name, ()):
-                world.damage("StoodUnread", f"{name} stands, and has not read what its leader {leader.id} says")
+                world.damage("StoodUnread", f"{name} campaigns with unread messages from its leader {leader.id}")
             super().campaign(forced)
 
     return Variant("watched", {SnapshotReceiver: Receiver, Members: Listed, RaftNode: Node, Elections: Candidate})

@@ -1,7 +1,7 @@
-"""A raft group under full control of the test, which moves the clock and delivers every message.
+"""A Raft group that is fully controlled by the test, which advances the clock and delivers every message.
 
-Each direction of a connection is a queue, as over TCP. A broken connection loses the messages in flight. Timers fire only for the node
-that is ticked, or for all nodes when time runs by itself (``sim.Weather``).
+Each direction of a connection is an ordered queue, as with TCP, and a broken connection loses the messages in flight.
+Timers fire only on the node passed to `tick`, except in ``sim.Simulation``, which runs the timers of all nodes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.lab.disk import SimDisk
 from tests.lab.loop import VirtualLoop
 from tests.lab.stepped import START_S, SteppedEnv, SteppedTimer
 from tests.raft.safety_checker import ListMachine, SafetyChecker, remember_commands
-from tests.raft.variants import WHOLE, Variant
+from tests.raft.variants import UNMODIFIED, Variant
 
 
 class Link:
@@ -37,7 +37,7 @@ class Link:
 
 
 class LabNet:
-    """See ``ports.PeerNetwork``."""
+    """An in-memory implementation of ``ports.PeerNetwork``."""
 
     def __init__(self, world: World, name: str) -> None:
         self._world = world
@@ -75,7 +75,7 @@ class LabNet:
 
 
 class LabEnv(SteppedEnv):
-    """One life of a node, by the time and with the hooks of its world."""
+    """The environment of one node process, from start to crash. It uses the clock and the hooks of its `World`."""
 
     def __init__(self, world: World, drive: SimDisk) -> None:
         super().__init__(drive, random.Random(world.rng.getrandbits(32)), world.loop.numbers)
@@ -103,14 +103,14 @@ class LabEnv(SteppedEnv):
 
 
 class LabNode:
-    """A member. Its drive survives a restart; everything else is made again."""
+    """A member of the group. Its disk survives a restart, and everything else is recreated."""
 
     def __init__(self, world: World, name: str, config: dict[str, Any]) -> None:
         self.world = world
         self.name = name
         self.boot_key = name.encode()
         self.config = config
-        self.told: tuple[str, ...] | None = None
+        self.configured_peers: tuple[str, ...] | None = None
         self.drive = SimDisk(random.Random(world.rng.random()))
         self.alive = False
         self.rate = 1.0
@@ -126,7 +126,7 @@ class LabNode:
         return int(self.storage.journal[-1][1])
 
     def boot(self) -> None:
-        """Start from what is on the drive."""
+        """Start the node from the data on its disk."""
         self.boot_key += b"+"
         world = self.world
         self.env = LabEnv(world, self.drive)
@@ -136,8 +136,8 @@ class LabNode:
         self.storage = open_storage(env, "data", world.durability, segment_bytes=world.segment_bytes)  # type: ignore[arg-type]
         remember_commands(self.storage.journal)
         self.machine = world.machine_of(self)
-        told = world.names if self.told is None else self.told
-        config = RaftConfig(self.name, tuple(n for n in told if n != self.name), **self.config)
+        configured_peers = world.names if self.configured_peers is None else self.configured_peers
+        config = RaftConfig(self.name, tuple(n for n in configured_peers if n != self.name), **self.config)
         with world.installed():
             self.raft = raft_node.RaftNode(
                 env, config, self.storage, self.machine, cast(PeerNetwork, self.net), self._fatal
@@ -162,7 +162,7 @@ class LabNode:
 
 
 class World:
-    """All nodes, their connections and the time."""
+    """The nodes of a group, the connections between them and their shared clock."""
 
     durability = "process"
     segment_bytes = 1 << 16
@@ -170,7 +170,7 @@ class World:
     def __init__(
         self,
         names: Sequence[str] = "ABC",
-        variant: Variant = WHOLE,
+        variant: Variant = UNMODIFIED,
         *,
         seed: int = 1,
         connect: bool = True,
@@ -202,32 +202,32 @@ class World:
         self.loop.move_to(when)
 
     def installed(self) -> AbstractContextManager[None]:
-        """Nodes created meanwhile are of this world's variant."""
+        """Return a context manager in which new nodes are created with this world's variant."""
         return self.variant.installed()
 
     def machine_of(self, node: LabNode) -> Any:
-        """The state machine of a node that starts."""
+        """Create the state machine for a node that is starting."""
         return ListMachine(self.checker, node.name)
 
     def next_number(self) -> int:
         return next(self.loop.numbers)
 
-    # Hooks for a world that runs by itself.
+    # Hooks for subclasses that run timers and deliver messages automatically.
 
     def timer_set(self, env: LabEnv, at: float) -> None:
-        """A node set a timer."""
+        """Called when a node sets a timer."""
 
     def disk_job(self, env: LabEnv) -> None:
-        """A node has work for its disk thread."""
+        """Called when a node submits work to its disk thread."""
 
     def sent(self, link: Link, sender: str) -> None:
-        """A message was sent."""
+        """Called when a message is sent."""
 
     def wanted(self, name: str, peer: str) -> None:
-        """A node wants a connection with that peer."""
+        """Called when a node adds a peer to connect to."""
 
     def not_wanted(self, name: str, peer: str) -> None:
-        """A node no longer wants a connection with that peer."""
+        """Called when a node drops a peer."""
         if self[name].alive and peer in self[name].net.links:
             self.cut(name, peer)
 
@@ -245,8 +245,8 @@ class World:
             self[me].env.run_soon()
         return link
 
-    def let_in(self, caller: str, called: str) -> bool:
-        """Whether the caller wants this connection and the called node accepts it."""
+    def can_connect(self, caller: str, called: str) -> bool:
+        """Return whether `caller` would dial `called`, and `called` would accept the connection."""
         if called not in self[caller].net.known:
             return False
         objection = self[called].raft.objection(self[caller].hello())
@@ -255,7 +255,7 @@ class World:
         return objection is None
 
     def cut(self, a: str, b: str) -> None:
-        """Break their connection. Messages in flight are lost."""
+        """Break the connection between two nodes. Messages in flight are lost."""
         for me, other in ((a, b), (b, a)):
             node = self[me]
             link = node.net.links.pop(other, None) if node.alive else None
@@ -272,7 +272,7 @@ class World:
         return [decode(payload) for payload in self[sender].net.links[receiver].queues[sender]]
 
     def deliver(self, sender: str, receiver: str, count: int = 1) -> None:
-        """Deliver the next messages of one direction."""
+        """Deliver the next `count` messages from `sender` to `receiver`."""
         queue = self[sender].net.links[receiver].queues[sender]
         for _ in range(count):
             self.inject(sender, receiver, queue.popleft())
@@ -283,8 +283,8 @@ class World:
             node.net.on_frame(sender, payload)
             node.env.run_soon()
 
-    def flow(self, sender: str, receiver: str) -> None:
-        """Deliver everything of one direction."""
+    def deliver_all(self, sender: str, receiver: str) -> None:
+        """Deliver all pending messages from `sender` to `receiver`."""
         link = self[sender].net.links.get(receiver)
         while link is not None and link.open and link.queues[sender]:
             self.deliver(sender, receiver)
@@ -295,7 +295,7 @@ class World:
     # Nodes.
 
     def kill(self, name: str, *, power: bool = False) -> None:
-        """As kill -9 does, or a power cut."""
+        """Simulate `kill -9`, or a power failure if `power` is true."""
         node = self[name]
         if node.alive:
             self.isolate(name)
@@ -310,10 +310,10 @@ class World:
     def wipe(self, name: str) -> None:
         self[name].drive = SimDisk(random.Random(self.rng.random()))
 
-    def newcomer(self, name: str, told: Iterable[str]) -> None:
+    def add_node(self, name: str, configured_peers: Iterable[str]) -> None:
         """Start another node, configured with these peers."""
         node = self.nodes[name] = LabNode(self, name, dict(self.config))
-        node.told = tuple(told)
+        node.configured_peers = tuple(configured_peers)
         self.names = (*self.names, name)
         node.boot()
 
@@ -325,45 +325,48 @@ class World:
     # Time.
 
     def tick(self, name: str, dt_s: float = 0.08) -> None:
-        """Let time pass, and fire only this node's timers."""
+        """Advance the clock and fire the timers of this node only."""
         self.now += dt_s
         node = self[name]
         node.env.fire_due()
         self.work(name)
 
     def work(self, name: str) -> None:
-        """Do all work that waits for this node's disk thread."""
+        """Run all pending jobs of this node's disk thread."""
         node = self[name]
         while node.env.disk_jobs and node.alive:
             node.env.do_disk_job()
 
     # Raft.
 
-    def elect(self, name: str, voters: Iterable[str], *, and_no_more: bool = False) -> None:
-        """Have this node stand for election, and only these voters answer. With ``and_no_more`` nobody hears it once it leads."""
+    def elect(self, name: str, voters: Iterable[str], *, silent_once_elected: bool = False) -> None:
+        """Start an election on this node, and exchange messages with `voters` only.
+
+        With `silent_once_elected`, the messages that the node sends after it becomes the leader are dropped.
+        """
         self.now += 0.7
         node = self[name]
         node.raft._runtime.guard(node.raft._elections.campaign)
         node.env.run_soon()
         for _ in range(3):
             for voter in voters:
-                if and_no_more and node.raft.is_leader:
+                if silent_once_elected and node.raft.is_leader:
                     self.lose(name, voter)
-                self.flow(name, voter)
-                self.flow(voter, name)
+                self.deliver_all(name, voter)
+                self.deliver_all(voter, name)
         assert node.raft.is_leader, f"{name} was not elected"
 
-    def beat(self, leader: str, followers: Iterable[str], rounds: int = 2) -> None:
+    def heartbeat(self, leader: str, followers: Iterable[str], rounds: int = 2) -> None:
         """Send and deliver some rounds of heartbeats."""
         for _ in range(rounds):
             self.tick(leader)
             for _ in range(2):
                 for follower in followers:
-                    self.flow(leader, follower)
+                    self.deliver_all(leader, follower)
                     self.work(follower)
-                    self.flow(follower, leader)
+                    self.deliver_all(follower, leader)
             for follower in followers:
-                self.flow(leader, follower)
+                self.deliver_all(leader, follower)
 
     def propose(self, name: str, command: str) -> None:
         node = self[name]
@@ -378,7 +381,7 @@ class World:
         self.work(name)
 
     def form(self, leader: str = "A") -> None:
-        """Elect a leader and let all nodes know."""
+        """Elect a leader and send its heartbeats to all other nodes."""
         others = [name for name in self.names if name != leader]
         self.elect(leader, others)
-        self.beat(leader, others)
+        self.heartbeat(leader, others)

@@ -1,4 +1,4 @@
-"""Many runs of ``sim`` on all cores."""
+"""Runs many seeds of the Raft simulation in parallel, on all cores."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.raft.sim import run_seed
 from tests.sim.worker_pool import WorkerPool, command_of
 
 RUN_LIMIT_S = 300.0
-"""A run takes well under a second. Who needs longer than this hangs."""
+"""A run normally takes well under a second, so a run that exceeds this limit is considered hung."""
 
 
 class Report(NamedTuple):
@@ -21,15 +21,15 @@ class Report(NamedTuple):
     trouble: str
 
 
-def played(job: dict[str, Any]) -> list[Any]:
-    """Play one run, in a child process."""
+def run_job(job: dict[str, Any]) -> list[Any]:
+    """Run one seed in a child process."""
     checker = run_seed(job["seed"], job["profile"]).checker
     return [len(checker.acked), checker.elections, str(checker.violations[0]) if checker.violations else ""]
 
 
 def reports(profile: str, seeds: Iterable[int]) -> list[Report]:
-    """One report for each seed, in the order in which the runs end."""
+    """Return one report per seed, in order of completion."""
     jobs = ({"seed": seed, "profile": profile} for seed in seeds)
-    crew = WorkerPool(command_of("tests.raft.parallel_runs", "played"), os.cpu_count() or 1, RUN_LIMIT_S)
-    with closing(crew.run(jobs)) as all_done:
+    pool = WorkerPool(command_of("tests.raft.parallel_runs", "run_job"), os.cpu_count() or 1, RUN_LIMIT_S)
+    with closing(pool.run(jobs)) as all_done:
         return [Report(done.job["seed"], *(done.answer or (0, 0, done.trouble))) for done in all_done]

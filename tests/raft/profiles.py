@@ -1,4 +1,4 @@
-"""Which faults a simulated run has, and how often."""
+"""Fault profiles for the Raft simulation, which set the kinds of faults and their rates."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ from tenure.cluster.raft.config import PIECE_BYTES
 
 @dataclass(frozen=True)
 class Profile:
-    """One kind of run. Rates are events per second, over all nodes.
+    """The settings of a simulation run. Rates are in events per second, across all nodes.
 
-    ``echoes``: the share of messages that arrive twice, the second time up to some seconds later, over the connection that exists then.
-    tenure's network never does that, but several functions withstand it. ``inside``: damage inside a node counts, even if something else
-    repairs it.
+    Attributes:
+        echoes: the fraction of messages that are delivered twice. The duplicate arrives up to a few seconds later, on
+            whichever connection exists at that time. tenure's network layer never duplicates messages, but the Raft
+            code is written to tolerate it.
+        inside: whether a violation inside a node fails the run even if it is repaired later.
     """
 
     nodes: int = 3

@@ -1,4 +1,6 @@
-"""Leadership that is transferred, and leaders that lead again while answers to their earlier term are in flight."""
+"""Simulated leadership transfers, and leaders that are re-elected while replies from their earlier term are
+in flight.
+"""
 
 from __future__ import annotations
 
@@ -7,23 +9,31 @@ from abc import abstractmethod
 from tests.raft.changes import Changes
 
 
-class Returns(Changes):
-    """``stalled``: until when messages from one node to another wait. ``apart``: pairs that cannot connect."""
+class LeaderReturns(Changes):
+    """Injects leadership transfers and re-elections of a former leader.
+
+    Attributes:
+        stalled: for each sender and receiver, the time until which messages are delayed.
+        apart: the pairs of nodes that cannot connect to each other.
+    """
 
     stalled: dict[tuple[str, str], float]
-    apart: set[frozenset[str]]
+    partitioned: set[frozenset[str]]
 
-    def some_return(self) -> None:
-        """A leader is cut off with one follower, and another node leads. Then the first leads again, and only now gets that follower's old
-        answers."""
+    def random_reelection(self) -> None:
+        """Partition the leader and one follower from the rest, so that another node is elected.
+
+        Leadership is then transferred back, and only after that does the original leader receive the follower's old
+        replies.
+        """
         first = next((node.name for node in self.nodes.values() if node.alive and node.raft.is_leader), None)
         if first is None:
             return
         beside = self.rng.choice([name for name in self.names if name != first])
         pairs = {frozenset((a, b)) for a in (first, beside) for b in self.names if b not in (first, beside)}
-        self.apart |= pairs
+        self.partitioned |= pairs
         for a, b in sorted(map(sorted, pairs)):
-            if b in self[a].net.links and not {a, b} & set(self.asleep):
+            if b in self[a].net.links and not {a, b} & set(self.paused):
                 self.cut(a, b)
         back = self.rng.uniform(0.7, 1.2)
         for one, other in ((first, beside), (beside, first)):
@@ -42,8 +52,8 @@ class Returns(Changes):
             if node.alive and node.raft.is_leader and node.name != name:
                 self.on(node.name, node.raft._transfer.start, name)
 
-    def some_handover(self) -> None:
-        name = self.some()
+    def random_transfer(self) -> None:
+        name = self.random_node()
         if self[name].alive:
             self.on(name, self.do_handover, name)
 
@@ -53,4 +63,4 @@ class Returns(Changes):
     @abstractmethod
     def rejoin(self, pairs: set[frozenset[str]]) -> None: ...
     @abstractmethod
-    def some(self) -> str: ...
+    def random_node(self) -> str: ...

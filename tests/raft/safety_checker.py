@@ -1,12 +1,13 @@
-"""Checks the rules of Raft over all nodes.
+"""Checks Raft's safety properties across all nodes.
 
-- Election safety: a term has one leader.
-- State machine safety: no two nodes apply different commands at one index, and each state agrees with the log.
-- Leader completeness: a leader's log has everything that was committed in earlier terms. (An entry of term 3 may be committed in term 5.
-  A leader of term 4, elected before that and noticed late, need not have it.)
-- Log matching: entries with equal index and term are equal, and so is everything before them.
-- Committed by a majority: most nodes have an entry in their logs when it is committed, unless members change or disks are lost.
-- Acknowledged entries are kept: what the proposing node applied in the term of the proposal is never lost.
+- Election safety: there is at most one leader per term.
+- State machine safety: no two nodes apply different commands at the same index, and each node's state matches the log.
+- Leader completeness: a leader's log contains every entry that was committed in an earlier term. An entry from term 3
+  may be committed as late as term 5, in which case a leader of term 4 does not need to have it.
+- Log matching: if two entries have the same index and term, they are identical, and so are all entries before them.
+- Majority commit: an entry is in the logs of a majority when it is committed. This is not checked in runs that change
+  the membership or lose disks.
+- Durability: an entry is never lost once the node that proposed it has applied it in the same term.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ from tenure.cluster.protocol.codec import pack, unpack
 OWN_ENTRY = -1
 
 
-def bare(command: bytes) -> bytes:
-    """Without the dots that make some commands long. They are meant for the log, not for the snapshots."""
+def unpadded(command: bytes) -> bytes:
+    """Strip the padding dots from a command. The padding is meant to grow the log, not the snapshots."""
     return command.rstrip(b".")
 
 
 def remember_commands(journal: Any) -> None:
-    """Keep the commands that a journal drops from memory, for ``whole``."""
+    """Record the commands that a journal evicts from memory, so that the checker can still read them."""
     unload, journal.commands = journal.unload, {}
 
     def remembering(*args: Any) -> None:
@@ -36,7 +37,7 @@ def remember_commands(journal: Any) -> None:
     journal.unload = remembering
 
 
-def whole(journal: Any) -> list[tuple[bytes, int, int]]:
+def full_log(journal: Any) -> list[tuple[bytes, int, int]]:
     loaded_from = journal.loaded_from
     return [
         (command if index >= loaded_from else journal.commands[index], index, term)
@@ -45,7 +46,7 @@ def whole(journal: Any) -> list[tuple[bytes, int, int]]:
 
 
 class SafetyChecker:
-    """``violations``: for each, the rule and what happened."""
+    """Collects safety violations in `violations`, as pairs of a rule name and a description."""
 
     def __init__(self, world: Any) -> None:
         self._world = world
@@ -67,18 +68,19 @@ class SafetyChecker:
         self._pending.setdefault(name, {})[index] = (term, command)
 
     def forget(self, name: str) -> None:
-        """The node died, and with it the callers that waited there."""
+        """Discard the pending proposals of a node that crashed, because their clients will get no reply."""
         self._pending.pop(name, None)
 
     def was_skipped(self, name: str, indexes: range) -> None:
-        """The node applied the entries before and after these, so these were no commands."""
+        """Record that a node skipped these indexes, which must therefore not contain commands."""
         for index in indexes:
             _, command = self.applied.setdefault(index, (OWN_ENTRY, b""))
             if command:
                 self.fail("StateMachineSafety", f"{name} applied nothing at {index}, where {command!r} was applied")
 
     def was_applied(self, name: str, index: int, term: int, command: bytes) -> None:
-        # It was committed in this term or before: the first node to apply it is in the leader's term or a later one.
+        # The entry was committed in this term or an earlier one, because the first node to apply it is in the
+        # committing leader's term or a later one.
         if index not in self.committed_in:
             self.committed_in[index] = self._world[name].raft.term
             if self.counts_holders:
@@ -91,13 +93,13 @@ class SafetyChecker:
         mine = self._pending.get(name, {}).pop(index, None)
         if mine is not None:
             if mine == (term, command):
-                self.acked[bare(command)] = index
+                self.acked[unpadded(command)] = index
             elif mine[0] == term:
-                self.fail("WrongAnswer", f"{name} proposed {mine} and was told {command!r} at {index}")
+                self.fail("WrongAnswer", f"{name} proposed {mine} but applied {command!r} at {index}")
 
     def _check_holders(self, index: int, term: int, command: bytes) -> None:
         nodes = self._world.nodes.values()
-        # A node that is down counts as having it.
+        # A node that is down is assumed to have the entry.
         lacking = [node.name for node in nodes if node.alive and not _has(node.storage.journal, index, term, command)]
         if len(lacking) * 2 >= len(nodes):
             self.fail("MinorityCommit", f"{command!r} is committed at {index}, and not in the logs of {lacking}")
@@ -110,9 +112,9 @@ class SafetyChecker:
             if other.alive and other.raft.term < term and other.raft.has_fresh_majority():
                 self.fail(
                     "LeaseViolated",
-                    f"{other.name} trusts its reign of term {other.raft.term} as {name} is elected in term {term}",
+                    f"{other.name} claims a quorum in term {other.raft.term} as {name} is elected in term {term}",
                 )
-        log = whole(log)
+        log = full_log(log)
         first, last = log[0][1], log[-1][1]
         for index, (applied_term, command) in self.applied.items():
             if applied_term == OWN_ENTRY or index <= first or self.committed_in[index] >= term:
@@ -124,7 +126,7 @@ class SafetyChecker:
                 return
 
     def check_log(self, name: str, log: Any) -> None:
-        entries = whole(log)
+        entries = full_log(log)
         for before, (command, index, term) in itertools.pairwise(entries):
             known = self._entries.setdefault((index, term), (command, before[2]))
             if known != (command, before[2]):
@@ -134,8 +136,8 @@ class SafetyChecker:
                 return
 
     def committed_through(self, log: Any) -> int:
-        """The index of the newest command in this log that is known to be committed, or 0."""
-        log = whole(log)
+        """Return the index of the last command in this log that is known to be committed, or 0."""
+        log = full_log(log)
         first, last = log[0][1], log[-1][1]
         for index in range(last, first, -1):
             if self.applied.get(index) == (log[index - first][2], log[index - first][0]):
@@ -144,7 +146,7 @@ class SafetyChecker:
 
     def check_state(self, name: str, applied_index: int, commands: list[bytes]) -> None:
         expected = [
-            bare(self.applied[index][1])
+            unpadded(self.applied[index][1])
             for index in sorted(self.applied)
             if index <= applied_index and self.applied[index][1]
         ]
@@ -152,7 +154,7 @@ class SafetyChecker:
             self.fail("StateDivergence", f"{name} at {applied_index} has {commands[-3:]}, should have {expected[-3:]}")
 
     def check_kept(self, name: str, commands: list[bytes]) -> None:
-        """Everything that was acknowledged is in this state."""
+        """Check that `commands` contains every acknowledged command."""
         missing = sorted(set(self.acked) - set(commands))
         if missing:
             self.fail("AckedLost", f"{name} has committed past {missing}, which were acknowledged")
@@ -164,9 +166,10 @@ def _has(log: Any, index: int, term: int, command: bytes) -> bool:
 
 
 class ListMachine:
-    """See ``ports.StateMachine``: its state is the list of commands.
+    """A ``ports.StateMachine`` whose state is the list of applied commands.
 
-    ``boom`` in a command makes it fail on every node, ``fails`` once, here.
+    A command that contains ``boom`` fails on every node. Setting `fails` makes the next command or restore fail once,
+    on this node only.
     """
 
     def __init__(self, checker: SafetyChecker, name: str) -> None:
@@ -183,7 +186,7 @@ class ListMachine:
         self.tried.append(command)
         if b"boom" in command:
             raise RuntimeError("boom")
-        self.commands.append(bare(command))
+        self.commands.append(unpadded(command))
         if self.fails:
             self.fails, self.failed = False, True
             raise RuntimeError("failed in the midst of a command")

@@ -1,9 +1,11 @@
-"""A raft group with random faults. Seed and profile determine a run completely.
+"""Simulates a Raft group under random faults. The seed and the profile determine a run completely.
 
-- A node is killed, and its disk keeps what the kernel had. Or it loses power, and its disk keeps what was synced and any part of the rest.
-  Both also happen in the middle of a disk call.
-- A node is paused, and runs its timers first when it continues. It loses its disk. Its state machine fails.
-- A connection breaks and loses the messages in flight. One direction stalls. A message arrives twice. Nodes cannot reach each other.
+- A node is killed, and its disk keeps everything that was written. Or it loses power, and its disk keeps the synced
+  data and an arbitrary part of the rest. Both can happen in the middle of a disk call.
+- A node is paused, and runs its timers before it reads its sockets when it resumes.
+- A node loses its disk, or its state machine fails.
+- A connection breaks and loses the messages in flight, or stalls in one direction.
+- A message is delivered twice, or the network is partitioned.
 - Leadership is transferred.
 """
 
@@ -24,23 +26,23 @@ from tests.raft.faults import Faults
 from tests.raft.internal_checks import watched
 from tests.raft.lab import LabEnv, Link
 from tests.raft.profiles import PROFILES, Profile
-from tests.raft.variants import WHOLE, Variant
+from tests.raft.variants import UNMODIFIED, Variant
 
 HEAL_S = 12.0
 ECHO_S = 4.0
 
 
-class Weather(Faults):
-    """One run."""
+class Simulation(Faults):
+    """One simulation run, with a given seed and fault profile."""
 
-    def __init__(self, seed: int, profile: Profile, variant: Variant = WHOLE) -> None:
+    def __init__(self, seed: int, profile: Profile, variant: Variant = UNMODIFIED) -> None:
         self.durability = profile.durability
         self.profile = profile
         self.seed = seed
         self.link_free: dict[tuple[int, str], float] = {}
         self.stalled: dict[tuple[str, str], float] = {}
-        self.apart: set[frozenset[str]] = set()
-        self.asleep: dict[str, list[tuple[Callable[..., None], tuple[Any, ...]]]] = {}
+        self.partitioned: set[frozenset[str]] = set()
+        self.paused: dict[str, list[tuple[Callable[..., None], tuple[Any, ...]]]] = {}
         self.calm = False
         self.stopped: list[str] = []
         names = "ABCDEFG"[: profile.nodes + profile.spares]
@@ -53,7 +55,7 @@ class Weather(Faults):
             node = self[name]
             node.rate = 1.0 + self.rng.uniform(-profile.drift, profile.drift)
             if name in founders:
-                node.told = tuple(founders)
+                node.configured_peers = tuple(founders)
                 self.at(self.rng.random() * 0.05, self.start_node, name)
         self.plan()
 
@@ -72,16 +74,16 @@ class Weather(Faults):
         while not self.checker.violations and self.loop.fire_next(until):
             events += 1
             if events % 200 == 0:
-                self.look()
+                self.check_logs()
         self.now = max(self.now, until)
 
     def on(self, name: str, fn: Callable[..., None], *args: Any) -> None:
-        """Run this on a node, later if it is paused. The node may die of it."""
+        """Call `fn` on a node, or defer the call if the node is paused. The call may crash the node."""
         node = self[name]
         if not node.alive:
             return
-        if name in self.asleep:
-            self.asleep[name].append((fn, args))
+        if name in self.paused:
+            self.paused[name].append((fn, args))
             return
         try:
             fn(*args)
@@ -101,11 +103,11 @@ class Weather(Faults):
         node = self[name]
         node.drive.crash_at = 0
         self.kill(name, power=self.profile.power)
-        self.asleep.pop(name, None)
+        self.paused.pop(name, None)
         self.at(self.rng.uniform(0.05, 2.0), self.start_node, name)
 
     def kill(self, name: str, *, power: bool = False) -> None:
-        # A killed process says nothing. The others notice a little later.
+        # A killed process sends nothing more, so its peers notice the closed connections only after a delay.
         node = self[name]
         node.alive = False
         others = list(node.net.links)
@@ -136,7 +138,7 @@ class Weather(Faults):
             if other != name:
                 self.at(self.rng.uniform(0.0, 0.2), self.try_connect, *sorted((name, other)))
 
-    # Hooks of the world.
+    # Implementations of the `World` hooks.
 
     def timer_set(self, env: LabEnv, at: float) -> None:
         self.at(max(0.0, at - self.now), self.timer_due, env)
@@ -181,7 +183,7 @@ class Weather(Faults):
     def try_connect(self, a: str, b: str) -> None:
         if not self[a].alive or not self[b].alive or b in self[a].net.links or a in self[b].net.links:
             return
-        if frozenset((a, b)) in self.apart or a in self.asleep or b in self.asleep:
+        if frozenset((a, b)) in self.partitioned or a in self.paused or b in self.paused:
             self.at(0.1, self.try_connect, a, b)
             return
         try:
@@ -199,18 +201,18 @@ class Weather(Faults):
     def plan(self) -> None:
         profile = self.profile
         kinds: list[tuple[float, Callable[[], None]]] = [
-            (profile.proposals, self.some_proposal),
-            (profile.crashes, self.some_crash),
-            (profile.mid_crashes, self.some_mid_crash),
-            (profile.pauses, self.some_pause),
-            (profile.breaks, self.some_break),
-            (profile.partitions, self.some_partition),
-            (profile.stalls, self.some_stall),
-            (profile.wipes, self.some_wipe),
-            (profile.handovers, self.some_handover),
-            (profile.changes, self.some_change),
-            (profile.returns, self.some_return),
-            (profile.failures, self.some_failure),
+            (profile.proposals, self.random_proposal),
+            (profile.crashes, self.random_crash),
+            (profile.mid_crashes, self.random_crash_in_disk_call),
+            (profile.pauses, self.random_pause),
+            (profile.breaks, self.random_disconnect),
+            (profile.partitions, self.random_partition),
+            (profile.stalls, self.random_stall),
+            (profile.wipes, self.random_wipe),
+            (profile.handovers, self.random_transfer),
+            (profile.changes, self.random_member_change),
+            (profile.returns, self.random_reelection),
+            (profile.failures, self.random_machine_failure),
             (20.0, self.check_leases),
         ]
         for rate, fault in kinds:
@@ -218,14 +220,14 @@ class Weather(Faults):
             while rate and (t := t + self.rng.expovariate(rate)) < profile.duration_s:
                 self.at(t, fault)
 
-    def some(self) -> str:
+    def random_node(self) -> str:
         return self.rng.choice(self.names)
 
-    def some_proposal(self) -> None:
-        name = self.some()
+    def random_proposal(self) -> None:
+        name = self.random_node()
         for candidate in self.names if self.rng.random() < 0.8 else (name,):
             node = self[candidate]
-            if node.alive and node.raft.is_leader and candidate not in self.asleep:
+            if node.alive and node.raft.is_leader and candidate not in self.paused:
                 self.on(candidate, self.do_propose, candidate)
 
     def do_propose(self, name: str) -> None:
@@ -235,58 +237,60 @@ class Weather(Faults):
         if index is not None:
             self.checker.proposed(name, index, self[name].raft.term, command)
 
-    def some_crash(self) -> None:
-        name = self.some()
+    def random_crash(self) -> None:
+        name = self.random_node()
         if self[name].alive:
             self.died(name)
 
-    def some_mid_crash(self) -> None:
-        drive = self[self.some()].drive
+    def random_crash_in_disk_call(self) -> None:
+        drive = self[self.random_node()].drive
         drive.crash_at = drive.calls + self.rng.randint(1, 12)
 
-    def some_pause(self) -> None:
-        name = self.some()
-        if name not in self.asleep and self[name].alive:
-            self.asleep[name] = []
+    def random_pause(self) -> None:
+        name = self.random_node()
+        if name not in self.paused and self[name].alive:
+            self.paused[name] = []
             self.at(self.rng.choice((0.05, 0.5, 1.5)) * self.rng.uniform(0.5, 1.5), self.wake, name)
 
     def wake(self, name: str) -> None:
-        waiting = self.asleep.pop(name, [])
+        waiting = self.paused.pop(name, [])
         # An event loop runs its timers before it reads its sockets.
         waiting.sort(key=lambda job: getattr(job[0], "__name__", "") != "fire_due")
         for number, (fn, args) in enumerate(waiting, 1):
             self.unread[name] = {later[1] for read, later in waiting[number:] if read == self.read}
             self.on(name, fn, *args)
 
-    def some_break(self) -> None:
+    def random_disconnect(self) -> None:
         a, b = self.rng.sample(self.names, 2)
-        if self[a].alive and self[b].alive and b in self[a].net.links and not {a, b} & set(self.asleep):
+        if self[a].alive and self[b].alive and b in self[a].net.links and not {a, b} & set(self.paused):
             link = self[a].net.links[b]
             link.open = False
             for me, other in ((a, b), (b, a)):
                 self.at(self.rng.uniform(0.0, 0.02), self.lost_link, me, other, link)
 
-    def some_partition(self) -> None:
-        some = set(self.rng.sample(self.names, self.rng.randint(1, len(self.names) // 2)))
-        pairs = {frozenset((a, b)) for a in some for b in self.names if b not in some}
-        self.apart |= pairs
+    def random_partition(self) -> None:
+        minority = set(self.rng.sample(self.names, self.rng.randint(1, len(self.names) // 2)))
+        pairs = {frozenset((a, b)) for a in minority for b in self.names if b not in minority}
+        self.partitioned |= pairs
         for a, b in sorted(map(sorted, pairs)):
-            if self[a].alive and self[b].alive and b in self[a].net.links and not {a, b} & set(self.asleep):
+            if self[a].alive and self[b].alive and b in self[a].net.links and not {a, b} & set(self.paused):
                 self.cut(a, b)
         self.at(self.rng.uniform(0.2, 4.0), self.rejoin, pairs)
 
     def rejoin(self, pairs: set[frozenset[str]]) -> None:
-        self.apart -= pairs
+        self.partitioned -= pairs
         for a, b in sorted(map(sorted, pairs)):
             self.at(self.rng.uniform(0.0, 0.2), self.try_connect, a, b)
 
-    def some_stall(self) -> None:
+    def random_stall(self) -> None:
         a, b = self.rng.sample(self.names, 2)
         self.stalled[a, b] = self.now + self.rng.uniform(0.1, 2.0)
 
-    def some_wipe(self) -> None:
-        """One node loses its disk. The others must all have joined, so that never more than a minority has lost its data."""
-        name = self.some()
+    def random_wipe(self) -> None:
+        """Wipe a random node's disk, but only if all members have joined, so that at most a minority is
+        without data.
+        """
+        name = self.random_node()
         if self.profile.changes:
             leader = next((n for n in self.nodes.values() if n.alive and n.raft.has_fresh_majority()), None)
             if leader is None or len(leader.raft._members.lists) > 1:
@@ -302,31 +306,31 @@ class Weather(Faults):
 
     # Checks.
 
-    def look(self) -> None:
+    def check_logs(self) -> None:
         for name, node in self.nodes.items():
             if node.alive:
                 self.checker.check_log(name, node.storage.journal)
 
     def check_leases(self) -> None:
-        """Only the newest leader may rely on a fresh majority."""
+        """Check that only the leader of the latest term reports a fresh majority."""
         for name, node in self.nodes.items():
-            if node.alive and name not in self.asleep and node.raft.has_fresh_majority():
+            if node.alive and name not in self.paused and node.raft.has_fresh_majority():
                 newest = max(self.checker.leaders)
                 if newest != node.raft.term:
                     self.checker.fail(
                         "LeaseViolated",
-                        f"{name} trusts its reign of term {node.raft.term} while term {newest} has a leader",
+                        f"{name} claims a quorum in term {node.raft.term} while term {newest} has a leader",
                     )
 
     def heal(self) -> None:
         self.calm = True
-        self.apart.clear()
+        self.partitioned.clear()
         self.stalled.clear()
         for node in self.nodes.values():
             node.drive.crash_at = 0
             if node.alive:
                 node.machine.fails = False
-        for name in list(self.asleep):
+        for name in list(self.paused):
             self.wake(name)
         for name in self.names:
             self.start_node(name)
@@ -355,7 +359,7 @@ class Weather(Faults):
         return f"{name} {','.join(node.raft._members.names)} {shown} to={''.join(node.net.links)}"
 
     def run(self) -> None:
-        """Play the whole run. ``checker.violations`` has what was wrong."""
+        """Run the simulation to the end. Any violations are recorded in ``checker.violations``."""
         self.advance(self.now + self.profile.duration_s)
         self.heal()
         end = self.now + HEAL_S
@@ -365,31 +369,32 @@ class Weather(Faults):
             return
         if not self.converged():
             self.checker.fail(
-                "Stuck", f"not converged {HEAL_S:g} s after all is well: {[self.describe(name) for name in self.names]}"
+                "Stuck",
+                f"not converged {HEAL_S:g} s after the last fault: {[self.describe(name) for name in self.names]}",
             )
             return
-        self.look()
+        self.check_logs()
         for node in self.members():
             self.checker.check_state(node.name, node.raft.status()["applied_index"], node.machine.commands)
             self.checker.check_kept(node.name, node.machine.commands)
 
 
-def run_seed(seed: int, profile: str, variant: Variant = WHOLE, **changes: Any) -> Weather:
-    weather = Weather(seed, replace(PROFILES[profile], **changes), variant)
-    with patch.object(snapshots, "PIECE_BYTES", weather.profile.piece_bytes):
-        weather.run()
-    return weather
+def run_seed(seed: int, profile: str, variant: Variant = UNMODIFIED, **changes: Any) -> Simulation:
+    simulation = Simulation(seed, replace(PROFILES[profile], **changes), variant)
+    with patch.object(snapshots, "PIECE_BYTES", simulation.profile.piece_bytes):
+        simulation.run()
+    return simulation
 
 
 def main() -> None:
-    """``python -m tests.raft.sim PROFILE SEED``: one run, with the log of all nodes."""
+    """Run one seed and print the log messages of all nodes: ``python -m tests.raft.sim PROFILE SEED``."""
     profile, seed = sys.argv[1], int(sys.argv[2])
     logging.basicConfig(level=logging.INFO, format="%(name)s %(message)s", stream=sys.stdout)
-    weather = run_seed(seed, profile)
-    sys.stdout.write(f"{len(weather.checker.acked)} acknowledged, {weather.checker.elections} elections\n")
-    for rule, what in weather.checker.violations:
+    simulation = run_seed(seed, profile)
+    sys.stdout.write(f"{len(simulation.checker.acked)} acknowledged, {simulation.checker.elections} elections\n")
+    for rule, what in simulation.checker.violations:
         sys.stdout.write(f"{rule}: {what}\n")
-    sys.exit(1 if weather.checker.violations else 0)
+    sys.exit(1 if simulation.checker.violations else 0)
 
 
 if __name__ == "__main__":

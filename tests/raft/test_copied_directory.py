@@ -1,4 +1,6 @@
-"""A member started with a copy of another member's directory would forget its own promises."""
+"""Copied data directories. A member that starts from another member's directory would forget its own votes
+and entries.
+"""
 
 from __future__ import annotations
 
@@ -8,23 +10,23 @@ import pytest
 
 from tenure.core.errors import UsageError
 from tests.raft.lab import World
-from tests.raft.member_requests import change, exchange, grown, members, ready
+from tests.raft.member_requests import change, exchange, formed_group, members, start_adding
 
 
 def copied(w: World, source: str, target: str) -> None:
-    """Replace one node's directory by a copy of another's. Both nodes are down."""
+    """Stop both nodes and replace the data directory of `target` with a copy of that of `source`."""
     for name in (source, target):
         w.kill(name)
     w[target].drive = copy.deepcopy(w[source].drive)
 
 
 @pytest.mark.shows("I9")
-def test_a_member_does_not_start_with_anothers_directory() -> None:
-    w = grown()
+def test_member_rejects_directory_of_another_member() -> None:
+    w = formed_group()
     w.isolate("A")
     w.elect("B", "C")
     w.propose("B", "acknowledged")
-    w.beat("B", "C")
+    w.heartbeat("B", "C")
     copied(w, "A", "B")
     with pytest.raises(UsageError, match="node A, but this node is B") as refused:
         w.restart("B")
@@ -34,9 +36,9 @@ def test_a_member_does_not_start_with_anothers_directory() -> None:
     w.restart("B", "A")
 
 
-def test_nodes_that_have_exchanged_their_addresses_are_not_told_to_begin_with_nothing() -> None:
-    """All of them would do so, and the group would lose its data."""
-    w = grown()
+def test_hint_for_swapped_directories_is_to_swap_them_back() -> None:
+    """If the hint only said to start with an empty directory, every node would be wiped and the data would be lost."""
+    w = formed_group()
     for name in "AB":
         w.kill(name)
     w["A"].drive, w["B"].drive = w["B"].drive, w["A"].drive
@@ -47,13 +49,13 @@ def test_nodes_that_have_exchanged_their_addresses_are_not_told_to_begin_with_no
 
 
 @pytest.mark.shows("I9")
-def test_who_joined_later_does_not_let_its_own_copy_in() -> None:
-    """Its directory does not say under which address it joined."""
-    w = grown()
+def test_added_member_rejects_peer_with_copy_of_its_directory() -> None:
+    """The directory of a member that joined later does not record the address under which it joined."""
+    w = formed_group()
     for name in "DE":
-        asked = ready(w, "A", name, "ABC", "BCD"[: len(members(w, "A")) - 1])
+        result = start_adding(w, "A", name, "ABC", "BCD"[: len(members(w, "A")) - 1])
         exchange(w, "A", "BCDE"[: len(members(w, "A")) - 1])
-        assert asked.kind == "done"
+        assert result.kind == "done"
     copied(w, "D", "E")
     for name in "DE":
         w.restart(name)
@@ -62,11 +64,11 @@ def test_who_joined_later_does_not_let_its_own_copy_in() -> None:
         assert objection is not None
         assert objection[0] == "duplicate"
         assert "with an empty directory" in objection[1]
-    assert w.let_in("D", "B")
+    assert w.can_connect("D", "B")
 
 
-def test_copies_of_one_restored_directory_form_a_group_and_find_each_other_again() -> None:
-    """No node made a promise before the group formed, so ``cp`` is as good as another ``restore``."""
+def test_copies_of_unused_directory_form_group_and_reconnect() -> None:
+    """No node votes or acknowledges entries before the group forms, so ``cp`` is as safe as a second ``restore``."""
     w = World("AB", connect=False)
     for name in "AB":
         w[name].boot()
@@ -75,17 +77,17 @@ def test_copies_of_one_restored_directory_form_a_group_and_find_each_other_again
         w.restart(name)
     w.link("A", "B")
     w.elect("A", "B")
-    w.beat("A", "B")
+    w.heartbeat("A", "B")
     for name in "AB":
         w.kill(name)
     for name in "AB":
         w.restart(name)
-    assert w.let_in("A", "B")
-    assert w.let_in("B", "A")
+    assert w.can_connect("A", "B")
+    assert w.can_connect("B", "A")
 
 
-def test_copies_of_which_one_alone_has_formed_the_group_let_each_other_in() -> None:
-    """One of them was restarted before it had reached all the others."""
+def test_copies_accept_each_other_when_only_one_has_joined() -> None:
+    """This happens when a node is restarted before it has reached all of its peers."""
     w = World("ABC", connect=False)
     for name in "ABC":
         w[name].boot()
@@ -97,25 +99,27 @@ def test_copies_of_which_one_alone_has_formed_the_group_let_each_other_in() -> N
     w.link("A", "C")
     assert [w[name].storage.meta.joined for name in "ABC"] == [True, False, False]
     w.cut("A", "B")
-    assert w.let_in("A", "B")
-    assert w.let_in("B", "A")
+    assert w.can_connect("A", "B")
+    assert w.can_connect("B", "A")
 
 
-def test_who_has_a_copy_of_a_members_directory_is_not_added() -> None:
-    """Two machines made from one image have such copies. They would refuse each other, and nobody would notice until the other members
-    are down."""
-    w = grown()
+def test_node_with_copy_of_member_directory_is_not_added() -> None:
+    """Two machines created from the same image have identical directories.
+
+    They would reject each other's connections, which would go unnoticed until the other members are down.
+    """
+    w = formed_group()
     for name in "DE":
-        w.newcomer(name, "ABC")
+        w.add_node(name, "ABC")
     copied(w, "D", "E")
     for name in "DE":
         w.restart(name)
-    asked = ready(w, "A", "D", "ABC", "BC")
+    result = start_adding(w, "A", "D", "ABC", "BC")
     exchange(w, "A", "BCD")
-    assert asked.kind == "done"
-    asked = change(w, "A", "add", "E")
+    assert result.kind == "done"
+    result = change(w, "A", "add", "E")
     w.link("A", "E")
     exchange(w, "A", "BCDE")
-    assert asked.kind == "refused"
-    assert asked[0].text == "E has a copy of the data directory of D"
+    assert result.kind == "refused"
+    assert result[0].text == "E has a copy of the data directory of D"
     assert members(w, "A") == "ABCD"

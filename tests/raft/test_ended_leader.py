@@ -1,4 +1,4 @@
-"""A raft leader whose process is known to have ended is replaced without any timeout. No other report shortens one."""
+"""A Raft leader whose process is known to have exited is replaced without waiting for the election timeout."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ pytestmark = pytest.mark.fast
 
 
 def leaders_among(w: World, names: str) -> list[str]:
-    """Deliver all messages between these nodes, while no time passes."""
+    """Deliver all messages between these nodes without advancing the clock, and return the leaders among them."""
     for _ in range(6):
         for sender in names:
             for receiver in names.replace(sender, ""):
-                w.flow(sender, receiver)
+                w.deliver_all(sender, receiver)
     assert not w.checker.violations
     return [name for name in names if w[name].raft.is_leader]
 
 
 @pytest.mark.parametrize(("others", "informed"), [("BC", "B"), ("BC", "C"), ("BCDE", "B"), ("BCDE", "E")])
-def test_one_report_to_any_node_elects_the_next_leader(others: str, informed: str) -> None:
+def test_exit_report_to_any_node_triggers_election(others: str, informed: str) -> None:
     w = World("A" + others)
     w.form("A")
     w.kill("A")
@@ -31,7 +31,7 @@ def test_one_report_to_any_node_elects_the_next_leader(others: str, informed: st
     assert len(leaders_among(w, others)) == 1
 
 
-def test_other_keys_change_nothing() -> None:
+def test_stale_or_unrelated_exit_reports_are_ignored() -> None:
     w = World("ABC")
     w.form("A")
     earlier = w["A"].boot_key
@@ -44,7 +44,7 @@ def test_other_keys_change_nothing() -> None:
     assert not leaders_among(w, "BC")
 
 
-def test_the_next_leader_is_protected_again() -> None:
+def test_old_exit_report_does_not_depose_next_leader() -> None:
     w = World("ABCDE")
     w.form("A")
     w.kill("A")

@@ -1,4 +1,4 @@
-"""The compiled form of what happens to a usual entry does the same as the functions in Python that it stands for."""
+"""The compiled fast path behaves exactly like the Python functions that it replaces."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from unittest.mock import patch
 import pytest
 
 from tenure.cluster.raft import messages, node
-from tests.lab.forms import in_python
+from tests.lab.python_only import in_python
 from tests.raft.lab import Link, World
 from tests.raft.profiles import PROFILES
-from tests.raft.sim import Weather
+from tests.raft.sim import Simulation
 
 SEEDS = [5000, *(pytest.param(seed, marks=pytest.mark.long) for seed in (5001, 5002))]
 
 
-class Recorded(Weather):
-    """A run that keeps a checksum of every message in the order of sending."""
+class Recorded(Simulation):
+    """A simulation run that computes a checksum over all messages, in the order in which they are sent."""
 
     messages = 0
     checksum = 0
@@ -41,13 +41,13 @@ def play(profile: str, seed: int) -> tuple[Any, ...]:
 @pytest.mark.parametrize("profile", ["base", "storm", "members", "slowdisk", "members1"])
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.timeout(300)
-def test_both_forms_send_and_write_the_same_bytes(profile: str, seed: int) -> None:
+def test_compiled_and_python_paths_send_and_write_same_bytes(profile: str, seed: int) -> None:
     compiled = play(profile, seed)
     with in_python():
         assert play(profile, seed) == compiled
 
 
-def test_both_forms_give_short_and_long_records_the_same_checksum() -> None:
+def test_compiled_and_python_paths_compute_same_checksums() -> None:
     def written() -> object:
         world = World()
         world.form()
@@ -60,39 +60,39 @@ def test_both_forms_give_short_and_long_records_the_same_checksum() -> None:
         assert written() == compiled
 
 
-def taken_in_python(world: World) -> int:
-    """How many messages the functions in Python take while a group of three commits ten entries."""
+def messages_handled_in_python(world: World) -> int:
+    """Return the number of messages that Python code handles while a group of three commits ten entries."""
     with patch.object(messages, "decode", wraps=messages.decode) as decode:
         for number in range(10):
             world.propose("A", f"command {number}")
             for follower in "BC":
-                world.flow("A", follower)
-                world.flow(follower, "A")
+                world.deliver_all("A", follower)
+                world.deliver_all(follower, "A")
     assert world["A"].raft.status()["commit_index"] == world["A"].last
     return decode.call_count
 
 
-def test_usual_entries_take_the_fast_path() -> None:
+def test_ordinary_entries_use_fast_path() -> None:
     world = World()
     world.form()
-    assert taken_in_python(world) == 0
+    assert messages_handled_in_python(world) == 0
     with in_python():
         world = World()
     world.form()
-    assert taken_in_python(world) == 40
+    assert messages_handled_in_python(world) == 40
 
 
-def test_switch_turns_the_fast_path_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_variable_disables_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TENURE_FAST_PATH", "0")
     world = World()
     world.form()
-    assert taken_in_python(world) == 40
+    assert messages_handled_in_python(world) == 40
 
 
 @pytest.mark.parametrize(
     ("part", "name"), [(part, name) for part, names in node.COMPILED.functions.items() for name in names]
 )
-def test_a_function_that_a_test_replaces_is_called(part: type, name: str) -> None:
+def test_patching_a_function_disables_fast_path(part: type, name: str) -> None:
     with patch.object(part, name, partialmethod(vars(part)[name])):
         assert not node.COMPILED.describes(World()["A"].raft)
     assert node.COMPILED.describes(World()["A"].raft)

@@ -1,4 +1,4 @@
-"""A raft leader whose disk hangs gives leadership away."""
+"""A Raft leader whose disk hangs transfers its leadership."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from tests.raft.lab import World
 
 pytestmark = pytest.mark.fast
 
-PATIENCE_S = DISK_STALL_TIMEOUTS * ELECTION_TIMEOUT_MAX_S
+STALL_TIMEOUT_S = DISK_STALL_TIMEOUTS * ELECTION_TIMEOUT_MAX_S
 STEP_S = 0.04
 
 
 @pytest.fixture
 def w(monkeypatch: pytest.MonkeyPatch) -> World:
-    """A group whose leader A has a disk that hangs."""
+    """A group whose leader, A, has a hanging disk."""
     monkeypatch.setattr(World, "durability", "fsync")
     world = World("ABC", compact_bytes=10_000, tail_bytes=0)
     world.form("A")
@@ -40,7 +40,7 @@ def pass_time(w: World, seconds: float, each: Callable[[], None]) -> None:
         each()
         for a, b in itertools.permutations(w.names, 2):
             if w[a].alive and w[b].alive:
-                w.flow(a, b)
+                w.deliver_all(a, b)
                 w.work(b)
 
 
@@ -55,16 +55,16 @@ def propose(w: World) -> None:
 
 @pytest.mark.shows("E7")
 def test_leader_whose_disk_hangs_steps_down(w: World, caplog: pytest.LogCaptureFixture) -> None:
-    """The others go on committing. The leader keeps all of it in memory, and cannot save a snapshot either."""
-    pass_time(w, PATIENCE_S - 1, lambda: propose(w))
-    assert leaders(w) == "A", "not before its time"
+    """The followers keep committing, while the leader holds all entries in memory and cannot save a snapshot."""
+    pass_time(w, STALL_TIMEOUT_S - 1, lambda: propose(w))
+    assert leaders(w) == "A", "the stall timeout has not elapsed yet"
     pass_time(w, 3, lambda: propose(w))
     assert leaders(w) in ("B", "C")
     assert caplog.text.count("raft.disk_behind") == 1
     assert not w.checker.violations
 
 
-def test_failed_transfer_is_retried_with_growing_pauses(w: World) -> None:
+def test_failed_transfer_is_retried_with_backoff(w: World) -> None:
     asked: list[float] = []
 
     def lose_the_request() -> None:
@@ -78,7 +78,7 @@ def test_failed_transfer_is_retried_with_growing_pauses(w: World) -> None:
                 queue.clear()
                 queue.extend(kept)
 
-    pass_time(w, 8 * PATIENCE_S + 2, lose_the_request)
+    pass_time(w, 8 * STALL_TIMEOUT_S + 2, lose_the_request)
     assert leaders(w) == "A"
-    assert len(asked) == 4, "after 1, 2, 4 and 8 times its patience"
+    assert len(asked) == 4, "after 1, 2, 4 and 8 times the stall timeout"
     assert not w.checker.violations

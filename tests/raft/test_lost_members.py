@@ -1,4 +1,4 @@
-"""Members that lost their data and are configured only with each other. They must form no second group."""
+"""Members that lost their data and are configured only with each other must not form a second group."""
 
 from __future__ import annotations
 
@@ -6,17 +6,19 @@ import pytest
 
 from tenure.core.errors import UsageError
 from tests.raft.lab import World
-from tests.raft.member_requests import exchange, grown, members, ready
+from tests.raft.member_requests import exchange, formed_group, members, start_adding
 
 
 def two_of_five_lost() -> World:
-    """A and B formed a group that has grown to five. Both have lost their disks since, and are started as on their first day. Of the
-    others, only C has what A acknowledged last."""
-    w = grown("AB")
+    """Return a group of five whose founders, A and B, lost their disks and restarted with their original settings.
+
+    Among the other members, only C has the last entry that A acknowledged.
+    """
+    w = formed_group("AB")
     for name, voters in (("C", "B"), ("D", "BC"), ("E", "BCD")):
-        asked = ready(w, "A", name, "AB", voters)
+        result = start_adding(w, "A", name, "AB", voters)
         exchange(w, "A", voters + name)
-        assert asked.kind == "done"
+        assert result.kind == "done"
     for name in "ABCDE":
         w[name].storage.meta.save(cluster_id=b"the grown group")
     w.link("D", "E")
@@ -28,26 +30,26 @@ def two_of_five_lost() -> World:
     for name in "AB":
         w.kill(name)
         w.wipe(name)
-        w[name].told = ("A", "B")
+        w[name].configured_peers = ("A", "B")
     for name in "AB":
         w.restart(name)
     return w
 
 
 def meet(w: World, caller: str, called: str) -> None:
-    assert w.let_in(caller, called)
+    assert w.can_connect(caller, called)
     w.link(caller, called)
 
 
 @pytest.mark.shows("I1", "I9")
-def test_who_is_called_by_its_group_forms_no_other_and_counts_when_it_has_caught_up() -> None:
+def test_wiped_members_contacted_by_their_group_rejoin_it() -> None:
     w = two_of_five_lost()
     for name in "AB":
         meet(w, "D", name)
     w.link("A", "B")
     assert not any(w[name].storage.meta.joined for name in "AB")
     w.isolate("D")
-    assert not any(w[name].storage.meta.joined for name in "AB"), "that group may go on where they cannot see it"
+    assert not any(w[name].storage.meta.joined for name in "AB"), "the group may still be running out of reach"
     for name in "ABDE":
         meet(w, "C", name)
     w.elect("C", "DE")
@@ -58,7 +60,7 @@ def test_who_is_called_by_its_group_forms_no_other_and_counts_when_it_has_caught
 
 
 @pytest.mark.shows("I9")
-def test_who_has_formed_another_group_already_does_not_count_in_its_own() -> None:
+def test_members_of_second_group_cannot_vote_in_original_group() -> None:
     w = two_of_five_lost()
     w.link("A", "B")
     assert all(w[name].storage.meta.joined for name in "AB")
@@ -71,13 +73,13 @@ def test_who_has_formed_another_group_already_does_not_count_in_its_own() -> Non
 
 
 def alone() -> World:
-    """A was the first of three, started with --single. It lost its disk, is started with --single again, and leads a group of its own."""
-    w = grown()
+    """Return a group of three whose founder, A, lost its disk, restarted with --single and now leads a second group."""
+    w = formed_group()
     for name in "ABC":
         w[name].storage.meta.save(cluster_id=b"the grown group")
     w.kill("A")
     w.wipe("A")
-    w["A"].told = ()
+    w["A"].configured_peers = ()
     w["A"].config["single"] = True
     w.restart("A")
     w.tick("A", 0.001)
@@ -87,10 +89,10 @@ def alone() -> World:
 
 
 @pytest.mark.shows("I1")
-def test_who_leads_alone_beside_its_own_group_stops_when_that_calls_and_does_not_start_again() -> None:
+def test_second_group_leader_stops_when_original_group_connects() -> None:
     w = alone()
     w.elect("B", "C")
-    assert not w.let_in("B", "A")
+    assert not w.can_connect("B", "A")
     assert "its original group is still running (reported by B)" in w["A"].fatal[0]
     w.kill("A")
     with pytest.raises(UsageError, match="its original group is still running") as refused:
@@ -98,21 +100,21 @@ def test_who_leads_alone_beside_its_own_group_stops_when_that_calls_and_does_not
     assert "without --single" in refused.value.hint
 
 
-def test_a_group_that_is_over_ends_none_that_was_begun_after_it() -> None:
-    """Its last node still calls the others, but has no leader."""
+def test_leaderless_old_group_does_not_stop_new_group() -> None:
+    """The last node of the old group still dials its peers, but it has no leader."""
     w = alone()
     w.kill("C")
     for _ in range(20):
         w.tick("B")
     assert w["B"].raft.leader is None
-    assert not w.let_in("B", "A")
+    assert not w.can_connect("B", "A")
     assert not w["A"].fatal
     assert w["A"].raft.is_leader
 
 
-def test_a_group_with_the_same_members_ends_none() -> None:
-    """For example one from a backup that was restored elsewhere, under the same addresses."""
-    w, other = grown(), grown()
+def test_other_group_with_same_members_does_not_stop_node() -> None:
+    """Such a group exists when a backup is restored elsewhere under the same addresses."""
+    w, other = formed_group(), formed_group()
     for each, cluster_id in ((w, b"this one"), (other, b"another group")):
         for name in "ABC":
             each[name].storage.meta.save(cluster_id=cluster_id)
@@ -124,15 +126,15 @@ def test_a_group_with_the_same_members_ends_none() -> None:
 
 
 @pytest.mark.shows("I9")
-def test_who_is_catching_up_and_is_told_to_be_alone_goes_on_catching_up() -> None:
-    """It was started with --peers once, to get its data back, and then with --single as usual."""
-    w = grown()
+def test_node_restarted_with_single_keeps_catching_up() -> None:
+    """The node was started once with --peers to recover its data, and then with --single as usual."""
+    w = formed_group()
     w.kill("C")
     w.wipe("C")
     w.restart("C", "A")
-    w.flow("A", "C")
+    w.deliver_all("A", "C")
     w.kill("C")
-    w["C"].told = ()
+    w["C"].configured_peers = ()
     w["C"].config["single"] = True
     w.restart("C")
     w.tick("C", 0.001)

@@ -1,4 +1,4 @@
-"""Adding and removing members, and the answer that the operator gets."""
+"""Adding and removing members, and the outcomes that are reported to the operator."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from tenure.cluster.raft.member_changes import CAUGHT_UP_ENTRIES, CONNECT_S
 from tenure.cluster.raft.messages import PRE_GRANT, PRE_VOTE, VOTE
 from tests.lab.stepped import START_S
 from tests.raft.lab import World
-from tests.raft.member_requests import Asked, change, exchange, grown, members, ready
+from tests.raft.member_requests import PendingOutcome, change, exchange, formed_group, members, start_adding
 from tests.raft.variants import commands
 
 # Adding and removing.
 
 
 @pytest.mark.shows("E11")
-def test_a_node_is_added_counts_and_is_told_of_all() -> None:
-    w = grown()
-    w.newcomer("D", "B")
+def test_added_node_learns_members_and_counts_toward_quorum() -> None:
+    w = formed_group()
+    w.add_node("D", "B")
     change(w, "A", "add", "D")
-    assert not w.let_in("D", "B"), "who is not added is not let in"
-    assert w.let_in("A", "D"), "the leader is no peer of D, but of the one that D was told of"
-    ready(w, "A", "D", "B", "BC")
+    assert not w.can_connect("D", "B"), "a node is rejected until it is added"
+    assert w.can_connect("A", "D"), "D accepts the leader, although it is configured only with B"
+    start_adding(w, "A", "D", "B", "BC")
     exchange(w, "A", "BCD")
     assert members(w, "D") == members(w, "B") == "ABCD"
     for name in "BC":
-        assert w.let_in("D", name)
+        assert w.can_connect("D", name)
         w.link("D", name)
     w.isolate("C")
     w.propose("A", "y0")
@@ -41,27 +41,27 @@ def test_a_node_is_added_counts_and_is_told_of_all() -> None:
 
 
 @pytest.mark.shows("E11")
-def test_a_group_of_one_grows_and_shrinks_again() -> None:
+def test_single_node_group_grows_and_shrinks() -> None:
     w = World("A", single=True)
     w.tick("A", 0.001)
     w.propose("A", "x0")
     w.config.clear()
-    w["A"].told = ()
-    asked = ready(w, "A", "B", "A", "")
+    w["A"].configured_peers = ()
+    result = start_adding(w, "A", "B", "A", "")
     exchange(w, "A", "B")
-    assert asked.kind == "done"
+    assert result.kind == "done"
     w.propose("A", "x1")
-    assert b"x1" not in w.checker.acked, "one of two is no majority"
+    assert b"x1" not in w.checker.acked, "one of two is not a majority"
     exchange(w, "A", "B")
     assert b"x1" in w.checker.acked
     w.kill("A")
     w.restart("A")
     w.tick("A", 1.0)
-    assert not w["A"].raft.is_leader, "started with --single as before, and it is one of two"
+    assert not w["A"].raft.is_leader, "the node is one of two members, despite --single"
     w.link("A", "B")
     w.elect("A", "B")
     exchange(w, "A", "B")
-    assert change(w, "A", "remove", "B").kind == "done", "it needs nobody's consent"
+    assert change(w, "A", "remove", "B").kind == "done", "the remaining member is a majority by itself"
     exchange(w, "A", "B")
     assert "was removed from its Raft group (the members are now A)" in w["B"].fatal[0]
     w.isolate("B")
@@ -72,15 +72,15 @@ def test_a_group_of_one_grows_and_shrinks_again() -> None:
 
 
 @pytest.mark.shows("E11")
-def test_a_newcomer_that_connects_again_costs_the_leader_one_look_at_its_log() -> None:
-    w = grown()
-    w.newcomer("D", "ABC")
-    asked = change(w, "A", "add", "D")
+def test_reconnecting_new_node_causes_one_log_scan() -> None:
+    w = formed_group()
+    w.add_node("D", "ABC")
+    result = change(w, "A", "add", "D")
     w.link("A", "D")
     while not w["D"].raft._members.joined:
-        w.flow("D", "A")
+        w.deliver_all("D", "A")
         exchange(w, "A", "BC", 1)
-        w.flow("A", "D")
+        w.deliver_all("A", "D")
     looks: list[int] = []
     look = w["A"].raft._members.lists_in_log
 
@@ -91,48 +91,50 @@ def test_a_newcomer_that_connects_again_costs_the_leader_one_look_at_its_log() -
     w["A"].raft._members.lists_in_log = counted  # type: ignore[method-assign]
     w.link("A", "D")
     exchange(w, "A", "BC", 20)
-    assert asked.kind == "open", "it has passed its mark, and its answers are on their way"
-    assert len(looks) == 1, "and not at each of 20 answers: the log may be long"
+    assert result.kind == "open", "D has joined, but its replies are still in flight"
+    assert len(looks) == 1, "the log may be long, so it must not be scanned for each reply"
     exchange(w, "A", "BCD")
-    assert asked.kind == "done"
-    assert len(looks) == 2, "once more before it counts"
+    assert result.kind == "done"
+    assert len(looks) == 2, "the log is scanned once more before D is added"
 
 
-def added_from_afar(way_s: float) -> Asked:
-    """A group with 250 commands a second adds a node to which each message takes ``way_s``, within 6 s."""
-    w = grown()
-    w.newcomer("D", "ABC")
-    asked = change(w, "A", "add", "D")
+def add_with_latency(latency_s: float) -> PendingOutcome:
+    """Try to add a node with a one-way latency of `latency_s` to a group that commits 250 commands per second."""
+    w = formed_group()
+    w.add_node("D", "ABC")
+    result = change(w, "A", "add", "D")
     w.link("A", "D")
-    under_way: deque[tuple[float, str, str, bytes]] = deque()
-    while not asked and w.now < START_S + 8.0:
+    in_flight: deque[tuple[float, str, str, bytes]] = deque()
+    while not result and w.now < START_S + 8.0:
         w.propose("A", f"y{w.now}")
         w.tick("A", 0.004)
         for near in "BC":
-            w.flow("A", near)
-            w.flow(near, "A")
+            w.deliver_all("A", near)
+            w.deliver_all(near, "A")
         for sender, receiver in ("AD", "DA"):
             queue = w[sender].net.links[receiver].queues[sender]
             while queue:
-                under_way.append((w.now + way_s, sender, receiver, queue.popleft()))
-        while under_way and under_way[0][0] <= w.now:
-            w.inject(*under_way.popleft()[1:])
-    assert w["D"].raft._members.joined, "it has passed its mark"
-    assert w["A"].last - w["A"].raft._members.peers["D"].match > CAUGHT_UP_ENTRIES, "so much is always on its way"
-    return asked
+                in_flight.append((w.now + latency_s, sender, receiver, queue.popleft()))
+        while in_flight and in_flight[0][0] <= w.now:
+            w.inject(*in_flight.popleft()[1:])
+    assert w["D"].raft._members.joined, "D has reached its admission index"
+    assert w["A"].last - w["A"].raft._members.peers["D"].match > CAUGHT_UP_ENTRIES, (
+        "this many entries are always in flight"
+    )
+    return result
 
 
 @pytest.mark.shows("E11")
-def test_a_node_far_away_is_added_to_a_busy_group() -> None:
-    assert added_from_afar(way_s=0.15).kind == "done"
-    assert added_from_afar(way_s=0.35).kind == "open", "it is behind by more than an election timeout"
+def test_high_latency_node_is_added_to_busy_group() -> None:
+    assert add_with_latency(latency_s=0.15).kind == "done"
+    assert add_with_latency(latency_s=0.35).kind == "open", "the node lags by more than an election timeout"
 
 
-def test_a_removed_node_is_told_and_stops_and_others_forget_it() -> None:
-    w = grown()
-    asked = change(w, "A", "remove", "C")
+def test_removed_node_stops_and_peers_drop_it() -> None:
+    w = formed_group()
+    result = change(w, "A", "remove", "C")
     exchange(w, "A", "BC")
-    assert asked.kind == "done"
+    assert result.kind == "done"
     assert w["C"].fatal
     assert "node C was removed from its Raft group (the members are now A, B)" in w["C"].fatal[0]
     w.kill("C")
@@ -141,23 +143,23 @@ def test_a_removed_node_is_told_and_stops_and_others_forget_it() -> None:
     assert sorted(w["B"].net.known) == ["A"]
 
 
-def test_a_node_that_has_not_heard_of_its_removal_is_not_added() -> None:
-    w = grown()
+def test_node_unaware_of_its_removal_is_not_added() -> None:
+    w = formed_group()
     assert change(w, "A", "remove", "C").kind == "open"
     exchange(w, "A", "B", 1)
-    w.flow("B", "A")
+    w.deliver_all("B", "A")
     assert members(w, "A") == "AB"
     again = change(w, "A", "add", "C")
     assert again[0].text == "C was only just removed and may not have stopped yet"
     assert again[0].again
     exchange(w, "A", "BC")
-    assert w["C"].fatal, "as who was removed, and counts no more"
+    assert w["C"].fatal, "C stops when it learns of its removal"
     assert members(w, "A") == "AB"
 
 
-def test_votes_of_who_is_no_member_do_not_count() -> None:
-    w = grown()
-    ready(w, "A", "D", "ABC", "BC")
+def test_votes_from_non_members_are_ignored() -> None:
+    w = formed_group()
+    start_adding(w, "A", "D", "ABC", "BC")
     w.isolate("D")
     w["B"].raft._members.set_other("D", "guest")
     w["B"].raft._elections.campaign(forced=True)
@@ -169,16 +171,16 @@ def test_votes_of_who_is_no_member_do_not_count() -> None:
     assert not w["B"].raft.is_leader
 
 
-def test_a_member_of_which_this_node_has_not_heard_is_let_in_and_can_lead_it() -> None:
-    w = grown("ABC")
+def test_lagging_node_accepts_unknown_member_as_leader() -> None:
+    w = formed_group("ABC")
     w.isolate("C")
-    asked = ready(w, "A", "D", "ABC", "B")
+    result = start_adding(w, "A", "D", "ABC", "B")
     exchange(w, "A", "BD")
     w.link("D", "B")
-    assert asked.kind == "done"
+    assert result.kind == "done"
     assert members(w, "C") == "ABC"
     w.kill("A")
-    assert w.let_in("D", "C")
+    assert w.can_connect("D", "C")
     w.link("D", "C")
     w.elect("D", "BC")
     exchange(w, "D", "BC")
@@ -186,8 +188,8 @@ def test_a_member_of_which_this_node_has_not_heard_is_let_in_and_can_lead_it() -
     assert not w.checker.violations
 
 
-def test_a_stranger_is_not_let_in() -> None:
-    w = grown()
+def test_non_member_is_rejected() -> None:
+    w = formed_group()
     other = World("XY")
     other.form("X")
     hello = other["X"].hello()
@@ -196,11 +198,11 @@ def test_a_stranger_is_not_let_in() -> None:
     assert "add it with 'members add X'" in text
 
 
-# Answers to the operator.
+# Outcomes reported to the operator.
 
 
-def test_objections_say_what_and_why() -> None:
-    w = grown()
+def test_rejected_changes_give_a_reason() -> None:
+    w = formed_group()
     answers = {
         ("add", "B"): "B is already a member",
         ("remove", "X"): "X is not a member",
@@ -211,11 +213,11 @@ def test_objections_say_what_and_why() -> None:
     one = World("A", single=True)
     one.tick("A", 0.001)
     assert change(one, "A", "remove", "A")[0].text == "A is the last member"
-    assert change(w, "B", "add", "D").kind == "unsure", "ask the leader"
+    assert change(w, "B", "add", "D").kind == "unsure", "only the leader can decide"
 
 
-def test_one_change_at_a_time_and_the_same_request_may_ask_again() -> None:
-    w = grown()
+def test_concurrent_change_is_rejected_but_retry_is_accepted() -> None:
+    w = formed_group()
     first = change(w, "A", "add", "D", b"1")
     second = change(w, "A", "remove", "C", b"2")
     assert second[0].text == "another change is in progress: D is being added"
@@ -224,38 +226,38 @@ def test_one_change_at_a_time_and_the_same_request_may_ask_again() -> None:
     assert first.kind == "unsure"
     assert again.kind == "open"
     w.tick("A", CONNECT_S)
-    # By then the leader has lost its majority, or reports that D never came.
+    # By now the leader has either lost its majority or reported that D is unreachable.
     assert again.kind in ("refused", "unsure")
 
 
-def test_a_newcomer_that_is_not_there_is_named() -> None:
-    w = grown()
-    asked = change(w, "A", "add", "D")
+def test_unreachable_new_node_is_reported() -> None:
+    w = formed_group()
+    result = change(w, "A", "add", "D")
     for _ in range(130):
         exchange(w, "A", "BC", 2)
-    assert asked[0].text == "D could not be reached within 10 s"
-    assert "--peers A,B,C" in asked[0].hint
+    assert result[0].text == "D could not be reached within 10 s"
+    assert "--peers A,B,C" in result[0].hint
     assert sorted(w["A"].net.known) == ["B", "C"]
 
 
-def test_a_newcomer_that_dies_while_it_catches_up_does_not_keep_others_waiting() -> None:
-    w = grown()
-    w.newcomer("D", "A")
-    asked = change(w, "A", "add", "D")
+def test_new_node_dying_during_catch_up_does_not_block_changes() -> None:
+    w = formed_group()
+    w.add_node("D", "A")
+    result = change(w, "A", "add", "D")
     w.link("A", "D")
     for _ in range(5):
         exchange(w, "A", "BC", 60)
-    assert asked.kind == "open", "connected, and slow"
+    assert result.kind == "open", "D is slow but still connected"
     w.kill("D")
     for _ in range(int(CONNECT_S / 2)):
         exchange(w, "A", "BC", 60)
-    assert asked.kind == "refused"
-    assert "D could not be reached" in asked[0].text
-    assert change(w, "A", "remove", "C").kind == "open", "the next one may begin"
+    assert result.kind == "refused"
+    assert "D could not be reached" in result[0].text
+    assert change(w, "A", "remove", "C").kind == "open", "the next change can start"
 
 
-def test_a_removal_that_would_leave_no_majority_is_refused() -> None:
-    w = grown()
+def test_removal_that_would_lose_quorum_is_rejected() -> None:
+    w = formed_group()
     w.kill("C")
     for _ in range(12):
         exchange(w, "A", "B", 2)
@@ -267,65 +269,65 @@ def test_a_removal_that_would_leave_no_majority_is_refused() -> None:
     assert members(w, "B") == "AB"
 
 
-def test_a_request_that_was_done_and_is_asked_again_is_done() -> None:
-    w = grown()
+def test_retry_of_completed_change_succeeds() -> None:
+    w = formed_group()
     change(w, "A", "remove", "C", b"1")
     exchange(w, "A", "BC")
     assert change(w, "A", "remove", "C", b"1").kind == "done"
     assert change(w, "A", "remove", "C", b"2")[0].text == "C is not a member"
 
 
-def test_the_leader_that_is_removed_hands_over_first() -> None:
-    w = grown()
-    asked = change(w, "A", "remove", "A", b"1")
+def test_leader_transfers_leadership_before_its_removal() -> None:
+    w = formed_group()
+    result = change(w, "A", "remove", "A", b"1")
     for _ in range(4):
         for other in "BC":
-            w.flow("A", other)
-            w.flow(other, "A")
-        w.flow("B", "C")
-        w.flow("C", "B")
-    assert asked.kind == "unsure", "the next leader knows"
+            w.deliver_all("A", other)
+            w.deliver_all(other, "A")
+        w.deliver_all("B", "C")
+        w.deliver_all("C", "B")
+    assert result.kind == "unsure", "the request must be retried on the next leader"
     leader = next(name for name in "BC" if w[name].raft.is_leader)
     other = "C" if leader == "B" else "B"
     exchange(w, leader, "A" + other)
-    asked = change(w, leader, "remove", "A", b"1")
+    result = change(w, leader, "remove", "A", b"1")
     exchange(w, leader, "A" + other)
-    assert asked.kind == "done"
+    assert result.kind == "done"
     assert w["A"].fatal
     assert not w.checker.violations
 
 
-def test_a_handover_is_answered() -> None:
-    w = grown()
-    asked = Asked()
-    w["A"].raft.transfer_leadership("X", asked.append)
-    assert asked[0].text == "X is not a member"
-    asked = Asked()
-    w["A"].raft.transfer_leadership("A", asked.append)
-    assert asked.kind == "done", "it leads already"
-    asked = Asked()
-    w["A"].raft.transfer_leadership("B", asked.append)
+def test_leadership_transfer_reports_outcome() -> None:
+    w = formed_group()
+    result = PendingOutcome()
+    w["A"].raft.transfer_leadership("X", result.append)
+    assert result[0].text == "X is not a member"
+    result = PendingOutcome()
+    w["A"].raft.transfer_leadership("A", result.append)
+    assert result.kind == "done", "A is already the leader"
+    result = PendingOutcome()
+    w["A"].raft.transfer_leadership("B", result.append)
     exchange(w, "A", "BC", 1)
-    w.flow("B", "C")
-    w.flow("C", "B")
-    w.flow("B", "A")
-    assert asked.kind == "done"
+    w.deliver_all("B", "C")
+    w.deliver_all("C", "B")
+    w.deliver_all("B", "A")
+    assert result.kind == "done"
     assert w["B"].raft.is_leader
 
 
-def test_an_entry_that_names_no_members_stops_the_node() -> None:
-    w = grown()
+def test_malformed_membership_entry_stops_node() -> None:
+    w = formed_group()
     entry = encode_member_list("AB")
     for bad in (b"\xff", b"\xff\x01", entry[:2] + b"\x02" + entry[3:], entry[:-1]):
-        w = grown()
+        w = formed_group()
         leader: Any = w["A"].raft._leader
         w["A"].raft._runtime.guard(leader.append, bad)
         assert w["A"].fatal, bad
 
 
-def test_pre_votes_are_asked_of_members_only() -> None:
-    w = grown()
-    w.newcomer("D", "ABC")
+def test_pre_votes_are_sent_to_members_only() -> None:
+    w = formed_group()
+    w.add_node("D", "ABC")
     w["B"].raft._members.set_other("D", "guest")
     w.link("B", "D")
     w["B"].raft._elections.campaign()
@@ -333,37 +335,37 @@ def test_pre_votes_are_asked_of_members_only() -> None:
     assert not w.pending("B", "D")
 
 
-# A node that a new list makes a member stands for election when its leader is silent.
+# A node that becomes a member through a new member list starts an election when its leader goes silent.
 
 
-def stands_in_silence(w: World, name: str, other: str) -> bool:
-    """Whether this node asks for votes when it has heard no leader for seconds, although it is connected."""
+def campaigns_without_leader(w: World, name: str, other: str) -> bool:
+    """Return whether this node sends a pre-vote request after two seconds without a message from its leader."""
     for _ in range(40):
         w.now += 0.05
         w[name].env.fire_due()
     return any(message[0] == PRE_VOTE for message in w.pending(name, other))
 
 
-def test_a_node_that_is_added_stands_when_its_leader_falls_silent() -> None:
-    w = grown("ABC")
-    ready(w, "A", "D", "ABC", "BC")
-    w.flow("A", "D")
+def test_added_node_campaigns_when_leader_goes_silent() -> None:
+    w = formed_group("ABC")
+    start_adding(w, "A", "D", "ABC", "BC")
+    w.deliver_all("A", "D")
     w.work("D")
     assert members(w, "D") == "ABCD"
-    assert w.let_in("D", "B")
+    assert w.can_connect("D", "B")
     w.link("D", "B")
-    assert stands_in_silence(w, "D", "B")
+    assert campaigns_without_leader(w, "D", "B")
 
 
-def test_a_node_whose_removal_came_to_nothing_stands_when_its_leader_falls_silent() -> None:
-    w = grown("ABC")
+def test_node_campaigns_after_its_removal_is_rolled_back() -> None:
+    w = formed_group("ABC")
     w.cut("A", "B")
     change(w, "A", "remove", "C")
-    w.flow("A", "C")
+    w.deliver_all("A", "C")
     assert members(w, "C") == "AB"
-    assert not stands_in_silence(w, "C", "B"), "it is not a member, as far as it knows"
+    assert not campaigns_without_leader(w, "C", "B"), "C is not a member according to its own log"
     w.kill("A")
     w.elect("B", "C")
     exchange(w, "B", "C")
     assert members(w, "C") == "ABC"
-    assert stands_in_silence(w, "C", "B")
+    assert campaigns_without_leader(w, "C", "B")

@@ -1,4 +1,4 @@
-"""Forming a group, joining it, and returning without data."""
+"""Forming a group, joining it, and rejoining after a loss of data."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tenure.cluster.raft.progress import Peer
 from tenure.core.limits import NODE_ID_MAX_BYTES
 from tests.raft.lab import World
 from tests.raft.profiles import Profile
-from tests.raft.sim import Weather
-from tests.raft.variants import WHOLE, Variant, broken, commands
+from tests.raft.sim import Simulation
+from tests.raft.variants import UNMODIFIED, Variant, broken, commands
 
 pytestmark = pytest.mark.fast
 
@@ -39,10 +39,10 @@ def member(w: World, name: str) -> bool:
 # Forming.
 
 
-def test_a_group_forms_when_all_are_there_and_blank() -> None:
+def test_group_forms_when_all_blank_nodes_are_connected() -> None:
     w = unconnected()
     w.link("A", "B")
-    assert not any(member(w, name) for name in "ABC"), "two of three may be the two that were wiped"
+    assert not any(member(w, name) for name in "ABC"), "the two could be wiped members of an existing group"
     w.link("B", "C")
     assert member(w, "B")
     assert not member(w, "A")
@@ -52,7 +52,7 @@ def test_a_group_forms_when_all_are_there_and_blank() -> None:
     assert all(w[name].storage.meta.formed == formed for name in "ABC")
 
 
-def test_a_blank_node_neither_votes_nor_stands() -> None:
+def test_blank_node_does_not_vote_or_campaign() -> None:
     w = unconnected()
     w.link("A", "B")
     w.now += 5.0
@@ -65,7 +65,7 @@ def test_a_blank_node_neither_votes_nor_stands() -> None:
 
 @pytest.mark.parametrize("order", list(itertools.permutations(["AB", "BC", "AC"])))
 @pytest.mark.parametrize("restarted", ["A", "B", "C"])
-def test_forming_survives_a_restart_at_any_moment(order: tuple[str, ...], restarted: str) -> None:
+def test_formation_survives_restart_at_any_step(order: tuple[str, ...], restarted: str) -> None:
     for moment in range(4):
         w = unconnected()
         for step, pair in enumerate(order):
@@ -82,7 +82,7 @@ def test_forming_survives_a_restart_at_any_moment(order: tuple[str, ...], restar
         w.form("A")
 
 
-def test_a_node_that_was_wiped_before_the_first_election_still_forms() -> None:
+def test_node_wiped_before_first_election_rejoins() -> None:
     w = unconnected()
     w.link("A", "B")
     w.link("B", "C")
@@ -90,11 +90,11 @@ def test_a_node_that_was_wiped_before_the_first_election_still_forms() -> None:
     w.kill("B")
     w.wipe("B")
     w.restart("B", "AC")
-    assert member(w, "B"), "nobody has promised anything yet"
+    assert member(w, "B"), "no node has voted or acknowledged an entry yet"
     w.form("B")
 
 
-def test_different_lists_form_no_group_and_are_named_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_mismatched_peer_lists_prevent_formation_and_are_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     w = World("ABC", connect=False)
     for name in "AB":
         w[name].boot()
@@ -115,7 +115,7 @@ def test_different_lists_form_no_group_and_are_named_once(caplog: pytest.LogCapt
     assert not member(w, "A")
 
 
-def test_a_group_of_one_leads_at_once_and_after_a_restart() -> None:
+def test_single_node_leads_immediately_and_after_restart() -> None:
     w = World("A", single=True)
     w.tick("A", 0.001)
     assert w["A"].raft.is_leader
@@ -129,7 +129,7 @@ def test_a_group_of_one_leads_at_once_and_after_a_restart() -> None:
     assert commands(w["A"].machine) == ["x0"]
 
 
-def test_a_group_of_one_never_applies_within_the_proposal() -> None:
+def test_single_node_does_not_apply_inside_propose() -> None:
     w = World("A", single=True)
     w.tick("A", 0.001)
     index = w["A"].raft.propose(b"x0")
@@ -146,43 +146,43 @@ def wiped_follower(w: World) -> None:
     w.form("A")
     for i in range(3):
         w.propose("A", f"x{i}")
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     w.kill("B")
     w.wipe("B")
 
 
 @pytest.mark.shows("E5")
-def test_a_wiped_node_catches_up_before_it_counts() -> None:
+def test_wiped_node_catches_up_before_counting_toward_quorum() -> None:
     w = World("ABC")
     wiped_follower(w)
     w.restart("B", "AC")
     assert not member(w, "B")
     w.isolate("C")
     w.propose("A", "y0")
-    w.flow("A", "B")
+    w.deliver_all("A", "B")
     answers = [message for message in w.pending("B", "A") if message[0] == ACK]
     assert answers
-    assert not any(message[5] for message in answers), "it says itself that it does not count"
-    w.flow("B", "A")
-    w.flow("A", "B")
-    w.flow("B", "A")
-    assert b"y0" not in w.checker.acked, "the leader and a node without memory are no majority"
+    assert not any(message[5] for message in answers), "B must report that it is not a voter"
+    w.deliver_all("B", "A")
+    w.deliver_all("A", "B")
+    w.deliver_all("B", "A")
+    assert b"y0" not in w.checker.acked, "the leader and a wiped node are not a majority"
     w.link("A", "C")
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     assert b"y0" in w.checker.acked
     assert member(w, "B")
     assert w["B"].storage.meta.no_vote_through == w["A"].raft.term
     w.isolate("C")
     w.propose("A", "y1")
-    w.beat("A", "B")
-    assert b"y1" in w.checker.acked, "now it counts"
+    w.heartbeat("A", "B")
+    assert b"y1" in w.checker.acked, "B now counts toward the quorum"
 
 
-def test_a_node_that_came_back_without_memory_does_not_vote_in_the_term_it_joined_in() -> None:
+def test_wiped_node_does_not_vote_in_term_it_rejoined() -> None:
     w = World("ABC")
     wiped_follower(w)
     w.restart("B", "AC")
-    w.beat("A", "BC", 4)
+    w.heartbeat("A", "BC", 4)
     assert member(w, "B")
     term = w["A"].raft.term
     w.now += 1.0
@@ -190,31 +190,31 @@ def test_a_node_that_came_back_without_memory_does_not_vote_in_the_term_it_joine
     assert w["B"].raft._elections._may_vote(term + 1, False)
 
 
-def test_membership_that_was_gained_survives_a_restart() -> None:
+def test_regained_membership_survives_restart() -> None:
     w = World("ABC")
     wiped_follower(w)
     w.restart("B", "AC")
-    w.beat("A", "BC", 4)
+    w.heartbeat("A", "BC", 4)
     w.kill("B")
     w.restart("B", "AC")
     assert member(w, "B")
     w.isolate("C")
     w.propose("A", "y0")
-    w.beat("A", "B")
+    w.heartbeat("A", "B")
     assert b"y0" in w.checker.acked
 
 
 @pytest.mark.parametrize("joined_later", [False, True])
 @pytest.mark.parametrize("names", ["AB", "BC", "B", "ABD", "ABCD", "ABCDE"])
 @pytest.mark.shows("I1")
-def test_a_member_that_is_told_of_other_members_keeps_those_it_has(
+def test_stored_members_override_configured_peers(
     names: str, joined_later: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     w = World("ABC")
     if joined_later:
         wiped_follower(w)
         w.restart("B", "AC")
-        w.beat("A", "BC", 4)
+        w.heartbeat("A", "BC", 4)
     else:
         w.form("A")
     assert member(w, "B")
@@ -228,18 +228,18 @@ def test_a_member_that_is_told_of_other_members_keeps_those_it_has(
     term = w["B"].raft.term
     w.now += 5.0
     w["B"].env.fire_due()
-    assert not w["B"].raft.is_leader, "one of three is no majority, whatever it is told"
+    assert not w["B"].raft.is_leader, "one of three is not a majority, whatever the configuration says"
     assert w["B"].raft.term == term
     w.link("A", "B")
     w.link("B", "C")
     w.isolate("C")
     w.elect("A", "B")
     w.propose("A", "y0")
-    w.beat("A", "B")
-    assert b"y0" in w.checker.acked, "it is a member as before"
+    w.heartbeat("A", "B")
+    assert b"y0" in w.checker.acked, "B is still a member"
 
 
-def test_a_node_that_is_no_member_yet_may_be_told_of_others() -> None:
+def test_peers_can_be_reconfigured_before_joining() -> None:
     w = unconnected()
     w.kill("A")
     w.names = tuple("AB")
@@ -247,18 +247,18 @@ def test_a_node_that_is_no_member_yet_may_be_told_of_others() -> None:
     assert not member(w, "A")
 
 
-def test_a_wiped_node_is_brought_up_by_a_snapshot_too() -> None:
+def test_wiped_node_catches_up_from_snapshot() -> None:
     w = World("ABC", tail_bytes=0)
     wiped_follower(w)
     w.compact("A")
     w.restart("B", "AC")
-    w.beat("A", "BC", 6)
+    w.heartbeat("A", "BC", 6)
     assert member(w, "B")
     assert commands(w["B"].machine) == ["x0", "x1", "x2"]
 
 
-class JoinsWhenLevel(Membership):
-    """Becomes a member as soon as it has what its leader committed in the current term. That is too early."""
+class JoinsTooEarly(Membership):
+    """A deliberate bug: the node joins too early, as soon as it has an entry committed in its leader's term."""
 
     def join_if_admitted(self) -> None:
         if not self._members.joined and self._log.term_at(self._log.commit_index) == self._engine.term > 0:
@@ -269,39 +269,39 @@ class JoinsWhenLevel(Membership):
         return
 
 
-def promise_that_was_forgotten(variant: Variant) -> World:
-    """B votes for C in term 2 and helps it commit. Then B loses its disk, and the leader of term 1 admits it without knowing this."""
+def wiped_node_meets_stale_leader(variant: Variant) -> World:
+    """B votes for C in term 2 and helps it commit. B then loses its disk and connects to the stale leader of term 1."""
     w = World("ABC", variant)
     w.form("A")
     w.propose("A", "x0")
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     w.isolate("A")
     w.elect("C", "B")
     w.propose("C", "q0")
-    w.beat("C", "B")
+    w.heartbeat("C", "B")
     assert b"q0" in w.checker.acked
     w.kill("B")
     w.wipe("B")
     w.restart("B", "A")
     assert w["A"].raft.is_leader
     for _ in range(3):
-        w.flow("A", "B")
-        w.flow("B", "A")
+        w.deliver_all("A", "B")
+        w.deliver_all("B", "A")
     w.propose("A", "y0")
     w.propose("A", "y1")
     for _ in range(3):
-        w.flow("A", "B")
-        w.flow("B", "A")
+        w.deliver_all("A", "B")
+        w.deliver_all("B", "A")
     return w
 
 
 @pytest.mark.shows("I9")
-def test_a_forgotten_promise_is_not_broken() -> None:
-    assert not promise_that_was_forgotten(WHOLE).checker.violations
-    assert promise_that_was_forgotten(broken(JoinsWhenLevel)).checker.violations
+def test_stale_leader_cannot_admit_wiped_node() -> None:
+    assert not wiped_node_meets_stale_leader(UNMODIFIED).checker.violations
+    assert wiped_node_meets_stale_leader(broken(JoinsTooEarly)).checker.violations
 
 
-def test_the_mark_of_an_admission_is_set_after_the_newcomer_has_connected() -> None:
+def test_admission_index_is_chosen_after_new_node_connects() -> None:
     w = World("ABC")
     wiped_follower(w)
     last = w["A"].last
@@ -309,14 +309,14 @@ def test_the_mark_of_an_admission_is_set_after_the_newcomer_has_connected() -> N
     marks: list[int] = []
     for _ in range(5):
         marks += [message[2] for message in w.pending("A", "B") if message[0] == ADMIT]
-        w.flow("A", "B")
-        w.flow("B", "A")
+        w.deliver_all("A", "B")
+        w.deliver_all("B", "A")
     assert marks == [w["A"].last]
     assert marks[0] > last
 
 
-def test_an_ephemeral_group_outlives_restarts_one_by_one_and_forms_anew_when_all_are_gone() -> None:
-    w = Weather(5, Profile(**{**CALM.__dict__, "durability": "memory"}))
+def test_ephemeral_group_survives_rolling_restart_and_reforms_after_full_restart() -> None:
+    w = Simulation(5, Profile(**{**CALM.__dict__, "durability": "memory"}))
     w.advance(w.now + 3.0)
     for name in "ABCABC":
         w.died(name)
@@ -336,7 +336,7 @@ def test_an_ephemeral_group_outlives_restarts_one_by_one_and_forms_anew_when_all
     assert max(w.checker.leaders) <= terms
 
 
-def test_peers_wall_ms_is_the_largest_that_was_said_and_moves_on() -> None:
+def test_peers_wall_ms_advances_from_highest_reported_time() -> None:
     w = World("ABC")
     w.now += 7.0
     w["B"].raft._runtime.env.wall = lambda: 4_000_000_000.0  # type: ignore[method-assign]
@@ -357,7 +357,7 @@ def test_peers_wall_ms_is_the_largest_that_was_said_and_moves_on() -> None:
         ({"peers": ("B", "C"), "tail_bytes": 10, "compact_bytes": 5}, "tail"),
     ],
 )
-def test_settings_that_do_not_fit_are_refused(settings: dict[str, object], word: str) -> None:
+def test_invalid_settings_are_rejected(settings: dict[str, object], word: str) -> None:
     with pytest.raises(ValueError, match=word):
         RaftConfig("A", **settings)  # type: ignore[arg-type]
 
@@ -371,7 +371,7 @@ def test_settings_that_do_not_fit_are_refused(settings: dict[str, object], word:
         {"blank": True, "peers": ["A", b"B", 7], "formed": {"A": 5}, "wall_ms": "late"},
     ],
 )
-def test_a_hello_that_makes_no_sense_forms_nothing_and_stops_nobody(info: dict[str, object]) -> None:
+def test_malformed_hello_is_ignored(info: dict[str, object]) -> None:
     w = unconnected()
     for peer in "BC":
         w["A"].net.on_connected(peer, Hello("peer", peer, b"i" * 16, info=info))
@@ -380,7 +380,7 @@ def test_a_hello_that_makes_no_sense_forms_nothing_and_stops_nobody(info: dict[s
     assert w["A"].raft.peers_wall_ms() > 0
 
 
-def test_as_many_members_as_there_may_be_with_the_longest_names_fit_into_a_hello() -> None:
+def test_largest_member_list_fits_in_hello() -> None:
     names = [f"{'n' * (NODE_ID_MAX_BYTES - 7)}{number:02}:7101" for number in range(MEMBERS_MAX)]
     w = World(names)
     w.form(names[0])
@@ -391,8 +391,8 @@ def test_as_many_members_as_there_may_be_with_the_longest_names_fit_into_a_hello
         assert challenge_fields(hello, bytes(NONCE_BYTES))
 
 
-def test_a_group_that_forms_late_did_not_stand_still(caplog: pytest.LogCaptureFixture) -> None:
-    """Its election was due long before it could stand for one."""
+def test_late_formation_is_not_logged_as_pause(caplog: pytest.LogCaptureFixture) -> None:
+    """The election deadline passes long before the node is allowed to campaign."""
     w = unconnected()
     w.now += 5.0
     for one, other in ("AB", "AC", "BC"):

@@ -1,4 +1,4 @@
-"""The compiled codec of messages between nodes agrees with msgpack and rejects everything else."""
+"""The compiled codec for Raft messages matches msgpack and rejects malformed input."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ entries = st.lists(st.tuples(numbers, st.binary(max_size=300)), max_size=40)
 @pytest.mark.slow
 @settings(derandomize=True, max_examples=300, deadline=None)
 @given(numbers, floats, numbers, numbers, numbers, entries)
-def test_an_append_is_what_msgpack_makes_of_it(
+def test_append_encoding_matches_msgpack(
     term: int, sent: float, prev: int, prev_term: int, commit: int, commands: list[tuple[int, bytes]]
 ) -> None:
     made = _peer.append_frame(term, sent, prev, prev_term, commit, commands)
@@ -31,14 +31,14 @@ def test_an_append_is_what_msgpack_makes_of_it(
 
 @settings(derandomize=True, max_examples=300, deadline=None)
 @given(numbers, floats, numbers, st.booleans(), st.booleans())
-def test_an_answer_is_what_msgpack_makes_of_it(term: int, sent: float, index: int, agreed: bool, voter: bool) -> None:
+def test_ack_encoding_matches_msgpack(term: int, sent: float, index: int, agreed: bool, voter: bool) -> None:
     made = _peer.ack_frame(term, sent, index, agreed, voter)
     assert made == frame(pack((2, term, sent, index, agreed, voter)))
     assert _peer.decode(made[4:]) == [2, term, sent, index, agreed, voter]
 
 
 @pytest.mark.parametrize("size", [0, 255, 256, 65_535, 65_536, 1 << 20])
-def test_commands_of_every_head_size(size: int) -> None:
+def test_commands_at_msgpack_header_size_boundaries(size: int) -> None:
     command = bytes(size)
     made = _peer.append_frame(1, 0.0, 0, 0, 0, [(1, command)])
     assert made == frame(pack((1, 1, 0.0, 0, 0, 0, [(1, command)])))
@@ -60,7 +60,7 @@ MESSAGES: list[list[Any]] = [
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: f"kind {message[0]}")
-def test_every_kind_is_read_whole_and_nothing_less_or_more(message: list[Any]) -> None:
+def test_decode_rejects_truncated_padded_and_mistyped_messages(message: list[Any]) -> None:
     payload = pack(message)
     read = _peer.decode(payload)
     assert [list(map(list, field)) if isinstance(field, list) else field for field in read] == message
@@ -88,7 +88,7 @@ def test_every_kind_is_read_whole_and_nothing_less_or_more(message: list[Any]) -
         .map(lambda t: t[0][: t[1]] + bytes([t[2]]) + t[0][t[1] + 1 :]),
     )
 )
-def test_any_bytes_are_a_message_or_a_value_error(payload: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_value_error(payload: bytes) -> None:
     try:
         message = _peer.decode(payload)
     except ValueError:
@@ -96,7 +96,7 @@ def test_any_bytes_are_a_message_or_a_value_error(payload: bytes) -> None:
     assert 1 <= message[0] <= 10
 
 
-def test_a_claimed_length_allocates_nothing() -> None:
+def test_oversized_length_prefix_is_rejected() -> None:
     for payload in (
         b"\x97\x01\x01\xcb" + bytes(8) + b"\x00\x00\x00\xdc\xff\xff",
         b"\x97\x01\x01\xcb" + bytes(8) + b"\x00\x00\x00\x91\x92\x01\xc6\xff\xff\xff\xff",

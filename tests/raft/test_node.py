@@ -1,4 +1,4 @@
-"""The raft node from outside: proposing, stopping, transferring leadership, limits."""
+"""The interface of a Raft node: proposing, stopping, leadership transfer and limits."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from tenure.cluster.raft import config, messages, raft_log
 from tenure.core.limits import CLOCK_DRIFT
 from tests.raft.lab import World
-from tests.raft.variants import WHOLE, Variant, commands, without
+from tests.raft.variants import UNMODIFIED, Variant, commands, without
 
 pytestmark = pytest.mark.fast
 
@@ -19,11 +19,11 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.shows("s09")
-def test_only_the_leader_proposes_and_nothing_is_forwarded() -> None:
+def test_follower_does_not_propose_or_forward() -> None:
     w = World("ABC")
     w.form("A")
     assert w["B"].raft.propose(b"xx") is None
-    assert not w.pending("B", "A"), "a follower sends nothing for its callers: no request id can be answered twice"
+    assert not w.pending("B", "A"), "a follower must not forward requests, so no request can get two replies"
     with pytest.raises(RuntimeError, match="propose"):
         w["B"].raft._engine._applyCommand(b"xx", None)
     transport = w["B"].raft._engine._transport
@@ -36,17 +36,17 @@ def test_only_the_leader_proposes_and_nothing_is_forwarded() -> None:
 @pytest.mark.parametrize(
     "payload", [b"", b"\xc1", b"\x01", b"\x90", b"\x91\xa1x", b"\x92\x63\x01", b"\x80", b"\x93\x01\x01\x01"]
 )
-def test_what_is_not_a_message_is_ignored(payload: bytes) -> None:
+def test_malformed_message_is_ignored(payload: bytes) -> None:
     w = World("ABC")
     w.form("A")
     w.inject("A", "B", payload)
     assert not w["B"].fatal
     w.propose("A", "x0")
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     assert commands(w["B"].machine) == ["x0"]
 
 
-def test_fields_of_a_wrong_type_are_ignored() -> None:
+def test_message_with_wrong_field_type_is_ignored() -> None:
     w = World("ABC")
     w.form("A")
     whole: list[list[Any]] = [
@@ -67,7 +67,7 @@ def test_fields_of_a_wrong_type_are_ignored() -> None:
 
 
 @pytest.mark.parametrize("command", [b"", b"x", b"\xff\xff", bytes(config.ENTRY_MAX_BYTES + 1)])
-def test_a_command_that_the_log_does_not_carry_is_refused(command: bytes) -> None:
+def test_invalid_command_is_rejected(command: bytes) -> None:
     w = World("ABC")
     w.form("A")
     last = w["A"].last
@@ -76,19 +76,19 @@ def test_a_command_that_the_log_does_not_carry_is_refused(command: bytes) -> Non
     assert w["A"].last == last
 
 
-def test_the_largest_command_travels() -> None:
+def test_largest_command_is_replicated() -> None:
     w = World("ABC")
     World.segment_bytes, before = 1 << 23, World.segment_bytes
     try:
         w.form("A")
         index = w["A"].raft.propose(b"xx" + bytes(config.ENTRY_MAX_BYTES - 2))
-        w.beat("A", "BC")
+        w.heartbeat("A", "BC")
         assert w["C"].raft._log.applied_index == index
     finally:
         World.segment_bytes = before
 
 
-def test_the_machine_may_propose_while_it_applies() -> None:
+def test_state_machine_can_propose_while_applying() -> None:
     w = World("ABC")
     w.form("A")
     machine = w["A"].machine
@@ -101,7 +101,7 @@ def test_the_machine_may_propose_while_it_applies() -> None:
 
     machine.apply = apply_and_propose  # type: ignore[method-assign]
     w.propose("A", "x0")
-    w.beat("A", "BC", 6)
+    w.heartbeat("A", "BC", 6)
     assert commands(w["B"].machine) == ["x0", "x1", "x2", "x3"]
     assert not w.checker.violations
 
@@ -114,63 +114,63 @@ def s17_command_that_fails(variant: Variant) -> World:
     w.form("A")
     w.propose("A", "boom")
     w.propose("A", "x0")
-    w.beat("A", "BC", 4)
+    w.heartbeat("A", "BC", 4)
     return w
 
 
 @pytest.mark.shows("s17")
-def test_a_command_that_fails_stops_the_node_once() -> None:
-    whole = s17_command_that_fails(WHOLE)
+def test_failing_command_stops_node_without_retry() -> None:
+    whole = s17_command_that_fails(UNMODIFIED)
     assert len(whole["A"].fatal) == 1
     assert "cannot apply the command" in whole["A"].fatal[0]
     assert whole["A"].machine.tried == [b"boom"]
     assert not whole["A"].raft.is_leader
     assert whole["A"].raft.propose(b"x1") is None
-    assert whole["A"].machine.roles[-1][0] is False, "the machine is told that it leads no more"
+    assert whole["A"].machine.roles[-1][0] is False, "the state machine is notified of the loss of leadership"
     damaged = s17_command_that_fails(without("poison"))
     for i in range(1, 4):
         damaged.propose("A", f"x{i}")
-        damaged.beat("A", "BC")
+        damaged.heartbeat("A", "BC")
     assert damaged["A"].machine.tried.count(b"boom") > 3
     assert commands(damaged["A"].machine) == []
 
 
-def test_an_unforeseen_error_stops_the_node_with_a_message() -> None:
+def test_unexpected_error_stops_node_with_message() -> None:
     w = World("ABC")
     w.form("A")
     w["B"].raft._handlers[messages.APPEND] = lambda peer, message: 1 / 0  # type: ignore[assignment]
     w.tick("A")
-    w.flow("A", "B")
+    w.deliver_all("A", "B")
     assert w["B"].fatal == ["unexpected error: ZeroDivisionError: division by zero"]
     w.lose("B", "A")
     w.tick("A")
-    w.flow("A", "B")
-    assert not w.pending("B", "A"), "it says nothing any more"
+    w.deliver_all("A", "B")
+    assert not w.pending("B", "A"), "a stopped node sends nothing"
 
 
 @pytest.mark.shows("E7")
-def test_a_full_disk_stops_the_node() -> None:
+def test_full_disk_stops_node() -> None:
     w = World("ABC")
     w.form("A")
     drive = w["A"].drive
     drive.capacity_bytes = 0
     drive.faults = {call: OSError(28, "No space left on device") for call in range(drive.calls + 1, drive.calls + 50)}
-    assert w["A"].raft.propose(b"x0") is not None, "it is on its way: nobody may say that it did not happen"
+    assert w["A"].raft.propose(b"x0") is not None, "the entry was already sent, so it must not be reported as failed"
     w["A"].env.run_soon()
     assert len(w["A"].fatal) == 1
     assert "No space left" in w["A"].fatal[0]
     assert w["A"].machine.roles[-1][0] is False
-    w.flow("A", "B")
+    w.deliver_all("A", "B")
     w.kill("A")
     w.elect("B", "C")
     w.propose("B", "x1")
-    w.beat("B", "C")
+    w.heartbeat("B", "C")
     assert commands(w["C"].machine) == ["x0", "x1"]
     assert not w.checker.violations
 
 
 @pytest.mark.shows("E7")
-def test_a_full_disk_stops_a_node_that_stands_for_election_and_says_why() -> None:
+def test_full_disk_stops_candidate_with_message() -> None:
     w = World("ABC")
     w.form("A")
     drive = w["B"].drive
@@ -181,12 +181,12 @@ def test_a_full_disk_stops_a_node_that_stands_for_election_and_says_why() -> Non
     assert w["B"].fatal == ["disk I/O failed on this node: [Errno 28] No space left on device"]
 
 
-def test_after_close_nothing_is_said_or_heard() -> None:
+def test_closed_node_sends_and_applies_nothing() -> None:
     w = World("ABC")
     w.form("A")
     w["B"].raft.close()
     w.propose("A", "x0")
-    w.flow("A", "B")
+    w.deliver_all("A", "B")
     w.tick("B", 5.0)
     assert not w.pending("B", "A")
     assert w["B"].machine.commands == []
@@ -196,29 +196,29 @@ def test_after_close_nothing_is_said_or_heard() -> None:
 # Slow followers.
 
 
-def test_a_follower_that_does_not_answer_costs_a_bounded_window() -> None:
+def test_appends_to_unresponsive_follower_are_bounded() -> None:
     w = World("ABC")
     w.form("A")
     for i in range(200):
         w.propose("A", f"x{i}")
-        w.flow("A", "B")
-        w.flow("B", "A")
+        w.deliver_all("A", "B")
+        w.deliver_all("B", "A")
     assert len(w.pending("A", "C")) <= config.APPENDS_IN_FLIGHT_MAX + 2
     assert len(w.checker.acked) == 200
     for _ in range(40):
-        w.flow("A", "C")
-        w.flow("C", "A")
-    assert w["C"].last == w["A"].last, "what it missed is sent in larger appends as it answers"
+        w.deliver_all("A", "C")
+        w.deliver_all("C", "A")
+    assert w["C"].last == w["A"].last, "the missed entries are sent in larger batches once C replies"
 
 
-def test_one_append_is_bounded_by_bytes() -> None:
+def test_append_size_is_bounded() -> None:
     w = World("ABC")
     w.form("A")
     w.isolate("C")
     for _ in range(8):
         w["A"].raft.propose(bytes(300_000))
-    w.flow("A", "B")
-    w.flow("B", "A")
+    w.deliver_all("A", "B")
+    w.deliver_all("B", "A")
     w.link("A", "C")
     sizes = [
         sum(len(command) for _, command in message[6])
@@ -230,7 +230,7 @@ def test_one_append_is_bounded_by_bytes() -> None:
 
 
 @pytest.mark.shows("E7")
-def test_a_hanging_disk_of_the_leader_counts_it_out_and_collects_nothing() -> None:
+def test_leader_with_hanging_disk_does_not_count_itself_or_queue_syncs() -> None:
     World.durability, before = "fsync", World.durability
     try:
         w = World("ABC")
@@ -242,16 +242,16 @@ def test_a_hanging_disk_of_the_leader_counts_it_out_and_collects_nothing() -> No
         for i in range(50):
             w.propose("A", f"x{i}")
             for follower in "BC":
-                w.flow("A", follower)
+                w.deliver_all("A", follower)
                 w.work(follower)
-                w.flow(follower, "A")
+                w.deliver_all(follower, "A")
         assert len(w["A"].env.disk_jobs) <= 2
         assert len(w.checker.acked) == 50, "two of three have it on disk"
         w.isolate("C")
         w.propose("A", "y0")
-        w.flow("A", "B")
+        w.deliver_all("A", "B")
         w.work("B")
-        w.flow("B", "A")
+        w.deliver_all("B", "A")
         assert b"y0" not in w.checker.acked
         w.work("A")
         assert b"y0" in w.checker.acked
@@ -260,7 +260,7 @@ def test_a_hanging_disk_of_the_leader_counts_it_out_and_collects_nothing() -> No
 
 
 @pytest.mark.shows("I9")
-def test_a_follower_acknowledges_only_what_is_on_its_disk() -> None:
+def test_follower_acknowledges_only_durable_entries() -> None:
     World.durability, before = "fsync", World.durability
     try:
         w = World("ABC")
@@ -268,14 +268,14 @@ def test_a_follower_acknowledges_only_what_is_on_its_disk() -> None:
             w.work(name)
         w.elect("A", "BC")
         w.work("B")
-        w.flow("B", "A")
+        w.deliver_all("B", "A")
         w.propose("A", "x0")
-        w.flow("A", "B")
+        w.deliver_all("A", "B")
         assert not w.pending("B", "A")
         w.tick("A")
-        w.flow("A", "B")
+        w.deliver_all("A", "B")
         (answer,) = w.pending("B", "A")
-        assert answer[3] == w["B"].last - 1, "a sign of life is answered, for what is durable"
+        assert answer[3] == w["B"].last - 1, "the reply to a heartbeat covers only durable entries"
         w.work("B")
         assert w.pending("B", "A")[-1][3] == w["B"].last
     finally:
@@ -285,28 +285,28 @@ def test_a_follower_acknowledges_only_what_is_on_its_disk() -> None:
 # Transferring leadership.
 
 
-def test_leadership_is_handed_to_the_named_member() -> None:
+def test_leadership_is_transferred_to_named_member() -> None:
     w = World("ABC")
     w.form("A")
     w.propose("A", "x0")
     assert w["A"].raft._transfer.start("C")
-    assert w["A"].raft.propose(b"x1") is None, "nothing is proposed meanwhile"
+    assert w["A"].raft.propose(b"x1") is None, "proposals are rejected during a transfer"
     assert not w["A"].raft._transfer.start("B"), "one at a time"
     for _ in range(4):
         for one, other in ("AC", "CA", "AB", "BA", "CB", "BC"):
-            w.flow(one, other)
+            w.deliver_all(one, other)
     assert w["C"].raft.is_leader
     assert not w["A"].raft.is_leader
     w.propose("C", "x2")
-    w.beat("C", "AB")
+    w.heartbeat("C", "AB")
     assert commands(w["B"].machine) == ["x0", "x2"]
     assert not w.checker.violations
 
 
-def test_a_handover_that_fails_ends_and_leaves_no_trust_in_silence() -> None:
+def test_failed_transfer_resumes_proposals_without_fresh_majority() -> None:
     w = World("ABC")
     w.form("A")
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     assert w["A"].raft.has_fresh_majority()
     assert not w["A"].raft._transfer.start("D")
     assert not w["B"].raft._transfer.start(None)
@@ -314,22 +314,22 @@ def test_a_handover_that_fails_ends_and_leaves_no_trust_in_silence() -> None:
     w.lose("A", "C")
     for _ in range(12):
         w.tick("A")
-        w.flow("A", "B")
-        w.flow("B", "A")
+        w.deliver_all("A", "B")
+        w.deliver_all("B", "A")
     assert w["A"].raft.is_leader
     w.propose("A", "x0")
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     assert b"x0" in w.checker.acked
-    assert not w["A"].raft.has_fresh_majority(), "the target may still stand, and would be voted for at any time"
+    assert not w["A"].raft.has_fresh_majority(), "the target could still campaign and win at any time"
 
 
-def test_status_tells_members_and_lag() -> None:
+def test_status_reports_members_and_lag() -> None:
     w = World("ABC")
     w.form("A")
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     w.isolate("C")
     w.propose("A", "x0")
-    w.beat("A", "B")
+    w.heartbeat("A", "B")
     status = w["A"].raft.status()
     assert (status["role"], status["leader"], status["has_quorum"]) == ("leader", "A", True)
     assert [(m["node_id"], m["lag"], m["connected"]) for m in status["members"]] == [
@@ -341,29 +341,29 @@ def test_status_tells_members_and_lag() -> None:
     assert w["B"].raft.status()["commit_index"] == status["commit_index"]
 
 
-def test_status_tells_whether_the_state_has_been_abreast_of_the_log_since_the_start() -> None:
+def test_status_reports_whether_node_caught_up_since_start() -> None:
     w = World("ABC")
     assert not w["A"].raft.status()["abreast"]
     w.form("A")
     w.propose("A", "x0")
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     assert all(w[name].raft.status()["abreast"] for name in "ABC")
     for name in "ABC":
         w.kill(name)
     for name in "ABC":
         w.restart(name)
-    assert not w["B"].raft.status()["abreast"], "x0 is in its log, and not known to be committed"
+    assert not w["B"].raft.status()["abreast"], "x0 is in the log but not known to be committed"
     w.link("A", "B")
-    w.elect("A", "B", and_no_more=True)
-    w.flow("A", "B")
-    assert not w["B"].raft.status()["abreast"], "nor does the new leader know"
-    w.beat("A", "B")
+    w.elect("A", "B", silent_once_elected=True)
+    w.deliver_all("A", "B")
+    assert not w["B"].raft.status()["abreast"], "the new leader has not committed an entry yet either"
+    w.heartbeat("A", "B")
     assert all(w[name].raft.status()["abreast"] for name in "AB")
     w.isolate("B")
-    assert w["B"].raft.status()["abreast"], "it lags from now on"
+    assert w["B"].raft.status()["abreast"], "the flag stays set even if the node lags later"
 
 
-def test_a_long_log_is_applied_in_slices_and_the_leader_is_heard_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_log_is_applied_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft_log, "APPLY_SLICE_BYTES", 100)
     w = World("ABC")
     w.form("A")
@@ -371,17 +371,17 @@ def test_a_long_log_is_applied_in_slices_and_the_leader_is_heard_meanwhile(monke
     for _ in range(10):
         w["A"].raft.propose(bytes(50))
     raft, last = w["A"].raft, w["A"].last
-    w.flow("A", "C")
+    w.deliver_all("A", "C")
     w["A"].net.on_frame("C", messages.encode(*w.pending("C", "A")[-1]))
     assert raft._log.commit_index == last
-    assert raft._log.applied_index < last, "the loop has its turn first"
+    assert raft._log.applied_index < last, "the event loop must run between slices"
     for _ in range(6):
         w["A"].env.turn()
     assert raft._log.applied_index == last
     assert len(w["A"].machine.commands) == 10
 
 
-def test_trust_lasts_no_longer_than_the_shortest_timeout_of_any_member() -> None:
+def test_fresh_majority_expires_after_shortest_member_timeout() -> None:
     w = World("ABC")
     w["C"].raft._runtime.config = replace(w["C"].raft._runtime.config, election_min_s=0.25)
     w.link("A", "C")
@@ -389,8 +389,8 @@ def test_trust_lasts_no_longer_than_the_shortest_timeout_of_any_member() -> None
     w.propose("A", "x0")
     sent = w.now
     for name in "BC":
-        w.flow("A", name)
-        w.flow(name, "A")
+        w.deliver_all("A", name)
+        w.deliver_all(name, "A")
     w.now = sent + 0.25 * (1 - CLOCK_DRIFT) - 0.001
     assert w["A"].raft.has_fresh_majority()
     w.now = sent + 0.25

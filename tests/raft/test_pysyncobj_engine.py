@@ -1,4 +1,4 @@
-"""The use of pysyncobj: its release, its private names, and what two users of it in one process share."""
+"""The pysyncobj integration: the pinned version, the private names used, and isolation within one process."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.shows("R14")
-def test_another_release_is_refused() -> None:
+def test_other_pysyncobj_version_is_rejected() -> None:
     real = pysyncobj.syncobj.SyncObj
     pysyncobj_engine.check("0.3.17", real)
     with pytest.raises(ImportError, match=r"requires pysyncobj 0\.3\.17, but 0\.3\.18 is installed"):
@@ -34,7 +34,7 @@ def test_another_release_is_refused() -> None:
 
 
 @pytest.mark.shows("R14")
-def test_every_private_name_stands_once_and_in_one_file() -> None:
+def test_each_private_name_appears_once_in_one_file() -> None:
     folder = Path(pysyncobj_engine.__file__).parent
     used = {file.name: re.findall(r"_SyncObj__\w+", file.read_text(encoding="utf-8")) for file in folder.glob("*.py")}
     names = used.pop("pysyncobj_engine.py")
@@ -43,7 +43,7 @@ def test_every_private_name_stands_once_and_in_one_file() -> None:
 
 
 @pytest.mark.shows("R13")
-def test_two_nodes_in_one_process_share_neither_clock_nor_journal_nor_settings() -> None:
+def test_nodes_in_one_process_have_separate_clock_journal_and_settings() -> None:
     one = World("ABC")
     other = World("ABC", election_min_s=1.0, election_max_s=2.0)
     other.now = 90_000.0
@@ -59,7 +59,7 @@ def test_two_nodes_in_one_process_share_neither_clock_nor_journal_nor_settings()
 
 
 @pytest.mark.shows("R13")
-def test_the_application_s_own_pysyncobj_is_left_alone() -> None:
+def test_application_use_of_pysyncobj_is_unaffected() -> None:
     World("ABC").form("A")
     journal = pysyncobj.syncobj.createJournal(None)
     assert type(journal).__name__ == "MemoryJournal"
@@ -67,7 +67,7 @@ def test_the_application_s_own_pysyncobj_is_left_alone() -> None:
 
 
 @pytest.mark.shows("R13")
-def test_nodes_on_two_threads_keep_apart() -> None:
+def test_nodes_on_different_threads_are_isolated() -> None:
     clocks = {"one": 10.0, "two": 20.0}
     seen: dict[str, set[float]] = {"one": set(), "two": set()}
     barrier = threading.Barrier(2)
@@ -87,8 +87,11 @@ def test_nodes_on_two_threads_keep_apart() -> None:
     assert seen == {"one": {10.0}, "two": {20.0}}
 
 
-def test_the_package_loads_pysyncobj_only_when_a_node_is_asked_for() -> None:
-    code = "import tenure.cluster.raft as r, sys; print('pysyncobj' in sys.modules); r.RaftNode; print('pysyncobj' in sys.modules)"
+def test_pysyncobj_is_imported_lazily() -> None:
+    code = (
+        "import tenure.cluster.raft as r, sys; print('pysyncobj' in sys.modules); "
+        "r.RaftNode; print('pysyncobj' in sys.modules)"
+    )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["False", "True"]
     with pytest.raises(AttributeError, match="Nothing"):
@@ -97,20 +100,20 @@ def test_the_package_loads_pysyncobj_only_when_a_node_is_asked_for() -> None:
 
 
 def table_of_methods() -> dict[str, str]:
-    """Each method, and whether it is stock, wrapped, ours or never, according to ``docs/raft.md``."""
+    """Return the category of each method (stock, wrapped, ours or never) from the table in ``docs/raft.md``."""
     text = (Path(__file__).parent.parent.parent / "docs" / "raft.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| ((?:`\w+`(?:, )?)+) \| (stock|wrapped|ours|never) \|", text, re.MULTILINE)
     return {name: kind for names, kind in rows for name in re.findall(r"`(\w+)`", names)}
 
 
 @pytest.mark.shows("R14")
-def test_the_document_tells_of_every_method_of_the_engine() -> None:
+def test_docs_list_every_engine_method() -> None:
     members = vars(pysyncobj.syncobj.SyncObj)
     methods = {name for name, value in members.items() if callable(value) or isinstance(value, property)}
     assert set(table_of_methods()) == methods
 
 
-def test_what_the_document_says_is_ours_is_overridden_and_nothing_else() -> None:
+def test_overridden_methods_match_docs() -> None:
     ours = {name for name, kind in table_of_methods().items() if kind == "ours"}
     released = pysyncobj.syncobj.SyncObj
     overridden = {
@@ -122,7 +125,7 @@ def test_what_the_document_says_is_ours_is_overridden_and_nothing_else() -> None
     assert ours <= overridden
 
 
-def test_what_the_document_says_never_runs_never_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_methods_documented_as_unused_are_never_called(monkeypatch: pytest.MonkeyPatch) -> None:
     ran: list[str] = []
 
     def trap(name: str) -> object:

@@ -1,4 +1,4 @@
-"""Nodes restored from a backup form a group with each other, all of them, and with no other node (E15)."""
+"""Nodes restored from a backup form a group only when all members were restored from the same backup (E15)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ID = b"a restored group"
 
 
 def begin(w: World, name: str, *, cluster_id: bytes = ID, members: str = "ABC") -> None:
-    """Start a node with a directory as ``snapshot restore`` makes it."""
+    """Start a node from a data directory like the one that ``snapshot restore`` creates."""
     restore(w, name, cluster_id=cluster_id, members=members)
     w[name].boot()
 
@@ -52,7 +52,7 @@ def joined(w: World) -> str:
 
 
 @pytest.mark.shows("E15")
-def test_they_form_when_all_are_there_and_go_on_from_the_state() -> None:
+def test_restored_nodes_form_group_and_keep_state() -> None:
     w = world("ABC")
     w.link("A", "B")
     w.link("B", "C")
@@ -62,12 +62,12 @@ def test_they_form_when_all_are_there_and_go_on_from_the_state() -> None:
     w.form("B")
     assert w["B"].raft.term > TERM
     w.propose("B", "new")
-    w.beat("B", "AC")
+    w.heartbeat("B", "AC")
     assert not w.checker.violations
     assert [w[name].machine.commands for name in "ABC"] == [[b"old", b"new"]] * 3
 
 
-def test_one_of_them_restarts_before_and_after_the_group_has_formed() -> None:
+def test_restored_node_restarts_before_and_after_formation() -> None:
     w = world("ABC")
     w.link("A", "B")
     w.kill("B")
@@ -81,21 +81,21 @@ def test_one_of_them_restarts_before_and_after_the_group_has_formed() -> None:
 
 @pytest.mark.parametrize("restored", ["A", "AB"])
 @pytest.mark.shows("E15")
-def test_a_node_with_nothing_is_none_of_them(restored: str, caplog: pytest.LogCaptureFixture) -> None:
-    """Otherwise the nodes without the state could be the majority, and the backup would be lost."""
+def test_restored_and_empty_nodes_do_not_form_group(restored: str, caplog: pytest.LogCaptureFixture) -> None:
+    """Otherwise the empty nodes could form a majority, and the restored data would be lost."""
     with caplog.at_level(logging.WARNING):
         w = linked(world(restored, "ABC".replace(restored, "")))
     assert joined(w) == ""
     assert any("raft.beginnings_differ node=C peer=A" in record.getMessage() for record in caplog.records)
 
 
-def test_nodes_of_two_backups_form_no_group() -> None:
+def test_nodes_from_different_backups_do_not_form_group() -> None:
     w = world("AB")
     begin(w, "C", cluster_id=b"of another state")
     assert joined(linked(w)) == ""
 
 
-def test_one_that_has_voted_since_is_no_beginner() -> None:
+def test_restored_node_that_voted_is_not_blank() -> None:
     w = world("ABC")
     meta = w["C"].storage.meta
 
@@ -110,19 +110,19 @@ def test_one_that_has_voted_since_is_no_beginner() -> None:
     assert not is_blank()
 
 
-def test_a_node_that_is_wiped_afterwards_gets_the_state_from_the_others() -> None:
+def test_node_wiped_after_restore_gets_state_from_peers() -> None:
     w = linked(world("ABC"))
     w.form("A")
     w.kill("C")
     w.wipe("C")
     w.restart("C", "AB")
     for _ in range(8):
-        w.beat("A", "BC")
+        w.heartbeat("A", "BC")
     assert "C" in joined(w)
     assert w["C"].storage.snapshots.index >= INDEX
 
 
-def test_a_group_of_one_begins_at_once() -> None:
+def test_restored_single_node_leads_immediately() -> None:
     w = World("A", connect=False, single=True)
     begin(w, "A", members="A")
     w.tick("A", 0.001)
@@ -130,7 +130,7 @@ def test_a_group_of_one_begins_at_once() -> None:
     assert w["A"].raft.term > TERM
 
 
-def test_told_of_other_members_than_it_was_restored_for_it_does_not_start() -> None:
+def test_restored_node_rejects_different_peer_list() -> None:
     w = World("ABC", connect=False)
     with pytest.raises(
         UsageError, match=r"restored for a Raft group of A, B, but this node is configured with A, B, C"
@@ -138,7 +138,7 @@ def test_told_of_other_members_than_it_was_restored_for_it_does_not_start() -> N
         begin(w, "A", members="AB")
 
 
-def test_a_directory_in_use_is_not_begun() -> None:
+def test_restore_rejects_non_empty_directory() -> None:
     w = world("", "ABC")
     assert isinstance(w["A"].drive, SimDisk)
     w.kill("A")
@@ -147,7 +147,7 @@ def test_a_directory_in_use_is_not_begun() -> None:
 
 
 def copies() -> tuple[World, SimDisk]:
-    """A group of which one directory was restored and the others copied from it before any node was started, and one more copy."""
+    """Return a group that was started from copies of one restored directory, and a spare copy of that directory."""
     w = World("ABC", connect=False)
     restore(w, "A")
     one = w["A"].drive
@@ -163,7 +163,7 @@ def copies() -> tuple[World, SimDisk]:
 
 
 @pytest.mark.shows("I9")
-def test_a_member_does_not_go_on_with_anothers_directory_where_all_began_with_copies_of_one() -> None:
+def test_copied_restore_member_rejects_directory_of_another_member() -> None:
     w, _ = copies()
     for name in "AC":
         w.kill(name)
@@ -173,13 +173,13 @@ def test_a_member_does_not_go_on_with_anothers_directory_where_all_began_with_co
 
 
 @pytest.mark.shows("I9")
-def test_who_begins_once_more_with_a_copy_from_before_the_group_does_not_count_at_once() -> None:
-    """It has voted since, and no longer knows it."""
+def test_member_restarted_from_unused_copy_must_catch_up() -> None:
+    """The member has voted since the copy was made, and the copy has no record of that vote."""
     w, spare = copies()
     w.kill("C")
     w["C"].drive = spare
     w.restart("C", "AB")
     assert joined(w) == "AB"
     for _ in range(8):
-        w.beat("A", "BC")
+        w.heartbeat("A", "BC")
     assert joined(w) == "ABC"

@@ -5,14 +5,17 @@ from __future__ import annotations
 from tests.raft.lab import World
 
 
-def restarted_with_a_shorter_one() -> World:
-    """A leads, and C does not hear it. B has just answered A with a timeout of one second, and restarts with one of 0.3 s."""
+def restarted_with_shorter_timeout() -> World:
+    """Return a group in which B has just replied to the leader with a 1 s election timeout and restarted with 0.3 s.
+
+    C is disconnected from the leader, A.
+    """
     w = World("ABC", election_min_s=1.0, election_max_s=2.0)
     w.now += 2.0
     w.form("A")
     w.cut("A", "C")
     w.now += 1.5
-    w.beat("A", "B")
+    w.heartbeat("A", "B")
     w.kill("B")
     w["B"].config.update(election_min_s=0.3, election_max_s=0.6)
     w.restart("B", "C")
@@ -21,32 +24,32 @@ def restarted_with_a_shorter_one() -> World:
     return w
 
 
-def stands(w: World, name: str, voter: str) -> bool:
+def wins_election(w: World, name: str, voter: str) -> bool:
     node = w[name]
     node.raft._runtime.guard(node.raft._elections.campaign)
     node.env.run_soon()
     for _ in range(3):
-        w.flow(name, voter)
-        w.flow(voter, name)
+        w.deliver_all(name, voter)
+        w.deliver_all(voter, name)
     return node.raft.is_leader
 
 
-def test_it_keeps_still_for_as_long_as_its_earlier_life_had_promised() -> None:
-    w = restarted_with_a_shorter_one()
-    assert not stands(w, "C", "B")
+def test_restarted_node_does_not_vote_until_previous_timeout_elapses() -> None:
+    w = restarted_with_shorter_timeout()
+    assert not wins_election(w, "C", "B")
     assert w["A"].raft.has_fresh_majority()
     w.now += 0.7
-    assert stands(w, "C", "B")
+    assert wins_election(w, "C", "B")
     assert not w.checker.violations
 
 
-def test_nor_does_it_stand_before_that() -> None:
-    w = restarted_with_a_shorter_one()
-    assert not stands(w, "B", "C")
+def test_restarted_node_does_not_campaign_until_previous_timeout_elapses() -> None:
+    w = restarted_with_shorter_timeout()
+    assert not wins_election(w, "B", "C")
     assert w["A"].raft.has_fresh_majority()
     for _ in range(20):
         w.tick("B")
-        w.flow("B", "C")
-        w.flow("C", "B")
+        w.deliver_all("B", "C")
+        w.deliver_all("C", "B")
     assert w["B"].raft.is_leader
     assert not w.checker.violations

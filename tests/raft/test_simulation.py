@@ -1,6 +1,6 @@
-"""Random faults: nothing that was acknowledged is lost, and the simulation notices when something is.
+"""Under random faults no acknowledged entry is lost, and the simulation detects deliberately injected bugs.
 
-A failing run names the command that repeats it. ``safety_checker`` has the rules, ``sim`` the faults.
+A failing run prints the command that reproduces it. The rules are in ``safety_checker``, and the faults in ``sim``.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.raft.variants import HAZARDS, Variant, broken, without
 
 SEEDS = 4
 SEEDS_WITH_CHANGES = 2
-# The profile "quiet" acknowledges so little that it needs more runs to show anything.
+# The "quiet" profile commits so few entries that it needs more runs to be meaningful.
 SEEDS_WHEN_QUIET = 8
 LONG_SEEDS = 1500
 
@@ -33,10 +33,10 @@ LONG_SEEDS = 1500
 def play(profile: str, seeds: Sequence[int]) -> None:
     found = reports(profile, seeds)
     for report in found:
-        assert not report.trouble, f"{report.trouble}; again: python -m tests.raft.sim {profile} {report.seed}"
+        assert not report.trouble, f"{report.trouble}; to reproduce: python -m tests.raft.sim {profile} {report.seed}"
     assert len(found) == len(seeds)
     assert sum(report.acked for report in found) > len(seeds), (
-        "hardly anything was acknowledged: these runs show nothing"
+        "too few entries were acknowledged for these runs to be meaningful"
     )
     assert sum(report.elections for report in found) >= len(seeds)
 
@@ -44,7 +44,7 @@ def play(profile: str, seeds: Sequence[int]) -> None:
 @pytest.mark.fast
 @pytest.mark.parametrize("profile", ["base", "storm", "wipe"])
 @pytest.mark.shows("I9")
-def test_a_few_runs(profile: str) -> None:
+def test_simulation_smoke(profile: str) -> None:
     play(profile, range(3))
 
 
@@ -64,7 +64,7 @@ def test_nothing_acknowledged_is_lost_in_many_runs(profile: str) -> None:
     play(profile, range(1000, 1000 + LONG_SEEDS))
 
 
-def test_a_seed_says_everything() -> None:
+def test_simulation_is_deterministic() -> None:
     one, other = run_seed(7, "storm"), run_seed(7, "storm")
     assert one.checker.applied == other.checker.applied
     assert one.now == other.now
@@ -73,7 +73,7 @@ def test_a_seed_says_everything() -> None:
     }
 
 
-# Nodes with a deliberate mistake.
+# Nodes with a deliberate bug.
 
 
 class AcksAtOnce(FollowerLog):
@@ -98,14 +98,14 @@ class CountsItself(Replication):
 
 
 class TrustsItself(Replication):
-    """A leader that answers from memory without asking whether it still leads."""
+    """A leader that serves reads without confirming that it still has a majority."""
 
     def has_fresh_majority(self) -> bool:
         return self.leads
 
 
 class ForgetsItsVote(PysyncobjEngine):
-    """A node that does not keep its vote."""
+    """A node that does not persist its vote."""
 
     def save_term(self, term: int, voted_for: str | None) -> None:
         super().save_term(term, None)
@@ -115,7 +115,7 @@ setattr(ForgetsItsVote, CALLED["save_term"], ForgetsItsVote.save_term)
 
 
 class SeveralAtOnce(MemberChanges):
-    """Lets in ``oneatatime``, and forgets each change as soon as it is appended, so that the next one can begin."""
+    """Disables the ``oneatatime`` safeguard and forgets each change once it is appended, so that changes overlap."""
 
     def request(self, add: bool, node_id: str, request: bytes, settled: Any) -> None:
         if self.current is not None and self.current.index:
@@ -165,7 +165,7 @@ BROKEN: list[tuple[Variant, str, set[str]]] = [
 ]
 
 
-LATE = {
+FIRST_FAILING_SEED = {
     "CountsItself-slowdisk": 15,
     "TrustsItself-storm": 6,
     "ForgetsItsVote-quiet": 59,
@@ -185,24 +185,24 @@ LATE = {
     "SeveralAtOnce-pairs": 341,
     "without keepsmembers-members1": 2,
 }
-"""The first seeds of those that are found late: the search begins there, and goes through all the others if that has changed."""
+"""The first seed that exposes each hard-to-find bug. The search starts there, and falls back to other seeds."""
 
 
 @pytest.mark.parametrize(
     ("variant", "profile", "expected"), BROKEN, ids=[f"{variant.name}-{profile}" for variant, profile, _ in BROKEN]
 )
-def test_a_broken_system_is_found_out(variant: Variant, profile: str, expected: set[str]) -> None:
-    first = LATE.get(f"{variant.name}-{profile}", 0)
+def test_injected_bug_is_detected(variant: Variant, profile: str, expected: set[str]) -> None:
+    first = FIRST_FAILING_SEED.get(f"{variant.name}-{profile}", 0)
     for seed in [*range(first, first + 200), *range(first)]:
         violations = run_seed(seed, profile, variant, inside=bool(expected & INSIDE)).checker.violations
         if violations:
             assert violations[0][0] in expected, (seed, violations[0])
             return
-    raise AssertionError("not found: search further seeds, and put the first into LATE")
+    raise AssertionError("bug not detected: try more seeds, and add the first failing one to FIRST_FAILING_SEED")
 
 
 @pytest.mark.fast
-def test_the_document_says_which_hazards_are_not_found_when_they_alone_are_let_in() -> None:
+def test_docs_list_hazards_that_simulation_does_not_detect() -> None:
     found = {variant.name for variant, _, _ in BROKEN}
     rest = {hazard for hazard in HAZARDS if f"without {hazard}" not in found}
     assert rest == {"asksanew", "oneatatime", "prevote", "checkquorum"}
@@ -211,20 +211,20 @@ def test_the_document_says_which_hazards_are_not_found_when_they_alone_are_let_i
 
 
 @pytest.mark.fast
-def test_each_label_in_the_code_is_a_hazard_that_tests_can_let_in_and_the_document_explains() -> None:
+def test_hazard_labels_match_tests_and_docs() -> None:
     code = "".join(read(path) for path in files("cluster/raft") if path.endswith(".py"))
     assert set(re.findall(r"# hazard: (\w+)\n", code)) == set(HAZARDS)
     table = read("docs/raft.md").partition("| Code | Hazard |")[2]
     assert all(f"`{hazard}`" in table for hazard in HAZARDS)
 
 
-def test_a_removed_node_that_is_added_again_on_its_old_connection_says_anew_what_it_has() -> None:
+def test_node_readded_on_old_connection_reports_its_log_again() -> None:
     play("members", [1351])
 
 
-def test_what_was_answered_to_an_earlier_life_does_not_elect_this_one() -> None:
+def test_votes_sent_before_restart_do_not_elect_node() -> None:
     play("pieces", [1194])
 
 
-def test_a_removed_node_that_had_not_applied_its_addition_is_not_added_as_it_is() -> None:
+def test_removed_node_with_unapplied_addition_is_not_readded() -> None:
     play("members", [1433])

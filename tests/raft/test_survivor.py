@@ -1,4 +1,4 @@
-"""What the last node, without a majority, reports about its state."""
+"""The status that the last surviving node reports when it has no majority."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from tests.raft.lab import World
 
 
 @pytest.mark.shows("I8")
-def test_a_survivor_that_has_not_heard_of_the_last_commit_is_not_abreast_of_its_log() -> None:
-    """It ran all the time. The leader answered its client and failed before its next heartbeat."""
+def test_survivor_that_missed_last_commit_is_not_caught_up() -> None:
+    """The survivor never restarted, but the leader replied to its client and died before its next heartbeat."""
     w = World("ABC")
     w.form("A")
     w.propose("A", "a long lease")
-    w.flow("A", "B")
-    w.flow("B", "A")
+    w.deliver_all("A", "B")
+    w.deliver_all("B", "A")
     assert w["A"].machine.commands == [b"a long lease"]
     for name in "CA":
         w.kill(name)
@@ -23,11 +23,11 @@ def test_a_survivor_that_has_not_heard_of_the_last_commit_is_not_abreast_of_its_
     assert not w["B"].raft.status()["abreast"]
 
 
-def test_a_survivor_of_a_group_at_rest_is_abreast_of_its_log() -> None:
+def test_survivor_of_idle_group_is_caught_up() -> None:
     w = World("ABC")
     w.form("A")
     w.propose("A", "a long lease")
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     for name in "CA":
         w.kill(name)
     w.tick("B", 2.0)

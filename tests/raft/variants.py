@@ -1,7 +1,7 @@
-"""Raft nodes in which single functions are replaced: by what pysyncobj does in that place, or by a mistake.
+"""Raft node variants in which individual functions are replaced by pysyncobj's behavior or by a deliberate bug.
 
-Every function of ``cluster/raft/`` with a comment ``# hazard: NAME`` stands against a hazard of pysyncobj. ``HAZARDS`` says what stands in
-its place when the hazard is let in.
+Each function in ``cluster/raft/`` that has a ``# hazard: NAME`` comment is a safeguard against a known problem in
+pysyncobj. ``HAZARDS`` maps each name to the replacements that disable the safeguard.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ logger = logging.getLogger(__name__)
 
 
 class Variant:
-    """``changes``: what replaces functions of a part, or of a module. Either functions by name, or a class that overrides some."""
+    """A named set of replacements for parts of the Raft node.
+
+    `changes` maps a class or module to its replacements, which are either a dict of functions by name or a subclass.
+    """
 
     def __init__(self, name: str, changes: Mapping[Any, Any]) -> None:
         self.name = name
@@ -41,7 +44,7 @@ class Variant:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Raft nodes that are made meanwhile are of this variant, as long as they live."""
+        """Apply the replacements to every Raft node that is created inside the `with` block."""
         with ExitStack() as stack:
             for owner, change in self._changes.items():
                 if isinstance(owner, ModuleType):
@@ -54,16 +57,16 @@ class Variant:
             yield
 
 
-WHOLE = Variant("whole", {})
+UNMODIFIED = Variant("unmodified", {})
 
 
 def broken(change: type) -> Variant:
-    """``change`` is a subclass of a part that makes a mistake."""
+    """Return a variant that uses `change`, a subclass with a deliberate bug, in place of its base class."""
     return Variant(change.__name__, {change.__base__: change})
 
 
 def without(*hazards: str) -> Variant:
-    """Nothing stands against these hazards."""
+    """Return a variant with the safeguards against these hazards disabled."""
     changes: dict[Any, dict[str, Any]] = {}
     for hazard in hazards:
         for owner, functions in HAZARDS[hazard].items():
@@ -84,7 +87,7 @@ def _nothing(*args: object) -> None:
 
 
 def cuts_after_prev(self: FollowerLog, prev: int, prev_term: int, entries: Sequence[Any]) -> int | None:
-    """Everything after ``prev`` is removed, whether it agrees or not."""
+    """Truncate the log after `prev`, even if the entries there match the leader's."""
     log, first = self._journal, self._log.first
     if prev < first or prev > log[-1][1] or log[prev - first][2] != prev_term:
         return None
@@ -95,34 +98,34 @@ def cuts_after_prev(self: FollowerLog, prev: int, prev_term: int, entries: Seque
 
 
 def next_goes_back(self: Replication, peer: Peer, index: int) -> None:
-    """An acknowledgement sets the next entry to send, whatever is in flight."""
+    """Reset the next index on every acknowledgment, ignoring the entries in flight."""
     peer.matches(index)
     peer.next = index + 1
 
 
 def step_by_step(self: FollowerLog, term: int, prev: int) -> int:
-    """One back for a conflict, forward to the end for a gap."""
+    """Step back by one entry on a conflict, or skip to the end of the log on a gap."""
     last = int(self._journal[-1][1])
     return last if prev > last else prev - 1
 
 
 def commits_to_its_end(self: FollowerLog, leader_commit: int, verified: int) -> int:
-    """The leader's commit index holds for this log, compared or not."""
+    """Apply the leader's commit index to the whole log, including entries that were never compared."""
     return min(leader_commit, int(self._journal[-1][1]))
 
 
 def clears_log(self: SnapshotReceiver, index: int, term: int) -> None:
-    """A snapshot replaces the whole log."""
+    """Discard the whole log when a snapshot is installed."""
     self._runtime.journal.reset([(b"", index, term)])
 
 
 def takes_every_piece(self: SnapshotReceiver, identity: Identity, offset: int, data: bytes) -> None:
-    """A piece follows what has arrived, whatever that is."""
+    """Append every chunk to the buffer, without checking its snapshot or offset."""
     self._arrived += data
 
 
 def swallows_bad_snapshots(self: SnapshotReceiver, identity: Identity, data: bytes) -> bool:
-    """What cannot be loaded is logged, and acknowledged."""
+    """Log the error and acknowledge a snapshot that cannot be loaded."""
     try:
         content = decode_snapshot(data)
         self._runtime.machine.restore(content.state)
@@ -133,7 +136,7 @@ def swallows_bad_snapshots(self: SnapshotReceiver, identity: Identity, data: byt
 
 
 def starts_empty(runtime: Runtime) -> tuple[int, None]:
-    """A snapshot that cannot be read is ignored, and the log is cleared unless it begins with the snapshot."""
+    """Ignore an unreadable snapshot, and clear the log unless it starts at the snapshot's index."""
     journal, newest = runtime.journal, runtime.storage.snapshots.latest()
     if newest is None:
         return 1, None
@@ -148,7 +151,7 @@ def starts_empty(runtime: Runtime) -> tuple[int, None]:
 
 
 def takes_the_configured_list(self: Members) -> list[MemberList]:
-    """The members are those that the node was started with, whatever its log says."""
+    """Use the configured members, ignoring the membership changes in the log."""
     return [MemberList(0, self._configured)]
 
 
@@ -156,23 +159,23 @@ def fails_each_time(self: RaftLog, index: int, term: int, command: bytes) -> Non
     self._runtime.machine.apply(index, term, command)
 
 
-def goes_on_after_errors(self: Runtime, call: Callable[..., None], *args: Any) -> None:
-    """What fails is logged, and tried again when something else happens."""
+def continues_after_errors(self: Runtime, call: Callable[..., None], *args: Any) -> None:
+    """Log an error instead of stopping the node, so that the failed call is retried on the next event."""
     try:
         call(*args)
     except RuntimeError as error:
         logger.warning("failed _onTick: %s", error)
 
 
-def _passes_over(self: RaftLog, index: int, term: int, command: bytes) -> None:
+def _skips_unknown_format(self: RaftLog, index: int, term: int, command: bytes) -> None:
     try:
         self._runtime.machine.apply(index, term, command)
     except CoordinationError as error:
         logger.warning("skipped: %s", error)
 
 
-PASSES_OVER = Variant("passes over", {RaftLog: {"_apply_command": _passes_over}})
-"""A command of a version that the state machine does not know is logged, and the next one applied."""
+SKIPS_UNKNOWN_FORMAT = Variant("passes over", {RaftLog: {"_apply_command": _skips_unknown_format}})
+"""A variant that logs and skips a command whose format version the state machine does not support."""
 
 
 HAZARDS: dict[str, dict[Any, dict[str, Any]]] = {
@@ -183,7 +186,7 @@ HAZARDS: dict[str, dict[Any, dict[str, Any]]] = {
     "snapkeep": {SnapshotReceiver: {"_is_obsolete": _no, "_trim_log": clears_log}},
     "snapseq": {SnapshotReceiver: {"_collect": takes_every_piece}},
     "failstop": {SnapshotReceiver: {"_load": swallows_bad_snapshots}},
-    "poison": {RaftLog: {"_apply_command": fails_each_time}, Runtime: {"guard": goes_on_after_errors}},
+    "poison": {RaftLog: {"_apply_command": fails_each_time}, Runtime: {"guard": continues_after_errors}},
     "latetimers": {RaftNode: {"_is_late": _no}},
     "startup": {snapshots: {"restore": starts_empty}},
     "ackterm": {MessageFilter: {"is_from_current_term": _yes}},

@@ -1,4 +1,4 @@
-"""Backups that a node sends: complete, one at a time, to operators only. And what clients see while a restored group waits."""
+"""Nodes send complete backups, one at a time and only to admins. Also covers the grace period after a restore."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tenure.core.limits import METADATA_MAX_BYTES
 from tenure.core.runtime.io_thread import IoThread
 from tests.support import eventually
 
-SAID = {
+NODE_STATUS = {
     "has_quorum": True,
     "node_id": "n1",
     "applied_index": 7,
@@ -34,13 +34,13 @@ SAID = {
     "members": [
         {"node_id": "n2", "role": "follower"},
         {"node_id": "n1", "role": "leader"},
-        {"node_id": "one that joins", "role": "joining"},
+        {"node_id": "one that joins", "role": "joining node"},
     ],
 }
 
 
 def with_node(role: str) -> tuple[Coordinator, LocalNode]:
-    """A coordinator with this role, and its node. ``close`` ends both."""
+    """Return a coordinator with this role and its local node. Closing the coordinator also closes the node."""
     io = IoThread("tenure-io", RealEnv)
 
     async def make() -> LocalNode:
@@ -51,7 +51,7 @@ def with_node(role: str) -> tuple[Coordinator, LocalNode]:
 
 
 @pytest.mark.parametrize("any_node", [False, True])
-def test_a_backup_of_many_pieces_arrives_whole(any_node: bool) -> None:
+def test_multi_chunk_backup_arrives_complete(any_node: bool) -> None:
     coordinator, _ = with_node("admin")
     with coordinator:
         text = {"text": "x" * (METADATA_MAX_BYTES - 50)}
@@ -66,83 +66,83 @@ def test_a_backup_of_many_pieces_arrives_whole(any_node: bool) -> None:
         coordinator.close(limit=0.001)
 
 
-def test_a_backup_needs_the_admin_role() -> None:
+def test_backup_requires_admin_role() -> None:
     coordinator, _ = with_node("client")
     with coordinator, pytest.raises(UsageError, match="admin"):
         fetch_backup(coordinator, any_node=False, timeout_s=5.0)
 
 
-def told(tell: Callable[[RealEnv], Coroutine[Any, Any, None]]) -> None:
+def run_async(scenario: Callable[[RealEnv], Coroutine[Any, Any, None]]) -> None:
     async def run() -> None:
         env = RealEnv(asyncio.get_running_loop())
         try:
-            await asyncio.wait_for(tell(env), 10)
+            await asyncio.wait_for(scenario(env), 10)
         finally:
             env.close()
 
     asyncio.run(run())
 
 
-async def asked(backups: Backups, backup_id: bytes, offset: int) -> list[Any]:
+async def get_chunk(backups: Backups, backup_id: bytes, offset: int) -> list[Any]:
     answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
     backups.get(backup_id, offset, answer.set_result)
     found: list[Any] = unpack(await answer)
     return found
 
 
-def test_one_at_a_time_and_another_when_nobody_fetches_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def tell(env: RealEnv) -> None:
-        backups = Backups(env, lambda: lambda: b"state", lambda: SAID)
-        first = asyncio.ensure_future(asked(backups, b"", 0))
+def test_second_backup_is_rejected_until_first_is_idle(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(env: RealEnv) -> None:
+        backups = Backups(env, lambda: lambda: b"state", lambda: NODE_STATUS)
+        first = asyncio.ensure_future(get_chunk(backups, b"", 0))
         await asyncio.sleep(0)
-        assert await asked(backups, b"", 0) == [Status.OVERLOADED, "BACKUPS_MAX"], "while one is made"
+        assert await get_chunk(backups, b"", 0) == [Status.OVERLOADED, "BACKUPS_MAX"], "the first is being created"
         _, backup_id, size, offset, data = await first
         assert (size, offset) == (len(data), 0)
-        assert b"one that joins" not in data, "who joins is no member"
-        assert await asked(backups, b"another", 0) == [Status.OVERLOADED, "BACKUPS_MAX"], "while one is fetched"
-        assert await asked(backups, backup_id, 10) == [Status.OK, backup_id, size, 10, data[10:]]
+        assert b"joining node" not in data, "a joining node is not a member"
+        assert await get_chunk(backups, b"another", 0) == [Status.OVERLOADED, "BACKUPS_MAX"], "the first is being read"
+        assert await get_chunk(backups, backup_id, 10) == [Status.OK, backup_id, size, 10, data[10:]]
         monkeypatch.setattr(backups_module, "IDLE_S", 0.0)
-        _, other_id, _, offset, _ = await asked(backups, backup_id[::-1], 10)
+        _, other_id, _, offset, _ = await get_chunk(backups, backup_id[::-1], 10)
         assert other_id != backup_id
-        assert offset == 0, "of a backup that is not there any more: another one, from its beginning"
+        assert offset == 0, "an unknown backup id starts a new backup from the beginning"
         backups.close()
 
-    told(tell)
+    run_async(scenario)
 
 
 @pytest.mark.shows("I8")
-def test_a_node_that_does_not_know_what_is_committed_gives_none() -> None:
-    """A group restored from such a backup would not wait for the old holders."""
+def test_node_that_is_not_caught_up_refuses_backup() -> None:
+    """Such a backup could miss recent leases, so a group restored from it would not wait for their holders."""
 
-    async def tell(env: RealEnv) -> None:
-        backups = Backups(env, lambda: lambda: b"state", lambda: {**SAID, "abreast": False})
-        status, text, hint, again = await asked(backups, b"", 0)
+    async def scenario(env: RealEnv) -> None:
+        backups = Backups(env, lambda: lambda: b"state", lambda: {**NODE_STATUS, "abreast": False})
+        status, text, hint, again = await get_chunk(backups, b"", 0)
         assert (status, again) == (Status.REFUSED, True)
         assert "n1" in text
         assert "recover" in hint
         backups.close()
 
-    told(tell)
+    run_async(scenario)
 
 
-def test_a_backup_that_cannot_be_made_is_told_and_forgotten() -> None:
+def test_failed_backup_is_reported_and_can_be_retried() -> None:
     states: list[Callable[[], bytes]] = [lambda: b"state"]
 
     def no_memory() -> bytes:
         raise MemoryError
 
-    async def tell(env: RealEnv) -> None:
-        backups = Backups(env, lambda: states[-1], lambda: SAID)
+    async def scenario(env: RealEnv) -> None:
+        backups = Backups(env, lambda: states[-1], lambda: NODE_STATUS)
         states.append(no_memory)
-        assert (await asked(backups, b"", 0))[0] == Status.OVERLOADED
+        assert (await get_chunk(backups, b"", 0))[0] == Status.OVERLOADED
         states.pop()
-        assert (await asked(backups, b"", 0))[0] == Status.OK
+        assert (await get_chunk(backups, b"", 0))[0] == Status.OK
         backups.close()
 
-    told(tell)
+    run_async(scenario)
 
 
-def test_one_that_takes_longer_than_the_one_before_is_kept_is_answered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_backup_survives_expiry_of_previous_backup(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backups_module, "KEPT_S", 0.2)
     monkeypatch.setattr(backups_module, "IDLE_S", 0.0)
     over = threading.Event()
@@ -153,33 +153,33 @@ def test_one_that_takes_longer_than_the_one_before_is_kept_is_answered(monkeypat
 
     states: list[Callable[[], bytes]] = [slow, lambda: b"state"]
 
-    async def tell(env: RealEnv) -> None:
-        backups = Backups(env, states.pop, lambda: SAID)
-        first = await asked(backups, b"", 0)
-        second = asyncio.ensure_future(asked(backups, b"", 0))
+    async def scenario(env: RealEnv) -> None:
+        backups = Backups(env, states.pop, lambda: NODE_STATUS)
+        first = await get_chunk(backups, b"", 0)
+        second = asyncio.ensure_future(get_chunk(backups, b"", 0))
         env.call_later(0.4, over.set)
         status, backup_id, *_ = await second
         assert status == Status.OK
         assert backup_id != first[1]
         backups.close()
 
-    told(tell)
+    run_async(scenario)
 
 
-def test_who_waits_for_a_backup_is_answered_when_the_node_ends() -> None:
-    async def tell(env: RealEnv) -> None:
-        backups = Backups(env, lambda: lambda: b"state", lambda: SAID)
-        waiting = asyncio.ensure_future(asked(backups, b"", 0))
+def test_pending_backup_request_gets_reply_on_close() -> None:
+    async def scenario(env: RealEnv) -> None:
+        backups = Backups(env, lambda: lambda: b"state", lambda: NODE_STATUS)
+        waiting = asyncio.ensure_future(get_chunk(backups, b"", 0))
         await asyncio.sleep(0)
         backups.close()
         assert await waiting == [Status.CLOSING]
 
-    told(tell)
+    run_async(scenario)
 
 
 @pytest.mark.shows("E15")
-def test_while_a_restored_group_waits_nobody_is_told_that_the_name_is_held() -> None:
-    """A waiting client does not take the pause after a restore for contention, and is served after it."""
+def test_grace_period_after_restore_is_not_reported_as_contention() -> None:
+    """A client gets `Unavailable` during the grace period, or acquires the lease afterward if it waits long enough."""
     source, _ = with_node("admin")
     with source:
         assert source.acquire("job", lease_time=0.8) is not None
@@ -202,8 +202,8 @@ def test_while_a_restored_group_waits_nobody_is_told_that_the_name_is_held() -> 
         assert coordinator.status().grants_in == 0
 
 
-def test_a_follower_says_when_grants_begin_although_nothing_happens() -> None:
-    """Without batches it must estimate the time itself."""
+def test_idle_follower_reports_end_of_grace_period() -> None:
+    """No batches arrive to advance cluster time, so the follower has to estimate it."""
     source, _ = with_node("admin")
     with source:
         assert source.acquire("job", lease_time=0.8) is not None
@@ -215,12 +215,12 @@ def test_a_follower_says_when_grants_begin_although_nothing_happens() -> None:
         asyncio.run_coroutine_threadsafe(_begin(server, new_group_state(backup, ["local"]).state), loop).result(5)
         node.log.leader = "another"
         loop.call_soon_threadsafe(server.role_changed, False, node.log.term + 1, "another")
-        eventually(lambda: not server.cluster_clock.leading, 5.0, "it follows")
-        eventually(lambda: server.status()["grants_in_ms"] == 0, 5.0, "the wait is over")
+        eventually(lambda: not server.cluster_clock.leading, 5.0, "the node is a follower")
+        eventually(lambda: server.status()["grants_in_ms"] == 0, 5.0, "the grace period has ended")
 
 
 async def _begin(server: Any, state: bytes) -> None:
-    """Restart with this state, as a node does."""
+    """Restart the server from this state, as a restored node does."""
     term = server.log.term + 1
     server.role_changed(False, term, None)
     server.restore(state)

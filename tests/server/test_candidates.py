@@ -1,4 +1,4 @@
-"""Requests about candidates: reads without the log, claims that must not overtake a waiter, invalid requests."""
+"""Candidate requests: reads that bypass the log, fairness toward waiting clients, and validation."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import pytest
 from tenure.cluster.embedded import LocalNode
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import CANDIDATE_INFO_MAX_BYTES, CANDIDATE_REPLIES_UNSENT_MAX_BYTES
-from tests.server.test_hostile_requests import U64_MAX, Talker, acquire
+from tests.server.test_hostile_requests import U64_MAX, RawClient, acquire
 from tests.server.test_records import SlowLog, committed
-from tests.server.test_retries import on_a_node, turns
+from tests.server.test_retries import run_on_node, turns
 
 pytestmark = pytest.mark.fast
 
-LOOK = [int(Op.CANDIDATES), b"job"]
+READ_CANDIDATES = [int(Op.CANDIDATES), b"job"]
 
 
 def register(node_id: bytes = b"test:1", info: bytes = b"info") -> list[Any]:
@@ -26,39 +26,39 @@ def elect(acq_id: bytes, revision: int, count: int, node_id: bytes = b"test:1") 
     return [int(Op.ELECT), acq_id, b"job", 60_000, 1, 0, 0, node_id, b"", revision, count, 0, 0]
 
 
-def test_a_view_says_who_stands_and_whether_the_name_is_free() -> None:
-    async def story(node: LocalNode) -> None:
-        talker = await Talker().open(node, b"T" * 16)
-        before = await talker.ask(LOOK)
+def test_candidates_reply_lists_candidates_and_lease_state() -> None:
+    async def scenario(node: LocalNode) -> None:
+        raw = await RawClient().open(node, b"T" * 16)
+        before = await raw.ask(READ_CANDIDATES)
         assert (before[2:6], before[7]) == ([0, 0, 0, 0], [])
-        revision = (await talker.ask(register()))[1]
-        token = (await talker.ask(elect(b"t" * 16, revision, 1)))[1]
-        _, now, newest, last_token, free_in, _, event, (row,) = await talker.ask(LOOK)
+        revision = (await raw.ask(register()))[1]
+        token = (await raw.ask(elect(b"t" * 16, revision, 1)))[1]
+        _, now, newest, last_token, free_in, _, event, (row,) = await raw.ask(READ_CANDIDATES)
         assert (newest, last_token, 59_000 < free_in <= 60_000) == (token, token, True)
         assert event == before[6] + 1, "the grant"
         assert (row[:2], row[4:], 0 <= row[2] <= row[3] <= now) == ([b"test:1", b"info"], [None, 0, 0], True)
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.parametrize("fresh", [True, False])
 @pytest.mark.shows("E2", "E16")
-def test_a_view_goes_through_the_log_unless_a_majority_has_just_answered(fresh: bool) -> None:
-    async def story(node: LocalNode) -> None:
-        talker = await Talker().open(node, b"T" * 16)
-        await talker.ask(register())
+def test_candidates_read_bypasses_log_only_with_fresh_majority(fresh: bool) -> None:
+    async def scenario(node: LocalNode) -> None:
+        raw = await RawClient().open(node, b"T" * 16)
+        await raw.ask(register())
         node.log.has_fresh_majority = lambda: fresh  # type: ignore[method-assign]
         before = committed(node)
-        assert len((await talker.ask(LOOK))[7]) == 1
+        assert len((await raw.ask(READ_CANDIDATES))[7]) == 1
         assert committed(node) - before == (0 if fresh else 1)
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.shows("A1")
-def test_a_claim_does_not_overtake_who_waits() -> None:
-    async def story(node: LocalNode) -> None:
-        holder, waiter, candidate = [await Talker().open(node, who * 16) for who in (b"H", b"W", b"C")]
+def test_elect_request_does_not_overtake_waiter() -> None:
+    async def scenario(node: LocalNode) -> None:
+        holder, waiter, candidate = [await RawClient().open(node, who * 16) for who in (b"H", b"W", b"C")]
         revision = (await candidate.ask(register()))[1]
         held = await holder.ask(acquire(b"h" * 16))
         (waiting,) = waiter.send([int(Op.WAIT), 60_000, acquire(b"w" * 16)])
@@ -69,26 +69,26 @@ def test_a_claim_does_not_overtake_who_waits() -> None:
         await slow.apply_next()
         (claim,) = candidate.send(elect(b"c" * 16, revision, 1))
         await turns()
-        assert claim not in candidate.answers, "an older copy of it might be under way"
+        assert claim not in candidate.answers, "an earlier copy of the request could be in flight"
         await slow.apply_next()
         assert waiter.answers[waiting][0] == Status.OK
         assert candidate.answers[claim][0] == Status.HELD
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_many_big_views_at_once_are_put_off_and_the_connection_stays(monkeypatch: pytest.MonkeyPatch) -> None:
-    # All in one turn, however slow the machine is.
+def test_burst_of_large_candidate_reads_is_throttled_without_disconnect(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Handle all requests in one event loop iteration, even on a slow machine.
     monkeypatch.setattr("tenure.cluster.server.batcher.SLICE_S", 60.0)
 
-    async def story(node: LocalNode) -> None:
-        reader = await Talker().open(node, b"R" * 16)
+    async def scenario(node: LocalNode) -> None:
+        reader = await RawClient().open(node, b"R" * 16)
         for number in range(64):
             await reader.ask(register(b"node-%d" % number, b"i" * CANDIDATE_INFO_MAX_BYTES))
         slow = SlowLog(node)
         node.log.propose = slow.propose  # type: ignore[method-assign]
         node.log.has_fresh_majority = lambda: False  # type: ignore[method-assign]
-        looks = reader.send(*[LOOK] * 60)
+        looks = reader.send(*[READ_CANDIDATES] * 60)
         for _ in range(20):
             await turns()
         for _ in range(2):
@@ -98,11 +98,11 @@ def test_many_big_views_at_once_are_put_off_and_the_connection_stays(monkeypatch
         refusal = [Status.OVERLOADED, "CANDIDATE_REPLIES_UNSENT_MAX_BYTES"]
         assert good + sum(reader.answers[number] == refusal for number in looks) == 60
         assert CANDIDATE_REPLIES_UNSENT_MAX_BYTES // (70 * CANDIDATE_INFO_MAX_BYTES) <= good < 60
-        (again,) = reader.send(LOOK)
+        (again,) = reader.send(READ_CANDIDATES)
         await slow.apply_next()
         assert reader.answers[again][0] == Status.OK
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.parametrize(
@@ -120,22 +120,22 @@ def test_many_big_views_at_once_are_put_off_and_the_connection_stays(monkeypatch
     ],
 )
 @pytest.mark.shows("G5")
-def test_what_is_no_request_about_candidates_is_refused(operation: list[Any]) -> None:
-    async def story(node: LocalNode) -> None:
-        talker = await Talker().open(node, b"T" * 16)
-        assert (await talker.ask(operation))[0] == Status.BAD_REQUEST
+def test_malformed_candidate_request_is_rejected(operation: list[Any]) -> None:
+    async def scenario(node: LocalNode) -> None:
+        raw = await RawClient().open(node, b"T" * 16)
+        assert (await raw.ask(operation))[0] == Status.BAD_REQUEST
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.shows("I7")
-def test_endless_numbers_of_a_claim_harm_nobody() -> None:
-    async def story(node: LocalNode) -> None:
-        talker = await Talker().open(node, b"T" * 16)
-        revision = (await talker.ask(register()))[1]
-        assert await talker.ask(elect(b"c" * 16, U64_MAX, U64_MAX)) == [Status.VERSION_DIFFERS, revision]
+def test_elect_request_with_huge_numbers_is_rejected() -> None:
+    async def scenario(node: LocalNode) -> None:
+        raw = await RawClient().open(node, b"T" * 16)
+        revision = (await raw.ask(register()))[1]
+        assert await raw.ask(elect(b"c" * 16, U64_MAX, U64_MAX)) == [Status.VERSION_DIFFERS, revision]
         claim = elect(b"c" * 16, revision, 1)
-        assert await talker.ask([*claim[:11], U64_MAX, U64_MAX]) == [Status.INVALID, 11]
-        assert (await talker.ask(claim))[0] == Status.OK
+        assert await raw.ask([*claim[:11], U64_MAX, U64_MAX]) == [Status.INVALID, 11]
+        assert (await raw.ask(claim))[0] == Status.OK
 
-    on_a_node(story)
+    run_on_node(scenario)

@@ -1,4 +1,4 @@
-"""Every node of a raft group learns the id of the group, whichever node proposed it."""
+"""Every node of a Raft group learns the cluster id, regardless of which node proposed it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def server_of(env: RealEnv, commands: list[bytes], told: list[bytes]) -> Server:
 
 
 @pytest.mark.shows("E4")
-def test_followers_learn_the_cluster_id_too_and_once() -> None:
+def test_each_node_learns_cluster_id_exactly_once() -> None:
     async def tell() -> None:
         env = RealEnv(asyncio.get_running_loop())
         commands: list[bytes] = []

@@ -1,4 +1,4 @@
-"""Cluster time never runs faster than real time, for random schedules of leaders that come, go and lag."""
+"""Cluster time never runs faster than real time, under random leader changes and replication lag."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tenure.cluster.server.cluster_time import ClusterClock
 pytestmark = pytest.mark.fast
 
 
-class EarlyKeeper(ClusterClock):
-    """Wrong: takes its base when it is elected, before it has applied all batches in front of its epoch entry."""
+class EarlyBaseClock(ClusterClock):
+    """An unsafe clock that sets its base on election, before the batches that precede its epoch entry are applied."""
 
     def elected(self) -> None:
         self._early = (self._last_ms, self._last_at)
@@ -23,8 +23,8 @@ class EarlyKeeper(ClusterClock):
         self._base_ms, self._base_at = self._early
 
 
-class RebasingKeeper(ClusterClock):
-    """Safe but slow: takes a new base at every batch, and loses the commit delay each time."""
+class RebasingClock(ClusterClock):
+    """A safe but slow clock that resets its base on every batch, and so loses the commit latency each time."""
 
     def applied(self, time_ms: int) -> None:
         super().applied(time_ms)
@@ -35,7 +35,7 @@ class RebasingKeeper(ClusterClock):
 class World:
     """A log, the nodes that apply it, and real time in seconds."""
 
-    keeper_type: type[ClusterClock]
+    clock_type: type[ClusterClock]
     rng: random.Random
     now: float = 100.0
     time_ms: int = 0
@@ -43,14 +43,14 @@ class World:
     stamped: list[tuple[float, int]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.keepers = [self.keeper_type(lambda: self.now) for _ in range(3)]
+        self.clocks = [self.clock_type(lambda: self.now) for _ in range(3)]
         self.done = [0, 0, 0]
 
     def catch_up(self, node: int, upto: int) -> None:
         while self.done[node] < upto:
             kind, time_ms = self.log[self.done[node]]
             if kind == "batch":
-                self.keepers[node].applied(time_ms)
+                self.clocks[node].applied(time_ms)
             self.done[node] += 1
 
     def step_time(self) -> None:
@@ -60,8 +60,8 @@ class World:
                 self.catch_up(node, self.rng.randint(self.done[node], len(self.log)))
 
     def elect(self, node: int) -> None:
-        cluster_clock = self.keepers[node]
-        if isinstance(cluster_clock, EarlyKeeper):
+        cluster_clock = self.clocks[node]
+        if isinstance(cluster_clock, EarlyBaseClock):
             cluster_clock.elected()
         self.log.append(("epoch", self.time_ms))
         self.now += self.rng.expovariate(1 / 0.05)
@@ -69,7 +69,7 @@ class World:
         cluster_clock.begin()
 
     def batch(self, leader: int) -> None:
-        stamp = self.keepers[leader].stamp()
+        stamp = self.clocks[leader].stamp()
         self.time_ms = max(self.time_ms, stamp)
         self.stamped.append((self.now, self.time_ms))
         self.log.append(("batch", self.time_ms))
@@ -77,14 +77,14 @@ class World:
         self.catch_up(leader, len(self.log))
 
 
-def play(seed: int, keeper_type: type[ClusterClock]) -> World:
-    world = World(keeper_type, random.Random(seed))
+def play(seed: int, clock_type: type[ClusterClock]) -> World:
+    world = World(clock_type, random.Random(seed))
     leader: int | None = None
     for _ in range(300):
         world.step_time()
         if leader is None or world.rng.random() < 0.05:
             if leader is not None:
-                world.keepers[leader].end()
+                world.clocks[leader].end()
             leader = world.rng.randrange(3)
             world.elect(leader)
         else:
@@ -93,7 +93,7 @@ def play(seed: int, keeper_type: type[ClusterClock]) -> World:
 
 
 def worst_gain_ms(world: World) -> float:
-    """The most by which cluster time ran ahead of real time between two batches, apart from rounding."""
+    """Return the most that cluster time gained on real time between any two batches, in milliseconds."""
     worst, lowest = 0.0, None
     for real_s, time_ms in world.stamped:
         ahead = time_ms - real_s * 1000
@@ -112,20 +112,20 @@ def test_cluster_time_never_outruns_real_time(seed: int) -> None:
     assert times == sorted(times)
 
 
-def test_a_base_taken_too_early_is_caught() -> None:
-    assert any(worst_gain_ms(play(seed, EarlyKeeper)) > 1.0 for seed in range(150))
+def test_clock_that_sets_base_too_early_is_detected() -> None:
+    assert any(worst_gain_ms(play(seed, EarlyBaseClock)) > 1.0 for seed in range(150))
 
 
-def test_a_base_renewed_at_every_batch_loses_time() -> None:
-    def pace(keeper_type: type[ClusterClock], seed: int) -> float:
-        stamped = play(seed, keeper_type).stamped
+def test_clock_that_resets_base_on_every_batch_runs_slow() -> None:
+    def pace(clock_type: type[ClusterClock], seed: int) -> float:
+        stamped = play(seed, clock_type).stamped
         return (stamped[-1][1] - stamped[0][1]) / ((stamped[-1][0] - stamped[0][0]) * 1000)
 
-    assert sum(pace(ClusterClock, seed) for seed in range(20)) > sum(pace(RebasingKeeper, seed) for seed in range(20))
+    assert sum(pace(ClusterClock, seed) for seed in range(20)) > sum(pace(RebasingClock, seed) for seed in range(20))
 
 
 @pytest.mark.shows("B4")
-def test_elections_in_a_row_do_not_stop_time() -> None:
+def test_consecutive_elections_do_not_stop_cluster_time() -> None:
     world = World(ClusterClock, random.Random(1))
     world.elect(0)
     world.batch(0)

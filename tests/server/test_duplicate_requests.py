@@ -1,4 +1,4 @@
-"""Duplicates of one acquisition, and one that is cancelled while it is under way: each gets a reply, and no lease is left behind."""
+"""Duplicate and canceled acquire requests each get a reply, and leave no orphaned lease behind."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from tenure.cluster.embedded import LocalNode
 from tenure.cluster.protocol.codes import Op, Status
-from tests.server.test_retries import NAME, Client, acquisition, hold_back, on_a_node, turns
+from tests.server.test_retries import NAME, Client, acquisition, hold_back, run_on_node, turns
 
 pytestmark = pytest.mark.fast
 
@@ -23,7 +23,7 @@ def holders(node: LocalNode, name: bytes = NAME) -> list[bytes]:
 
 
 async def after_wait() -> None:
-    """Let a wait of one millisecond end."""
+    """Wait until a one-millisecond wait time has expired."""
     over = time.monotonic() + 0.003
     for _ in range(1_000_000):
         if time.monotonic() >= over:
@@ -33,12 +33,12 @@ async def after_wait() -> None:
 
 
 @pytest.mark.shows("C5")
-def test_a_copy_whose_wait_is_over_is_refused_in_the_batch_that_brings_the_next(
+def test_expired_duplicate_is_rejected_in_same_batch_as_original(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The node must not check forever for the older copy, whose reply is the next one that it hands out."""
+    """The node must not loop forever waiting for the earlier copy, whose reply is the next one to be dispatched."""
 
-    async def story(node: LocalNode) -> None:
+    async def scenario(node: LocalNode) -> None:
         commit = hold_back(node, monkeypatch)
         other = await Client(node, b"B" * 16).open()
         granted = other.acquire(OTHERS)
@@ -57,12 +57,12 @@ def test_a_copy_whose_wait_is_over_is_refused_in_the_batch_that_brings_the_next(
         assert (await again.answer(asked))[0] == Status.HELD
         assert node.server.waits.queues.count == 0
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.shows("G5")
-def test_two_clients_that_give_one_id_to_two_acquisitions_stop_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(node: LocalNode) -> None:
+def test_same_acquisition_id_from_two_clients_does_not_hang_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(node: LocalNode) -> None:
         commit = hold_back(node, monkeypatch)
         asked = []
         for client_id, name in ((b"A" * 16, b"na"), (b"B" * 16, b"nb")):
@@ -76,16 +76,16 @@ def test_two_clients_that_give_one_id_to_two_acquisitions_stop_nobody(monkeypatc
         for client, rid in asked:
             assert (await client.answer(rid))[0] == Status.HELD
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.shows("A1")
-def test_a_waiter_that_is_called_off_while_it_is_proposed_stands_in_no_line_when_it_is_refused(
+def test_waiter_canceled_during_proposal_is_not_requeued(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Otherwise the name would be granted to it later, and no client would know."""
+    """Otherwise the lease would later be granted to the canceled request, and no client would know that it holds it."""
 
-    async def story(node: LocalNode) -> None:
+    async def scenario(node: LocalNode) -> None:
         commit = hold_back(node, monkeypatch)
         other = await Client(node, b"B" * 16).open()
         other.acquire(OTHERS)
@@ -95,19 +95,19 @@ def test_a_waiter_that_is_called_off_while_it_is_proposed_stands_in_no_line_when
         await turns()
         first.ask([int(Op.CANCEL), MINE])
         await turns()
-        assert waiting not in first.replies, "whether it was granted is for the log to say"
+        assert waiting not in first.replies, "the outcome is unknown until the proposal is applied"
         for _ in range(2):
             commit()
             await turns()
         assert (await first.answer(waiting))[0] == Status.CANCELLED
         assert node.server.waits.queues.count == 0
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.shows("C10")
-def test_a_waiter_that_is_called_off_while_it_is_granted_is_told_of_its_grant(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(node: LocalNode) -> None:
+def test_waiter_canceled_during_grant_receives_grant(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(node: LocalNode) -> None:
         commit = hold_back(node, monkeypatch)
         first = await Client(node, b"A" * 16).open()
         waiting = first.wait(MINE)
@@ -117,15 +117,15 @@ def test_a_waiter_that_is_called_off_while_it_is_granted_is_told_of_its_grant(mo
         commit()
         assert (await first.answer(waiting))[0] == Status.OK
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_a_waiter_that_is_called_off_while_nothing_is_granted_yet_stands_in_no_line(
+def test_waiter_canceled_during_grace_period_is_not_requeued(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """After a restore every acquisition is refused for a while, with the remaining time."""
+    """During the grace period after a restore, every acquire request is rejected with the remaining time."""
 
-    async def story(node: LocalNode) -> None:
+    async def scenario(node: LocalNode) -> None:
         commit = hold_back(node, monkeypatch)
         first = await Client(node, b"A" * 16).open()
         waiting = first.wait(MINE)
@@ -138,7 +138,7 @@ def test_a_waiter_that_is_called_off_while_nothing_is_granted_yet_stands_in_no_l
         assert (await first.answer(waiting))[0] == Status.CANCELLED
         assert node.server.waits.queues.count == 0
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 def _all(acq_id: bytes) -> list[Any]:
@@ -147,12 +147,12 @@ def _all(acq_id: bytes) -> list[Any]:
 
 @pytest.mark.parametrize("elects", [True, False])
 @pytest.mark.shows("C5")
-def test_nobody_is_refused_from_memory_while_an_older_copy_that_never_waited_has_yet_to_travel(
+def test_duplicate_elect_or_acquire_all_waits_for_queued_original(
     monkeypatch: pytest.MonkeyPatch, elects: bool
 ) -> None:
-    """Sets of names and claims do not take the hot path, so they stay in the next batch even if their connection is gone."""
+    """ACQUIRE_ALL and ELECT bypass the fast path, so they stay in the next batch even if their connection closes."""
 
-    async def story(node: LocalNode) -> None:
+    async def scenario(node: LocalNode) -> None:
         first = await Client(node, b"A" * 16).open()
         operation = _all(MINE)
         if elects:
@@ -178,18 +178,18 @@ def test_nobody_is_refused_from_memory_while_an_older_copy_that_never_waited_has
         assert len(holders(node)) == 1
         assert waiting not in other.replies
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.shows("C5")
-def test_who_is_to_be_looked_at_again_when_the_reign_ends_is_told_so_and_asks_nothing_more(
+def test_deferred_duplicate_gets_not_leader_on_stepdown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Otherwise its acquisition would stay queued until this node leads again, and it would never get a reply."""
-    # One in a turn, however fast the machine is.
+    """Otherwise the request would stay queued, without a reply, until this node becomes the leader again."""
+    # Handle one request per event loop iteration, even on a fast machine.
     monkeypatch.setattr("tenure.cluster.server.batcher.SLICE_S", 0.0)
 
-    async def story(node: LocalNode) -> None:
+    async def scenario(node: LocalNode) -> None:
         commit = hold_back(node, monkeypatch)
         first = await Client(node, b"A" * 16).open()
         first.acquire(MINE)
@@ -210,15 +210,15 @@ def test_who_is_to_be_looked_at_again_when_the_reign_ends_is_told_so_and_asks_no
             assert (await client.answer(rid))[0] == Status.NOT_LEADER
         assert node.server.batcher.queue.queued == 0
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.parametrize("waits", [True, False])
 @pytest.mark.shows("I3")
-def test_a_request_of_another_reign_is_refused_with_the_epoch_that_serves(waits: bool) -> None:
-    """Another raft leader may have decided it since, and its client may have abandoned it."""
+def test_request_from_stale_epoch_is_rejected_with_current_epoch(waits: bool) -> None:
+    """Another Raft leader may have decided the request in the meantime, and the client may have abandoned it."""
 
-    async def story(node: LocalNode) -> None:
+    async def scenario(node: LocalNode) -> None:
         client = await Client(node, b"A" * 16).open()
         serving = node.server.batcher.queue.epoch
         client._epoch = serving - 1
@@ -226,11 +226,11 @@ def test_a_request_of_another_reign_is_refused_with_the_epoch_that_serves(waits:
         assert await client.answer(rid) == [int(Status.STALE_EPOCH), serving]
         assert not holders(node)
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_a_request_waits_for_others_of_its_turn_only_after_a_batch_of_several(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(node: LocalNode) -> None:
+def test_requests_are_coalesced_only_after_multi_request_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(node: LocalNode) -> None:
         clients = [await Client(node, bytes([number]) * 16).open() for number in range(3)]
         batcher, commit = node.server.batcher, hold_back(node, monkeypatch)
         queued: list[int] = []
@@ -245,13 +245,13 @@ def test_a_request_waits_for_others_of_its_turn_only_after_a_batch_of_several(mo
                 commit()
                 await turns()
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_who_is_to_be_told_after_a_batch_is_told_when_all_of_that_batch_vanishes(
+def test_after_batch_callback_runs_when_batch_becomes_empty(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def story(node: LocalNode) -> None:
+    async def scenario(node: LocalNode) -> None:
         first = await Client(node, b"A" * 16).open()
         batcher = node.server.batcher
         seals: list[Any] = []
@@ -268,4 +268,4 @@ def test_who_is_to_be_told_after_a_batch_is_told_when_all_of_that_batch_vanishes
         type(batcher)._seal(batcher)
         assert told == [True]
 
-    on_a_node(story)
+    run_on_node(scenario)

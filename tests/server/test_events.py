@@ -1,4 +1,4 @@
-"""Events that a node keeps, and watchers that wait for them: gaps are reported, nobody waits for a slow watcher, memory is limited."""
+"""Event history and watches: gaps are reported, slow watchers block nothing, and memory use is bounded."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from tenure.cluster.server import server as server_module
 from tenure.cluster.server import watch_handler as watches_module
 from tenure.cluster.server.events import BATCH_COST_BYTES, SCAN_MAX, EventHistory
 from tenure.cluster.server.watch_handler import WatchHandler
-from tests.server.test_hostile_requests import Talker, acquire
-from tests.server.test_retries import on_a_node, turns
+from tests.server.test_hostile_requests import RawClient, acquire
+from tests.server.test_retries import run_on_node, turns
 
 pytestmark = pytest.mark.fast
 
@@ -37,10 +37,10 @@ def release(acq_id: bytes, token: int, name: bytes = b"job") -> list[Any]:
     return [int(Op.RELEASE), acq_id, name, token, 1]
 
 
-# What is kept.
+# Event history.
 
 
-def test_pages_are_told_by_number_and_prefix_whatever_batches_they_came_in() -> None:
+def test_page_filters_by_number_and_prefix_across_batches() -> None:
     events = EventHistory(10)
     events.add(event(b"a/1") + event(b"b/1"), 12, 0)
     events.add(event(b"a/2"), 13, 0)
@@ -51,19 +51,19 @@ def test_pages_are_told_by_number_and_prefix_whatever_batches_they_came_in() -> 
     assert events.page(14, b"", extended=False) == (15, 14, [])
 
 
-def test_what_is_not_known_shows_in_where_a_page_begins() -> None:
+def test_page_start_reveals_missing_events() -> None:
     events = EventHistory(10)
     events.add(event(b"a"), 11, 0)
     assert events.page(9, b"", extended=False).first == 10
     assert events.page(8, b"", extended=False).first == 10
     assert events.page(10, b"", extended=False)[:2] == (11, 10)
-    assert events.page(11, b"", extended=False)[:2] == (11, 10), "a number that was never given"
+    assert events.page(11, b"", extended=False)[:2] == (11, 10), "an event number that does not exist yet"
     events.restart(500)
     assert events.page(10, b"", extended=False) == (500, 499, [])
     assert events._bytes == 0
 
 
-def test_the_oldest_are_let_go_when_there_are_too_many_bytes() -> None:
+def test_oldest_events_are_evicted_at_byte_limit() -> None:
     events = EventHistory(1)
     data = event(b"n" * 255) * 40
     room = EVENTS_KEPT_MAX_BYTES // (len(data) + BATCH_COST_BYTES)
@@ -76,12 +76,12 @@ def test_the_oldest_are_let_go_when_there_are_too_many_bytes() -> None:
     assert events.first > events.next - 40 * room
     assert events.page(0, b"", extended=False).first == events.first
     assert events.page(events.next - 2, b"", extended=False).rows[0][0] == events.next - 1
-    # One batch that is larger than all that is kept leaves nothing, and says so.
+    # A single batch that exceeds the limit empties the history.
     events.add(data * (EVENTS_KEPT_MAX_BYTES // len(data) + 1), events.next + 7, 0)
     assert (events._bytes, events.first) == (0, events.next)
 
 
-def test_a_page_and_a_look_have_an_end() -> None:
+def test_page_size_and_scan_length_are_bounded() -> None:
     events = EventHistory(1)
     events.add(event(b"a") * (SCAN_MAX + 10), SCAN_MAX + 11, 0)
     page = events.page(0, b"a", extended=False)
@@ -90,15 +90,15 @@ def test_a_page_and_a_look_have_an_end() -> None:
     assert events.page(SCAN_MAX, b"b", extended=False) == (SCAN_MAX + 1, SCAN_MAX + 10, [])
 
 
-def test_events_have_the_wall_clock_time_of_their_own_epoch() -> None:
+def test_events_use_wall_clock_of_their_epoch() -> None:
     events = EventHistory(1)
-    # After a snapshot that was made later than the epoch entry.
+    # The node started from a snapshot taken after the epoch entry, so the wall clock time is unknown.
     events.add(event(b"replayed"), 2, 1_000)
     events.begin_epoch(1_500, 70_001_500)
-    # A follower applies a batch late, and has a clock of its own.
+    # A follower applies a batch late, and its own wall clock differs from the leader's.
     events.clock.compare(2_000, 80_002_500, leading=False)
     events.add(event(b"told"), 3, 2_000)
-    # The raft leader's clock was set forward by an hour.
+    # The Raft leader's wall clock jumps forward by an hour.
     events.begin_epoch(2_500, 70_002_500)
     events.clock.compare(4_000, 70_004_002, leading=True)
     events.clock.compare(5_000, 73_605_000, leading=True)
@@ -107,24 +107,24 @@ def test_events_have_the_wall_clock_time_of_their_own_epoch() -> None:
     assert times == [(1_000, None), (2_000, 70_002_000), (5_000, 73_605_000)]
 
 
-# Who waits for it.
+# Watches.
 
 
-async def answered(talker: Talker, rid: int) -> list[Any]:
+async def answered(raw: RawClient, rid: int) -> list[Any]:
     for _ in range(5000):
-        if rid in talker.answers:
-            return talker.answers[rid]
+        if rid in raw.answers:
+            return raw.answers[rid]
         await asyncio.sleep(0)
     raise AssertionError(f"no answer to {rid}")
 
 
 @pytest.mark.shows("D9")
-def test_a_watch_waits_for_what_it_asked_for_and_misses_nothing_in_between() -> None:
-    async def story(node: LocalNode) -> None:
-        watcher, holder = await Talker().open(node, b"W" * 16), await Talker().open(node, b"H" * 16)
+def test_watch_returns_matching_events_without_gaps() -> None:
+    async def scenario(node: LocalNode) -> None:
+        watcher, holder = await RawClient().open(node, b"W" * 16), await RawClient().open(node, b"H" * 16)
         status, first, last, rows = await watcher.ask(watch(None))
         assert (status, first, rows) == (Status.OK, last + 1, [])
-        # Between two requests.
+        # These events occur between two watch requests.
         token = (await holder.ask(acquire(b"h" * 16)))[1]
         await holder.ask(acquire(b"h" * 16, name=b"other"))
         _, first, seen, rows = await watcher.ask(watch(last, b"job"))
@@ -140,51 +140,51 @@ def test_a_watch_waits_for_what_it_asked_for_and_misses_nothing_in_between() -> 
         assert (first > seen, [row[1:3] for row in rows]) == (True, [[Event.RELEASED, b"job"]])
         assert node.server.status()["watchers"] == 0
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_an_expiry_is_told_soon_however_long_the_leases_before_it_last(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_short_lease_expiry_is_not_delayed_by_longer_lease(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "SWEEP_INTERVAL_S", 0.05)
 
-    async def story(node: LocalNode) -> None:
-        talker = await Talker().open(node, b"W" * 16)
-        await talker.ask(acquire(b"h" * 16))
-        last = (await talker.ask(watch(None)))[2]
-        await talker.ask([int(Op.ACQUIRE), b"s" * 16, b"short", 100, 1, 0, 0, b"test:1", b""])
-        (rid,) = talker.send(watch(last + 1))
+    async def scenario(node: LocalNode) -> None:
+        raw = await RawClient().open(node, b"W" * 16)
+        await raw.ask(acquire(b"h" * 16))
+        last = (await raw.ask(watch(None)))[2]
+        await raw.ask([int(Op.ACQUIRE), b"s" * 16, b"short", 100, 1, 0, 0, b"test:1", b""])
+        (rid,) = raw.send(watch(last + 1))
         began = time.monotonic()
-        while rid not in talker.answers:
-            assert time.monotonic() - began < 30, "it waits for the end of the longer lease"
+        while rid not in raw.answers:
+            assert time.monotonic() - began < 30, "the sweep is waiting for the longer lease to expire"
             await asyncio.sleep(0)
-        assert [row[1:3] for row in talker.answers[rid][3]] == [[Event.EXPIRED, b"short"]]
+        assert [row[1:3] for row in raw.answers[rid][3]] == [[Event.EXPIRED, b"short"]]
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.slow
-def test_as_many_expiries_as_there_are_are_told_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One sweep takes only some of them. The next one follows soon."""
+def test_backlog_of_expired_leases_is_swept_promptly(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each sweep removes a limited number of leases, so the next sweep must follow without the usual delay."""
     monkeypatch.setattr(context_module, "LeaseTable", functools.partial(LeaseTable, sweep_max=2))
 
-    async def story(node: LocalNode) -> None:
-        talker = await Talker().open(node, b"W" * 16)
+    async def scenario(node: LocalNode) -> None:
+        raw = await RawClient().open(node, b"W" * 16)
         for number in range(40):
-            await talker.ask([int(Op.ACQUIRE), b"s%015d" % number, b"n%d" % number, 300, 1, 0, 0, b"test:1", b""])
+            await raw.ask([int(Op.ACQUIRE), b"s%015d" % number, b"n%d" % number, 300, 1, 0, 0, b"test:1", b""])
         began = time.monotonic()
         while node.server.table.lease_count:
-            assert time.monotonic() - began < 10, "one sweep a second takes twenty"
+            assert time.monotonic() - began < 10, "at one sweep per second this would take 20 s"
             await asyncio.sleep(0)
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.shows("D9")
-def test_an_expiry_is_told_also_if_its_sweep_fell_into_a_handover_that_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sweep_rejected_during_leadership_transfer_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server_module, "SWEEP_INTERVAL_S", 0.05)
 
-    async def story(node: LocalNode) -> None:
-        talker = await Talker().open(node, b"W" * 16)
-        last = (await talker.ask(watch(None)))[2]
+    async def scenario(node: LocalNode) -> None:
+        raw = await RawClient().open(node, b"W" * 16)
+        last = (await raw.ask(watch(None)))[2]
         propose = node.log.propose
         refused: list[bytes] = []
 
@@ -195,20 +195,20 @@ def test_an_expiry_is_told_also_if_its_sweep_fell_into_a_handover_that_failed(mo
             return None
 
         monkeypatch.setattr(node.log, "propose", refuse_a_sweep)
-        await talker.ask([int(Op.ACQUIRE), b"s" * 16, b"short", 100, 1, 0, 0, b"test:1", b""])
-        (rid,) = talker.send(watch(last + 1))
+        await raw.ask([int(Op.ACQUIRE), b"s" * 16, b"short", 100, 1, 0, 0, b"test:1", b""])
+        (rid,) = raw.send(watch(last + 1))
         began = time.monotonic()
-        while rid not in talker.answers:
-            assert time.monotonic() - began < 5, "it waits for somebody to do something"
+        while rid not in raw.answers:
+            assert time.monotonic() - began < 5, "the sweep was not retried"
             await asyncio.sleep(0)
-        assert [row[1:3] for row in talker.answers[rid][3]] == [[Event.EXPIRED, b"short"]]
+        assert [row[1:3] for row in raw.answers[rid][3]] == [[Event.EXPIRED, b"short"]]
         assert len(refused) == 1
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 class Loop:
-    """The part of an ``Env`` that watches use. Each reading of the clock takes a tenth of a time slice."""
+    """A fake ``Env`` for watches, in which each clock read takes a tenth of a time slice."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -228,8 +228,8 @@ class Loop:
         return bool(soon)
 
 
-class Desk:
-    """A ``WatchHandler``, and the replies that it sent."""
+class WatchHarness:
+    """A ``WatchHandler`` that records the replies it sends."""
 
     def __init__(self) -> None:
         self.loop = Loop()
@@ -256,59 +256,59 @@ class Desk:
         self.watches.events_added()
 
 
-def test_who_waits_for_the_same_names_costs_one_look_and_is_told_in_slices() -> None:
-    desk = Desk()
+def test_watches_on_same_prefix_share_one_scan_and_are_answered_in_slices() -> None:
+    handler = WatchHarness()
     for rid in range(1, 101):
-        assert desk.ask(rid, b"mine/") is None
-    desk.looks = 0
-    desk.happen(b"yours/1")
-    while desk.loop.turn():
+        assert handler.ask(rid, b"mine/") is None
+    handler.looks = 0
+    handler.happen(b"yours/1")
+    while handler.loop.turn():
         pass
-    assert (desk.looks, desk.told) == (1, {})
-    desk.happen(b"mine/1")
+    assert (handler.looks, handler.told) == (1, {})
+    handler.happen(b"mine/1")
     turns_taken = 0
-    while desk.loop.turn():
+    while handler.loop.turn():
         turns_taken += 1
-    assert (desk.looks, turns_taken >= 10) == (2, True)
-    assert list(desk.told) == list(range(1, 101))
-    assert all(answer[:3] == [Status.OK, 1, 2] for answer in desk.told.values())
-    assert len(desk.watches) == 0
+    assert (handler.looks, turns_taken >= 10) == (2, True)
+    assert list(handler.told) == list(range(1, 101))
+    assert all(answer[:3] == [Status.OK, 1, 2] for answer in handler.told.values())
+    assert len(handler.watches) == 0
 
 
-def test_a_newcomer_is_not_told_what_it_has_seen_and_does_not_hide_it_from_others() -> None:
-    desk = Desk()
-    assert desk.ask(1, b"mine/") is None
-    desk.happen(b"mine/1")
-    desk.happen(b"yours/1")
-    # Before the loop comes to it.
-    assert desk.ask(2, b"mine/", after=2) is None
-    desk.happen(b"mine/2")
-    while desk.loop.turn():
+def test_new_watch_does_not_repeat_or_hide_pending_events() -> None:
+    handler = WatchHarness()
+    assert handler.ask(1, b"mine/") is None
+    handler.happen(b"mine/1")
+    handler.happen(b"yours/1")
+    # A second watch arrives before the event loop has dispatched these events.
+    assert handler.ask(2, b"mine/", after=2) is None
+    handler.happen(b"mine/2")
+    while handler.loop.turn():
         pass
-    assert {rid: (answer[1], [row[2] for row in answer[3]]) for rid, answer in desk.told.items()} == {
+    assert {rid: (answer[1], [row[2] for row in answer[3]]) for rid, answer in handler.told.items()} == {
         1: (1, [b"mine/1"]),
         2: (3, [b"mine/2"]),
     }
 
 
-def test_what_is_due_to_a_request_that_is_over_goes_to_nobody() -> None:
-    desk = Desk()
-    assert desk.ask(1, b"") is None
-    assert desk.watches.watch(1, 2, *watch(0, watch_id=b"w" * 16)[1:]) is None
-    desk.happen(b"a")
-    desk.watches.cancel(1, b"w" * 16)
-    assert desk.told.pop(2) == [Status.CANCELLED]
-    assert desk.watches.watch(1, 3, *watch(1, watch_id=b"w" * 16)[1:]) is None
-    while desk.loop.turn():
+def test_events_for_canceled_watch_are_discarded() -> None:
+    handler = WatchHarness()
+    assert handler.ask(1, b"") is None
+    assert handler.watches.watch(1, 2, *watch(0, watch_id=b"w" * 16)[1:]) is None
+    handler.happen(b"a")
+    handler.watches.cancel(1, b"w" * 16)
+    assert handler.told.pop(2) == [Status.CANCELLED]
+    assert handler.watches.watch(1, 3, *watch(1, watch_id=b"w" * 16)[1:]) is None
+    while handler.loop.turn():
         pass
-    assert list(desk.told) == [1]
-    desk.watches.drop_connection(1)
-    assert len(desk.watches) == 0
+    assert list(handler.told) == [1]
+    handler.watches.drop_connection(1)
+    assert len(handler.watches) == 0
 
 
-def test_whoever_ceases_to_wait_leaves_nothing() -> None:
-    async def story(node: LocalNode) -> None:
-        watcher = await Talker().open(node, b"W" * 16)
+def test_canceled_and_disconnected_watches_are_removed() -> None:
+    async def scenario(node: LocalNode) -> None:
+        watcher = await RawClient().open(node, b"W" * 16)
         last = (await watcher.ask(watch(None)))[2]
         one, two = watcher.send(watch(last, watch_id=b"1" * 16), watch(last, watch_id=b"2" * 16))
         refused = await watcher.ask(watch(last, watch_id=b"2" * 16))
@@ -319,15 +319,15 @@ def test_whoever_ceases_to_wait_leaves_nothing() -> None:
         await turns()
         assert node.server.status()["watchers"] == 0
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_watchers_have_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_watchers_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     assert WATCHERS_MAX > 3
     monkeypatch.setattr(watches_module, "WATCHERS_MAX", 3)
 
-    async def story(node: LocalNode) -> None:
-        watcher = await Talker().open(node, b"W" * 16)
+    async def scenario(node: LocalNode) -> None:
+        watcher = await RawClient().open(node, b"W" * 16)
         last = (await watcher.ask(watch(None)))[2]
         watcher.send(*(watch(last, watch_id=bytes([number]) * 16) for number in range(3)))
         assert await watcher.ask(watch(last)) == [Status.OVERLOADED, "WATCHERS_MAX"]
@@ -337,43 +337,43 @@ def test_watchers_have_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
         await turns()
         assert (rid in watcher.answers, node.server.status()["watchers"]) == (False, 3)
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_the_end_of_a_reign_sends_watchers_to_the_next_raft_leader() -> None:
-    async def story(node: LocalNode) -> None:
-        watcher = await Talker().open(node, b"W" * 16)
+def test_watchers_are_redirected_on_stepdown() -> None:
+    async def scenario(node: LocalNode) -> None:
+        watcher = await RawClient().open(node, b"W" * 16)
         last = (await watcher.ask(watch(None)))[2]
         (rid,) = watcher.send(watch(last))
         await turns()
         node.server.role_changed(False, 2, "elsewhere:1")
         assert (await answered(watcher, rid))[:2] == [Status.NOT_LEADER, "elsewhere:1"]
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_a_snapshot_in_place_of_the_log_is_a_gap_and_no_silence() -> None:
-    async def story(node: LocalNode) -> None:
-        talker = await Talker().open(node, b"W" * 16)
-        last = (await talker.ask(watch(None)))[2]
-        await talker.ask(acquire(b"h" * 16))
-        await talker.ask(acquire(b"h" * 16, name=b"other"))
+def test_snapshot_restore_is_reported_as_gap() -> None:
+    async def scenario(node: LocalNode) -> None:
+        raw = await RawClient().open(node, b"W" * 16)
+        last = (await raw.ask(watch(None)))[2]
+        await raw.ask(acquire(b"h" * 16))
+        await raw.ask(acquire(b"h" * 16, name=b"other"))
         node.server.restore(node.server.table.snapshot())
-        assert await talker.ask(watch(last)) == [Status.OK, last + 3, last + 2, []]
-        # Who had seen all of it has missed nothing.
-        (rid,) = talker.send(watch(last + 2))
+        assert await raw.ask(watch(last)) == [Status.OK, last + 3, last + 2, []]
+        # A watcher that had seen every event gets no gap.
+        (rid,) = raw.send(watch(last + 2))
         await turns()
-        assert rid not in talker.answers
+        assert rid not in raw.answers
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_a_group_that_forms_anew_numbers_above_and_says_that_there_was_something_before() -> None:
-    async def story(node: LocalNode) -> None:
-        talker = await Talker().open(node, b"W" * 16)
-        last = (await talker.ask(watch(None)))[2]
+def test_new_group_starts_with_high_event_numbers_and_reports_gap() -> None:
+    async def scenario(node: LocalNode) -> None:
+        raw = await RawClient().open(node, b"W" * 16)
+        last = (await raw.ask(watch(None)))[2]
         assert last > 1 << 50
-        assert await talker.ask(watch(0)) == [Status.OK, last + 1, last, []]
-        assert await talker.ask(watch(last + 9)) == [Status.OK, last + 1, last, []]
+        assert await raw.ask(watch(0)) == [Status.OK, last + 1, last, []]
+        assert await raw.ask(watch(last + 9)) == [Status.OK, last + 1, last, []]
 
-    on_a_node(story)
+    run_on_node(scenario)

@@ -1,4 +1,4 @@
-"""An expired lease is over for every reader, even if no batch was applied since."""
+"""Every read treats an expired lease as free, even if no batch has been applied since it expired."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support import eventually
 
 
 @pytest.mark.shows("E16", "I7")
-def test_a_lease_that_nobody_swept_is_free_by_the_stamp_that_a_batch_would_get(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expired_lease_reads_as_free_before_sweep(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Server, "_arm_sweep", lambda self: None)
     io = IoThread("tenure-io", RealEnv)
 
@@ -25,11 +25,11 @@ def test_a_lease_that_nobody_swept_is_free_by_the_stamp_that_a_batch_would_get(m
     with Coordinator(RaftBackend(LocalConnector(node), io=io, at_close=node.close)) as coordinator:
         for name in ("job", "other"):
             assert coordinator.acquire(name, lease_time=1.5) is not None
-        assert coordinator.acquire("job") is None, "it is held"
+        assert coordinator.acquire("job") is None, "the lease is still held"
         applied_ms = node.server.table.time_ms
         eventually(lambda: coordinator.state("other").leader is None, 10.0, "the later of the two is shown as free")
         assert [lease.name for lease in coordinator.leases()] == []
-        assert node.server.table.time_ms == applied_ms, "nothing was applied meanwhile: it was told from memory"
+        assert node.server.table.time_ms == applied_ms, "the reads were served without applying a batch"
         assert coordinator.state("job", consistent=True).leader is None
         after = coordinator.acquire("job")
         assert after is not None

@@ -1,4 +1,4 @@
-"""The fair queue: one time slice for all clients together, served round robin. An error does not remove a client for good."""
+"""The fair queue serves all clients round-robin within one shared time slice, and recovers from a client's error."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ pytestmark = pytest.mark.fast
 
 
 class Loop:
-    """An ``Env`` in which each reading of the clock takes a part of a time slice."""
+    """A fake ``Env`` in which each clock read takes a fraction of a time slice."""
 
-    def __init__(self, looks_in_a_slice: int) -> None:
+    def __init__(self, reads_per_slice: int) -> None:
         self.now = 0.0
-        self._cost_s = SLICE_S / looks_in_a_slice
+        self._cost_s = SLICE_S / reads_per_slice
         self._soon: list[Callable[[], None]] = []
 
     def clock(self) -> float:
@@ -30,14 +30,14 @@ class Loop:
         self._soon.append(lambda: fn(*args))
 
     def turn(self) -> bool:
-        """Run one turn of the loop. Returns whether there was work."""
+        """Run one iteration of the event loop, and return whether there was any work."""
         soon, self._soon = self._soon, []
         for call in soon:
             call()
         return bool(soon)
 
     def turns(self) -> None:
-        """Run turns until there is no work."""
+        """Run the event loop until it is idle."""
         while self.turn():
             pass
 
@@ -58,8 +58,8 @@ class Client:
         return self.left > 0
 
 
-def crowd(looks_in_a_slice: int, *requests: int) -> tuple[Loop, Any, list[str], list[Client]]:
-    loop = Loop(looks_in_a_slice)
+def crowd(reads_per_slice: int, *requests: int) -> tuple[Loop, Any, list[str], list[Client]]:
+    loop = Loop(reads_per_slice)
     log: list[str] = []
     return (
         loop,
@@ -69,12 +69,12 @@ def crowd(looks_in_a_slice: int, *requests: int) -> tuple[Loop, Any, list[str], 
     )
 
 
-def test_all_together_have_one_slice_of_a_turn_round_robin() -> None:
+def test_clients_share_one_time_slice_round_robin() -> None:
     loop, turns, log, clients = crowd(6, 40, 40, 40)
     for client in clients:
         turns.serve(client)
     begun = len(log)
-    assert begun <= 7, "the first slice is for all too"
+    assert begun <= 7, "the first slice is shared as well"
     while all(client.left > 10 for client in clients):
         before = len(log)
         assert loop.turn()
@@ -86,14 +86,14 @@ def test_all_together_have_one_slice_of_a_turn_round_robin() -> None:
     assert not any(client.queued for client in clients)
 
 
-def test_who_is_alone_is_served_at_once_without_a_turn_of_the_loop() -> None:
+def test_single_client_is_served_immediately() -> None:
     _, turns, log, (one, _, _) = crowd(6, 3, 0, 0)
     turns.serve(one)
     assert log == ["a"] * 3
     assert not one.queued
 
 
-def test_who_failed_once_is_served_again() -> None:
+def test_client_is_served_again_after_error() -> None:
     loop, turns, _, (one, other, _) = crowd(1, 3, 3, 0)
     turns.serve(one)
     turns.serve(other)

@@ -1,4 +1,4 @@
-"""Requests to change the raft group, and how a client reads the replies."""
+"""Membership and leadership transfer requests, and how a client interprets their replies."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tenure.cluster.server.handlers import change_group
 from tenure.cluster.server.validation import fault
 from tenure.core.errors import CoordinationError, Unavailable, UsageError
 from tenure.core.limits import NODE_ID_MAX_BYTES
-from tests.server.test_hostile_requests import Talker
-from tests.server.test_retries import on_a_node
+from tests.server.test_hostile_requests import RawClient
+from tests.server.test_retries import run_on_node
 
 pytestmark = pytest.mark.fast
 
@@ -26,7 +26,7 @@ ID = b"i" * 16
 
 
 class Log:
-    """Records the requests, and returns a given outcome."""
+    """A fake log that records each request and reports a preset outcome."""
 
     def __init__(self, outcome: ChangeOutcome | None = None) -> None:
         self.asked: list[tuple[Any, ...]] = []
@@ -49,7 +49,7 @@ def answers_of(log: Log, *operation: Any, role: str = "admin") -> list[Any]:
     return found
 
 
-def test_each_operation_reaches_the_log_with_the_address_in_its_one_form() -> None:
+def test_operations_reach_log_with_normalized_address() -> None:
     log = Log()
     assert answers_of(log, Op.MEMBER_ADD, " h:1", ID) == [Status.OK]
     assert answers_of(log, Op.MEMBER_REMOVE, "[::1]:7", ID) == [Status.OK]
@@ -60,7 +60,7 @@ def test_each_operation_reaches_the_log_with_the_address_in_its_one_form() -> No
 
 @pytest.mark.parametrize("role", ["client", "peer"])
 @pytest.mark.shows("G6")
-def test_only_operators_change_the_group(role: str) -> None:
+def test_group_changes_require_admin_role(role: str) -> None:
     log = Log()
     for operation in ((Op.MEMBER_ADD, "h:1", ID), (Op.MEMBER_REMOVE, "h:1", ID), (Op.TRANSFER, "")):
         status, text = answers_of(log, *operation, role=role)
@@ -69,14 +69,14 @@ def test_only_operators_change_the_group(role: str) -> None:
     assert not log.asked
 
 
-def test_what_is_no_address_is_refused_before_the_log() -> None:
+def test_invalid_address_is_rejected_before_log() -> None:
     log = Log()
     for name in ("", "h", "h:x", "h:99999"):
         assert answers_of(log, Op.MEMBER_ADD, name, ID)[0] == Status.REFUSED
     assert not log.asked
 
 
-def test_outcomes_become_answers_and_errors() -> None:
+def test_outcomes_map_to_replies_and_errors() -> None:
     cases: list[tuple[bool, type[CoordinationError]]] = [(True, Unavailable), (False, UsageError)]
     for again, kind in cases:
         answer = answers_of(Log(ChangeOutcome("refused", "it cannot be", "do this", again)), Op.MEMBER_ADD, "h:1", ID)
@@ -103,24 +103,24 @@ def test_outcomes_become_answers_and_errors() -> None:
         ([Op.TRANSFER, None], False),
     ],
 )
-def test_shapes(operation: list[Any], fine: bool) -> None:
+def test_argument_validation(operation: list[Any], fine: bool) -> None:
     assert (fault(operation) == "") is fine
 
 
-def test_the_members_are_told_by_the_raft_leader_only() -> None:
-    async def story(node: LocalNode) -> None:
-        talker = await Talker().open(node, b"O" * 16)
-        (status, found) = await talker.ask([int(Op.MEMBERS)])
+def test_only_raft_leader_lists_members() -> None:
+    async def scenario(node: LocalNode) -> None:
+        raw = await RawClient().open(node, b"O" * 16)
+        (status, found) = await raw.ask([int(Op.MEMBERS)])
         assert (status, [member["role"] for member in found["members"]]) == (Status.OK, ["leader"])
         node.server.role_changed(False, 2, "elsewhere:1")
-        # Who led a moment ago would show a group without a leader.
-        assert (await talker.ask([int(Op.MEMBERS)]))[:1] == [Status.NOT_LEADER]
-        assert (await talker.ask([int(Op.STATUS)]))[0] == Status.OK
+        # A node that has just stepped down would otherwise report a group without a leader.
+        assert (await raw.ask([int(Op.MEMBERS)]))[:1] == [Status.NOT_LEADER]
+        assert (await raw.ask([int(Op.STATUS)]))[0] == Status.OK
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_one_process_has_no_group_to_change() -> None:
+def test_local_coordinator_rejects_member_changes() -> None:
     with tenure.local() as coordinator:
         (me,) = coordinator.members.list()
         assert (me.node_id, me.role, me.voter) == ("local", "leader", True)

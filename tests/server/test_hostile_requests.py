@@ -1,4 +1,4 @@
-"""Requests of a malicious client: the node keeps running and serves the other clients."""
+"""A node keeps running and serving other clients when one client sends malicious requests."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from tenure.cluster.protocol.limits import (
     OUTPUT_BUFFER_MAX_BYTES,
     PAGES_QUEUED_MAX,
 )
-from tests.server.test_retries import on_a_node, turns
+from tests.server.test_retries import run_on_node, turns
 
 pytestmark = pytest.mark.fast
 
 U63, U64_MAX = 1 << 63, (1 << 64) - 1
 
 
-class Talker:
-    """A connection that sends any operations, also many at once."""
+class RawClient:
+    """A raw client connection that can send arbitrary operations, including many in one write."""
 
     def __init__(self) -> None:
         self.connection: Connection
@@ -34,7 +34,7 @@ class Talker:
         self._rid = 0
         self._tail = b""
 
-    async def open(self, node: LocalNode, client: bytes) -> Talker:
+    async def open(self, node: LocalNode, client: bytes) -> RawClient:
         self.connection, welcome = await node.open_client(Hello("client", "test:1", client))
         self._epoch = welcome.epoch
         self.connection.on_data = self._read
@@ -42,7 +42,7 @@ class Talker:
         return self
 
     def send(self, *operations: list[Any]) -> list[int]:
-        """Send all in one write. Returns the numbers of the requests."""
+        """Send the operations in a single write, and return their request ids."""
         first = self._rid + 1
         self._rid += len(operations)
         numbers = list(range(first, self._rid + 1))
@@ -86,9 +86,9 @@ def leases(after_slot: int = 0, limit: int = 1000) -> list[Any]:
 
 @pytest.mark.parametrize("max_leaders", [U63, U64_MAX])
 @pytest.mark.shows("I7")
-def test_a_waiter_with_an_endless_max_leaders_stops_neither_the_node_nor_the_line(max_leaders: int) -> None:
-    async def story(node: LocalNode) -> None:
-        holder, evil, good = [await Talker().open(node, who * 16) for who in (b"H", b"E", b"G")]
+def test_waiter_with_huge_max_leaders_does_not_block_queue(max_leaders: int) -> None:
+    async def scenario(node: LocalNode) -> None:
+        holder, evil, good = [await RawClient().open(node, who * 16) for who in (b"H", b"E", b"G")]
         held = await holder.ask(acquire(b"h" * 16))
         first = acquire(b"f" * 16)
         good.send([int(Op.WAIT), 60_000, first])
@@ -102,51 +102,51 @@ def test_a_waiter_with_an_endless_max_leaders_stops_neither_the_node_nor_the_lin
         assert evil.answers[jammed] == [Status.INVALID, 4]
         assert good.answers[waiting][0] == Status.OK
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.parametrize("after_slot", [U63, U64_MAX])
-def test_a_page_after_an_endless_slot_is_answered(after_slot: int) -> None:
-    async def story(node: LocalNode) -> None:
-        talker = await Talker().open(node, b"T" * 16)
-        await talker.ask(acquire(b"t" * 16))
-        answer = await talker.ask(leases(after_slot))
+def test_listing_after_huge_slot_succeeds(after_slot: int) -> None:
+    async def scenario(node: LocalNode) -> None:
+        raw = await RawClient().open(node, b"T" * 16)
+        await raw.ask(acquire(b"t" * 16))
+        answer = await raw.ask(leases(after_slot))
         assert answer[0] == Status.OK
         assert [row[0] for row in answer[2]] == [b"job"]
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.parametrize(("wait_s", "rows"), [(0.0, [0, 0, 5]), (60.0, [5])])
-def test_a_page_waits_only_so_long_for_the_table_to_sort(
+def test_listing_waits_a_limited_time_for_sorting(
     wait_s: float, rows: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tenure.cluster.server.requests.SORT_WAIT_S", wait_s)
 
-    async def story(node: LocalNode) -> None:
-        talker = await Talker().open(node, b"T" * 16)
-        talker.send(*[acquire(b"t" * 16, name=b"job-%d" % i) for i in range(600)])
-        await talker.ask(acquire(b"t" * 16))
-        pages = [await talker.ask(leases(limit=5)) for _ in rows]
+    async def scenario(node: LocalNode) -> None:
+        raw = await RawClient().open(node, b"T" * 16)
+        raw.send(*[acquire(b"t" * 16, name=b"job-%d" % i) for i in range(600)])
+        await raw.ask(acquire(b"t" * 16))
+        pages = [await raw.ask(leases(limit=5)) for _ in rows]
         assert [(len(page[2]), page[3]) for page in pages] == [(count, True) for count in rows]
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_a_late_request_on_a_replaced_connection_is_not_applied() -> None:
-    async def story(node: LocalNode) -> None:
-        old, new = [await Talker().open(node, b"T" * 16) for _ in range(2)]
+def test_late_request_on_replaced_connection_is_not_applied() -> None:
+    async def scenario(node: LocalNode) -> None:
+        old, new = [await RawClient().open(node, b"T" * 16) for _ in range(2)]
         assert await new.ask([int(Op.ABANDON), b"t" * 16, b"job"]) == [Status.OK]
         old.send(acquire(b"t" * 16))
         await turns()
         assert (await new.ask(leases()))[2] == []
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_many_pages_asked_at_once_are_read_one_a_turn_and_bounded() -> None:
-    async def story(node: LocalNode) -> None:
-        greedy, other = [await Talker().open(node, who * 16) for who in (b"G", b"O")]
+def test_burst_of_listings_is_bounded_and_does_not_starve_others() -> None:
+    async def scenario(node: LocalNode) -> None:
+        greedy, other = [await RawClient().open(node, who * 16) for who in (b"G", b"O")]
         greedy.send(*[leases()] * (2 * PAGES_QUEUED_MAX))
         assert (await other.ask(acquire(b"o" * 16)))[0] == Status.OK
         read = [answer for answer in greedy.answers.values() if answer[0] == Status.OK]
@@ -161,15 +161,15 @@ def test_many_pages_asked_at_once_are_read_one_a_turn_and_bounded() -> None:
         greedy.send(*[leases()] * PAGES_QUEUED_MAX)
         await turns()
         greedy.connection.close()
-        assert (await other.ask(leases()))[0] == Status.OK, "what is left of a client that has gone costs nothing"
+        assert (await other.ask(leases()))[0] == Status.OK, "a disconnected client's requests must not block others"
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_nothing_more_is_answered_to_a_client_whose_connection_was_closed_while_it_was_read(
+def test_requests_are_dropped_once_connection_overflows(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def story(node: LocalNode) -> None:
+    async def scenario(node: LocalNode) -> None:
         asked = 0
         status = node.server.status
 
@@ -179,22 +179,22 @@ def test_nothing_more_is_answered_to_a_client_whose_connection_was_closed_while_
             return {**status(), "filling": b"x" * OUTPUT_BUFFER_MAX_BYTES}
 
         monkeypatch.setattr(node.server, "status", large_status)
-        deaf = await Talker().open(node, b"D" * 16)
+        deaf = await RawClient().open(node, b"D" * 16)
         deaf.send(*[[int(Op.STATUS)]] * 100)
         await turns()
         assert deaf.ended
         assert asked == 1
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_many_requests_at_once_are_answered_in_slices_and_in_the_order_of_a_clients_chunks() -> None:
-    async def story(node: LocalNode) -> None:
-        greedy, other = [await Talker().open(node, who * 16) for who in (b"G", b"O")]
+def test_burst_of_requests_is_handled_in_slices_and_in_order() -> None:
+    async def scenario(node: LocalNode) -> None:
+        greedy, other = [await RawClient().open(node, who * 16) for who in (b"G", b"O")]
         numbers = greedy.send(*[[int(Op.STATUS)]] * 3000, [int(Op.WAIT), 60_000, acquire(b"g" * 16)])
         assert (await other.ask(acquire(b"o" * 16, name=b"other")))[0] == Status.OK
-        assert len(greedy.answers) < 2000, "another is served before all of them"
-        # Its waiter is not in line yet; what gives it up takes the hot path, and must come after it all the same.
+        assert len(greedy.answers) < 2000, "the other client is served before the burst is finished"
+        # The WAIT request is not queued yet. ABANDON takes the fast path, but must still be handled after it.
         (abandoned,) = greedy.send([int(Op.ABANDON), b"g" * 16, b"job"])
         for _ in range(10_000):
             if abandoned in greedy.answers:
@@ -202,17 +202,17 @@ def test_many_requests_at_once_are_answered_in_slices_and_in_the_order_of_a_clie
             await asyncio.sleep(0)
         assert greedy.answers[abandoned] == [Status.OK]
         assert len([rid for rid in numbers if rid in greedy.answers]) == 3001
-        assert (await other.ask(acquire(b"p" * 16)))[0] == Status.OK, "nothing is left of what was given up"
+        assert (await other.ask(acquire(b"p" * 16)))[0] == Status.OK, "the abandoned request must not hold the lease"
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_a_client_that_sends_faster_than_it_can_be_answered_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(node: LocalNode) -> None:
+def test_client_that_overflows_input_buffer_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(node: LocalNode) -> None:
         monkeypatch.setattr("tenure.cluster.server.connections.INPUT_BUFFER_MAX_BYTES", 1000)
-        # One request a turn, however fast the machine is.
+        # Handle one request per event loop iteration, even on a fast machine.
         monkeypatch.setattr("tenure.cluster.server.connections.SLICE_S", 0.0)
-        greedy = await Talker().open(node, b"G" * 16)
+        greedy = await RawClient().open(node, b"G" * 16)
         greedy.send(*[[int(Op.STATUS)]] * 3000)
         for _ in range(100):
             greedy.send(*[[int(Op.PING)]] * 10)
@@ -222,15 +222,15 @@ def test_a_client_that_sends_faster_than_it_can_be_answered_is_closed(monkeypatc
         await turns()
         assert greedy.ended
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.shows("G5")
-def test_what_waits_for_its_turn_is_taken_apart_one_piece_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(node: LocalNode) -> None:
-        # One request a turn, however fast the machine is.
+def test_buffered_input_is_parsed_one_chunk_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(node: LocalNode) -> None:
+        # Handle one request per event loop iteration, even on a fast machine.
         monkeypatch.setattr("tenure.cluster.server.connections.SLICE_S", 0.0)
-        greedy = await Talker().open(node, b"G" * 16)
+        greedy = await RawClient().open(node, b"G" * 16)
         (session,) = node.server.connections._by_number.values()
         greedy.send(*[[int(Op.STATUS)]] * 50)
         for _ in range(20):
@@ -240,38 +240,38 @@ def test_what_waits_for_its_turn_is_taken_apart_one_piece_at_a_time(monkeypatch:
         while len(greedy.answers) < 2050:
             await asyncio.sleep(0)
             apart, pieces = max(apart, len(session._frames)), max(pieces, len(session._unread))
-        assert pieces > 10, "they did wait"
-        assert apart <= 100, "small frames take many times their bytes once they are apart"
+        assert pieces > 10, "the input must have been buffered"
+        assert apart <= 100, "small frames use far more memory once they are parsed"
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.shows("G5")
-def test_frames_that_are_never_finished_are_bounded_for_all_clients_together() -> None:
+def test_incomplete_frames_are_bounded_across_all_clients() -> None:
     async def work(node: LocalNode) -> None:
-        slow = [await Talker().open(node, b"s%015d" % number) for number in range(60)]
-        honest = await Talker().open(node, b"honest honest...")
-        for talker in slow:
-            talker.connection.write(FRAME_MAX_BYTES.to_bytes(4, "big") + bytes(FRAME_MAX_BYTES - 1))
+        slow = [await RawClient().open(node, b"s%015d" % number) for number in range(60)]
+        honest = await RawClient().open(node, b"honest honest...")
+        for raw in slow:
+            raw.connection.write(FRAME_MAX_BYTES.to_bytes(4, "big") + bytes(FRAME_MAX_BYTES - 1))
             await turns()
         held = sum(session.held() for session in node.server.connections._by_number.values())
         assert held <= CLIENTS_INPUT_MAX_BYTES
-        assert sum("closed by the other side" in talker.ended for talker in slow) >= 8
+        assert sum("closed by the other side" in raw.ended for raw in slow) >= 8
         assert (await honest.ask(acquire(b"h" * 16)))[0] == Status.OK
-        for talker in slow:
-            talker.connection.close()
+        for raw in slow:
+            raw.connection.close()
         await turns()
         assert node.server.connections.budget._total == 0
 
-    on_a_node(work)
+    run_on_node(work)
 
 
 @pytest.mark.shows("G5")
-def test_who_waits_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_queues_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.cluster.server.wait_handler.WAITERS_MAX_BYTES", 100_000)
 
     async def work(node: LocalNode) -> None:
-        holder, crowd = await Talker().open(node, b"h" * 16), await Talker().open(node, b"c" * 16)
+        holder, crowd = await RawClient().open(node, b"h" * 16), await RawClient().open(node, b"c" * 16)
         assert (await holder.ask(acquire(b"h" * 16)))[0] == Status.OK
         waits = [[int(Op.WAIT), 60_000, acquire(b"w%015d" % number, metadata=bytes(4000))] for number in range(30)]
         numbers = crowd.send(*waits)
@@ -284,4 +284,4 @@ def test_who_waits_is_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
         await turns()
         assert node.server.waits.queues.weight == 0
 
-    on_a_node(work)
+    run_on_node(work)

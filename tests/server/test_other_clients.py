@@ -1,4 +1,4 @@
-"""A client without the admin role cannot end, prolong or take the lease of another client."""
+"""A client without the admin role cannot release, extend or take over another client's lease."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import CLIENT_KEY_BYTES
 from tenure.cluster.protocol.operations import ARGUMENTS, LOGGED
-from tests.server.test_retries import NAME, Client, acquisition, on_a_node
+from tests.server.test_retries import NAME, Client, acquisition, run_on_node
 
 pytestmark = [pytest.mark.fast, pytest.mark.shows("J6")]
 
@@ -34,7 +34,7 @@ QUERIES: list[list[Any]] = [
     [Op.WAIT, 0, [int(Op.ACQUIRE), OTHER, NAME, 1_000, 1, 0, 0, b"", b""]],
     [Op.BACKUP, b"", 0],
 ]
-SHOW_NOTHING = {
+NO_DATA_REPLIES = {
     Op.PING,
     Op.CANCEL,
     Op.TRANSFER,
@@ -46,10 +46,10 @@ SHOW_NOTHING = {
 }
 
 
-def test_no_answer_shows_the_key_of_another_client() -> None:
+def test_no_reply_leaks_key_of_another_client() -> None:
     """With the key, a client could report the holder as dead."""
-    assert {query[0] for query in QUERIES} | SHOW_NOTHING == set(ARGUMENTS) - LOGGED, (
-        "add the new request to one of the two"
+    assert {query[0] for query in QUERIES} | NO_DATA_REPLIES == set(ARGUMENTS) - LOGGED, (
+        "add the new request type to QUERIES or to NO_DATA_REPLIES"
     )
     with tenure.local() as holder:
         assert holder.register_candidate("job", tenure.strategic.CandidateInfo("holder"), only_if_absent=True)
@@ -79,10 +79,10 @@ def uses_of(session: int, acq_id: bytes) -> dict[str, list[Any]]:
 
 
 @pytest.mark.parametrize("use", uses_of(0, b""))
-def test_only_its_owner_can_renew_a_session(use: str) -> None:
-    """Listings show the number of a session, and each grant under it renews it."""
+def test_only_owner_can_renew_session(use: str) -> None:
+    """Session ids are visible in listings, and every grant under a session renews it, so grants must be checked too."""
 
-    async def story(node: LocalNode) -> None:
+    async def scenario(node: LocalNode) -> None:
         holder, other = await Client(node, HOLDER).open(), await Client(node, OTHER).open()
         _, session, _ = await holder.answer(holder.ask([int(Op.SESSION_OPEN), 60_000, b""]))
         _, own, _ = await other.answer(other.ask([int(Op.SESSION_OPEN), 60_000, b""]))
@@ -95,12 +95,12 @@ def test_only_its_owner_can_renew_a_session(use: str) -> None:
         answer = await reconnected.answer(reconnected.ask(uses_of(session, HOLDER)[use]))
         assert answer[0] == (Status.NOT_HELD if use == "elect" else Status.OK)
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.parametrize("place", range(3))
-def test_revocation_of_a_token_spares_the_holder_of_the_same_batch(place: int) -> None:
-    async def story(node: LocalNode) -> None:
+def test_revoking_token_spares_next_holder_in_same_batch(place: int) -> None:
+    async def scenario(node: LocalNode) -> None:
         admin = await Client(node, HOLDER, "admin").open()
         token, successor = (await admin.answer(admin.acquire(HOLDER)))[1], HOLDER[:-1] + b"2"
         operations = [[int(Op.RELEASE), HOLDER, NAME, token, 1], acquisition(successor)]
@@ -112,4 +112,4 @@ def test_revocation_of_a_token_spares_the_holder_of_the_same_batch(place: int) -
         other = await Client(node, OTHER).open()
         assert (await other.answer(other.ask([int(Op.REVOKE_TOKEN), NAME, token + 1, True])))[0] == Status.BAD_REQUEST
 
-    on_a_node(story)
+    run_on_node(scenario)

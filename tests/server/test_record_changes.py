@@ -1,4 +1,4 @@
-"""The newest writes of records, as the raft leader keeps them for watchers."""
+"""The history of recent record writes that the Raft leader keeps for watchers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.fast
 
 
 class Writer:
-    """Writes records as a raft leader does."""
+    """Writes records and adds them to the change history, as the Raft leader does."""
 
     def __init__(self) -> None:
         self.table = LeaseTable()
@@ -36,7 +36,7 @@ class Writer:
         return version
 
 
-def test_only_the_newest_value_of_a_record_is_given() -> None:
+def test_only_latest_value_of_record_is_returned() -> None:
     writer = Writer()
     start = writer.changes.next - 1
     writer.write(b"a")
@@ -48,18 +48,18 @@ def test_only_the_newest_value_of_a_record_is_given() -> None:
     page = writer.changes.page(start, b"b", extended=False)
     assert page.rows[-1] == [gone, b"b"]
     assert (page.first, page.last) == (start + 1, writer.changes.next - 1)
-    # The answer to a repeated write names its version again.
+    # The reply to a retried write reports the same version again.
     writer.changes.add(newest, b"a")
     assert writer.changes.page(gone, b"a", extended=False).rows == []
 
 
-def test_who_has_seen_more_than_the_newest_write_misses_nothing() -> None:
+def test_position_beyond_latest_write_is_not_a_gap() -> None:
     writer = Writer()
     version = writer.write(b"a")
     assert writer.changes.page(version + 100, b"", extended=False) == Page(version + 101, version, [])
 
 
-def test_a_gap_is_shown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trimmed_history_is_reported_as_gap(monkeypatch: pytest.MonkeyPatch) -> None:
     writer = Writer()
     monkeypatch.setattr(record_changes, "RECORD_CHANGES_KEPT", 10)
     monkeypatch.setattr(record_changes, "KEPT_AFTER_TRIM", 5)
@@ -73,7 +73,7 @@ def test_a_gap_is_shown(monkeypatch: pytest.MonkeyPatch) -> None:
     assert writer.changes.page(versions[-1], b"", extended=False).first == versions[-1] + 1
 
 
-def test_a_page_ends_with_the_value_that_fills_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_ends_at_value_that_reaches_byte_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(record_changes, "RECORDS_PAGE_MAX_BYTES", 100)
     writer = Writer()
     start = writer.changes.next - 1

@@ -1,4 +1,4 @@
-"""Requests about records: reads without the log, and limits so that large values do not delay renewals."""
+"""Record requests: reads that bypass the log, and limits that keep large values from delaying lease renewals."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tenure.cluster.protocol.limits import (
     RECORD_WRITES_QUEUED_MAX_BYTES,
 )
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
-from tests.server.test_hostile_requests import Talker, acquire
-from tests.server.test_retries import on_a_node, turns
+from tests.server.test_hostile_requests import RawClient, acquire
+from tests.server.test_retries import run_on_node, turns
 
 pytestmark = pytest.mark.fast
 
@@ -33,33 +33,33 @@ def committed(node: LocalNode) -> int:
     return index
 
 
-def test_a_read_says_what_the_record_says_and_which_numbers_are_given_out() -> None:
-    async def story(node: LocalNode) -> None:
-        talker = await Talker().open(node, b"T" * 16)
-        grant = await talker.ask(acquire(b"t" * 16))
-        assert await talker.ask(get()) == [Status.OK, grant[1]]
-        version = (await talker.ask(put(1, b"value")))[1]
-        assert await talker.ask(get()) == [Status.OK, version, version, 0, b"value", b""]
+def test_read_returns_record_and_latest_token() -> None:
+    async def scenario(node: LocalNode) -> None:
+        raw = await RawClient().open(node, b"T" * 16)
+        grant = await raw.ask(acquire(b"t" * 16))
+        assert await raw.ask(get()) == [Status.OK, grant[1]]
+        version = (await raw.ask(put(1, b"value")))[1]
+        assert await raw.ask(get()) == [Status.OK, version, version, 0, b"value", b""]
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.parametrize("fresh", [True, False])
 @pytest.mark.shows("E2", "E16")
-def test_a_read_goes_through_the_log_unless_a_majority_has_just_answered(fresh: bool) -> None:
-    async def story(node: LocalNode) -> None:
-        talker = await Talker().open(node, b"T" * 16)
-        await talker.ask(put(1, b"value"))
+def test_read_bypasses_log_only_with_fresh_majority(fresh: bool) -> None:
+    async def scenario(node: LocalNode) -> None:
+        raw = await RawClient().open(node, b"T" * 16)
+        await raw.ask(put(1, b"value"))
         node.log.has_fresh_majority = lambda: fresh  # type: ignore[method-assign]
         before = committed(node)
-        assert (await talker.ask(get()))[4] == b"value"
+        assert (await raw.ask(get()))[4] == b"value"
         assert committed(node) - before == (0 if fresh else 1)
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 class SlowLog:
-    """Replaces a node's log: proposals are applied when the test says so."""
+    """A replacement for a node's log that applies proposals only when the test calls `apply_next`."""
 
     def __init__(self, node: LocalNode) -> None:
         self._node = node
@@ -76,46 +76,46 @@ class SlowLog:
     async def apply_next(self) -> None:
         await turns()
         if self._proposed:
-            # The batcher has one entry in flight, so that this is the newest.
+            # The batcher has only one entry in flight, so the pending entry is also the latest.
             self._node.server.apply(self._index, self._node.log.term, self._proposed.pop())
         await turns()
 
 
 @pytest.mark.shows("A9")
-def test_big_values_do_not_starve_a_renewal() -> None:
-    async def story(node: LocalNode) -> None:
-        writer, holder = [await Talker().open(node, who * 16) for who in (b"W", b"H")]
+def test_large_values_do_not_starve_renewal() -> None:
+    async def scenario(node: LocalNode) -> None:
+        writer, holder = [await RawClient().open(node, who * 16) for who in (b"W", b"H")]
         grant = await holder.ask(acquire(b"h" * 16))
         slow = SlowLog(node)
         node.log.propose = slow.propose  # type: ignore[method-assign]
         count = 3 * RECORD_WRITES_QUEUED_MAX_BYTES // RECORD_VALUE_MAX_BYTES // 2
         writes = writer.send(*(put(number, BIG) for number in range(1, count + 1)))
-        # Long before the log has moved at all, everything has been read.
+        # Let the node read all the requests before the log commits anything.
         for _ in range(20):
             await turns()
         (extension,) = holder.send([int(Op.EXTEND), b"h" * 16, b"job", grant[1], 60_000])
         for _ in range(RECORD_WRITES_QUEUED_MAX_BYTES // BATCH_MAX_BYTES + 2):
             await slow.apply_next()
-        # It stood behind no more than may be queued, whoever sent how much before it.
+        # The renewal waits behind at most the queue limit, however much was sent before it.
         assert holder.answers[extension][0] == Status.OK
         assert max(slow.sizes) <= BATCH_MAX_BYTES
         refused = [writer.answers[number] for number in writes if writer.answers[number][0] != Status.OK]
         assert len(refused) > count // 4
         assert refused == [[Status.OVERLOADED, "RECORD_WRITES_QUEUED_MAX_BYTES"]] * len(refused)
-        # All are answered: there is room again.
+        # All writes have been answered, so the queue accepts new ones again.
         (again,) = writer.send(put(count + 1, BIG))
         await slow.apply_next()
         assert writer.answers[again][0] == Status.OK
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_many_big_reads_at_once_are_put_off_and_the_connection_stays(monkeypatch: pytest.MonkeyPatch) -> None:
-    # All in one turn, however slow the machine is.
+def test_burst_of_large_reads_is_throttled_without_disconnect(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Handle all requests in one event loop iteration, even on a slow machine.
     monkeypatch.setattr("tenure.cluster.server.batcher.SLICE_S", 60.0)
 
-    async def story(node: LocalNode) -> None:
-        reader = await Talker().open(node, b"R" * 16)
+    async def scenario(node: LocalNode) -> None:
+        reader = await RawClient().open(node, b"R" * 16)
         await reader.ask(put(1, BIG))
         slow = SlowLog(node)
         node.log.propose = slow.propose  # type: ignore[method-assign]
@@ -123,22 +123,22 @@ def test_many_big_reads_at_once_are_put_off_and_the_connection_stays(monkeypatch
         reads = reader.send(*[get()] * 200)
         for _ in range(20):
             await turns()
-        # All of them are answered in one turn of the loop, or two.
+        # The reads fit in at most two batches.
         for _ in range(2):
             await slow.apply_next()
         assert not reader.ended
         good = sum(reader.answers[number][0] == Status.OK for number in reads)
-        put_off = sum(
+        throttled = sum(
             reader.answers[number] == [Status.OVERLOADED, "RECORD_REPLIES_UNSENT_MAX_BYTES"] for number in reads
         )
-        assert good + put_off == 200
-        assert put_off > 0
+        assert good + throttled == 200
+        assert throttled > 0
         assert good >= RECORD_REPLIES_UNSENT_MAX_BYTES // RECORD_VALUE_MAX_BYTES
         (again,) = reader.send(get())
         await slow.apply_next()
         assert reader.answers[again][0] == Status.OK
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.parametrize(
@@ -154,9 +154,9 @@ def test_many_big_reads_at_once_are_put_off_and_the_connection_stays(monkeypatch
     ],
 )
 @pytest.mark.shows("G5")
-def test_what_is_no_request_about_records_is_refused(operation: list[object]) -> None:
-    async def story(node: LocalNode) -> None:
-        talker = await Talker().open(node, b"T" * 16)
-        assert (await talker.ask(operation))[0] == Status.BAD_REQUEST
+def test_malformed_record_request_is_rejected(operation: list[object]) -> None:
+    async def scenario(node: LocalNode) -> None:
+        raw = await RawClient().open(node, b"T" * 16)
+        assert (await raw.ask(operation))[0] == Status.BAD_REQUEST
 
-    on_a_node(story)
+    run_on_node(scenario)

@@ -1,4 +1,4 @@
-"""An acquisition that is sent again with the same id: its holder gets a reply at once, whoever waits for the name."""
+"""Retried acquire requests. A holder that resends its acquisition id gets its grant, even if others are waiting."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NAME = b"job"
 
 
 class Client:
-    """One connection to the node, and its replies."""
+    """A connection to the node that records the replies it receives."""
 
     def __init__(self, node: LocalNode, client_id: bytes, role: str = "client") -> None:
         self._node = node
@@ -38,14 +38,14 @@ class Client:
         return self
 
     def wait(self, acq_id: bytes, wait_ms: int = 60_000) -> int:
-        """Wait for the name. Returns the number of the request."""
+        """Send a request that waits for the lease, and return its request id."""
         return self.ask([int(Op.WAIT), wait_ms, acquisition(acq_id)])
 
     def acquire(self, acq_id: bytes) -> int:
         return self.ask(acquisition(acq_id))
 
     def close(self) -> None:
-        self._connection.close("the test says so")
+        self._connection.close("closed by the test")
 
     def ask(self, operation: list[Any]) -> int:
         self._rid += 1
@@ -75,14 +75,14 @@ def acquisition(acq_id: bytes, name: bytes = NAME) -> list[Any]:
     return [int(Op.ACQUIRE), acq_id, name, 60_000, 1, 0, 0, b"test:1", b""]
 
 
-def on_a_node(story: Callable[[LocalNode], Coroutine[Any, Any, None]]) -> None:
+def run_on_node(scenario: Callable[[LocalNode], Coroutine[Any, Any, None]]) -> None:
     async def tell() -> None:
         env = RealEnv(asyncio.get_running_loop())
         node = LocalNode(env)
         try:
             await turns()
             assert node.server.batcher.serving
-            await story(node)
+            await scenario(node)
         finally:
             node.close()
             env.close()
@@ -91,25 +91,25 @@ def on_a_node(story: Callable[[LocalNode], Coroutine[Any, Any, None]]) -> None:
 
 
 @pytest.mark.shows("I5")
-def test_a_holder_that_asks_again_does_not_stand_behind_those_who_wait_for_it() -> None:
-    async def story(node: LocalNode) -> None:
+def test_retry_by_holder_skips_wait_queue() -> None:
+    async def scenario(node: LocalNode) -> None:
         mine, others = b"m" * 16, b"o" * 16
         first = await Client(node, b"A" * 16).open()
         granted = await first.answer(first.wait(mine))
         assert granted[0] == Status.OK
         other = await Client(node, b"B" * 16).open()
         waiting = other.wait(others)
-        # The reply was lost with its connection, as far as the client knows: it asks on another one.
+        # The client assumes that the reply was lost, and retries on a new connection.
         again = await Client(node, b"A" * 16).open()
         answer = await again.answer(again.wait(mine))
         assert answer[:3] == granted[:3], "the same token and slot"
         assert waiting not in other.replies
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 def hold_back(node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
-    """Commit nothing until the returned function is called."""
+    """Hold back all proposals, and return a function that commits the pending ones."""
     pending: list[tuple[int, bytes]] = []
 
     def propose(command: bytes) -> int:
@@ -128,10 +128,8 @@ def hold_back(node: LocalNode, monkeypatch: pytest.MonkeyPatch) -> Callable[[], 
 
 @pytest.mark.parametrize("first_waits", [True, False])
 @pytest.mark.shows("I5")
-def test_nor_if_its_first_grant_was_under_way_when_it_asked_again(
-    monkeypatch: pytest.MonkeyPatch, first_waits: bool
-) -> None:
-    async def story(node: LocalNode) -> None:
+def test_retry_skips_wait_queue_while_grant_is_in_flight(monkeypatch: pytest.MonkeyPatch, first_waits: bool) -> None:
+    async def scenario(node: LocalNode) -> None:
         commit = hold_back(node, monkeypatch)
         mine, others = b"m" * 16, b"o" * 16
         first = await Client(node, b"A" * 16).open()
@@ -149,18 +147,18 @@ def test_nor_if_its_first_grant_was_under_way_when_it_asked_again(
         assert (await again.answer(asked))[0] == Status.OK
         assert waiting not in other.replies
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.parametrize("first_waits", [True, False])
 @pytest.mark.parametrize("then_waits", [True, False])
 @pytest.mark.shows("C5")
-def test_nobody_is_refused_from_memory_while_an_older_copy_is_under_way(
+def test_retry_is_not_rejected_while_original_is_in_flight(
     monkeypatch: pytest.MonkeyPatch, first_waits: bool, then_waits: bool
 ) -> None:
-    """Otherwise the older copy could be granted after its client was refused, and the lease would have no holder."""
+    """Otherwise the original could be granted after the client saw a rejection, leaving an orphaned lease."""
 
-    async def story(node: LocalNode) -> None:
+    async def scenario(node: LocalNode) -> None:
         commit = hold_back(node, monkeypatch)
         mine, others = b"m" * 16, b"o" * 16
         first = await Client(node, b"A" * 16).open()
@@ -176,7 +174,7 @@ def test_nobody_is_refused_from_memory_while_an_older_copy_is_under_way(
         await turns()
         for _ in range(100_000):
             if node.server.waits.queues.count == 1:
-                # The other's: this one's wait is over.
+                # Only the other client is still queued, so the retry's wait time has expired.
                 break
             await asyncio.sleep(0)
         await turns()
@@ -189,15 +187,15 @@ def test_nobody_is_refused_from_memory_while_an_older_copy_is_under_way(
         assert waiting not in other.replies
         assert [row[2] for row in node.server.table.rows(NAME, node.server.cluster_clock.stamp())] == [answer[1]]
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.parametrize("then_waits", [True, False])
 @pytest.mark.shows("C5")
-def test_nor_while_its_older_copy_has_yet_to_travel(monkeypatch: pytest.MonkeyPatch, then_waits: bool) -> None:
+def test_retry_is_not_rejected_while_original_is_queued(monkeypatch: pytest.MonkeyPatch, then_waits: bool) -> None:
     """A proposed waiter stays in the next batch, even if its connection is gone."""
 
-    async def story(node: LocalNode) -> None:
+    async def scenario(node: LocalNode) -> None:
         commit = hold_back(node, monkeypatch)
         mine = b"m" * 16
         busy = await Client(node, b"H" * 16).open()
@@ -222,11 +220,11 @@ def test_nor_while_its_older_copy_has_yet_to_travel(monkeypatch: pytest.MonkeyPa
         assert (await again.answer(asked))[0] == Status.OK
         assert waiting not in other.replies
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_who_asks_again_when_its_older_copy_came_to_nothing_is_refused_then(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(node: LocalNode) -> None:
+def test_retry_is_rejected_once_original_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(node: LocalNode) -> None:
         holder = await Client(node, b"H" * 16).open()
         assert (await holder.answer(holder.acquire(b"h" * 16)))[0] == Status.OK
         commit = hold_back(node, monkeypatch)
@@ -245,17 +243,17 @@ def test_who_asks_again_when_its_older_copy_came_to_nothing_is_refused_then(monk
         commit()
         assert (await again.answer(asked))[0] == Status.HELD
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.parametrize("then_waits", [True, False])
 @pytest.mark.shows("C5")
-def test_what_its_connection_has_left_behind_does_not_take_back_what_its_client_gave_up(
+def test_deferred_retry_does_not_revive_abandoned_acquisition(
     monkeypatch: pytest.MonkeyPatch, then_waits: bool
 ) -> None:
-    """Otherwise the lease would have no holder, and would last as long as the session of a client that abandoned it."""
+    """Otherwise the orphaned lease would last as long as the session of the client that abandoned it."""
 
-    async def story(node: LocalNode) -> None:
+    async def scenario(node: LocalNode) -> None:
         commit = hold_back(node, monkeypatch)
         mine, others = b"m" * 16, b"o" * 16
         first = await Client(node, b"A" * 16).open()
@@ -279,14 +277,14 @@ def test_what_its_connection_has_left_behind_does_not_take_back_what_its_client_
             await turns()
         assert (await other.answer(waiting))[0] == Status.OK
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 @pytest.mark.shows("C5")
-def test_who_still_has_time_to_wait_stands_in_line_where_its_grant_is_being_taken_back(
+def test_retry_keeps_waiting_while_its_orphaned_grant_is_released(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def story(node: LocalNode) -> None:
+    async def scenario(node: LocalNode) -> None:
         commit = hold_back(node, monkeypatch)
         mine = b"m" * 16
         first = await Client(node, b"A" * 16).open()
@@ -294,7 +292,7 @@ def test_who_still_has_time_to_wait_stands_in_line_where_its_grant_is_being_take
         await turns()
         first.close()
         await turns()
-        # Granted to nobody who is there, and given back with the next batch.
+        # The lease is granted to a closed connection, so the next batch releases it.
         commit()
         await turns()
         other = await Client(node, b"B" * 16).open()
@@ -306,7 +304,7 @@ def test_who_still_has_time_to_wait_stands_in_line_where_its_grant_is_being_take
             commit()
             await turns()
         token = (await other.answer(taken))[1]
-        assert await again.answer(asked) == [Status.WRONG_EPOCH], "it is to ask again: its minute is not over"
+        assert await again.answer(asked) == [Status.WRONG_EPOCH], "the client must retry, since it has wait time left"
         asked = again.wait(mine)
         await turns()
         assert asked not in again.replies
@@ -316,11 +314,11 @@ def test_who_still_has_time_to_wait_stands_in_line_where_its_grant_is_being_take
             commit()
         assert (await again.answer(asked))[0] == Status.OK
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
-def test_who_is_refused_while_nothing_is_under_way_is_told_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def story(node: LocalNode) -> None:
+def test_rejection_is_immediate_when_nothing_is_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(node: LocalNode) -> None:
         holder = await Client(node, b"H" * 16).open()
         assert (await holder.answer(holder.acquire(b"h" * 16)))[0] == Status.OK
         other = await Client(node, b"B" * 16).open()
@@ -330,10 +328,10 @@ def test_who_is_refused_while_nothing_is_under_way_is_told_at_once(monkeypatch: 
         late = await Client(node, b"L" * 16).open()
         assert (await late.answer(late.acquire(b"l" * 16)))[0] == Status.HELD
 
-    on_a_node(story)
+    run_on_node(scenario)
 
 
 async def turns() -> None:
-    """Run all callbacks that are ready."""
+    """Run the event loop for enough iterations to process the pending callbacks."""
     for _ in range(20):
         await asyncio.sleep(0)

@@ -1,4 +1,4 @@
-"""A machine that was suspended: its clock has moved on, the timers of its event loop have not."""
+"""When a suspended machine resumes, its clock has advanced but its event loop timers have not."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.fast
 
 
 class SuspendedEnv(RealEnv):
-    """An ``Env`` in virtual time. ``suspend`` moves the clock but no timer."""
+    """An ``Env`` in virtual time whose ``suspend`` method advances the clock without firing timers."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(loop)
@@ -29,17 +29,17 @@ class SuspendedEnv(RealEnv):
         self._slept_s += seconds
 
 
-def on_a_machine(story: Callable[[SuspendedEnv], Coroutine[object, object, None]]) -> None:
+def on_a_machine(scenario: Callable[[SuspendedEnv], Coroutine[object, object, None]]) -> None:
     loop = VirtualLoop()
     try:
-        loop.run_until_complete(story(SuspendedEnv(loop)))
+        loop.run_until_complete(scenario(SuspendedEnv(loop)))
     finally:
         loop.close()
 
 
 @pytest.mark.shows("A1")
-def test_who_waits_is_served_soon_after_a_machine_wakes() -> None:
-    async def story(env: SuspendedEnv) -> None:
+def test_waiter_is_served_soon_after_resume() -> None:
+    async def scenario(env: SuspendedEnv) -> None:
         node = LocalNode(env)
         dead, waits = (
             Coordinator(RaftBackend(LocalConnector(node), env=env, node_id=who)) for who in ("dead", "waits")
@@ -49,10 +49,10 @@ def test_who_waits_is_served_soon_after_a_machine_wakes() -> None:
         await pause(env, 50)
         env.suspend(7200)
         await pause(env, 60)
-        assert asked.done(), "its holder's time is over, and nobody looks"
+        assert asked.done(), "the lease has expired, but the waiter was not rechecked"
         assert await asked is not None
         for coordinator in (dead, waits):
             await coordinator.aio.close(limit=0)
         node.close()
 
-    on_a_machine(story)
+    on_a_machine(scenario)

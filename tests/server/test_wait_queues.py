@@ -1,4 +1,4 @@
-"""Wait queues: order of arrival, one proposal at a time per name, and silent clients are never proposed."""
+"""Wait queues serve clients in arrival order, propose one waiter per name at a time, and skip unresponsive clients."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.lab.loop import VirtualLoop
 pytestmark = pytest.mark.fast
 
 
-class Clockwork:
-    """The part of an ``Env`` that the queues use, in virtual time."""
+class VirtualEnv:
+    """A fake ``Env`` for the wait queues that runs in virtual time."""
 
     def __init__(self) -> None:
         self.loop = VirtualLoop()
@@ -32,7 +32,7 @@ class Clockwork:
         self.loop.move_to(when)
 
     def turn(self) -> None:
-        """Run the callbacks that are due, but none that they schedule."""
+        """Run the callbacks that are due, but not the callbacks that those schedule."""
         for timer in self.loop.pending(self.clock()):
             if not timer.cancelled():
                 self.loop.fire_next(self.clock())
@@ -42,7 +42,7 @@ class Clockwork:
 
 
 class Host:
-    def __init__(self, env: Clockwork) -> None:
+    def __init__(self, env: VirtualEnv) -> None:
         self.env = env
         self.free_at: dict[bytes, float] = {}
         self.silent: set[int] = set()
@@ -67,7 +67,7 @@ class Host:
 
 class Bench:
     def __init__(self) -> None:
-        self.env = Clockwork()
+        self.env = VirtualEnv()
         self.host = Host(self.env)
         self.waited: set[bytes] = set()
         self.queues = WaitQueues(self.env, self.host, self.waited)  # type: ignore[arg-type]
@@ -91,7 +91,7 @@ def bench() -> Bench:
     return Bench()
 
 
-def test_first_come_first_served_also_while_a_first_try_is_under_way(bench: Bench) -> None:
+def test_waiters_are_served_in_arrival_order(bench: Bench) -> None:
     first, second, third = bench.arrive(b"job"), bench.arrive(b"job"), bench.arrive(b"job")
     assert bench.host.proposed == [first]
     bench.grant(first, until=5.0)
@@ -118,7 +118,7 @@ def test_one_waiter_is_proposed_for_one_freed_slot(bench: Bench) -> None:
 
 
 @pytest.mark.shows("C4")
-def test_who_times_out_is_told_and_leaves_no_trace(bench: Bench) -> None:
+def test_timed_out_waiter_is_notified_and_removed(bench: Bench) -> None:
     bench.host.free_at[b"job"] = 100.0
     waiter = bench.arrive(b"job", wait_s=2.0)
     bench.env.run_until(2.0)
@@ -129,7 +129,7 @@ def test_who_times_out_is_told_and_leaves_no_trace(bench: Bench) -> None:
     assert bench.env.pending() == 0
 
 
-def test_time_running_out_during_the_proposal_leaves_the_decision_to_the_table(bench: Bench) -> None:
+def test_timeout_during_proposal_waits_for_outcome(bench: Bench) -> None:
     waiter = bench.arrive(b"job", wait_s=1.0)
     bench.env.run_until(2.0)
     assert bench.host.told == []
@@ -139,7 +139,7 @@ def test_time_running_out_during_the_proposal_leaves_the_decision_to_the_table(b
 
 
 @pytest.mark.shows("A1")
-def test_who_is_not_heard_is_not_proposed(bench: Bench) -> None:
+def test_unresponsive_waiter_is_not_proposed(bench: Bench) -> None:
     bench.host.free_at[b"job"] = 3.0
     silent, live = bench.arrive(b"job", conn=1), bench.arrive(b"job", conn=2)
     bench.host.silent.add(1)
@@ -149,7 +149,7 @@ def test_who_is_not_heard_is_not_proposed(bench: Bench) -> None:
 
 
 @pytest.mark.shows("C4")
-def test_a_closed_connection_leaves_every_queue(bench: Bench) -> None:
+def test_closed_connection_is_removed_from_all_queues(bench: Bench) -> None:
     bench.host.free_at = {b"a": 9.0, b"b": 9.0}
     bench.arrive(b"a", b"b", conn=1)
     bench.arrive(b"b", conn=1)
@@ -176,7 +176,7 @@ def test_acquire_all_is_proposed_when_first_in_all_its_queues(bench: Bench) -> N
     assert bench.host.proposed == [single, both, late]
 
 
-def test_a_refused_waiter_keeps_its_place(bench: Bench) -> None:
+def test_rejected_waiter_keeps_its_position(bench: Bench) -> None:
     first, second = bench.arrive(b"job"), bench.arrive(b"job")
     bench.host.free_at[b"job"] = 4.0
     bench.queues.refused(first)
@@ -186,7 +186,7 @@ def test_a_refused_waiter_keeps_its_place(bench: Bench) -> None:
     assert second.proposed is False
 
 
-def test_draining_gives_back_all_and_stops_the_timers(bench: Bench) -> None:
+def test_drain_returns_all_waiters_and_cancels_timers(bench: Bench) -> None:
     bench.host.free_at[b"b"] = 5.0
     waiters = {bench.arrive(b"a"), bench.arrive(b"b"), bench.arrive(b"b")}
     assert set(bench.queues.drain()) == waiters
@@ -198,8 +198,8 @@ def test_draining_gives_back_all_and_stops_the_timers(bench: Bench) -> None:
 @pytest.mark.slow
 @pytest.mark.shows("G5")
 @pytest.mark.timing
-def test_a_connection_with_many_waiters_ends_at_a_cost_of_each(bench: Bench) -> None:
-    """Not the square of their number: that took seconds."""
+def test_dropping_connection_takes_linear_time(bench: Bench) -> None:
+    """A quadratic implementation took several seconds for this many waiters."""
     bench.host.free_at[b"a"] = 1e9
     for conn in (1, 2):
         for _ in range(8_000):
@@ -211,9 +211,7 @@ def test_a_connection_with_many_waiters_ends_at_a_cost_of_each(bench: Bench) -> 
 
 
 @pytest.mark.shows("G5")
-def test_those_who_come_next_after_many_have_left_are_looked_at_in_slices(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_queues_are_rechecked_in_one_callback_after_disconnect(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.cluster.server.wait_queues.SLICE_S", 0.0)
     names = [b"n%d" % number for number in range(20)]
     for conn in (1, 2):
@@ -221,14 +219,14 @@ def test_those_who_come_next_after_many_have_left_are_looked_at_in_slices(
             bench.arrive(name, name + b"x", conn=conn)
     assert len(bench.host.proposed) == 20
     bench.queues.drop_connection(1)
-    assert bench.env.pending() == 1 + 20, "once for all names, and the waits"
+    assert bench.env.pending() == 1 + 20, "one callback for all names, plus a timer per waiter"
     bench.env.run_until(bench.env.clock())
     assert len(bench.host.proposed) == 40
 
 
 @pytest.mark.shows("G5")
-def test_many_who_fell_silent_together_are_dropped_in_slices(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A hundred thousand in one turn of the loop took longer than an election timeout."""
+def test_unresponsive_waiters_are_dropped_in_slices(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Dropping 100,000 waiters in one event loop iteration took longer than an election timeout."""
     monkeypatch.setattr("tenure.cluster.server.wait_queues.SLICE_S", 0.0)
     bench.host.free_at[b"a"] = 50.0
     silent = [bench.arrive(b"a", conn=1) for _ in range(20)]
@@ -240,13 +238,13 @@ def test_many_who_fell_silent_together_are_dropped_in_slices(bench: Bench, monke
     for dropped in range(1, 21):
         assert bench.host.told == [("unresponsive", waiter) for waiter in silent[:dropped]]
         assert bench.host.proposed == []
-        assert bench.env.pending() <= pending, "one look to come, however many have left"
+        assert bench.env.pending() <= pending, "only one recheck is scheduled at a time"
         bench.env.turn()
     assert bench.host.proposed == live[:1]
 
 
 @pytest.mark.shows("G5")
-def test_waits_that_are_over_together_end_in_slices(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simultaneous_timeouts_are_handled_in_slices(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.cluster.server.wait_queues.SLICE_S", 0.0)
     bench.host.free_at[b"a"] = 50.0
     waiters = [bench.arrive(b"a", wait_s=2.0) for _ in range(20)]
@@ -260,9 +258,7 @@ def test_waits_that_are_over_together_end_in_slices(bench: Bench, monkeypatch: p
 
 
 @pytest.mark.shows("F3")
-def test_who_is_granted_or_leaves_once_its_wait_is_over_is_not_told_so(
-    bench: Bench, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_timeout_for_waiter_granted_or_removed_after_deadline(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.cluster.server.wait_queues.SLICE_S", 0.0)
     bench.host.free_at[b"a"] = 50.0
     granted, _, drained = [bench.arrive(b"a", conn=conn, wait_s=2.0) for conn in (1, 2, 3)]
@@ -280,8 +276,8 @@ def test_who_is_granted_or_leaves_once_its_wait_is_over_is_not_told_so(
 
 
 @pytest.mark.shows("C4")
-def test_a_timer_that_is_a_little_early_leaves_nobody_in_line_for_ever(bench: Bench) -> None:
-    """Timers of uvloop may be up to a millisecond early."""
+def test_early_timer_still_times_out_waiter(bench: Bench) -> None:
+    """uvloop timers can fire up to a millisecond early."""
     waiter = bench.arrive(b"job", wait_s=1.0)
     bench.env.loop.move_to(0.9995)
     assert waiter.timer is not None

@@ -1,4 +1,4 @@
-"""No raft group is formed with an impossible wall clock: the node reports it and serves nothing."""
+"""A node whose wall clock is out of range reports the error instead of forming a Raft group."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from tests.server.test_format_levels import Bound
 
 pytestmark = pytest.mark.fast
 
-NONE_TO_BEGIN_WITH = [4294967296.0, -5.0, -0.001, 2.0**64 / 1000]
+INVALID_WALL_CLOCKS = [4294967296.0, -5.0, -0.001, 2.0**64 / 1000]
 
 
 class Group(World):
-    """Raft nodes with real servers, each of which asks its own node for the wall clocks."""
+    """Three Raft nodes with real servers, each of which uses the latest wall clock among itself and its peers."""
 
     def __init__(self, cluster_id: bytes = b"c" * 16, connect: bool = True) -> None:
         self._cluster_id = cluster_id
@@ -47,7 +47,7 @@ def set_wall(group: Group, name: str, wall_s: float) -> None:
 
 
 @pytest.mark.shows("I2")
-def test_one_process_whose_clock_is_none_to_begin_with_does_not_begin() -> None:
+def test_local_node_rejects_invalid_wall_clock() -> None:
     async def begin(wall_s: float) -> int:
         env = RealEnv(asyncio.get_running_loop())
         env.wall = lambda: wall_s
@@ -61,7 +61,7 @@ def test_one_process_whose_clock_is_none_to_begin_with_does_not_begin() -> None:
         finally:
             env.close()
 
-    for wall_s in NONE_TO_BEGIN_WITH:
+    for wall_s in INVALID_WALL_CLOCKS:
         with pytest.raises(CoordinationError, match="Correct this machine's clock"):
             asyncio.run(begin(wall_s))
     assert asyncio.run(begin(0.0)) == 1
@@ -69,7 +69,7 @@ def test_one_process_whose_clock_is_none_to_begin_with_does_not_begin() -> None:
 
 
 @pytest.mark.shows("I2")
-def test_a_node_whose_clock_is_none_to_begin_with_stops_with_one_line(tmp_path: Path) -> None:
+def test_node_with_invalid_wall_clock_stops_with_message(tmp_path: Path) -> None:
     async def begin(wall_s: float) -> tuple[list[str], bool, bool]:
         env = RealEnv(asyncio.get_running_loop())
         env.wall = lambda: wall_s
@@ -85,16 +85,16 @@ def test_a_node_whose_clock_is_none_to_begin_with_stops_with_one_line(tmp_path: 
             await node.net.wait_closed()
             env.close()
 
-    for wall_s in NONE_TO_BEGIN_WITH[:3]:
+    for wall_s in INVALID_WALL_CLOCKS[:3]:
         (why,), serving, joined = asyncio.run(begin(wall_s))
         assert why.startswith(f"cannot form a Raft group: the wall clock reads {wall_s:.0f} s since 1970")
         assert not serving
         assert not joined
 
 
-@pytest.mark.parametrize("wall_s", NONE_TO_BEGIN_WITH)
+@pytest.mark.parametrize("wall_s", INVALID_WALL_CLOCKS)
 @pytest.mark.shows("I2")
-def test_a_member_whose_clock_is_none_to_begin_with_forms_no_group_until_it_is_set(wall_s: float) -> None:
+def test_member_with_invalid_wall_clock_joins_after_correction(wall_s: float) -> None:
     group = Group(connect=False)
     for name in "ABC":
         group[name].boot()
@@ -109,7 +109,7 @@ def test_a_member_whose_clock_is_none_to_begin_with_forms_no_group_until_it_is_s
     group["B"].fatal.clear()
     group.restart("B", "AC")
     group.form("A")
-    group.beat("A", "BC", 6)
+    group.heartbeat("A", "BC", 6)
     begins = int(1_700_000_000.0 + group.now - 60) << 21
     assert [group.server(name).table.cluster_id for name in "ABC"] == [b"c" * 16] * 3
     assert all(begins < group.server(name).table.next_token < begins + (60 << 21) for name in "ABC")
@@ -117,14 +117,14 @@ def test_a_member_whose_clock_is_none_to_begin_with_forms_no_group_until_it_is_s
 
 @pytest.mark.parametrize("said", [2**63, 2**64 - 1, WALL_MAX_MS + 1, -1, -(2**63)])
 @pytest.mark.shows("I2")
-def test_a_peer_that_says_an_impossible_time_takes_no_token_away(said: int) -> None:
+def test_invalid_peer_time_does_not_affect_tokens(said: int) -> None:
     group = Group()
     hello = group["B"].hello()
     group["A"].raft._members.peers["B"].hello = Hello(
         "peer", "B", hello.incarnation, hello.cluster_id, {**hello.info, "wall_ms": said}
     )
     group.form("A")
-    group.beat("A", "BC", 6)
+    group.heartbeat("A", "BC", 6)
     assert not group["A"].fatal
     begins = int(1_700_000_000.0 + group.now - 60) << 21
     assert begins < group.server("A").table.next_token < begins + (60 << 21)
@@ -132,7 +132,7 @@ def test_a_peer_that_says_an_impossible_time_takes_no_token_away(said: int) -> N
 
 @pytest.mark.parametrize("said", [WALL_MAX_MS - 2_999, 2**63, -1, -(2**63)])
 @pytest.mark.shows("I2")
-def test_peers_wall_ms_passes_over_a_time_that_no_group_can_begin_with(said: int) -> None:
+def test_peers_wall_ms_ignores_out_of_range_time(said: int) -> None:
     w = World("ABC")
     hello = w["B"].hello()
     w["A"].raft._members.peers["B"].hello = Hello(
@@ -162,16 +162,16 @@ def _nothing_else(group: Group) -> None:
     ],
 )
 @pytest.mark.shows("I2")
-def test_a_raft_leader_that_cannot_begin_serves_nothing(
+def test_leader_that_cannot_initialize_table_stops(
     cluster_id: bytes, meanwhile: Callable[[Group], None], says: str
 ) -> None:
     group = Group(cluster_id)
     meanwhile(group)
     with pytest.raises(AssertionError, match="A was not elected"):
-        # It was, and has stopped within.
+        # A wins the election, but stops before `elect` returns.
         group.elect("A", "BC")
     (why,) = group["A"].fatal
     assert says in why
     assert not group.server("A").batcher.serving
     assert not group["A"].raft.is_leader
-    assert not group["B"].fatal + group["C"].fatal, "another one, whose clock is right, may begin"
+    assert not group["B"].fatal + group["C"].fatal, "the other nodes keep running and can take over"

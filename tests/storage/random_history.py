@@ -1,4 +1,4 @@
-"""Random lives of a storage, and what may be left of them after a crash."""
+"""Random sequences of storage operations, with a model of the states that a crash may leave behind."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Snap = tuple[int, int, bytes]
 
 @dataclass
 class Model:
-    """What the log was after each step (``steps[-1]``: now), and how much of everything is durable."""
+    """The expected log after each step (``steps[-1]`` is the current one), and how much of the state is durable."""
 
     steps: list[list[Entry]] = field(default_factory=lambda: [[]])
     settled: int = 0
@@ -45,7 +45,7 @@ class Model:
 
 
 class RandomHistory:
-    """One storage and its model, moved by random steps that an engine might take."""
+    """A storage and its model, driven by random operations of the kind that the Raft engine performs."""
 
     def __init__(self, drive: SimDisk, seed: int, durability: Durability, model: Model | None = None) -> None:
         self.drive = drive
@@ -64,10 +64,10 @@ class RandomHistory:
     def run(self, steps: int) -> None:
         for _ in range(steps):
             self.move()
-            self.look()
+            self.check_invariants()
 
-    def look(self) -> None:
-        """What holds at every moment."""
+    def check_invariants(self) -> None:
+        """Check the invariants that must hold after every step."""
         journal, model = self.storage.journal, self.model
         assert journal[:] == model.log
         assert len(journal) == len(model.log)
@@ -77,7 +77,7 @@ class RandomHistory:
             return
         proven = model.steps[model.settled]
         common = {entry[1]: entry for entry in proven}
-        # Nothing that an answered sync covered, and that is still in the log, may count as not durable.
+        # Every entry that a completed sync covered, and that is still in the log, must be reported as durable.
         for entry in model.log:
             if common.get(entry[1]) is entry:
                 assert entry[1] <= durable
@@ -98,7 +98,7 @@ class RandomHistory:
         rare = (self.term, self.snapshot, self.compact, self.compact, self.install, self.second, self.reopen)
         self.rng.choice(rare if self.rng.random() < 0.15 else moves)()
 
-    # The engine's moves.
+    # Operations of the Raft engine.
 
     def add(self) -> None:
         journal, model = self.storage.journal, self.model
@@ -121,7 +121,9 @@ class RandomHistory:
         self.env.turn()
 
     def cut(self) -> None:
-        """A conflict; never at or below a snapshot, which holds only what is committed."""
+        """Truncate the log as after a conflict. Entries covered by a snapshot are committed, so they are
+        never removed.
+        """
         log = self.model.log
         uncommitted = [pos for pos, entry in enumerate(log) if entry[1] > self.model.saved_up_to and pos > 0]
         if uncommitted:
@@ -143,7 +145,7 @@ class RandomHistory:
             self._save((index, term, self.rng.randbytes(self.rng.choice((0, 100, 3000)))), None)
 
     def install(self) -> None:
-        """A leader's snapshot, beyond the end of this log or in conflict with it; the log begins anew when it is durable."""
+        """Install a leader's snapshot that is ahead of this log, and reset the log once the snapshot is durable."""
         model = self.model
         index = (model.log[-1][1] if model.log else 0) + self.rng.randint(2, 9)
         term = self.storage.meta.term
@@ -158,7 +160,8 @@ class RandomHistory:
 
         def done(error: BaseException | None) -> None:
             if error is not None:
-                # It may be there after the next start all the same, whole: its last step may be what failed.
+                # The snapshot stays in `saving`, because it may still exist after a restart if only its last step
+                # failed.
                 self.snapshot_errors.append(error)
                 return
             model.saving.remove(snap)
@@ -171,7 +174,7 @@ class RandomHistory:
         self.storage.snapshots.save(*snap, done)
 
     def compact(self) -> None:
-        """Drop what the snapshot covers, but for its own entry."""
+        """Drop some of the entries that the snapshot covers, always keeping the entry at its index."""
         log = self.model.log
         covered = [pos for pos, entry in enumerate(log) if entry[1] <= self.model.covered]
         if covered:
@@ -193,10 +196,12 @@ class RandomHistory:
         if not self.drive.faults:
             self.model.settle(len(self.model.steps) - 1)
 
-    # After the end of a life.
+    # Checks after a restart.
 
     def check(self) -> None:
-        """What was opened is what some moment since the last answered sync left; the model goes on from there."""
+        """Check that the reopened storage matches some state since the last completed sync, and reset the
+        model to it.
+        """
         storage, model = self.storage, self.model
         meta: dict[str, object] = {
             "term": storage.meta.term,
@@ -210,7 +215,7 @@ class RandomHistory:
         found = storage.journal[:]
         allowed = [after_open(log, snapshot) for log in model.steps[model.settled :]]
         assert found in allowed, f"{brief(found)} is none of {[brief(log) for log in allowed]}"
-        # What ``durable_index`` covered is there, unless a later step, or the snapshot, took it away.
+        # Entries up to ``durable_index`` must survive, unless a later step or the snapshot removed them.
         for entry in [entry for entry in model.durable if entry not in found]:
             assert any(
                 entry not in log and after_open(log, snapshot) == found for log in model.steps[model.settled :]
@@ -220,7 +225,7 @@ class RandomHistory:
 
 
 def after_open(log: list[Entry], snapshot: Snap | None) -> list[Entry]:
-    """What opening makes of a log: if it does not reach the snapshot it begins there."""
+    """Return the log that is expected after opening. A log that does not reach the snapshot is reset to start there."""
     if snapshot is None:
         return log
     index, term, _ = snapshot
@@ -230,7 +235,7 @@ def after_open(log: list[Entry], snapshot: Snap | None) -> list[Entry]:
 
 
 def holds(log: list[Entry], snapshot: Snap) -> bool:
-    """Whether the log has the entry that the snapshot was made at."""
+    """Return whether the log contains the entry at the snapshot's index and term."""
     return any(entry[1:] == snapshot[:2] for entry in log)
 
 

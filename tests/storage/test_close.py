@@ -1,4 +1,4 @@
-"""The end of a storage: what a close settles, what it leaves alone, and what the next start makes good."""
+"""Closing a storage: what is made durable, what is abandoned, and what the next start repairs."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.storage import StorageDamaged, disk_thread, open_storage
 from tests.lab.disk import Crash, SimDisk
 from tests.lab.stepped import SteppedEnv
-from tests.storage.test_sync import begun
+from tests.storage.test_sync import new_storage
 
 pytestmark = pytest.mark.fast
 
 
-def test_a_close_settles_what_was_appended_and_what_was_under_way() -> None:
-    drive, env, storage = begun()
+def test_close_makes_pending_entries_durable() -> None:
+    drive, env, storage = new_storage()
     done: list[bool] = []
     storage.journal.add(b"x", 1, 0)
     storage.journal.sync(lambda: done.append(True))
@@ -32,13 +32,13 @@ def test_a_close_settles_what_was_appended_and_what_was_under_way() -> None:
     storage.close()
     drive.crash_power()
     env.run()
-    assert done == [], "nobody is told any more"
+    assert done == [], "no callback runs after close"
     again = open_storage(SteppedEnv(drive, random.Random(2)).port, "data", "fsync", segment_bytes=4096)
     assert len(again.journal) == 2
 
 
-def test_work_that_was_queued_before_a_close_touches_nothing_after_it() -> None:
-    drive, env, storage = begun()
+def test_queued_work_does_not_touch_disk_after_close() -> None:
+    drive, env, storage = new_storage()
     storage.journal.add(b"x", 1, 0)
     storage.journal.sync(lambda: None)
     storage.snapshots.save(1, 0, b"state", lambda error: None)
@@ -49,8 +49,8 @@ def test_work_that_was_queued_before_a_close_touches_nothing_after_it() -> None:
 
 
 @pytest.mark.shows("I9")
-def test_a_kill_between_a_rename_and_its_directory_sync_is_made_good_at_the_next_start() -> None:
-    """The next life saw the new term; it must not go back when the power fails later."""
+def test_start_syncs_rename_left_unsynced_by_crash() -> None:
+    """Once a restarted node has read the new term, a later power failure must not roll it back."""
     for seed in range(20):
         drive = SimDisk(random.Random(seed))
         env = SteppedEnv(drive, random.Random(seed))
@@ -69,7 +69,7 @@ def test_a_kill_between_a_rename_and_its_directory_sync_is_made_good_at_the_next
 
 
 def two_snapshots(drive: SimDisk) -> None:
-    """The second is saved over a journal that was shortened after the first."""
+    """Save two snapshots, and compact the journal after each of them."""
     env = SteppedEnv(drive, random.Random(0))
     storage = open_storage(env.port, "data", "fsync", segment_bytes=4096)
     for index in range(1, 10):
@@ -88,8 +88,8 @@ def open_again(drive: SimDisk) -> int:
 
 
 @pytest.mark.shows("I9")
-def test_nor_does_a_start_remove_what_a_rename_replaced_before_the_rename_is_synced() -> None:
-    """Else the power may take the new snapshot and the old one, and the journal begins behind both."""
+def test_start_keeps_old_snapshot_until_rename_is_synced() -> None:
+    """Otherwise a power failure could lose both snapshots, leaving a gap before the start of the journal."""
     whole = SimDisk(random.Random(0))
     two_snapshots(whole)
     (renamed,) = (call for call, what in enumerate(whole.log, 1) if what.startswith("rename snapshot-0000000000000009"))
@@ -110,18 +110,18 @@ def test_nor_does_a_start_remove_what_a_rename_replaced_before_the_rename_is_syn
                 break
 
 
-def test_a_close_waits_for_a_sync_that_runs_and_gives_up_on_a_disk_that_hangs(
+def test_close_waits_for_running_sync_but_not_for_hanging_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     loop = asyncio.new_event_loop()
     env = RealEnv(loop)
     storage = open_storage(env, str(tmp_path / "n1"), "fsync")
     disk_work = disk_thread.DiskThread(env)
-    began, go_on, ended = threading.Event(), threading.Event(), threading.Event()
+    began, resume, ended = threading.Event(), threading.Event(), threading.Event()
 
     def slow() -> None:
         began.set()
-        go_on.wait(10)
+        resume.wait(10)
         ended.set()
 
     disk_work.submit(slow, lambda error: None)
@@ -129,7 +129,7 @@ def test_a_close_waits_for_a_sync_that_runs_and_gives_up_on_a_disk_that_hangs(
     monkeypatch.setattr(disk_thread, "STOP_WAIT_S", 0.05)
     assert not disk_work.stop(), "the disk hangs"
     monkeypatch.setattr(disk_thread, "STOP_WAIT_S", 10.0)
-    threading.Timer(0.05, go_on.set).start()
+    threading.Timer(0.05, resume.set).start()
     assert disk_work.stop()
     assert ended.is_set()
     storage.close()
@@ -143,7 +143,7 @@ def test_a_close_waits_for_a_sync_that_runs_and_gives_up_on_a_disk_that_hangs(
     loop.close()
 
 
-def test_a_damaged_error_survives_a_trip_between_processes() -> None:
+def test_storage_damaged_error_is_picklable() -> None:
     error = StorageDamaged("journal-1", 64, "rubbish").within("/srv/n1")
     again = pickle.loads(pickle.dumps(error))
     assert (again.file, again.offset, again.why, str(again)) == ("/srv/n1/journal-1", 64, "rubbish", str(error))

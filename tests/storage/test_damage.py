@@ -1,4 +1,4 @@
-"""Every byte of a small journal flipped, every file cut short, every tail torn: what is loaded is what was written, or nothing is."""
+"""Journal corruption: after any bit flip, truncation or torn write, only data that was really written is loaded."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SEGMENT_BYTES = 512
 
 
 def written(groups: int, *, close: bool = False) -> tuple[SimDisk, list[list[Entry]]]:
-    """A journal of several segments and synced groups of two or three entries. Returns what it held after each group."""
+    """Write a journal in synced groups of two or three entries, and return the disk and the log after each group."""
     rng = random.Random(groups)
     drive = SimDisk(rng)
     env = SteppedEnv(drive, rng)
@@ -45,7 +45,7 @@ def segments_of(drive: SimDisk) -> list[Segment]:
 
 
 def records_of(segments: list[Segment]) -> list[tuple[int, int, int]]:
-    """(ordinal, first offset, end offset) of every record."""
+    """Return the segment position, start offset and end offset of every record."""
     places = []
     for ordinal, segment in enumerate(segments):
         header, offset = r.Header.decode(segment.data), r.HEADER_BYTES
@@ -70,7 +70,7 @@ def flipped(data: bytes, offset: int, mask: int) -> bytes:
     return data[:offset] + bytes([data[offset] ^ mask]) + data[offset + 1 :]
 
 
-def test_no_flipped_byte_is_loaded_and_nothing_settled_is_lost() -> None:
+def test_bit_flip_is_never_loaded_and_loses_no_earlier_group() -> None:
     drive, held = written(6)
     segments = segments_of(drive)
     assert len(segments) >= 3
@@ -88,7 +88,7 @@ def test_no_flipped_byte_is_loaded_and_nothing_settled_is_lost() -> None:
             assert log.entries == last[: len(log.entries)]
             assert len(log.entries) >= len(before_last_group)
             if log.cut is None:
-                # Space that is never read: behind the end of a segment that was left for the next one.
+                # The flip is in the unused space at the end of a full segment, which is never read.
                 assert log.entries == last
                 harmless += 1
             else:
@@ -100,7 +100,7 @@ def test_no_flipped_byte_is_loaded_and_nothing_settled_is_lost() -> None:
     assert harmless > 0
 
 
-def test_after_a_close_a_flip_in_any_record_of_an_entry_is_damage_and_named() -> None:
+def test_bit_flip_after_clean_close_is_reported_with_location() -> None:
     drive, _ = written(6, close=True)
     segments = segments_of(drive)
     places = records_of(segments)
@@ -111,7 +111,7 @@ def test_after_a_close_a_flip_in_any_record_of_an_entry_is_damage_and_named() ->
             assert (caught.value.file, caught.value.offset) == (segments[ordinal].name, start)
             assert str(start) in str(caught.value)
             assert segments[ordinal].name in str(caught.value)
-    # The last is the seal, which proves the others and which nothing proves: without it nothing is lost.
+    # The last record is the seal, which marks the others as synced. Losing the seal itself loses no entry.
     ordinal, start, end = places[-1]
     whole = replay(segments)
     for offset in range(start, end):
@@ -119,7 +119,7 @@ def test_after_a_close_a_flip_in_any_record_of_an_entry_is_damage_and_named() ->
         assert log.entries == whole.entries
 
 
-def test_a_second_at_rest_proves_everything() -> None:
+def test_idle_journal_is_sealed_after_a_second() -> None:
     rng = random.Random(1)
     drive = SimDisk(rng)
     env = SteppedEnv(drive, rng)
@@ -139,11 +139,11 @@ def test_a_second_at_rest_proves_everything() -> None:
     for _ in range(3):
         storage.journal.onOneSecondTimer()
         env.run()
-    assert len(records_of(segments_of(drive))) == size, "a node at rest must not write"
+    assert len(records_of(segments_of(drive))) == size, "an idle node must not write"
 
 
 @pytest.mark.parametrize("ordinal", [0, -1])
-def test_a_file_cut_short_anywhere_is_damage(ordinal: int) -> None:
+def test_truncated_segment_is_corruption(ordinal: int) -> None:
     drive, _ = written(6)
     segments = segments_of(drive)
     data = segments[ordinal].data
@@ -154,7 +154,7 @@ def test_a_file_cut_short_anywhere_is_damage(ordinal: int) -> None:
 
 
 @pytest.mark.parametrize("middle", [0, 1])
-def test_a_missing_segment_is_damage(middle: int) -> None:
+def test_missing_segment_is_corruption(middle: int) -> None:
     drive, _ = written(14)
     segments = segments_of(drive)
     assert len(segments) >= 4
@@ -163,8 +163,8 @@ def test_a_missing_segment_is_damage(middle: int) -> None:
         replay(segments)
 
 
-def test_a_tail_that_never_arrived_is_cut_at_any_byte() -> None:
-    """As after a power cut: zeros from some byte on, in the last segment."""
+def test_unwritten_tail_is_truncated_at_any_offset() -> None:
+    """After a power failure, the last segment can contain only zeros from some offset onward."""
     drive, held = written(6)
     segments = segments_of(drive)
     data, everything = segments[-1].data, held[-1]
@@ -172,11 +172,11 @@ def test_a_tail_that_never_arrived_is_cut_at_any_byte() -> None:
     for size in range(r.HEADER_BYTES, len(data)):
         log = replay(with_data(segments, len(segments) - 1, data[:size] + bytes(len(data) - size)))
         whole = sum(1 for place in places if place[0] < len(segments) - 1 or place[2] <= size)
-        assert whole <= len(log.entries) <= whole + 1, "a record may end in zeros of its own"
+        assert whole <= len(log.entries) <= whole + 1, "a record may itself end in zeros"
         assert log.entries == everything[: len(log.entries)]
 
 
-def test_a_hole_before_readable_records_of_one_group_is_torn_and_before_a_later_group_damage() -> None:
+def test_hole_is_torn_write_in_last_group_and_corruption_before_it() -> None:
     drive, _ = written(2)
     (segment,) = segments_of(drive)
     (_, first, second), (_, _, third), *_ = records_of([segment])
@@ -195,8 +195,8 @@ def test_a_hole_before_readable_records_of_one_group_is_torn_and_before_a_later_
     assert third > second
 
 
-def test_records_behind_a_cut_are_never_met_again() -> None:
-    """What is written after a cut may end exactly where an old record begins; the old one must be gone."""
+def test_truncated_records_never_reappear() -> None:
+    """A new record may end exactly where a truncated one begins, so the old record must have been erased."""
     drive, held = written(1)
     name = segment_name(1)
     data = drive.files()[name]
@@ -214,7 +214,7 @@ def test_records_behind_a_cut_are_never_met_again() -> None:
     assert again.journal[:] == [(bytes(second - first - r.RECORD_BYTES), 1, 1)]
 
 
-def test_a_record_at_another_place_is_no_record() -> None:
+def test_record_at_wrong_offset_is_invalid() -> None:
     drive, _ = written(1)
     (segment,) = segments_of(drive)
     (_, first, second), *_ = records_of([segment])
@@ -225,8 +225,8 @@ def test_a_record_at_another_place_is_no_record() -> None:
     assert second > first
 
 
-def test_a_record_inside_a_command_is_no_record() -> None:
-    """A client that knew the format could not make a torn tail look like damage: it knows neither mark nor seed."""
+def test_record_forged_inside_command_is_invalid() -> None:
+    """A client cannot make a torn write look like corruption, because it does not know the segment's checksum seed."""
     drive, _ = written(1)
     (segment,) = segments_of(drive)
     header = r.Header.decode(segment.data)
@@ -242,7 +242,7 @@ def test_a_record_inside_a_command_is_no_record() -> None:
     assert log.cut.offset == end
 
 
-def test_a_cut_is_told_with_file_and_offset(caplog: pytest.LogCaptureFixture) -> None:
+def test_tail_truncation_is_logged_with_file_and_offset(caplog: pytest.LogCaptureFixture) -> None:
     drive, held = written(2)
     name = segment_name(1)
     data = drive.files()[name]
@@ -253,9 +253,9 @@ def test_a_cut_is_told_with_file_and_offset(caplog: pytest.LogCaptureFixture) ->
             SteppedEnv(drive, random.Random(1)).port, "/srv/n1", "fsync", segment_bytes=SEGMENT_BYTES
         )
     assert storage.journal[:] == held[-1][:-1]
-    (told,) = [record.getMessage() for record in caplog.records if "journal.tail_cut" in record.getMessage()]
-    assert f"file=/srv/n1/{name}" in told
-    assert f"offset={start}" in told
+    (reported,) = [record.getMessage() for record in caplog.records if "journal.tail_cut" in record.getMessage()]
+    assert f"file=/srv/n1/{name}" in reported
+    assert f"offset={start}" in reported
 
 
 @pytest.mark.parametrize(
@@ -270,7 +270,7 @@ def test_a_cut_is_told_with_file_and_offset(caplog: pytest.LogCaptureFixture) ->
         (r.RESET, 9, 1, r.encode_entries([(b"longer", 9, 1)])[:-1], "truncated"),
     ],
 )
-def test_sound_records_that_cannot_follow_each_other_are_damage(
+def test_valid_records_in_impossible_order_are_corruption(
     kind: int, index: int, term: int, data: bytes, why: str
 ) -> None:
     drive, held = written(1)
@@ -285,7 +285,7 @@ def test_sound_records_that_cannot_follow_each_other_are_damage(
     assert caught.value.offset == end
 
 
-def test_another_format_is_refused_by_name() -> None:
+def test_unsupported_segment_header_is_rejected() -> None:
     header = r.Header(1, 0, 0, 0, 512, b"mark", 5)
     assert r.Header.decode(header.encode()) == header
     newer = header.encode()[:8] + b"\x02" + header.encode()[9:60]

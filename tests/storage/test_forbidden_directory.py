@@ -1,4 +1,4 @@
-"""A directory that this user may not use is a usage error, and not taken for an empty one or a broken disk."""
+"""An inaccessible data directory raises a usage error, and is not mistaken for an empty directory or a disk failure."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ except UsageError as error:
     print(error)
 os.chmod(closed, 0o700)
 open_storage(env, closed, "fsync").close()
-# As root leaves it that has run the node once.
+# Running the node once as root leaves behind a file that this user cannot read.
 os.chmod(os.path.join(closed, "meta"), 0)
 try:
     open_storage(env, closed, "fsync")
@@ -48,13 +48,13 @@ except UsageError as error:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", [0o000, 0o500])
-def test_a_directory_that_is_closed_to_this_user_is_a_usage_error(mode: int) -> None:
-    # Not below this test's own directory, which only its user may enter.
+def test_inaccessible_directory_raises_usage_error(mode: int) -> None:
+    # tmp_path is not used, because the unprivileged user could not enter it.
     with tempfile.TemporaryDirectory() as above:
         Path(above).chmod(0o755)
         path = f"{above}/n1"
         said = run_unprivileged(CLOSED, path, str(mode))
         assert f"data directory '{path}/closed' cannot be used: Permission denied" in said
         assert f"data directory '{path}/closed' cannot be used: meta: Permission denied" in said, (
-            "the directory itself is in order"
+            "the error must name the file when the directory itself is accessible"
         )

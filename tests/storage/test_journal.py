@@ -1,4 +1,4 @@
-"""The journal as a list: in memory, on a simulated disk and on this machine's disk it is the same list, through any number of lives."""
+"""The journal behaves like a list across restarts, whether it is in memory, on a simulated disk or on a real disk."""
 
 from __future__ import annotations
 
@@ -32,22 +32,24 @@ COMMANDS = st.binary(max_size=30) | st.integers(0, 700).map(bytes)
 
 
 class JournalMachine(RuleBasedStateMachine):
-    """Any order of the list's operations against a plain list. A snapshot at the head makes any head legal."""
+    """Compares random journal operations with a plain list. A snapshot is saved before each change of the
+    first entry.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.model: list[Entry] = []
         self.covered = 0
 
-    def outside(self) -> tuple[Env, str | None, Callable[[], None]]:
-        raise AssertionError("of the class that says where the journal lives")
+    def make_env(self) -> tuple[Env, str | None, Callable[[], None]]:
+        raise AssertionError("subclasses must define where the journal is stored")
 
-    def end_outside(self) -> None:
-        """What a life leaves to be cleaned up."""
+    def close_env(self) -> None:
+        """Release the resources of the environment."""
 
     @initialize()
     def begin(self) -> None:
-        self.env, self.directory, self.settle = self.outside()
+        self.env, self.directory, self.settle = self.make_env()
         self.open()
         self.storage.meta.save(term=1 << 32)
 
@@ -67,7 +69,7 @@ class JournalMachine(RuleBasedStateMachine):
     def delete_from(self, data: st.DataObject) -> None:
         pos = data.draw(st.integers(0, len(self.model)))
         if not self.model or self.model[0][1] + pos <= max(self.covered + 1, self.committed):
-            return  # Nothing that is committed is ever in conflict.
+            return  # Committed entries are never truncated.
         self.journal.deleteEntriesFrom(pos)
         del self.model[pos:]
 
@@ -156,30 +158,30 @@ class JournalMachine(RuleBasedStateMachine):
     def teardown(self) -> None:
         if hasattr(self, "storage"):
             self.storage.close()
-            self.end_outside()
+            self.close_env()
 
 
 class InMemory(JournalMachine):
-    def outside(self) -> tuple[Env, str | None, Callable[[], None]]:
+    def make_env(self) -> tuple[Env, str | None, Callable[[], None]]:
         env = SteppedEnv(SimDisk(), random.Random(1))
         return env.port, None, env.run
 
 
 class OnSimDisk(JournalMachine):
-    def outside(self) -> tuple[Env, str | None, Callable[[], None]]:
+    def make_env(self) -> tuple[Env, str | None, Callable[[], None]]:
         env = SteppedEnv(SimDisk(), random.Random(1))
         return env.port, "data", env.run
 
 
-class OnThisDisk(JournalMachine):
-    def outside(self) -> tuple[Env, str | None, Callable[[], None]]:
+class OnRealDisk(JournalMachine):
+    def make_env(self) -> tuple[Env, str | None, Callable[[], None]]:
         self.loop = asyncio.new_event_loop()
         self.real = RealEnv(self.loop)
         self.path = Path(tempfile.mkdtemp())
         return self.real, str(self.path / "data"), self.wait
 
     def wait(self) -> None:
-        """Until the threads have done what they have, and what came of it."""
+        """Wait until the disk threads have finished their pending work and any work that follows from it."""
         for _ in range(3):
             passed = asyncio.Event()
             self.storage.journal.sync(passed.set)
@@ -188,7 +190,7 @@ class OnThisDisk(JournalMachine):
             self.real.on_disk_thread(lambda: None, lambda error, passed=passed: passed.set())  # type: ignore[misc]
             self.loop.run_until_complete(passed.wait())
 
-    def end_outside(self) -> None:
+    def close_env(self) -> None:
         self.real.close()
         self.loop.close()
         shutil.rmtree(self.path)
@@ -196,9 +198,9 @@ class OnThisDisk(JournalMachine):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("machine", "examples"), [pytest.param(InMemory, 40, marks=pytest.mark.fast), (OnSimDisk, 60), (OnThisDisk, 8)]
+    ("machine", "examples"), [pytest.param(InMemory, 40, marks=pytest.mark.fast), (OnSimDisk, 60), (OnRealDisk, 8)]
 )
-def test_it_is_the_same_list_everywhere(machine: type[JournalMachine], examples: int) -> None:
+def test_journal_behaves_like_list(machine: type[JournalMachine], examples: int) -> None:
     run_state_machine_as_test(
         machine,
         settings=settings(
@@ -212,7 +214,7 @@ def test_it_is_the_same_list_everywhere(machine: type[JournalMachine], examples:
 
 
 @pytest.mark.fast
-def test_an_entry_that_does_not_follow_is_refused_and_changes_nothing() -> None:
+def test_non_consecutive_entry_is_rejected() -> None:
     storage = open_storage(SteppedEnv(SimDisk(), random.Random(1)).port, None, "memory")
     storage.journal.add(b"a", 7, 1)
     with pytest.raises(ValueError, match="entry 9 cannot follow entry 7"):
@@ -228,7 +230,7 @@ def test_an_entry_that_does_not_follow_is_refused_and_changes_nothing() -> None:
 
 
 @pytest.mark.fast
-def test_cleared_it_takes_any_index() -> None:
+def test_cleared_journal_stays_empty_and_accepts_entries() -> None:
     drive = SimDisk()
     env = SteppedEnv(drive, random.Random(1))
     storage = open_storage(env.port, "data", "fsync", segment_bytes=1024)
@@ -244,7 +246,7 @@ def test_cleared_it_takes_any_index() -> None:
 
 
 @pytest.mark.fast
-def test_term_and_vote_are_metas() -> None:
+def test_term_and_vote_are_stored_in_meta() -> None:
     storage = open_storage(SteppedEnv(SimDisk(), random.Random(1)).port, None, "memory")
     storage.journal.setCurrentTerm(4, "a")
     assert (storage.meta.term, storage.meta.voted_for) == (4, "a")
@@ -254,7 +256,7 @@ def test_term_and_vote_are_metas() -> None:
 
 
 @pytest.mark.fast
-def test_the_commit_index_is_never_kept() -> None:
+def test_commit_index_is_not_stored() -> None:
     storage = open_storage(SteppedEnv(SimDisk(), random.Random(1)).port, None, "memory")
     assert storage.journal.getRaftCommitIndex() == 1
     storage.journal.reset([(b"", 7, 1), (b"", 8, 1)])

@@ -1,4 +1,4 @@
-"""The file that must never be read as "term 0, no vote" when it is not."""
+"""The meta file stores the term and the vote, so a corrupted file must never be read as "term 0, no vote"."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ pytestmark = pytest.mark.fast
 STATE = PersistentState(7, "10.0.0.1:9000", b"i" * 16, b"c" * 16, {"b:2": b"B" * 16, "a:1": b"A" * 16}, True, 5)
 
 
-def test_what_is_written_is_read() -> None:
+def test_encoding_round_trip() -> None:
     odd = PersistentState(term=2**64 - 1, voted_for="ü", formed={"": b""})
     for state in (STATE, PersistentState(), PersistentState(voted_for=""), odd):
         assert decode(encode(state)) == state
 
 
 @pytest.mark.shows("s14")
-def test_every_flip_and_every_truncation_is_damage() -> None:
+def test_any_bit_flip_or_truncation_is_detected() -> None:
     data = encode(STATE)
     for offset in range(len(data)):
         for bit in range(8):
@@ -41,12 +41,12 @@ def test_every_flip_and_every_truncation_is_damage() -> None:
 
 
 def sealed(body: bytes) -> bytes:
-    """A file whose checksums are good, whatever it says."""
+    """Return a meta file with valid checksums around an arbitrary body."""
     front = struct.pack("<8sHHII", MAGIC, VERSION, 0, len(body), zlib.crc32(body))
     return front + struct.pack("<I", zlib.crc32(front)) + body
 
 
-def test_impossible_contents_under_a_good_checksum_are_damage() -> None:
+def test_invalid_body_with_valid_checksum_is_detected() -> None:
     whole = encode(STATE)
     numbers, texts = whole[24:50], whole[50:]
     assert decode(sealed(numbers + texts)) == STATE
@@ -58,7 +58,7 @@ def test_impossible_contents_under_a_good_checksum_are_damage() -> None:
         assert caught.value.file == NAME
 
 
-def test_a_save_is_whole_and_durable_when_it_returns() -> None:
+def test_save_is_durable_on_return() -> None:
     for seed in range(50):
         drive = SimDisk(random.Random(seed))
         meta = Meta(drive.mount(), PersistentState(incarnation=b"i" * 16))
@@ -78,7 +78,7 @@ def test_nothing_is_written_when_nothing_changes() -> None:
     assert drive.calls == calls
 
 
-def test_what_it_gave_and_took_is_not_shared() -> None:
+def test_saved_and_returned_values_are_copies() -> None:
     meta = Meta(None, PersistentState())
     formed = {"a": b"1"}
     meta.save(formed=formed)
@@ -87,7 +87,7 @@ def test_what_it_gave_and_took_is_not_shared() -> None:
     assert meta.formed == {"a": b"1"}
 
 
-def test_a_term_cannot_go_back() -> None:
+def test_term_cannot_decrease() -> None:
     meta = Meta(None, PersistentState())
     meta.save(term=3)
     with pytest.raises(ValueError, match="cannot decrease"):
@@ -95,26 +95,26 @@ def test_a_term_cannot_go_back() -> None:
     assert meta.term == 3
 
 
-def test_an_unknown_attribute_is_refused() -> None:
+def test_unknown_attribute_is_rejected() -> None:
     with pytest.raises(TypeError, match="votes"):
         Meta(None, PersistentState()).save(votes=1)
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOSPC])
-def test_after_a_failed_save_nothing_changed_and_nothing_can_be_saved(number: int) -> None:
+def test_failed_save_changes_nothing_and_blocks_later_saves(number: int) -> None:
     whole = SimDisk()
     Meta(whole.mount(), PersistentState()).save(term=1)
     for call in range(1, whole.calls + 1):
         error = OSError(number, "planned")
         drive = SimDisk(faults={call: error})
         meta = Meta(drive.mount(), PersistentState())
-        told: list[BaseException] = []
-        meta.on_error = told.append
+        reported: list[BaseException] = []
+        meta.on_error = reported.append
         with pytest.raises(OSError, match="planned"):
             meta.save(term=1, voted_for="a")
         assert (meta.term, meta.voted_for) == (0, None)
-        assert told == [error]
+        assert reported == [error]
         with pytest.raises(OSError, match="planned"):
             meta.save(term=2)
-        assert told == [error]
+        assert reported == [error]
         assert NEW in drive.files() or NAME in drive.files() or call == 1

@@ -1,4 +1,4 @@
-"""Beginning a data directory with a state, and reading one without changing it."""
+"""Offline access to a data directory: initializing it from a saved state, and reading it without modifying it."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ STATE = PersistentState(term=4, incarnation=b"i" * 16, cluster_id=b"c" * 16, for
 SNAPSHOT = (9, 4, b"state" * 400_000)
 
 
-def begun(drive: SimDisk) -> None:
+def initialize(drive: SimDisk) -> None:
     begin_directory(SteppedEnv(drive, random.Random(1)).port, "/srv/n1", STATE, SNAPSHOT)
 
 
-def test_a_directory_that_was_begun_opens_as_it_was_meant() -> None:
+def test_initialized_directory_opens_with_given_state() -> None:
     drive = SimDisk(random.Random(1))
-    begun(drive)
+    initialize(drive)
     drive.crash_power()
     storage = open_storage(SteppedEnv(drive, random.Random(2)).port, "/srv/n1", "fsync")
     assert storage.snapshots.latest() == SNAPSHOT
@@ -41,15 +41,17 @@ def test_a_directory_that_was_begun_opens_as_it_was_meant() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("crash", [SimDisk.crash_process, SimDisk.crash_power])
-def test_a_crash_at_any_call_leaves_it_whole_or_damaged_or_without_any_file(crash: Callable[[SimDisk], None]) -> None:
-    """One that was half begun must not be taken for an empty one: a group of one node would grant at once."""
+def test_crash_during_initialization_is_never_mistaken_for_empty(crash: Callable[[SimDisk], None]) -> None:
+    """If a half-initialized directory looked empty, a single-node group would skip the grace period and
+    grant leases.
+    """
     whole = SimDisk(random.Random(1))
-    begun(whole)
+    initialize(whole)
     seen = set()
     for call in range(1, whole.calls + 1):
         drive = SimDisk(random.Random(call), crash_at=call)
         with pytest.raises(Crash):
-            begun(drive)
+            initialize(drive)
         crash(drive)
         drive.crash_at = 0
         files = drive.files()
@@ -65,16 +67,16 @@ def test_a_crash_at_any_call_leaves_it_whole_or_damaged_or_without_any_file(cras
     assert seen == {"empty", "damaged", "whole"}
 
 
-def test_a_directory_with_anything_in_it_is_not_touched() -> None:
+def test_non_empty_directory_is_not_overwritten() -> None:
     drive = SimDisk(random.Random(1))
-    begun(drive)
+    initialize(drive)
     before = drive.files()
     with pytest.raises(UsageError, match="not empty"):
-        begun(drive)
+        initialize(drive)
     assert drive.files() == before
 
 
-def left(joined: bool) -> SimDisk:
+def stopped_node_disk(joined: bool) -> SimDisk:
     drive = SimDisk(random.Random(1))
     env = SteppedEnv(drive, random.Random(2))
     storage = open_storage(env.port, "/srv/n1", "fsync")
@@ -94,7 +96,7 @@ def read(drive: SimDisk) -> StoppedNodeData:
 
 
 def test_reading_changes_nothing() -> None:
-    drive = left(True)
+    drive = stopped_node_disk(True)
     before = drive.files()
     for _ in range(2):
         remains = read(drive)
@@ -108,9 +110,9 @@ def test_reading_changes_nothing() -> None:
     [(2, 3, [1, 2, 3]), (3, 3, [1, 2, 3]), (2, 4, []), (3, 4, []), (4, 3, [])],
     ids=["inside", "at its end", "of another term", "of another term at its end", "beyond it"],
 )
-def test_what_is_read_of_a_log_is_what_a_start_keeps(index: int, term: int, kept: list[int]) -> None:
-    """A snapshot from the leader became durable, and the node died before it fitted its log to it."""
-    drive = left(True)
+def test_offline_read_returns_same_entries_as_startup(index: int, term: int, kept: list[int]) -> None:
+    """The node saved a snapshot from the leader, and died before it trimmed its log to match."""
+    drive = stopped_node_disk(True)
     storage = open_storage(SteppedEnv(drive, random.Random(3)).port, "/srv/n1", "fsync")
     storage.meta.save(term=4)
     storage.close()
@@ -125,8 +127,8 @@ def test_what_is_read_of_a_log_is_what_a_start_keeps(index: int, term: int, kept
     storage.close()
 
 
-def test_what_is_damaged_is_not_read() -> None:
-    drive = left(True)
+def test_offline_read_rejects_corrupted_journal() -> None:
+    drive = stopped_node_disk(True)
     name = next(name for name in drive.files() if name.startswith("journal"))
     data = bytearray(drive.files()[name])
     data[data.index(b"command 1")] ^= 1
@@ -135,7 +137,7 @@ def test_what_is_damaged_is_not_read() -> None:
         read(drive)
 
 
-@pytest.mark.parametrize("drive", [SimDisk(random.Random(1)), left(False)])
-def test_a_directory_of_no_member_has_nothing_to_recover(drive: SimDisk) -> None:
+@pytest.mark.parametrize("drive", [SimDisk(random.Random(1)), stopped_node_disk(False)])
+def test_offline_read_rejects_directory_of_non_member(drive: SimDisk) -> None:
     with pytest.raises(UsageError, match="does not belong to a node that has joined"):
         read(drive)

@@ -1,4 +1,4 @@
-"""Opening a data directory: begun, locked, found as it was left, or refused with a text that says what to do."""
+"""Opening a data directory: creation, locking, recovery, and errors that tell the operator what to do."""
 
 from __future__ import annotations
 
@@ -41,8 +41,10 @@ def opened(drive: SimDisk, durability: Durability = "fsync") -> tuple[SteppedEnv
     return env, open_storage(env.port, "/srv/n1", durability, segment_bytes=SEGMENT_BYTES)
 
 
-def left(entries: list[Entry], snapshot: tuple[int, int] | None, *, drop: int = 0, term: int = 9) -> SimDisk:
-    """A directory with these entries and this snapshot; the first ``drop`` entries compacted away."""
+def stopped_node_disk(
+    entries: list[Entry], snapshot: tuple[int, int] | None, *, drop: int = 0, term: int = 9
+) -> SimDisk:
+    """Return a disk with these entries and this snapshot, after compacting the first `drop` entries."""
     drive = SimDisk(random.Random(1))
     env, storage = opened(drive)
     storage.meta.save(term=term)
@@ -61,10 +63,10 @@ def entries(first: int, last: int, term: int = 1) -> list[Entry]:
     return [(b"%d" % index, index, term) for index in range(first, last + 1)]
 
 
-# What fits together.
+# Consistency between the files.
 
 
-def test_a_new_directory_is_empty_and_keeps_its_incarnation() -> None:
+def test_new_directory_is_empty_and_keeps_its_incarnation() -> None:
     drive = SimDisk()
     _, storage = opened(drive)
     assert storage.empty
@@ -76,7 +78,7 @@ def test_a_new_directory_is_empty_and_keeps_its_incarnation() -> None:
     assert storage.empty
 
 
-def test_it_is_empty_until_it_took_part_in_something() -> None:
+def test_storage_is_empty_until_it_has_entries_term_or_snapshot() -> None:
     _, storage = opened(SimDisk())
     storage.journal.add(b"the engine's own first entry", 1, 0)
     assert storage.empty
@@ -92,7 +94,7 @@ def test_it_is_empty_until_it_took_part_in_something() -> None:
         assert not storage.empty
 
 
-def test_without_a_directory_each_start_is_a_new_incarnation() -> None:
+def test_memory_storage_gets_new_incarnation_on_each_start() -> None:
     env = SteppedEnv(SimDisk(), random.Random(1))
     first, second = open_storage(env.port, None, "memory"), open_storage(env.port, "ignored", "memory")
     assert first.empty
@@ -105,17 +107,17 @@ def test_without_a_directory_each_start_is_a_new_incarnation() -> None:
 
 
 @pytest.mark.shows("s06")
-def test_a_snapshot_newer_than_the_journals_head_keeps_the_rest_of_the_journal() -> None:
+def test_journal_is_kept_when_snapshot_is_newer_than_its_start() -> None:
     """The node was killed between the end of a snapshot and the compaction that follows it."""
-    drive = left(entries(1, 20), (12, 1))
+    drive = stopped_node_disk(entries(1, 20), (12, 1))
     _, storage = opened(drive)
     assert storage.journal[:] == entries(1, 20)
     assert storage.snapshots.latest() == (12, 1, b"state")
 
 
 @pytest.mark.shows("s07")
-def test_a_compacted_journal_goes_on_from_its_snapshot() -> None:
-    drive = left(entries(1, 20), (12, 1), drop=11)
+def test_compacted_journal_starts_at_its_snapshot() -> None:
+    drive = stopped_node_disk(entries(1, 20), (12, 1), drop=11)
     _, storage = opened(drive)
     assert storage.journal[:] == entries(12, 20)
 
@@ -124,8 +126,8 @@ def test_a_compacted_journal_goes_on_from_its_snapshot() -> None:
     ("log", "why"),
     [(entries(1, 11), "it ends before"), (entries(1, 20, term=2), "another term there"), ([], "it is empty")],
 )
-def test_a_journal_that_does_not_reach_the_snapshot_begins_there(log: list[Entry], why: str) -> None:
-    drive = left(log, (12, 1))
+def test_journal_that_does_not_reach_snapshot_is_reset(log: list[Entry], why: str) -> None:
+    drive = stopped_node_disk(log, (12, 1))
     for _ in range(2):
         _, storage = opened(drive)
         assert storage.journal[:] == [(b"", 12, 1)], why
@@ -138,16 +140,16 @@ def test_a_journal_that_does_not_reach_the_snapshot_begins_there(log: list[Entry
     assert storage.journal[:] == [(b"", 12, 1), (b"next", 13, 1)]
 
 
-def test_a_journal_that_begins_right_after_the_snapshot_is_kept() -> None:
-    drive = left(entries(13, 20), (12, 1))
+def test_journal_that_starts_right_after_snapshot_is_kept() -> None:
+    drive = stopped_node_disk(entries(13, 20), (12, 1))
     _, storage = opened(drive)
     assert storage.journal[:] == entries(13, 20)
 
 
 @pytest.mark.parametrize(("first", "snapshot"), [(14, (12, 1)), (2, None), (14, None)])
 @pytest.mark.shows("s13")
-def test_a_journal_that_begins_behind_a_gap_is_damage(first: int, snapshot: tuple[int, int] | None) -> None:
-    drive = left(entries(first, 20), snapshot)
+def test_gap_before_journal_is_corruption(first: int, snapshot: tuple[int, int] | None) -> None:
+    drive = stopped_node_disk(entries(first, 20), snapshot)
     before = drive.files()
     with pytest.raises(StorageDamaged, match=f"begins at index {first}") as caught:
         opened(drive)
@@ -156,8 +158,8 @@ def test_a_journal_that_begins_behind_a_gap_is_damage(first: int, snapshot: tupl
 
 
 @pytest.mark.shows("s13")
-def test_a_lost_snapshot_is_damage() -> None:
-    drive = left(entries(1, 20), (12, 1), drop=11)
+def test_missing_snapshot_is_corruption() -> None:
+    drive = stopped_node_disk(entries(1, 20), (12, 1), drop=11)
     for name in drive.files():
         if name.startswith("snapshot-"):
             drive.set_file(name, None)
@@ -166,8 +168,8 @@ def test_a_lost_snapshot_is_damage() -> None:
 
 
 @pytest.mark.shows("s14")
-def test_a_lost_meta_file_is_damage_unless_nothing_was_ever_kept() -> None:
-    for drive in (left(entries(1, 3), None), left([], (5, 1))):
+def test_missing_meta_file_is_corruption_unless_directory_is_unused() -> None:
+    for drive in (stopped_node_disk(entries(1, 3), None), stopped_node_disk([], (5, 1))):
         drive.set_file("meta", None)
         with pytest.raises(StorageDamaged, match="term and vote") as caught:
             opened(drive)
@@ -182,16 +184,16 @@ def test_a_lost_meta_file_is_damage_unless_nothing_was_ever_kept() -> None:
 
 @pytest.mark.parametrize("data", [b"", b"\0" * 64, b"TENUREM\n"])
 @pytest.mark.shows("s14")
-def test_a_meta_file_that_says_nothing_is_never_term_0(data: bytes) -> None:
-    drive = left(entries(1, 3), None)
+def test_blank_meta_file_is_not_read_as_term_zero(data: bytes) -> None:
+    drive = stopped_node_disk(entries(1, 3), None)
     drive.set_file("meta", data)
     with pytest.raises(StorageDamaged) as caught:
         opened(drive)
     assert caught.value.file == "/srv/n1/meta"
 
 
-def test_a_lost_journal_is_damage() -> None:
-    drive = left(entries(1, 3), None)
+def test_missing_journal_is_corruption() -> None:
+    drive = stopped_node_disk(entries(1, 3), None)
     for name in drive.files():
         if name.startswith("journal-"):
             drive.set_file(name, None)
@@ -200,8 +202,8 @@ def test_a_lost_journal_is_damage() -> None:
 
 
 @pytest.mark.shows("s14")
-def test_an_old_copy_of_the_meta_file_is_damage() -> None:
-    drive = left(entries(1, 3, term=1), None, term=1)
+def test_outdated_meta_file_is_corruption() -> None:
+    drive = stopped_node_disk(entries(1, 3, term=1), None, term=1)
     old = drive.files()["meta"]
     _, storage = opened(drive)
     storage.meta.save(term=2)
@@ -212,8 +214,8 @@ def test_an_old_copy_of_the_meta_file_is_damage() -> None:
         opened(drive)
 
 
-def test_leftovers_are_removed_and_strangers_are_not() -> None:
-    drive = left(entries(1, 20), (12, 1))
+def test_leftover_files_are_removed_and_unrelated_files_kept() -> None:
+    drive = stopped_node_disk(entries(1, 20), (12, 1))
     older = drive.files()["snapshot-000000000000000c"]
     keep = set(drive.files())
     for name in (
@@ -231,10 +233,10 @@ def test_leftovers_are_removed_and_strangers_are_not() -> None:
     assert storage.snapshots.index == 12
 
 
-# What cannot be used.
+# Unusable directories and settings.
 
 
-def test_a_directory_has_one_node(tmp_path: Path, env: RealEnv) -> None:
+def test_directory_is_private_and_locked_by_one_node(tmp_path: Path, env: RealEnv) -> None:
     path = str(tmp_path / "deep" / "n1")
     storage = open_storage(env, path, "fsync")
     assert stat.S_IMODE(os.stat(path).st_mode) == 0o700
@@ -246,7 +248,7 @@ def test_a_directory_has_one_node(tmp_path: Path, env: RealEnv) -> None:
     open_storage(env, path, "fsync").close()
 
 
-def test_a_file_is_no_directory(tmp_path: Path, env: RealEnv) -> None:
+def test_regular_file_is_rejected_as_directory(tmp_path: Path, env: RealEnv) -> None:
     file = tmp_path / "file"
     file.write_text("")
     for path in (file, file / "below"):
@@ -254,7 +256,7 @@ def test_a_file_is_no_directory(tmp_path: Path, env: RealEnv) -> None:
             open_storage(env, str(path), "fsync")
 
 
-def test_an_unknown_durability_is_refused_and_not_taken_for_a_weaker_one() -> None:
+def test_unknown_durability_is_rejected() -> None:
     drive = SimDisk()
     with pytest.raises(UsageError, match="'fsycn' is unknown"):
         opened(drive, "fsycn")  # type: ignore[arg-type]
@@ -262,7 +264,7 @@ def test_an_unknown_durability_is_refused_and_not_taken_for_a_weaker_one() -> No
 
 
 @pytest.mark.parametrize("durability", ["fsync", "process"])
-def test_what_a_power_cut_takes_is_said_at_the_start(durability: Durability, caplog: pytest.LogCaptureFixture) -> None:
+def test_process_durability_logs_warning_on_open(durability: Durability, caplog: pytest.LogCaptureFixture) -> None:
     _, storage = opened(SimDisk(), durability)
     said = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert said == (
@@ -274,7 +276,7 @@ def test_what_a_power_cut_takes_is_said_at_the_start(durability: Durability, cap
 
 
 @pytest.mark.parametrize("number", [errno.EACCES, errno.EPERM, errno.EROFS])
-def test_a_refused_call_at_the_start_is_a_usage_error(number: int) -> None:
+def test_permission_error_on_open_is_usage_error(number: int) -> None:
     whole = SimDisk()
     opened(whole)
     for call in range(1, whole.calls + 1):
@@ -283,13 +285,13 @@ def test_a_refused_call_at_the_start_is_a_usage_error(number: int) -> None:
             opened(drive)
         assert os.strerror(number) in str(caught.value)
         assert "0700" in caught.value.hint
-        # It let go of the directory: once it is mended, the next try begins.
+        # The failed attempt released the directory lock, so opening succeeds once the problem is fixed.
         drive.faults = {}
         opened(drive)
 
 
-def test_a_failing_disk_at_the_start_is_told_with_the_reason() -> None:
-    drive = left(entries(1, 5), None)
+def test_io_error_on_open_is_reported_with_cause() -> None:
+    drive = stopped_node_disk(entries(1, 5), None)
     drive.faults = {drive.calls + 3: OSError(errno.EIO, "Input/output error")}
     with pytest.raises(CoordinationError, match="Input/output error") as caught:
         opened(drive)
@@ -299,10 +301,10 @@ def test_a_failing_disk_at_the_start_is_told_with_the_reason() -> None:
     assert storage.journal[:] == entries(1, 5)
 
 
-# On this machine's disk.
+# On a real disk.
 
 
-def test_it_is_all_there_after_a_restart(tmp_path: Path, env: RealEnv) -> None:
+def test_data_survives_restart(tmp_path: Path, env: RealEnv) -> None:
     path = str(tmp_path / "n1")
     for durability in ("fsync", "process"):
         storage = open_storage(env, path, durability)
@@ -318,9 +320,7 @@ def test_it_is_all_there_after_a_restart(tmp_path: Path, env: RealEnv) -> None:
         storage.close()
 
 
-def test_a_new_directory_and_all_above_it_are_synced_where_they_were_made(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_parents_of_new_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     synced: list[str] = []
     monkeypatch.setattr("tenure.cluster.platform.files.sync_directory", synced.append)
     for _ in range(2):
@@ -329,9 +329,7 @@ def test_a_new_directory_and_all_above_it_are_synced_where_they_were_made(
 
 
 @pytest.mark.parametrize("number", [errno.EOPNOTSUPP, errno.EINVAL])
-def test_space_is_made_where_the_file_system_cannot_reserve_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
-) -> None:
+def test_preallocation_works_without_fallocate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
     def refuse(fd: int, offset: int, size: int) -> None:
         raise OSError(number, os.strerror(number))
 
@@ -348,9 +346,7 @@ def test_space_is_made_where_the_file_system_cannot_reserve_it(
     disk.close()
 
 
-def test_a_full_disk_is_told_when_space_is_reserved(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, env: RealEnv
-) -> None:
+def test_full_disk_is_reported_on_preallocation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, env: RealEnv) -> None:
     def full(fd: int, offset: int, size: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -361,9 +357,9 @@ def test_a_full_disk_is_told_when_space_is_reserved(
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
 @pytest.mark.shows("E7")
-def test_a_start_on_a_full_disk_removes_what_was_left_over(number: int) -> None:
-    """Some file systems make no file then, not even an empty one; where there are quotas, what is full is this user's part."""
-    drive = left(entries(1, 3), None)
+def test_open_on_full_disk_removes_leftover_files(number: int) -> None:
+    """A full file system, or an exceeded quota, can prevent the creation of even an empty file."""
+    drive = stopped_node_disk(entries(1, 3), None)
     disk = drive.mount()
     disk.open("snapshot-0000000000000003.new", create=True).close()
     disk.close()
@@ -391,7 +387,7 @@ asyncio.run(write())
 
 
 @pytest.mark.shows("I9")
-def test_process_durability_survives_a_kill(tmp_path: Path, env: RealEnv) -> None:
+def test_process_durability_survives_kill(tmp_path: Path, env: RealEnv) -> None:
     path = str(tmp_path / "n1")
     process = subprocess.Popen([sys.executable, "-c", WRITER, path], stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None

@@ -1,4 +1,4 @@
-"""Snapshot files: whole or not there, checked when read, never older than what is kept."""
+"""Snapshot files are written atomically, verified when read, and never replaced by an older snapshot."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from tests.storage.random_history import Snap
 pytestmark = pytest.mark.fast
 
 
-def begun(drive: SimDisk, seed: int = 1) -> tuple[SteppedEnv, list[BaseException | None]]:
+def new_env(drive: SimDisk, seed: int = 1) -> tuple[SteppedEnv, list[BaseException | None]]:
     return SteppedEnv(drive, random.Random(seed)), []
 
 
 def saved(*snapshots: Snap) -> SimDisk:
     drive = SimDisk()
-    env, done = begun(drive)
+    env, done = new_env(drive)
     storage = open_storage(env.port, "data", "fsync", segment_bytes=4096)
     storage.meta.save(term=9)
     for snapshot in snapshots:
@@ -41,18 +41,18 @@ def snapshot_files(drive: SimDisk) -> list[str]:
 
 
 @pytest.mark.parametrize("size", [0, 1, 1000, BLOCK_BYTES, BLOCK_BYTES + 1, 2 * BLOCK_BYTES + 12345])
-def test_what_is_saved_is_read_again(size: int) -> None:
+def test_snapshot_round_trip(size: int) -> None:
     snapshot = (5, 3, random.Random(size).randbytes(size))
     drive = saved(snapshot)
     drive.crash_power()
-    env, _ = begun(drive)
+    env, _ = new_env(drive)
     storage = open_storage(env.port, "data", "fsync", segment_bytes=4096)
     assert storage.snapshots.latest() == snapshot
     assert storage.snapshots.index == 5
 
 
 @pytest.mark.shows("s12")
-def test_every_flip_and_every_truncation_is_damage() -> None:
+def test_any_bit_flip_or_truncation_is_detected() -> None:
     drive = saved((5, 3, bytes(range(200))))
     name = snapshot_name(5)
     data = drive.files()[name]
@@ -68,7 +68,7 @@ def test_every_flip_and_every_truncation_is_damage() -> None:
         decode(snapshot_name(6), data)
 
 
-def test_a_header_that_promises_blocks_of_no_bytes_is_damage() -> None:
+def test_zero_block_size_is_corruption() -> None:
     drive = saved((5, 3, b"state"))
     name = snapshot_name(5)
     data = drive.files()[name]
@@ -78,7 +78,7 @@ def test_a_header_that_promises_blocks_of_no_bytes_is_damage() -> None:
     assert (caught.value.file, caught.value.offset) == (name, 12)
 
 
-def test_damage_is_named_by_block_and_blocks_cannot_change_places() -> None:
+def test_corrupted_and_swapped_blocks_are_detected() -> None:
     drive = saved((5, 3, b"".join(bytes([number]) * BLOCK_BYTES for number in range(3))))
     name = snapshot_name(5)
     data = drive.files()[name]
@@ -95,12 +95,12 @@ def test_damage_is_named_by_block_and_blocks_cannot_change_places() -> None:
 
 
 @pytest.mark.shows("s12")
-def test_a_damaged_snapshot_stops_the_start_and_is_not_passed_over() -> None:
+def test_corrupted_snapshot_prevents_start() -> None:
     drive = saved((5, 3, b"state"))
     name = snapshot_name(5)
     before = drive.files()
     drive.set_file(name, before[name][:-1])
-    env, _ = begun(drive)
+    env, _ = new_env(drive)
     with pytest.raises(StorageDamaged) as caught:
         open_storage(env.port, "/srv/n1", "fsync", segment_bytes=4096)
     assert caught.value.file == f"/srv/n1/{name}"
@@ -109,18 +109,18 @@ def test_a_damaged_snapshot_stops_the_start_and_is_not_passed_over() -> None:
     open_storage(env.port, "data", "fsync", segment_bytes=4096)
 
 
-def test_a_snapshot_damaged_while_the_node_runs_is_not_handed_out() -> None:
+def test_snapshot_corrupted_at_runtime_is_not_returned() -> None:
     drive = saved((5, 3, b"state"))
-    env, _ = begun(drive)
+    env, _ = new_env(drive)
     storage = open_storage(env.port, "/srv/n1", "fsync", segment_bytes=4096)
     drive.set_file(snapshot_name(5), b"rubbish")
     with pytest.raises(StorageDamaged, match="/srv/n1/snapshot-"):
         storage.snapshots.latest()
 
 
-def test_the_previous_one_stays_until_the_next_is_whole() -> None:
+def test_previous_snapshot_is_kept_until_next_is_complete() -> None:
     drive = saved((5, 3, b"old"))
-    env, done = begun(drive)
+    env, done = new_env(drive)
     storage = open_storage(env.port, "data", "fsync", segment_bytes=4096)
     storage.snapshots.save(9, 4, bytes(3 * BLOCK_BYTES), done.append)
     seen = 0
@@ -130,16 +130,16 @@ def test_the_previous_one_stays_until_the_next_is_whole() -> None:
         env.work()
         env.turn()
         seen += 1
-    assert seen >= 4, "in slices, so that journal syncs come in between"
+    assert seen >= 4, "the snapshot is written in slices, so that journal syncs can interleave"
     env.run()
     assert snapshot_files(drive) == [snapshot_name(9)]
     assert storage.snapshots.index == 9
 
 
 @pytest.mark.shows("s20")
-def test_an_older_one_never_replaces_a_newer_one() -> None:
+def test_older_snapshot_never_replaces_newer_one() -> None:
     drive = SimDisk()
-    env, done = begun(drive)
+    env, done = new_env(drive)
     storage = open_storage(env.port, "data", "fsync", segment_bytes=4096)
     storage.snapshots.save(5, 0, b"own", done.append)
     storage.snapshots.save(9, 0, b"installed", done.append)
@@ -151,9 +151,9 @@ def test_an_older_one_never_replaces_a_newer_one() -> None:
     assert snapshot_files(drive) == [snapshot_name(9)]
 
 
-def test_an_error_is_told_to_who_saved_and_another_save_may_follow(caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_save_is_reported_and_can_be_retried(caplog: pytest.LogCaptureFixture) -> None:
     whole = saved((5, 3, b"old"))
-    env, done = begun(whole)
+    env, done = new_env(whole)
     storage = open_storage(env.port, "data", "fsync", segment_bytes=4096)
     first = whole.calls
     storage.snapshots.save(9, 4, b"new", done.append)
@@ -161,7 +161,7 @@ def test_an_error_is_told_to_who_saved_and_another_save_may_follow(caplog: pytes
     calls = whole.calls - first
     for call in range(1, calls):
         drive = saved((5, 3, b"old"))
-        env, done = begun(drive)
+        env, done = new_env(drive)
         storage = open_storage(env.port, "data", "fsync", segment_bytes=4096)
         error = OSError(errno.ENOSPC, "full")
         drive.faults = {drive.calls + call: error}
@@ -174,14 +174,14 @@ def test_an_error_is_told_to_who_saved_and_another_save_may_follow(caplog: pytes
         env.run()
         assert done == [error, None]
         drive.crash_power()
-        env, _ = begun(drive)
+        env, _ = new_env(drive)
         assert open_storage(env.port, "data", "fsync", segment_bytes=4096).snapshots.latest() == (9, 4, b"new")
 
 
 @pytest.mark.parametrize("meanwhile", [False, True], ids=["after it", "meanwhile"])
-def test_one_for_which_the_disk_has_no_space_leaves_it_to_the_journal(meanwhile: bool) -> None:
+def test_snapshot_that_does_not_fit_leaves_space_for_journal(meanwhile: bool) -> None:
     drive = saved((5, 3, b"old"))
-    env, done = begun(drive)
+    env, done = new_env(drive)
     storage = open_storage(env.port, "data", "fsync", segment_bytes=2 * BLOCK_BYTES)
     failed: list[BaseException] = []
     storage.journal.on_error = failed.append
@@ -196,17 +196,17 @@ def test_one_for_which_the_disk_has_no_space_leaves_it_to_the_journal(meanwhile:
             env.run()
     env.run()
     assert [getattr(error, "errno", None) for error in done] == [errno.ENOSPC]
-    assert not failed, "a node whose journal fails has to stop"
+    assert not failed, "a journal failure would stop the node"
     assert snapshot_files(drive) == [snapshot_name(5)]
 
 
-def test_in_memory_it_is_the_same() -> None:
-    env, done = begun(SimDisk())
+def test_memory_snapshots_behave_like_files() -> None:
+    env, done = new_env(SimDisk())
     storage = open_storage(env.port, None, "memory")
     assert storage.snapshots.latest() is None
     storage.snapshots.save(9, 4, b"new", done.append)
     storage.snapshots.save(7, 4, b"old", done.append)
-    assert not done, "done comes later, as it does from a disk"
+    assert not done, "the callback is asynchronous, as it is with a disk"
     env.run()
     assert done == [None, None]
     assert storage.snapshots.latest() == (9, 4, b"new")

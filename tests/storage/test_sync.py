@@ -1,4 +1,4 @@
-"""When what was appended is durable, who is told, and what an error does to that."""
+"""Journal syncs: when entries become durable, when the callbacks run, and how errors are handled."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.lab.stepped import START_S, SteppedEnv
 pytestmark = pytest.mark.fast
 
 
-def begun(durability: Durability = "fsync", segment_bytes: int = 4096) -> tuple[SimDisk, SteppedEnv, Storage]:
+def new_storage(durability: Durability = "fsync", segment_bytes: int = 4096) -> tuple[SimDisk, SteppedEnv, Storage]:
     drive = SimDisk(random.Random(1))
     env = SteppedEnv(drive, random.Random(1))
     return drive, env, open_storage(env.port, "data", durability, segment_bytes=segment_bytes)
@@ -26,8 +26,8 @@ def calls_of(drive: SimDisk, since: int) -> list[str]:
     return [entry.split()[0] for entry in drive.log[since:]]
 
 
-def test_all_who_come_while_a_sync_runs_share_the_next_one() -> None:
-    drive, env, storage = begun()
+def test_syncs_requested_during_a_sync_are_batched() -> None:
+    drive, env, storage = new_storage()
     journal = storage.journal
     done: list[int] = []
     since = drive.calls
@@ -35,10 +35,10 @@ def test_all_who_come_while_a_sync_runs_share_the_next_one() -> None:
         journal.add(b"x", number, 0)
         journal.sync(lambda number=number: done.append(number))  # type: ignore[misc]
     assert done == []
-    assert calls_of(drive, since) == [], "the loop itself touches no file"
+    assert calls_of(drive, since) == [], "no file I/O may run on the event loop"
     env.work()
     assert calls_of(drive, since) == ["pwrite", "datasync"]
-    assert journal.durable_index == 0, "not before the loop has heard of it"
+    assert journal.durable_index == 0, "the event loop has not processed the completion yet"
     env.turn()
     assert done == [1]
     assert journal.durable_index == 1
@@ -48,8 +48,8 @@ def test_all_who_come_while_a_sync_runs_share_the_next_one() -> None:
     assert journal.durable_index == 10
 
 
-def test_a_sync_of_what_is_under_way_waits_for_that_one_only() -> None:
-    drive, env, storage = begun()
+def test_sync_without_new_entries_joins_running_sync() -> None:
+    drive, env, storage = new_storage()
     done: list[str] = []
     since = drive.calls
     storage.journal.add(b"x", 1, 0)
@@ -62,8 +62,8 @@ def test_a_sync_of_what_is_under_way_waits_for_that_one_only() -> None:
     assert done[-1] == "at once"
 
 
-def test_the_time_of_a_sync_counts_while_the_disk_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    _, env, storage = begun()
+def test_sync_time_metric_grows_while_disk_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+    _, env, storage = new_storage()
     storage.journal.add(b"x", 1, 0)
     storage.journal.sync(lambda: None)
     monkeypatch.setattr(env, "now", lambda: START_S + 60)
@@ -73,8 +73,8 @@ def test_the_time_of_a_sync_counts_while_the_disk_hangs(monkeypatch: pytest.Monk
     assert storage.journal.syncs == (1, 60.0)
 
 
-def test_an_entry_that_replaces_one_under_way_is_not_durable_with_it() -> None:
-    _, env, storage = begun()
+def test_entry_replaced_during_sync_is_not_reported_durable() -> None:
+    _, env, storage = new_storage()
     journal = storage.journal
     for index in (1, 2, 3):
         journal.add(b"old", index, 0)
@@ -89,8 +89,8 @@ def test_an_entry_that_replaces_one_under_way_is_not_durable_with_it() -> None:
     assert journal.durable_index == 2
 
 
-def test_a_new_log_is_not_durable_before_its_reset_is() -> None:
-    _, env, storage = begun()
+def test_reset_entries_are_not_durable_until_synced() -> None:
+    _, env, storage = new_storage()
     storage.journal.add(b"old", 1, 0)
     storage.journal.sync(lambda: None)
     env.run()
@@ -102,7 +102,7 @@ def test_a_new_log_is_not_durable_before_its_reset_is() -> None:
 
 
 def test_process_durability_writes_once_per_flush_and_never_syncs() -> None:
-    drive, env, storage = begun("process")
+    drive, env, storage = new_storage("process")
     since = drive.calls
     done: list[bool] = []
     for index in range(1, 6):
@@ -114,13 +114,13 @@ def test_process_durability_writes_once_per_flush_and_never_syncs() -> None:
     storage.journal.flush()
     storage.journal.add(b"x", 6, 0)
     storage.journal.sync(lambda: done.append(True))
-    assert done == [True], "at once"
+    assert done == [True], "the callback runs immediately"
     assert calls_of(drive, since) == ["pwrite", "pwrite"]
     assert storage.journal.durable_index == 6
     assert not len(env.disk_jobs)
 
 
-def test_without_a_directory_all_is_durable_at_once() -> None:
+def test_memory_journal_is_durable_immediately() -> None:
     env = SteppedEnv(SimDisk(), random.Random(1))
     storage = open_storage(env.port, None, "fsync")
     done: list[bool] = []
@@ -133,8 +133,8 @@ def test_without_a_directory_all_is_durable_at_once() -> None:
     storage.close()
 
 
-def test_what_nobody_asked_for_is_settled_within_a_second() -> None:
-    _, env, storage = begun()
+def test_timer_syncs_pending_entries() -> None:
+    _, env, storage = new_storage()
     storage.journal.add(b"x", 1, 0)
     storage.journal.onOneSecondTimer()
     env.run()
@@ -146,12 +146,12 @@ def test_what_nobody_asked_for_is_settled_within_a_second() -> None:
 
 @pytest.mark.parametrize("kind", ["pwrite", "datasync"])
 @pytest.mark.shows("I9")
-def test_a_failed_sync_is_told_once_and_nothing_more_is_acknowledged(kind: str) -> None:
-    drive, env, storage = begun()
+def test_failed_sync_is_reported_once_and_stops_acknowledgments(kind: str) -> None:
+    drive, env, storage = new_storage()
     journal = storage.journal
-    told: list[BaseException] = []
+    reported: list[BaseException] = []
     done: list[int] = []
-    journal.on_error = told.append
+    journal.on_error = reported.append
     journal.add(b"x", 1, 0)
     journal.sync(lambda: done.append(1))
     env.run()
@@ -167,7 +167,7 @@ def test_a_failed_sync_is_told_once_and_nothing_more_is_acknowledged(kind: str) 
     journal.sync(lambda: done.append(4))
     journal.onOneSecondTimer()
     env.run()
-    assert told == [error]
+    assert reported == [error]
     assert done == [1]
     assert [entry[1] for entry in journal[:]] == [1, 2, 3, 4]
     assert journal.durable_index == 1
@@ -177,51 +177,51 @@ def test_a_failed_sync_is_told_once_and_nothing_more_is_acknowledged(kind: str) 
     assert again.journal[:2][0] == (b"x", 1, 0)
 
 
-def test_a_failed_flush_raises_and_is_told_once_and_later() -> None:
-    drive, env, storage = begun("process")
+def test_failed_flush_raises_and_calls_on_error_once() -> None:
+    drive, env, storage = new_storage("process")
     journal = storage.journal
-    told: list[BaseException] = []
+    reported: list[BaseException] = []
     done: list[int] = []
-    journal.on_error = told.append
+    journal.on_error = reported.append
     journal.add(b"x", 1, 0)
     error = OSError(errno.ENOSPC, "No space left on device")
     drive.faults = {drive.calls + 1: error}
     with pytest.raises(OSError, match="No space left"):
         journal.flush()
-    assert told == [], "not from inside the engine's call"
+    assert reported == [], "on_error must not run inside the engine's call"
     env.run()
-    assert told == [error]
+    assert reported == [error]
     with pytest.raises(OSError, match="No space left"):
         journal.flush()
     journal.sync(lambda: done.append(1))
     env.run()
-    assert (told, done) == ([error], [])
+    assert (reported, done) == ([error], [])
     assert journal.durable_index == 0
 
 
-def test_a_failed_save_of_term_and_vote_is_told_like_the_journals_own() -> None:
-    drive, env, storage = begun()
-    told: list[BaseException] = []
-    storage.journal.on_error = told.append
+def test_failed_meta_save_is_reported_as_journal_error() -> None:
+    drive, env, storage = new_storage()
+    reported: list[BaseException] = []
+    storage.journal.on_error = reported.append
     error = OSError(errno.EIO, "Input/output error")
     drive.faults = {drive.calls + 2: error}
     with pytest.raises(OSError, match="Input/output"):
         storage.journal.setCurrentTerm(1, "a")
-    assert told == []
+    assert reported == []
     drive.faults = {drive.calls + 1: OSError(errno.EIO, "and the journal")}
     storage.journal.add(b"x", 1, 0)
     storage.journal.sync(lambda: None)
     env.run()
-    assert told == [error]
+    assert reported == [error]
 
 
 @pytest.mark.shows("I9")
-def test_a_full_disk_stops_the_journal_and_loses_nothing_acknowledged() -> None:
-    drive, env, storage = begun(segment_bytes=1024)
+def test_full_disk_stops_journal_and_loses_nothing_acknowledged() -> None:
+    drive, env, storage = new_storage(segment_bytes=1024)
     drive.capacity_bytes = 6000
-    told: list[BaseException] = []
+    reported: list[BaseException] = []
     acknowledged = 0
-    storage.journal.on_error = told.append
+    storage.journal.on_error = reported.append
 
     def acknowledge(index: int) -> None:
         nonlocal acknowledged
@@ -231,7 +231,7 @@ def test_a_full_disk_stops_the_journal_and_loses_nothing_acknowledged() -> None:
         storage.journal.add(bytes(100), index, 0)
         storage.journal.sync(lambda index=index: acknowledge(index))  # type: ignore[misc]
         env.run()
-    assert [type(error) for error in told] == [OSError]
+    assert [type(error) for error in reported] == [OSError]
     assert 10 < acknowledged < 99
     drive.crash_power()
     again = open_storage(SteppedEnv(drive, random.Random(2)).port, "data", "fsync", segment_bytes=1024)
@@ -242,9 +242,9 @@ def test_a_full_disk_stops_the_journal_and_loses_nothing_acknowledged() -> None:
 
 
 @pytest.mark.parametrize("durability", ["fsync", "process"])
-def test_the_loop_never_waits_for_a_new_file(durability: Durability) -> None:
-    """The file system may take a second to create one."""
-    drive, env, storage = begun(durability, segment_bytes=1024)
+def test_segments_are_not_created_on_event_loop(durability: Durability) -> None:
+    """Creating a file can block for a second."""
+    drive, env, storage = new_storage(durability, segment_bytes=1024)
     on_loop: list[str] = []
     done: list[int] = []
     for index in range(1, 200):
@@ -259,14 +259,14 @@ def test_the_loop_never_waits_for_a_new_file(durability: Durability) -> None:
     assert len(drive.files()) > 15
     assert set(on_loop) <= {"pwrite"}
     if durability == "process":
-        assert len(on_loop) > 150, "with a file ready, the loop writes by itself"
+        assert len(on_loop) > 150, "the event loop writes directly when a segment is ready"
 
 
 @pytest.mark.parametrize("durability", ["fsync", "process"])
 @pytest.mark.parametrize("written", [0, 5, 8, 40, 63])
-def test_segments_that_were_never_used_are_removed_by_the_next_start(durability: Durability, written: int) -> None:
-    """Also one whose header was written in part."""
-    drive, env, storage = begun(durability, segment_bytes=1024)
+def test_unused_segments_are_removed_on_next_start(durability: Durability, written: int) -> None:
+    """This includes a segment whose header was only partly written."""
+    drive, env, storage = new_storage(durability, segment_bytes=1024)
     for index in range(1, 31):
         storage.journal.add(bytes(60), index, 0)
         storage.journal.sync(lambda: None)
@@ -283,9 +283,9 @@ def test_segments_that_were_never_used_are_removed_by_the_next_start(durability:
     assert [name for name in drive.files() if name.startswith("journal-")] == names[:-SEGMENTS_AHEAD]
 
 
-def test_a_last_segment_that_lost_its_content_is_damage() -> None:
-    """Not one that was never used."""
-    drive, env, storage = begun(segment_bytes=1024)
+def test_zeroed_last_segment_is_corruption() -> None:
+    """The segment must not be mistaken for one that was never used."""
+    drive, env, storage = new_storage(segment_bytes=1024)
     storage.journal.add(b"x", 1, 0)
     storage.journal.sync(lambda: None)
     env.run()
@@ -297,7 +297,7 @@ def test_a_last_segment_that_lost_its_content_is_damage() -> None:
 
 
 def test_compaction_drops_whole_segments_and_rewrites_nothing() -> None:
-    drive, env, storage = begun(segment_bytes=1024)
+    drive, env, storage = new_storage(segment_bytes=1024)
     journal = storage.journal
     for index in range(1, 61):
         journal.add(bytes(60), index, 0)
@@ -308,7 +308,7 @@ def test_compaction_drops_whole_segments_and_rewrites_nothing() -> None:
     storage.snapshots.save(50, 0, b"", lambda error: None)
     env.run()
     journal.deleteEntriesTo(49)
-    assert len(drive.files()) > len(before), "not before the new head is settled"
+    assert len(drive.files()) > len(before), "segments are kept until the compaction is durable"
     since = drive.calls
     journal.sync(lambda: None)
     env.run()
@@ -321,8 +321,8 @@ def test_compaction_drops_whole_segments_and_rewrites_nothing() -> None:
     assert [entry[1] for entry in again.journal[:]] == list(range(50, 61))
 
 
-def test_a_segment_that_cannot_be_removed_goes_first_the_next_time(caplog: pytest.LogCaptureFixture) -> None:
-    drive, env, storage = begun(segment_bytes=1024)
+def test_failed_segment_removal_is_retried_in_order(caplog: pytest.LogCaptureFixture) -> None:
+    drive, env, storage = new_storage(segment_bytes=1024)
     journal = storage.journal
     for index in range(1, 61):
         journal.add(bytes(60), index, 0)
@@ -349,8 +349,8 @@ def test_a_segment_that_cannot_be_removed_goes_first_the_next_time(caplog: pytes
     assert again.journal[0][1] == 46
 
 
-def test_what_an_earlier_life_had_no_time_to_remove_is_removed_by_the_next() -> None:
-    drive, env, storage = begun(segment_bytes=1024)
+def test_obsolete_segments_are_removed_after_restart() -> None:
+    drive, env, storage = new_storage(segment_bytes=1024)
     for index in range(1, 61):
         storage.journal.add(bytes(60), index, 0)
     storage.snapshots.save(60, 0, b"", lambda error: None)
@@ -365,8 +365,8 @@ def test_what_an_earlier_life_had_no_time_to_remove_is_removed_by_the_next() -> 
     assert len(drive.files()) < before - 4
 
 
-def test_an_entry_larger_than_a_segment_gets_one_of_its_own() -> None:
-    drive, env, storage = begun(segment_bytes=1024)
+def test_oversized_entry_gets_its_own_segment() -> None:
+    drive, env, storage = new_storage(segment_bytes=1024)
     for index, size in enumerate((10, 5000, 10, 1024), start=1):
         storage.journal.add(bytes(size), index, 0)
     storage.journal.sync(lambda: None)

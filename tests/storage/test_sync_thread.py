@@ -22,7 +22,7 @@ from tenure.cluster.storage.disk_thread import DiskThread
 from tenure.core.runtime.env import new_loop
 
 
-class Desk:
+class Harness:
     def __init__(self, path: Path) -> None:
         self.loop = new_loop()
         self.env = RealEnv(self.loop)
@@ -37,54 +37,54 @@ class Desk:
 
 
 @pytest.fixture
-def desk(tmp_path: Path) -> Iterator[Desk]:
-    desk = Desk(tmp_path / "file")
-    yield desk
-    assert desk.work.stop()
-    desk.file.close()
-    desk.env.close()
-    desk.loop.close()
+def harness(tmp_path: Path) -> Iterator[Harness]:
+    harness = Harness(tmp_path / "file")
+    yield harness
+    assert harness.work.stop()
+    harness.file.close()
+    harness.env.close()
+    harness.loop.close()
 
 
-def test_a_write_ends_while_another_thread_keeps_the_interpreter(desk: Desk) -> None:
-    assert desk.write(desk.file) is None
-    thread: Any = desk.work._sync_thread
-    # A function of a PyDLL keeps the interpreter while it waits.
+def test_write_completes_while_another_thread_holds_gil(harness: Harness) -> None:
+    assert harness.write(harness.file) is None
+    thread: Any = harness.work._sync_thread
+    # A function called through PyDLL holds the GIL while it blocks.
     poll, polled = (
         ctypes.PyDLL(None).poll,
         ctypes.create_string_buffer(struct.pack("ihh", thread.finished, select.POLLIN, 0)),
     )
-    desk.work.write(desk.file, b"s", 8, print)
+    harness.work.write(harness.file, b"s", 8, print)
     assert poll(polled, 1, 20_000) == 1
-    assert desk.path.read_bytes() == b"\0\0records"
+    assert harness.path.read_bytes() == b"\0\0records"
 
 
-def test_a_write_does_not_queue_behind_slow_work(desk: Desk) -> None:
+def test_write_does_not_queue_behind_slow_work(harness: Harness) -> None:
     written = threading.Event()
-    desk.work.submit(written.wait, lambda error: None)
-    assert desk.write(desk.file) is None
+    harness.work.submit(written.wait, lambda error: None)
+    assert harness.write(harness.file) is None
     written.set()
 
 
 @pytest.mark.parametrize("mode", ["rb", "wb"], ids=["the write", "the sync"])
-def test_the_error_of_either_call_is_reported(desk: Desk, mode: str) -> None:
+def test_write_and_sync_errors_are_reported(harness: Harness, mode: str) -> None:
     with open(os.devnull, mode) as nothing:
-        assert (desk.write(RealFile(nothing.fileno())).errno == errno.EBADF) == (mode == "rb")
+        assert (harness.write(RealFile(nothing.fileno())).errno == errno.EBADF) == (mode == "rb")
 
 
-def test_without_descriptors_the_disk_thread_writes(desk: Desk) -> None:
+def test_falls_back_to_disk_thread_when_out_of_descriptors(harness: Harness) -> None:
     with patch.object(os, "pipe", side_effect=OSError(errno.EMFILE, "Too many open files")) as pipe:
-        assert desk.write(desk.file) is None
+        assert harness.write(harness.file) is None
     assert pipe.called
-    assert desk.path.read_bytes() == b"\0\0record"
+    assert harness.path.read_bytes() == b"\0\0record"
 
 
-def test_a_stop_waits_for_the_write_and_reports_nothing(desk: Desk) -> None:
+def test_stop_waits_for_write_and_skips_callbacks(harness: Harness) -> None:
     heard: list[object] = []
     before = set(threading.enumerate())
-    desk.work.write(desk.file, bytes(4 << 20), 0, heard.append)
-    assert desk.work.stop()
+    harness.work.write(harness.file, bytes(4 << 20), 0, heard.append)
+    assert harness.work.stop()
     assert set(threading.enumerate()) <= before
-    desk.work.write(desk.file, b"late", 4 << 20, heard.append)
-    desk.loop.run_until_complete(asyncio.sleep(0))
-    assert (desk.file.size(), heard) == (4 << 20, [])
+    harness.work.write(harness.file, b"late", 4 << 20, heard.append)
+    harness.loop.run_until_complete(asyncio.sleep(0))
+    assert (harness.file.size(), heard) == (4 << 20, [])

@@ -1,4 +1,4 @@
-"""The real loop, the real disk thread and this machine's disk, all at once."""
+"""A stress test of the storage with a real event loop, real disk threads and a real disk."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ROUNDS = 200
 
 
 async def busy(storage: Storage, rng: random.Random, model: list[Entry]) -> int:
-    """Append, cut, compact and save without waiting for each other. Returns how many syncs were answered."""
+    """Run overlapping appends, truncations, compactions and snapshots, and return the number of completed syncs."""
     journal, answered, saving = storage.journal, 0, False
 
     def done() -> None:
@@ -62,9 +62,7 @@ async def busy(storage: Storage, rng: random.Random, model: list[Entry]) -> int:
 
 @pytest.mark.parametrize("durability", ["fsync", "process"])
 @pytest.mark.parametrize("seed", range(2))
-def test_a_busy_journal_is_whole_after_a_close_that_waits_for_nothing(
-    tmp_path: Path, durability: Durability, seed: int
-) -> None:
+def test_busy_journal_is_intact_after_immediate_close(tmp_path: Path, durability: Durability, seed: int) -> None:
     loop = new_loop()
     env = RealEnv(loop)
     path = str(tmp_path / "n1")

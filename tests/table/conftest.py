@@ -1,4 +1,4 @@
-"""Each test of the rules runs with the compiled table and with the readable model."""
+"""Fixtures that run each test against both the compiled lease table and its Python reference model."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ MACHINES: dict[str, Callable[..., Machine]] = {"table": LeaseTable, "model": Mod
 
 @pytest.fixture(params=MACHINES)
 def make(request: pytest.FixtureRequest) -> Callable[..., Machine]:
-    """Make a table or a model, with the real limits or others."""
+    """Return the class of the table or of the model. Both accept keyword arguments that override the limits."""
     return MACHINES[request.param]
 
 

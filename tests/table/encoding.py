@@ -1,4 +1,4 @@
-"""Msgpack for the tests of the table, written independently of the product, and batches around operations."""
+"""Msgpack and batch encoding for the lease table tests, written independently of tenure's own codec."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ HEADER = struct.Struct("<BBHIQq")
 
 
 class Unreadable(Exception):
-    """The bytes are not a complete value of the types in use."""
+    """The bytes are not a complete msgpack value of a supported type."""
 
 
 def pack(value: Any) -> bytes:
-    """The shortest encoding."""
+    """Encode a value in its shortest form."""
     packed: bytes = msgpack.packb(value, use_bin_type=True)
     return packed
 
 
-def pack_anyhow(value: Any, rng: random.Random) -> bytes:
-    """An encoding of random width, mostly longer than necessary."""
+def pack_random_width(value: Any, rng: random.Random) -> bytes:
+    """Encode a value with randomly chosen header widths, which are usually longer than necessary."""
     if isinstance(value, bytes):
         return _in_some_width(len(value), ((0xC4, 1), (0xC5, 2), (0xC6, 4)), rng) + value
     if isinstance(value, list):
         return _in_some_width(len(value), ((0xDC, 2), (0xDD, 4)), rng) + b"".join(
-            pack_anyhow(item, rng) for item in value
+            pack_random_width(item, rng) for item in value
         )
     if value is None or isinstance(value, bool):
         return pack(value)
@@ -41,7 +41,10 @@ def _in_some_width(number: int, forms: tuple[tuple[int, int], ...], rng: random.
 
 
 def decode(data: bytes, at: int = 0) -> tuple[Any, int]:
-    """Decode one value. Returns it and the position behind it. Only the types that operations and snapshots use."""
+    """Decode one value, and return it with the offset that follows it.
+
+    Only the msgpack types that occur in operations and snapshots are supported.
+    """
     head = _take(data, at, 1)[0]
     at += 1
     if head < 0x80:
@@ -68,7 +71,7 @@ def decode(data: bytes, at: int = 0) -> tuple[Any, int]:
 
 def _take(data: bytes, at: int, size: int) -> bytes:
     if at + size > len(data):
-        raise Unreadable("ends early")
+        raise Unreadable("truncated value")
     return data[at : at + size]
 
 
@@ -77,7 +80,7 @@ def _number(data: bytes, at: int, width: int) -> tuple[int, int]:
 
 
 def decode_all(data: bytes) -> list[Any]:
-    """Decode a sequence of values: replies or events."""
+    """Decode a sequence of concatenated values, such as replies or events."""
     values, at = [], 0
     while at < len(data):
         value, at = decode(data, at)
@@ -88,6 +91,6 @@ def decode_all(data: bytes) -> list[Any]:
 def batch(
     operations: Iterable[Any], stamp_ms: int, epoch: int = 1, *, level: int = 1, count: int | None = None
 ) -> bytes:
-    """A batch of operations, each a list or bytes. Larger epochs wrap at 64 bits."""
+    """Encode a batch of operations, each of which is a list or encoded bytes. The epoch wraps around at 64 bits."""
     packed = [operation if isinstance(operation, bytes) else pack(operation) for operation in operations]
     return HEADER.pack(level, 0, 0, len(packed) if count is None else count, epoch % 2**64, stamp_ms) + b"".join(packed)

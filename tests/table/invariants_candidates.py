@@ -1,4 +1,4 @@
-"""A witness of candidates: what a revision identifies, whose results are counted, and that no number comes back."""
+"""Checks the invariants of candidates: a revision identifies one roster, and each outcome is counted at most once."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ NODE, NUMBER, DEADLINE, REGISTERED, STARTED, COMPLETED, SUCCESSES, FAILURES, INF
 
 
 def check_rosters(state: Any) -> None:
-    """Check the rosters of a single state."""
+    """Check the rosters (the candidate list of each lease name) of a single state."""
     names, revisions = [row[0] for row in state.rosters], [row[1] for row in state.rosters]
     assert revisions == sorted(set(revisions)), "I6: rosters out of order"
     assert len(set(names)) == len(names), "a name has two rosters"
@@ -17,16 +17,16 @@ def check_rosters(state: Any) -> None:
         numbers = [candidate[NUMBER] for candidate in candidates]
         assert candidates, "a roster without candidates"
         assert numbers == sorted(set(numbers)), "I6: candidates out of order"
-        assert numbers[-1] <= revision < state.next_token, "I2: a revision that was not given out"
-        assert last_token <= revision, "F4: a grant was no change"
-        assert open_since is None or open_since <= state.now, "I3: opened later than now"
-        assert len({candidate[NODE] for candidate in candidates}) == len(candidates), "one node id stands twice"
+        assert numbers[-1] <= revision < state.next_token, "I2: a roster has a revision that was never issued"
+        assert last_token <= revision, "F4: a grant did not change the revision"
+        assert open_since is None or open_since <= state.now, "I3: an election started in the future"
+        assert len({candidate[NODE] for candidate in candidates}) == len(candidates), "a node id is registered twice"
 
 
-class CandidateWitness:
-    """Call ``saw`` with every batch and the states around it. It raises AssertionError."""
+class CandidateChecker:
+    """Checks how the rosters change in each batch. `observe` raises an AssertionError on a violation."""
 
-    def saw(self, before: Any, after: Any, happened: list[tuple[list[Any], list[Any]]]) -> None:
+    def observe(self, before: Any, after: Any, happened: list[tuple[list[Any], list[Any]]]) -> None:
         earlier = {row[0]: row for row in before.rosters}
         released = sum(operation[0] == RELEASE and answer[0] == OK for operation, answer in happened)
         counted = 0
@@ -35,38 +35,40 @@ class CandidateWitness:
                 assert revision >= before.next_token, "a new roster has an old revision"
                 continue
             known = {candidate[NUMBER]: candidate for candidate in earlier[name][4]}
-            assert revision >= earlier[name][1], "a revision went back"
+            assert revision >= earlier[name][1], "a revision decreased"
             for candidate in candidates:
                 old = known.get(candidate[NUMBER])
                 if old is None:
-                    assert candidate[NUMBER] >= before.next_token, "F5: a candidate came back"
+                    assert candidate[NUMBER] >= before.next_token, "F5: a removed candidate reappeared"
                     counted += candidate[SUCCESSES] + candidate[FAILURES]
                     continue
-                assert candidate[DEADLINE] >= old[DEADLINE], "a candidate's time was shortened"
-                assert candidate[REGISTERED] == old[REGISTERED], "F5: it registered anew and kept its number"
-                assert candidate[SUCCESSES] >= old[SUCCESSES], "F5: counters were wiped"
-                assert candidate[FAILURES] >= old[FAILURES], "F5: counters were wiped"
-                assert candidate[DEADLINE] == old[DEADLINE] or old[DEADLINE] > before.now, "F5: revived"
+                assert candidate[DEADLINE] >= old[DEADLINE], "a registration was shortened"
+                assert candidate[REGISTERED] == old[REGISTERED], "F5: the registration time changed"
+                assert candidate[SUCCESSES] >= old[SUCCESSES], "F5: counters were reset"
+                assert candidate[FAILURES] >= old[FAILURES], "F5: counters were reset"
+                assert candidate[DEADLINE] == old[DEADLINE] or old[DEADLINE] > before.now, (
+                    "F5: an expired candidate was revived"
+                )
                 counted += candidate[SUCCESSES] + candidate[FAILURES] - old[SUCCESSES] - old[FAILURES]
                 if revision == earlier[name][1]:
                     same = [field for field in range(9) if field != DEADLINE]
-                    assert [candidate[i] for i in same] == [old[i] for i in same], "F4: one revision, two views"
+                    assert [candidate[i] for i in same] == [old[i] for i in same], "F4: two rosters share a revision"
             if revision == earlier[name][1]:
-                assert {c[NUMBER] for c in candidates} <= set(known), "F4: one revision, two views"
-        assert counted <= released, "F5: a result was counted that nobody gave, or twice"
+                assert {c[NUMBER] for c in candidates} <= set(known), "F4: two rosters share a revision"
+        assert counted <= released, "F5: more outcomes were counted than leases were released"
         if len(happened) == 1:
             self._check_claim(before, after, *happened[0])
 
     def _check_claim(self, before: Any, after: Any, operation: list[Any], answer: list[Any]) -> None:
-        """Check a claim that was alone in its batch, so the state before it decided about it."""
+        """Check an ELECT that was alone in its batch, so that its result depends only on the preceding state."""
         if operation[0] != ELECT or answer[0] != OK or answer[1] < before.next_token:
             return
         name, node_id, claim = operation[2], operation[7], operation[9:]
         found = [row for row in before.rosters if row[0] == name]
-        assert found, "F4: granted to who does not stand"
+        assert found, "F4: granted to an unregistered node"
         _, revision, _, open_since, candidates = found[0]
-        living = [candidate for candidate in candidates if candidate[DEADLINE] > after.now]
-        assert node_id in [candidate[NODE] for candidate in living], "F4: granted to who does not stand"
-        assert claim[:2] == [revision, len(living)], "F4: granted against another view"
+        live_candidates = [candidate for candidate in candidates if candidate[DEADLINE] > after.now]
+        assert node_id in [candidate[NODE] for candidate in live_candidates], "F4: granted to an unregistered node"
+        assert claim[:2] == [revision, len(live_candidates)], "F4: granted against an outdated roster"
         opened = after.now if open_since is None else open_since
         assert after.now >= opened + claim[2] * claim[3], "F4: granted before its turn"

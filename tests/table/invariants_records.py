@@ -1,4 +1,4 @@
-"""A witness of I10: follows all operations, and reports writes that should have been refused."""
+"""Checks invariant I10 by replaying all operations and reporting record writes that should have been rejected."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Holder:
 class Write:
     write_id: bytes
     key: bytes
-    value: bytes | None  # None: a deletion
+    value: bytes | None  # None for a deletion.
     name: bytes
     token: int
     expected: int | None
@@ -34,14 +34,14 @@ def write_of(operation: list[Any]) -> Write:
     return Write(write_id, key, value, *rest)
 
 
-class RecordWitness:
-    """Remembers every applied write, so it notices one that is applied twice."""
+class RecordChecker:
+    """Checks record writes. It remembers every applied write, so it detects one that is applied twice."""
 
     def __init__(self) -> None:
-        self._applied: dict[bytes, int] = {}  # id -> the version it got last
+        self._applied: dict[bytes, int] = {}  # Maps each write id to its latest version.
 
-    def saw(self, before: Any, after: Any, happened: list[tuple[list[Any], list[Any]]]) -> None:
-        """``before`` and ``after`` are states, ``happened`` the readable operations with their replies."""
+    def observe(self, before: Any, after: Any, happened: list[tuple[list[Any], list[Any]]]) -> None:
+        """Check one batch, given the states around it and its well-formed operations paired with their replies."""
         if after.epoch != before.epoch:
             return
         self._records: dict[bytes, tuple[bytes, int, int, bytes]] = dict(before.records)
@@ -55,7 +55,7 @@ class RecordWitness:
         }
         for operation, answer in happened:
             self._follow(operation, answer)
-        assert self._records == after.records, "I10: records are not what was written"
+        assert self._records == after.records, "I10: the records differ from what was written"
 
     def _follow(self, operation: list[Any], answer: list[Any]) -> None:
         code = operation[0]
@@ -104,7 +104,7 @@ class RecordWitness:
             assert fell_out, "I10: a write was applied again"
         if answer[1] == 0:
             assert write.value is None, "I10: a write without a version"
-            assert write.key not in self._records, "I10: a record that exists was not there to be deleted"
+            assert write.key not in self._records, "I10: a delete did not find an existing record"
             return
         first = self._applied.get(write.write_id)
         honest = write.known is not None and first is not None and write.known < first
@@ -115,7 +115,7 @@ class RecordWitness:
         self._written(write, answer[1])
 
     def _written(self, write: Write, version: int) -> None:
-        assert version > self._newest, "I2: a version that is not new"
+        assert version > self._newest, "I2: a version was reused"
         self._newest = version
         self._applied[write.write_id] = version
         self._remembered[write.write_id] = (version, write.token)

@@ -1,4 +1,4 @@
-"""The lease table as a readable model: lists and loops, without optimisation."""
+"""A reference model of the lease table, written with plain lists and loops for readability."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ LEVEL_KNOWN = 1
 
 
 class Model(RecordRules, CandidateRules):
-    """The same ``apply`` and ``snapshot`` as ``LeaseTable``."""
+    """A Python implementation of the ``apply``, ``snapshot`` and ``restore`` methods of ``LeaseTable``."""
 
     def __init__(
         self,
@@ -32,9 +32,9 @@ class Model(RecordRules, CandidateRules):
         sweep_max: int = limits.SWEEP_MAX_PER_BATCH,
         candidates_max: int = limits.CANDIDATES_MAX,
         candidates_bytes_max: int = limits.CANDIDATES_MAX_BYTES,
-        **of_records: int,
+        **record_limits: int,
     ) -> None:
-        RecordRules.__init__(self, **of_records)
+        RecordRules.__init__(self, **record_limits)
         CandidateRules.__init__(self, candidates_max=candidates_max, candidates_bytes_max=candidates_bytes_max)
         self.leases_max, self.text_max = leases_max, text_max
         self.sessions_max, self.sweep_max = sessions_max, sweep_max
@@ -67,7 +67,9 @@ class Model(RecordRules, CandidateRules):
         if stamp <= limits.STAMP_MAX_MS:
             self.advance(stamp)
         self.sweep()
-        return [self.operate(operation) for operation in operations] + [[INVALID, 0]] * (count - len(operations))
+        return [self.apply_operation(operation) for operation in operations] + [[INVALID, 0]] * (
+            count - len(operations)
+        )
 
     def readable(self, data: bytes, count: int) -> list[list[Any]]:
         operations: list[list[Any]] = []
@@ -79,10 +81,10 @@ class Model(RecordRules, CandidateRules):
                     break
                 operations.append(operation)
         except Unreadable:
-            pass  # It and what follows is not in the list.
+            pass  # The malformed operation and all later ones are omitted.
         return operations
 
-    def operate(self, operation: list[Any]) -> list[Any]:
+    def apply_operation(self, operation: list[Any]) -> list[Any]:
         code, *arguments = operation
         if code == 8:
             return [INVALID, 0]
@@ -90,7 +92,8 @@ class Model(RecordRules, CandidateRules):
         if bad:
             return [INVALID, bad]
         handlers: dict[int, Any] = {
-            1: self.acquire, 2: self.acquire_all, 3: self.extend, 4: self.session_renew, 5: self.release, 6: self.abandon, 7: self.revoke,
+            1: self.acquire, 2: self.acquire_all, 3: self.extend, 4: self.session_renew, 5: self.release,
+            6: self.abandon, 7: self.revoke,
             9: self.format_level, 10: lambda: [OK], 11: self.init, 12: self.session_open, 13: self.check,
             31: self.end_for_restore,
             14: self.record_put, 15: self.record_delete,
@@ -114,7 +117,7 @@ class Model(RecordRules, CandidateRules):
         return max(lease.deadline, self.sessions[lease.session].deadline) if lease.session else lease.deadline
 
     def over(self) -> list[Lease]:
-        """Expired leases in the order in which they are removed."""
+        """Return the expired leases in the order in which they are removed."""
         return sorted(
             (lease for lease in self.leases if self.ends(lease) <= self.now),
             key=lambda lease: (self.ends(lease), lease.token),
@@ -129,16 +132,16 @@ class Model(RecordRules, CandidateRules):
 
     def remove(self, lease: Lease, kind: int, reason: int = 0) -> None:
         self.leases.remove(lease)
-        self.tell(kind, lease, reason)
+        self.emit(kind, lease, reason)
 
-    def tell(self, kind: int, lease: Lease, detail: int | bytes = 0) -> None:
+    def emit(self, kind: int, lease: Lease, detail: int | bytes = 0) -> None:
         self.events.append([kind, lease.name, lease.slot, lease.token, lease.node_id, detail])
         self.next_event += 1
 
-    # Looking
+    # Lookups
 
     def occupants(self, name: bytes) -> list[Lease]:
-        """The occupants in the order of slots, without expired ones."""
+        """Return the unexpired leases of this name, in slot order."""
         return sorted(
             (lease for lease in self.leases if lease.name == name and self.ends(lease) > self.now),
             key=lambda lease: lease.slot,
@@ -151,7 +154,7 @@ class Model(RecordRules, CandidateRules):
         return None
 
     def holder(self, acq_id: bytes, name: bytes, token: int) -> Lease | None:
-        """The occupant with this id and token, even a dead one."""
+        """Return the unexpired lease with this acquisition id and token, even if it was already released."""
         for lease in self.occupants(name):
             if lease.acq_id == acq_id and lease.token == token:
                 return lease
@@ -212,7 +215,7 @@ class Model(RecordRules, CandidateRules):
         if terms.claim and (refused := self.claim_refusal(names[0], terms.node_id, terms.claim)):
             return refused
         for name in missing:
-            self.expire_leftovers(name)
+            self.remove_expired(name)
         if self.next_token + len(missing) - 1 > TOKEN_MAX:
             return [LIMIT, 3]
         while limit := self.reached_limit(missing, terms):
@@ -228,7 +231,7 @@ class Model(RecordRules, CandidateRules):
         more = sum(len(name) + len(terms.node_id) + len(terms.metadata) for name in missing)
         return 4 if text + more > self.text_max else 0
 
-    def expire_leftovers(self, name: bytes) -> None:
+    def remove_expired(self, name: bytes) -> None:
         for lease in sorted(self.over(), key=lambda lease: lease.slot):
             if lease.name == name:
                 self.expire(lease)
@@ -246,10 +249,10 @@ class Model(RecordRules, CandidateRules):
         )  # fmt: skip
         self.leases.append(lease)
         self.longest_ms = max(self.longest_ms, terms.lease_ms)
-        self.tell(GRANTED, lease, lease.metadata)
+        self.emit(GRANTED, lease, lease.metadata)
         self.note_start(name, lease.node_id, lease.token)
 
-    # Holding and ending
+    # Extending and releasing
 
     def extend(self, acq_id: bytes, name: bytes, token: int, lease_ms: int) -> list[Any]:
         answer = self.check(acq_id, name, token)
@@ -258,7 +261,7 @@ class Model(RecordRules, CandidateRules):
             return answer
         before, lease.deadline = lease.deadline, self.extended(lease, lease_ms)
         if lease.deadline > before:
-            self.tell(EXTENDED, lease)
+            self.emit(EXTENDED, lease)
         self.longest_ms = max(self.longest_ms, lease_ms)
         return [OK, self.remaining(lease)]
 
@@ -294,7 +297,7 @@ class Model(RecordRules, CandidateRules):
             self.remove(lease, RELEASED, outcome)
         else:
             lease.dead, lease.session, lease.deadline = True, 0, occupied_until
-            self.tell(RELEASED, lease, outcome)
+            self.emit(RELEASED, lease, outcome)
         self.count_outcome(name, lease.node_id, token, outcome)
         return [OK]
 
@@ -319,9 +322,9 @@ class Model(RecordRules, CandidateRules):
 
     def mark(self, lease: Lease) -> None:
         lease.deadline, lease.session, lease.revoked = self.ends(lease), 0, True
-        self.tell(MARKED, lease)
+        self.emit(MARKED, lease)
 
-    # Sessions and the raft group
+    # Sessions and the Raft group
 
     def session_open(self, lease_ms: int, node_id: bytes) -> list[Any]:
         if len(self.sessions) >= self.sessions_max:
@@ -349,7 +352,7 @@ class Model(RecordRules, CandidateRules):
             self.next_token = max(self.next_token, (wall_ms // 1000) << 21)
             self.next_event = max(self.next_event, (wall_ms // 1000) << 21)
             if self.grants_from:
-                self.wait_for_holders()
+                self.start_grace_period()
         return [OK, self.cluster_id, self.next_token]
 
     def end_for_restore(self, lease_ms: int) -> list[Any]:
@@ -360,10 +363,10 @@ class Model(RecordRules, CandidateRules):
                 self.expire(lease)
         self.sessions = {}
         self.cluster_id, self.longest_ms = b"", max(self.longest_ms, lease_ms)
-        self.wait_for_holders()
+        self.start_grace_period()
         return [OK, self.grants_from - self.now]
 
-    def wait_for_holders(self) -> None:
+    def start_grace_period(self) -> None:
         self.grants_from = max(self.grants_from, self.now + self.longest_ms)
 
     def format_level(self, level: int) -> list[Any]:
@@ -378,8 +381,9 @@ class Model(RecordRules, CandidateRules):
         ]
         leases = [
             [
-                lease.acq_id, lease.name, lease.slot, lease.token, lease.granted, lease.deadline, lease.lease_ms, lease.min_ms,
-                lease.max_leaders, lease.session, lease.revoked + 2 * lease.dead, lease.node_id, lease.metadata,
+                lease.acq_id, lease.name, lease.slot, lease.token, lease.granted, lease.deadline,
+                lease.lease_ms, lease.min_ms, lease.max_leaders, lease.session, lease.revoked + 2 * lease.dead,
+                lease.node_id, lease.metadata,
             ]
             for lease in sorted(self.leases, key=lambda lease: lease.token)
         ]  # fmt: skip
@@ -388,7 +392,7 @@ class Model(RecordRules, CandidateRules):
         return pack([*head, sessions, leases, *self.records_state(), self.candidates_state(), self.next_event])
 
     def restore(self, data: bytes) -> None:
-        """Load a snapshot of this model, without any check."""
+        """Load a snapshot without validating it."""
         state, _ = decode(data)
         (self.level, self.epoch, self.now, self.next_token, self.cluster_id, self.grants_from, self.longest_ms) = state[
             1:8

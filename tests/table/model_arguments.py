@@ -1,4 +1,4 @@
-"""Which operations the model accepts, and which argument is out of its range."""
+"""Argument validation for the reference model: the types and the valid range of each operation's arguments."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ from tenure.core.limits import (
 
 NAME = re.compile(rb"[A-Za-z0-9][A-Za-z0-9_\-:./]{0,254}")
 
-# What each operation's arguments are: u unsigned integer, b bytes, l list of bytes, s slot (an unsigned integer or nil), t truth value.
+# The argument types of each operation: u = unsigned integer, b = bytes, l = list of bytes, s = unsigned integer or nil,
+# t = boolean.
 SHAPES = {
-    1: "bbuuuubb", 2: "bluuuubb", 3: "bbuu", 4: "u", 5: "bbuu", 6: "bb", 7: "bst", 8: "", 9: "u", 10: "", 11: "bu", 12: "ub", 13: "bbu",
-    31: "u",
+    1: "bbuuuubb", 2: "bluuuubb", 3: "bbuu", 4: "u", 5: "bbuu", 6: "bb", 7: "bst", 8: "", 9: "u",
+    10: "", 11: "bu", 12: "ub", 13: "bbu", 31: "u",
     14: "bbbbuss", 15: "bbbuss",
     16: "bbub", 17: "bbu", 18: "bb", 19: "bbuuuubbuuuu", 20: "lbu", 21: "bbubu", 22: "bbub",
 }  # fmt: skip
@@ -43,7 +44,7 @@ def is_of_kind(argument: Any, kind: str) -> bool:
 
 
 def bad_argument(code: int, arguments: list[Any]) -> int:
-    """The position of the first argument that is out of its range; 0: none."""
+    """Return the 1-based position of the first argument that is out of range, or 0 if all are valid."""
     for place, (argument, in_range) in enumerate(zip(arguments, ranges(code, arguments), strict=True), 1):
         if not in_range(argument):
             return place

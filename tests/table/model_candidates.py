@@ -1,4 +1,4 @@
-"""The rules of candidates, a part of ``model.Model``."""
+"""The part of ``model.Model`` that implements election candidates."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Roster:
 
 @dataclass(frozen=True)
 class Claim:
-    """The arguments of an ELECT in addition to those of an acquisition."""
+    """The arguments that ELECT takes in addition to those of ACQUIRE."""
 
     revision: int
     count: int
@@ -45,7 +45,7 @@ class Claim:
 
 
 class CandidateRules(ABC):
-    """Each rule has its own method, so that a test can break one."""
+    """The rules for candidates. Each rule has its own method, so that a mutant can override it."""
 
     now: int
     next_token: int
@@ -61,9 +61,9 @@ class CandidateRules(ABC):
 
     def candidate_register(self, name: bytes, node_id: bytes, ttl_ms: int, info: bytes) -> list[Any]:
         self.prune(name)
-        candidate = self.standing(name, node_id)
+        candidate = self.find_candidate(name, node_id)
         if candidate is None:
-            return self.register_anew(name, node_id, ttl_ms, info)
+            return self.register_new(name, node_id, ttl_ms, info)
         if candidate.info != info:
             limit = self.candidate_limit(name, 0, len(info) - len(candidate.info))
             if limit:
@@ -74,13 +74,13 @@ class CandidateRules(ABC):
 
     def candidate_add(self, name: bytes, node_id: bytes, ttl_ms: int, info: bytes) -> list[Any]:
         self.prune(name)
-        candidate = self.standing(name, node_id)
+        candidate = self.find_candidate(name, node_id)
         if candidate is not None:
             return [OK, self.rosters[name].revision, int(candidate.info == info)]
-        answer = self.register_anew(name, node_id, ttl_ms, info)
+        answer = self.register_new(name, node_id, ttl_ms, info)
         return [*answer, 1] if answer[0] == OK else answer
 
-    def register_anew(self, name: bytes, node_id: bytes, ttl_ms: int, info: bytes) -> list[Any]:
+    def register_new(self, name: bytes, node_id: bytes, ttl_ms: int, info: bytes) -> list[Any]:
         more = len(node_id) + len(info) + (0 if name in self.rosters else len(name))
         limit = self.candidate_limit(name, 1, more)
         if limit:
@@ -92,7 +92,7 @@ class CandidateRules(ABC):
         return [OK, number]
 
     def candidate_refresh(self, name: bytes, node_id: bytes, ttl_ms: int) -> list[Any]:
-        candidate = self.standing(name, node_id)
+        candidate = self.find_candidate(name, node_id)
         return [NOT_HELD] if candidate is None else self.prolong(name, candidate, ttl_ms)
 
     def candidate_refresh_all(self, names: list[bytes], node_id: bytes, ttl_ms: int) -> list[Any]:
@@ -104,7 +104,7 @@ class CandidateRules(ABC):
         return [OK, self.rosters[name].revision]
 
     def candidate_unregister(self, name: bytes, node_id: bytes) -> list[Any]:
-        candidate = self.standing(name, node_id)
+        candidate = self.find_candidate(name, node_id)
         if candidate:
             self.rosters[name].candidates.remove(candidate)
             self.prune(name)
@@ -112,23 +112,23 @@ class CandidateRules(ABC):
                 self.rosters[name].revision = self.new_token()
         return [OK]
 
-    def living(self, name: bytes) -> list[Candidate]:
+    def live_candidates(self, name: bytes) -> list[Candidate]:
         roster = self.rosters.get(name)
         return [c for c in roster.candidates if c.deadline > self.now] if roster else []
 
-    def standing(self, name: bytes, node_id: bytes) -> Candidate | None:
-        return next((c for c in self.living(name) if c.node_id == node_id), None)
+    def find_candidate(self, name: bytes, node_id: bytes) -> Candidate | None:
+        return next((c for c in self.live_candidates(name) if c.node_id == node_id), None)
 
     def prune(self, name: bytes) -> None:
         if name in self.rosters:
-            self.rosters[name].candidates = self.living(name)
+            self.rosters[name].candidates = self.live_candidates(name)
             if not self.rosters[name].candidates:
                 del self.rosters[name]
 
     def candidate_limit(self, name: bytes, more: int, more_bytes: int) -> list[Any] | None:
         if self.next_token > TOKEN_MAX:
             return [LIMIT, 3]
-        if len(self.living(name)) + more > limits.CANDIDATES_PER_NAME_MAX:
+        if len(self.live_candidates(name)) + more > limits.CANDIDATES_PER_NAME_MAX:
             return [LIMIT, 9]
         if self.over_candidate_limit(more, more_bytes):
             for other in list(self.rosters):
@@ -137,32 +137,32 @@ class CandidateRules(ABC):
         return [LIMIT, limit] if limit else None
 
     def over_candidate_limit(self, more: int, more_bytes: int) -> int:
-        everybody = [c for roster in self.rosters.values() for c in roster.candidates]
-        if len(everybody) + more > self.candidates_max:
+        candidates = [c for roster in self.rosters.values() for c in roster.candidates]
+        if len(candidates) + more > self.candidates_max:
             return 7
-        size = sum(map(len, self.rosters)) + sum(len(c.node_id) + len(c.info) for c in everybody)
+        size = sum(map(len, self.rosters)) + sum(len(c.node_id) + len(c.info) for c in candidates)
         return 8 if size + more_bytes > self.candidates_bytes_max else 0
 
     def claim_refusal(self, name: bytes, node_id: bytes, claim: Claim) -> list[Any] | None:
-        if self.standing(name, node_id) is None:
+        if self.find_candidate(name, node_id) is None:
             return [NOT_HELD]
         roster = self.rosters[name]
         if roster.open_since is None:
             roster.open_since = self.now
-        if not self.is_the_view(name, claim):
+        if not self.matches_roster(name, claim):
             return [VERSION_DIFFERS, roster.revision]
         turn = roster.open_since + claim.place * claim.claim_ms
         return [NOT_YOUR_TURN, turn - self.now] if turn > self.now else None
 
-    def is_the_view(self, name: bytes, claim: Claim) -> bool:
-        return (claim.revision, claim.count) == (self.rosters[name].revision, len(self.living(name)))
+    def matches_roster(self, name: bytes, claim: Claim) -> bool:
+        return (claim.revision, claim.count) == (self.rosters[name].revision, len(self.live_candidates(name)))
 
     def note_start(self, name: bytes, node_id: bytes, token: int) -> None:
         roster = self.rosters.get(name)
         if roster is None:
             return
         roster.revision, roster.last_token, roster.open_since = token, token, None
-        candidate = self.standing(name, node_id)
+        candidate = self.find_candidate(name, node_id)
         if candidate:
             candidate.last_start = self.now
 
@@ -176,14 +176,19 @@ class CandidateRules(ABC):
         self.rosters[name].revision = self.new_token()
 
     def counting(self, name: bytes, node_id: bytes, token: int) -> Candidate | None:
-        """The candidate whose outcome is counted, unless it registered after the grant."""
-        candidate = self.standing(name, node_id)
+        """Return the candidate to credit with this lease's outcome, or None if it expired or registered after the
+        grant.
+        """
+        candidate = self.find_candidate(name, node_id)
         return candidate if candidate and candidate.number < token else None
 
     def candidates_state(self) -> list[Any]:
         return [
             [name, roster.revision, roster.last_token, roster.open_since, [
-                [c.node_id, c.number, c.deadline, c.registered, c.last_start, c.last_completion, c.successes, c.failures, c.info]
+                [
+                    c.node_id, c.number, c.deadline, c.registered, c.last_start, c.last_completion,
+                    c.successes, c.failures, c.info,
+                ]
                 for c in roster.candidates
             ]]
             for name, roster in sorted(self.rosters.items(), key=lambda item: item[1].revision)

@@ -1,4 +1,4 @@
-"""The data of the model: leases, sessions, and the terms of an acquisition."""
+"""The data classes of the reference model: leases, sessions and acquire parameters."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Session:
 
 @dataclass(frozen=True)
 class Terms:
-    """The terms of an ACQUIRE, ACQUIRE_ALL or ELECT."""
+    """The parameters of an ACQUIRE, ACQUIRE_ALL or ELECT operation."""
 
     acq_id: bytes
     lease_ms: int
@@ -45,4 +45,4 @@ class Terms:
     session: int
     node_id: bytes
     metadata: bytes
-    claim: Claim | None = None  # of an ELECT
+    claim: Claim | None = None  # Set only for ELECT.

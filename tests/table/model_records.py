@@ -1,4 +1,4 @@
-"""The rules of records, a part of ``model.Model``."""
+"""The part of ``model.Model`` that implements records."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Record:
 
 @dataclass(frozen=True)
 class Writer:
-    """The arguments of a write in addition to key and value."""
+    """The arguments of a record write, other than the key and the value."""
 
     write_id: bytes
     name: bytes
@@ -32,7 +32,7 @@ class Writer:
 
 
 class RecordRules(ABC):
-    """Each rule has its own method, so that a test can break one."""
+    """The rules for records. Each rule has its own method, so that a mutant can override it."""
 
     next_token: int
 
@@ -45,7 +45,7 @@ class RecordRules(ABC):
     ) -> None:
         self.records_max, self.records_bytes_max, self.writes_max = records_max, records_bytes_max, writes_max
         self.records: dict[bytes, Record] = {}
-        self.writes: list[tuple[bytes, int, int]] = []  # (id, version, token), the oldest first
+        self.writes: list[tuple[bytes, int, int]] = []  # (id, version, token), oldest first.
         self.forgotten = 0
 
     @abstractmethod
@@ -104,7 +104,7 @@ class RecordRules(ABC):
         return self.new_token()
 
     def binding(self, key: bytes, by: Writer) -> bytes:
-        """The name to which the write binds the record."""
+        """Return the lease name that the write binds the record to."""
         return by.name
 
     def remember(self, by: Writer, version: int) -> list[Any]:

@@ -1,4 +1,4 @@
-"""The reads of ``LeaseTable``, computed from the model."""
+"""The read methods of ``LeaseTable``, implemented on top of the reference model."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def rows(model: Model, name: bytes, now_ms: int) -> list[tuple[Any, ...]]:
 
 
 def all_rows(model: Model, now_ms: int) -> list[tuple[Any, ...]]:
-    """By (name, slot)."""
+    """Return the rows of all unexpired leases, sorted by name and slot."""
     now = max(now_ms, model.now)
     return sorted(row(model, lease, now) for lease in model.leases if model.ends(lease) > now)
 
@@ -48,11 +48,12 @@ def leases_of_client(model: Model, client_id: bytes) -> list[tuple[bytes, bytes,
 
 def candidates(model: Model, name: bytes, now_ms: int) -> tuple[int, int, list[tuple[Any, ...]]]:
     roster, now = model.rosters.get(name), max(now_ms, model.now)
-    standing = [c for c in roster.candidates if c.deadline > now] if roster else []
-    if roster is None or not standing:
+    find_candidate = [c for c in roster.candidates if c.deadline > now] if roster else []
+    if roster is None or not find_candidate:
         return 0, 0, []
     rows = [
-        (c.node_id, c.info, c.registered, c.last_start, c.last_completion, c.successes, c.failures) for c in standing
+        (c.node_id, c.info, c.registered, c.last_start, c.last_completion, c.successes, c.failures)
+        for c in find_candidate
     ]
     return roster.revision, roster.last_token, rows
 

@@ -1,4 +1,4 @@
-"""Models that break one rule each. The tests must notice every one."""
+"""Mutants of the reference model, each of which breaks one rule. The tests must detect all of them."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ class LiveAtItsDeadline(Model):
         return [lease for lease in super().over() if self.ends(lease) < self.now]
 
 
-class ExtensionsGoUntold(Model):
-    def tell(self, kind: int, lease: Lease, detail: int | bytes = 0) -> None:
+class ExtensionEmitsNoEvent(Model):
+    def emit(self, kind: int, lease: Lease, detail: int | bytes = 0) -> None:
         if kind != EXTENDED:
-            super().tell(kind, lease, detail)
+            super().emit(kind, lease, detail)
 
 
-class EventNumbersBeginAnew(Model):
+class EventNumbersRestart(Model):
     def restore(self, data: bytes) -> None:
         super().restore(data)
         self.next_event = 1
@@ -78,7 +78,7 @@ class StaleTokenAccepted(Model):
         return next((lease for lease in self.occupants(name) if lease.acq_id == acq_id), None)
 
 
-class StrangersIdAccepted(Model):
+class WrongIdAccepted(Model):
     def holder(self, acq_id: bytes, name: bytes, token: int) -> Lease | None:
         return next((lease for lease in self.occupants(name) if lease.token == token), None)
 
@@ -89,7 +89,7 @@ class CallersLimitOnly(Model):
 
 
 class LeftoversUnreported(Model):
-    def expire_leftovers(self, name: bytes) -> None:
+    def remove_expired(self, name: bytes) -> None:
         self.leases = [lease for lease in self.leases if lease.name != name or self.ends(lease) > self.now]
 
 
@@ -104,7 +104,7 @@ class SweptWithoutCap(Model):
             self.expire(lease)
 
 
-class VacationsCalledExpiries(Model):
+class WrongEventOnExpiry(Model):
     def expire(self, lease: Lease) -> None:
         self.remove(lease, EXPIRED if lease.session == 0 else VACATED)
 
@@ -122,7 +122,7 @@ class RevokedStaysOnItsSession(Model):
         lease.session = session
 
 
-class AskedAgainGrantsAgain(Model):
+class RetryGrantsAgain(Model):
     def live(self, name: bytes, acq_id: bytes) -> Lease | None:
         lease = super().live(name, acq_id)
         return lease if lease and lease.token == self.next_token - 1 else None
@@ -133,8 +133,8 @@ class DeadCountsAsLive(Model):
         return next((lease for lease in self.occupants(name) if lease.acq_id == acq_id), None)
 
 
-class RestoresWithoutTheWait(Model):
-    def wait_for_holders(self) -> None:
+class RestoresWithoutGracePeriod(Model):
+    def start_grace_period(self) -> None:
         self.grants_from = max(self.grants_from, self.now)
 
 
@@ -154,7 +154,7 @@ class WaitsFromTheBackupOnly(Model):
         return answer
 
 
-class EarlyEndFreesAtOnce(Model):
+class MinHoldIgnored(Model):
     def release(self, acq_id: bytes, name: bytes, token: int, outcome: int) -> list[Any]:
         lease = self.holder(acq_id, name, token)
         if lease:
@@ -168,7 +168,7 @@ class RefusalTakesAToken(Model):
         return super().held(name)
 
 
-class AllButNotNone(Model):
+class AcquireAllGrantsPartially(Model):
     def obtain(self, names: list[bytes], terms: Terms) -> list[Any]:
         answer = super().obtain(names, terms)
         if answer[0] == HELD and answer[-1] > 0:
@@ -199,21 +199,21 @@ class SessionComesBack(Model):
         return answer
 
 
-# Which a witness alone must find, without a right answer beside it, and what it then says.
+# The mutants that the invariant checker must detect without a correct table to compare with, and the expected message.
 BREAKS_AN_INVARIANT: dict[type[Model], str] = {
     ExtensionShortens: "I4: a lease was shortened",
-    LiveUntilSwept: "I7: a lease that was over was touched",
+    LiveUntilSwept: "I7: an expired lease was modified",
     TokenUsedAgain: "I2",
     SessionsTakeNoToken: "I2",
     CallersLimitOnly: "I1",
     LeftoversUnreported: "I7",
     SweptByToken: "I7",
-    VacationsCalledExpiries: "I7",
+    WrongEventOnExpiry: "I7",
     RevokedIsExtended: "I4",
-    AskedAgainGrantsAgain: "I5",
+    RetryGrantsAgain: "I5",
     RefusalTakesAToken: "I4",
-    RestoresWithoutTheWait: "I8",
-    AllButNotNone: "I4: granted, and nobody was told",
+    RestoresWithoutGracePeriod: "I8",
+    AcquireAllGrantsPartially: "I4: a grant is missing from the replies",
     TimeFollowsTheStamp: "I3",
 }
 

@@ -1,4 +1,4 @@
-"""Models that break one rule of candidates each; see ``mutants``."""
+"""Mutants of the reference model that each break one rule for candidates. See ``mutants``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.table.model_candidates import Candidate, Claim
 
 class RegisteringAgainWipesCounters(Model):
     def candidate_register(self, name: bytes, node_id: bytes, ttl_ms: int, info: bytes) -> list[Any]:
-        candidate = self.standing(name, node_id)
+        candidate = self.find_candidate(name, node_id)
         if candidate:
             candidate.successes = candidate.failures = 0
         return super().candidate_register(name, node_id, ttl_ms, info)
@@ -18,7 +18,7 @@ class RegisteringAgainWipesCounters(Model):
 
 class RegisteringAgainMovesToTheEnd(Model):
     def candidate_register(self, name: bytes, node_id: bytes, ttl_ms: int, info: bytes) -> list[Any]:
-        candidate = self.standing(name, node_id)
+        candidate = self.find_candidate(name, node_id)
         if candidate:
             candidate.registered = self.now
         return super().candidate_register(name, node_id, ttl_ms, info)
@@ -46,28 +46,28 @@ class RefreshShortens(Model):
         return super().prolong(name, candidate, 0)
 
 
-class StandsUntilPruned(Model):
-    def living(self, name: bytes) -> list[Candidate]:
+class CandidateLiveUntilPruned(Model):
+    def live_candidates(self, name: bytes) -> list[Candidate]:
         roster = self.rosters.get(name)
         return list(roster.candidates) if roster else []
 
 
 class RevisionUnchecked(Model):
-    def is_the_view(self, name: bytes, claim: Claim) -> bool:
-        return claim.count == len(self.living(name))
+    def matches_roster(self, name: bytes, claim: Claim) -> bool:
+        return claim.count == len(self.live_candidates(name))
 
 
-class WhoRanOutIsNotMissed(Model):
-    def is_the_view(self, name: bytes, claim: Claim) -> bool:
+class CandidateCountUnchecked(Model):
+    def matches_roster(self, name: bytes, claim: Claim) -> bool:
         return claim.revision == self.rosters[name].revision
 
 
-class EveryTurnIsNow(Model):
+class TurnOrderIgnored(Model):
     def claim_refusal(self, name: bytes, node_id: bytes, claim: Claim) -> list[Any] | None:
         return super().claim_refusal(name, node_id, Claim(claim.revision, claim.count, 0, 0))
 
 
-class StrangersClaim(Model):
+class UnregisteredNodeCanClaim(Model):
     def claim_refusal(self, name: bytes, node_id: bytes, claim: Claim) -> list[Any] | None:
         refusal = super().claim_refusal(name, node_id, claim)
         return None if refusal == [2] else refusal
@@ -97,9 +97,9 @@ class OutcomeIsNoChange(Model):
             self.rosters[name].revision = before
 
 
-class OutcomeOfAnEarlierLifeCounts(Model):
+class OutcomeOfEarlierRegistrationCounts(Model):
     def counting(self, name: bytes, node_id: bytes, token: int) -> Candidate | None:
-        return self.standing(name, node_id)
+        return self.find_candidate(name, node_id)
 
 
 class LateOutcomeRevives(Model):
@@ -118,19 +118,19 @@ class SecondReleaseCounts(Model):
         return super().release(acq_id, name, token, outcome)
 
 
-# Which a witness alone must find, and what it then says.
+# The mutants that the invariant checker must detect on its own, and the expected message.
 BREAKS_AN_INVARIANT: dict[type[Model], str] = {
-    RegisteringAgainWipesCounters: "F5: counters were wiped",
-    RegisteringAgainMovesToTheEnd: "F5: it registered anew and kept its number",
-    RefreshRevives: "F5: revived",
-    LateOutcomeRevives: "F5: revived",
-    RefreshShortens: "a candidate's time was shortened",
-    RevisionUnchecked: "F4: granted against another view",
-    WhoRanOutIsNotMissed: "F4: granted against another view",
-    EveryTurnIsNow: "F4: granted before its turn",
-    StrangersClaim: "F4: granted to who does not stand",
-    GrantIsNoChange: "F4: a grant was no change",
-    OutcomeIsNoChange: "F4: one revision, two views",
+    RegisteringAgainWipesCounters: "F5: counters were reset",
+    RegisteringAgainMovesToTheEnd: "F5: the registration time changed",
+    RefreshRevives: "F5: an expired candidate was revived",
+    LateOutcomeRevives: "F5: an expired candidate was revived",
+    RefreshShortens: "a registration was shortened",
+    RevisionUnchecked: "F4: granted against an outdated roster",
+    CandidateCountUnchecked: "F4: granted against an outdated roster",
+    TurnOrderIgnored: "F4: granted before its turn",
+    UnregisteredNodeCanClaim: "F4: granted to an unregistered node",
+    GrantIsNoChange: "F4: a grant did not change the revision",
+    OutcomeIsNoChange: "F4: two rosters share a revision",
 }
 
 ALL: list[type[Model]] = sorted(

@@ -1,4 +1,4 @@
-"""Models that break one rule of records each; see ``mutants``."""
+"""Mutants of the reference model that each break one rule for records. See ``mutants``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ class BindingUnchecked(Model):
         return super().is_fenced(b"", by)
 
 
-class NobodysWriteIsLetIn(Model):
+class UnfencedWriteAccepted(Model):
     def is_fenced(self, bound: bytes, by: Writer) -> bool:
         return bool(by.name) and super().is_fenced(bound, by)
 
@@ -28,7 +28,7 @@ class TokenChecksTheBoundOnly(Model):
         return bool(bound) and super().is_fenced(bound, by)
 
 
-class OverButUnsweptWrites(Model):
+class ExpiredUnsweptLeaseWrites(Model):
     def live_tokens(self, name: bytes) -> set[int]:
         return {lease.token for lease in self.leases if lease.name == name and not lease.dead}
 
@@ -53,7 +53,7 @@ class NeverBound(Model):
         return b""
 
 
-class BoundAnew(Model):
+class RecordIsRebound(Model):
     def is_fenced(self, bound: bytes, by: Writer) -> bool:
         return super().is_fenced(b"" if by.name else bound, by)
 
@@ -96,22 +96,22 @@ class OldestIdStays(Model):
         return super().remember(by, version)
 
 
-# Which a witness alone must find, and what it then says.
+# The mutants that the invariant checker must detect on its own, and the expected message.
 BREAKS_AN_INVARIANT: dict[type[Model], str] = {
     BindingUnchecked: "I10: written under another name",
-    NobodysWriteIsLetIn: "I10: written under another name",
+    UnfencedWriteAccepted: "I10: written under another name",
     TokenUnchecked: "I10: written with a token that is not live",
     TokenChecksTheBoundOnly: "I10: written with a token that is not live",
-    OverButUnsweptWrites: "I10: written with a token that is not live",
+    ExpiredUnsweptLeaseWrites: "I10: written with a token that is not live",
     DeadTokenWrites: "I10: written with a token that is not live",
     RevokedTokenRefused: "I10: a live holder was refused",
     OldestTokenOnly: "I10: a live holder was refused",
-    NeverBound: "I10: bound without a token",
-    BoundAnew: "I10: written under another name",
+    NeverBound: "I10: a record has only one of a lease name and a token",
+    RecordIsRebound: "I10: written under another name",
     RetryIsAppliedAgain: "I10: a write was applied again",
     ForgottenIsApplied: "I10: a write was applied again",
     VersionIgnored: "I10: written over another version",
-    VersionsCountFromOne: "I2: a version that is not new",
+    VersionsCountFromOne: "I2: a version was reused",
 }
 
 ALL: list[type[Model]] = sorted(

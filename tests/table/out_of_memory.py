@@ -1,4 +1,4 @@
-"""A program for ``test_memory``: a table in a process that gets no more memory. It prints the errors."""
+"""A script for ``test_memory`` that fills a lease table under a memory limit and prints the resulting errors."""
 
 from __future__ import annotations
 

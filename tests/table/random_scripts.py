@@ -1,4 +1,4 @@
-"""Random sequences of batches, and a stage that plays them to several tables at once."""
+"""Generates random sequences of batches ("scripts"), and applies them to several tables to compare the results."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from typing import Any, Protocol
 
 from tenure.cluster.protocol import limits
 from tenure.core.limits import LEASE_MAX_MS
-from tests.table.encoding import batch, decode_all, pack, pack_anyhow
-from tests.table.invariants import Witness
+from tests.table.encoding import batch, decode_all, pack, pack_random_width
+from tests.table.invariants import InvariantChecker
 
 DELAYS_MS = [0] * 10 + [1, 1, 5, 10, 20, 20, 50, 50, 99, 100, 101, 300, 1_000, 30_000]
 LEASES_MS = [100, 100, 150, 300, 1_000, 5_000]
 TTLS_MS = [100, 300, 1_000, 5_000, 60_000, 60_000]
 LEADERS = [1, 1, 1, 2, 3, 1024]
-NO_OPERATIONS = [
+MALFORMED_OPERATIONS = [
     b"\xc1",
     b"\x81\x01\x02",
     b"\xa1a",
@@ -36,23 +36,23 @@ class Machine(Protocol):
 
 
 @dataclass
-class Author:
-    """Writes batches. All choices come from ``rng``, so a seed reproduces the script."""
+class BatchGenerator:
+    """Generates random batches. All choices come from ``rng``, so a seed reproduces the script."""
 
     rng: random.Random
     names: int = 3
     ids: int = 4
     ops_max: int = 5
-    records: int = 20  # of a hundred operations, so many write records
-    candidates: int = 15  # and so many are about candidates
+    records: int = 20  # The percentage of operations that write records.
+    candidates: int = 15  # The percentage of the other operations that involve candidates.
     stamp: int = 0
     epoch: int = 0
-    tokens: list[tuple[bytes, bytes, int]] = field(default_factory=list)  # (id, name, token), the newest last
+    tokens: list[tuple[bytes, bytes, int]] = field(default_factory=list)  # (id, name, token), newest last.
     sessions: list[int] = field(default_factory=list)
     asked: list[Any] = field(default_factory=list)
-    versions: list[int] = field(default_factory=list)  # given to records lately, the newest last
-    writes: list[list[Any]] = field(default_factory=list)  # asked lately, to be asked again
-    revisions: dict[bytes, int] = field(default_factory=dict)  # of the names' rosters, as heard last
+    versions: list[int] = field(default_factory=list)  # Recent record versions, newest last.
+    writes: list[list[Any]] = field(default_factory=list)  # Recent writes, kept so that they can be retried.
+    revisions: dict[bytes, int] = field(default_factory=dict)  # The last known roster revision of each name.
 
     def next_batch(self) -> bytes:
         rng = self.rng
@@ -72,14 +72,14 @@ class Author:
             else rng.choice([0, -1, self.stamp - 500, limits.STAMP_MAX_MS + 1, 2**63 - 1, -(2**63)])
         )
         self.asked = [self.operation() for _ in range(rng.randint(0, self.ops_max))]
-        encoded = [pack(op) if rng.randrange(8) else pack_anyhow(op, rng) for op in self.asked]
+        encoded = [pack(op) if rng.randrange(8) else pack_random_width(op, rng) for op in self.asked]
         if rng.randrange(12) == 0 and encoded:
-            encoded[rng.randrange(len(encoded))] = self._spoiled(rng.choice(encoded))
-            self.asked = []  # The answers may not be to what was meant.
+            encoded[rng.randrange(len(encoded))] = self._corrupted(rng.choice(encoded))
+            self.asked = []  # The batch was corrupted, so the replies may not match the operations.
         return batch(encoded, stamp, self.epoch + (rng.choice([-1, 1]) if rng.randrange(25) == 0 else 0))
 
-    def heard(self, replies: bytes) -> None:
-        """Learn tokens and sessions for later operations."""
+    def record_replies(self, replies: bytes) -> None:
+        """Record the tokens, sessions and versions in the replies, for use in later operations."""
         for asked, answer in zip(self.asked, decode_all(replies), strict=False):
             if isinstance(asked, list) and asked[:1] == [19] and answer[0] == 10:
                 self.revisions[asked[2]] = answer[1]
@@ -94,7 +94,7 @@ class Author:
             elif asked[0] == 21:
                 self.tokens.append((asked[4], asked[2], asked[3]))
             elif asked[0] == 31 and self.rng.randrange(4):
-                self.stamp += answer[1]  # Else little would be granted in the rest of the script.
+                self.stamp += answer[1]  # Skip the grace period, which would block most later grants.
             elif asked[0] in (16, 17, 22):
                 self.revisions[asked[1]] = answer[1]
             elif asked[0] == 19:
@@ -109,7 +109,7 @@ class Author:
         if self.records and rng.randrange(100) < self.records:
             return self._write()
         if self.candidates and rng.randrange(100) < self.candidates:
-            return self._stand()
+            return self._candidate_operation()
         kind = rng.randrange(100)
         if kind < 28:
             return [1, self._id(), self._name(), *self._terms()]
@@ -141,8 +141,8 @@ class Author:
         ]  # fmt: skip
         return rng.choice(others[:4] if rng.randrange(4) else others)
 
-    def _stand(self) -> list[Any]:
-        """An operation on candidates, mostly with the newest known revision."""
+    def _candidate_operation(self) -> list[Any]:
+        """Return a random candidate operation, usually with the latest known revision."""
         rng = self.rng
         kind, name, node = rng.randrange(20), self._name(), rng.choice([b"host:1", b"host:1", b"host:2", b"host:3"])
         if rng.randrange(40) == 0:
@@ -162,7 +162,7 @@ class Author:
         if kind < 9:
             return [18, name, node]
         if kind < 13:
-            # What was granted is over soon, so that it is counted.
+            # Release the latest lease early, so that its outcome is counted.
             return [5, *(self.tokens[-1] if self.tokens else self._holding()), rng.choice([0, 1, 1, 2, 3, 4])]
         terms = self._terms()
         if rng.randrange(10):
@@ -178,11 +178,11 @@ class Author:
         return [19, self._id(), name, *terms, *claim]
 
     def _write(self) -> list[Any]:
-        """A write of a record, often a repeated one."""
+        """Return a random record write, which is often a retry of an earlier one."""
         rng = self.rng
         if self.writes and rng.randrange(4) == 0:
             write = list(rng.choice(self.writes))
-            # What is known grows with time: an honest number is older than the write, another one may not be.
+            # A correct client sends a `known` version that predates the write. Also try values that do not.
             write[-1] = rng.choice([None, write[-1], 0, self._number()])
             return write
         key = b"k%d" % rng.randrange(3) if rng.randrange(40) else self._name()
@@ -242,7 +242,7 @@ class Author:
         )
 
     def _holding(self) -> list[Any]:
-        """The id, name and token of a recent lease, sometimes with an error."""
+        """Return the id, name and token of a recent lease. Sometimes one of them is deliberately wrong."""
         if not self.tokens:
             return [self._id(), self._name(), self.rng.randrange(4)]
         acq_id, name, token = self.rng.choice(self.tokens)
@@ -255,7 +255,7 @@ class Author:
             token = self.rng.choice([token - 1, token + 1, 0, 2**64 - 1])
         return [acq_id, name, max(token, 0)]
 
-    def _spoiled(self, operation: bytes) -> bytes:
+    def _corrupted(self, operation: bytes) -> bytes:
         rng = self.rng
         how = rng.randrange(4)
         if how == 0:
@@ -264,11 +264,11 @@ class Author:
             at = rng.randrange(len(operation))
             return operation[:at] + bytes([rng.randrange(256)]) + operation[at + 1 :]
         if how == 2:
-            return rng.choice(NO_OPERATIONS)
+            return rng.choice(MALFORMED_OPERATIONS)
         return operation + operation
 
     def _odd_batch(self) -> bytes:
-        """A batch with a wrong header or a wrong count."""
+        """Return a batch with an invalid header or operation count."""
         rng = self.rng
         self.asked = []
         how = rng.randrange(4)
@@ -284,12 +284,12 @@ class Author:
         return bytes(data)
 
 
-class Stage:
-    """Tables that must agree about everything, and a witness."""
+class TableComparison:
+    """Applies each batch to several tables, and checks that they agree and that the invariants hold."""
 
     def __init__(self, machines: list[Machine], sweep_max: int = limits.SWEEP_MAX_PER_BATCH) -> None:
         self.machines = machines
-        self.witness = Witness(machines[0].snapshot(), sweep_max)
+        self.checker = InvariantChecker(machines[0].snapshot(), sweep_max)
 
     def play(self, data: bytes) -> tuple[bytes, bytes]:
         first, *others = self.machines
@@ -297,27 +297,27 @@ class Stage:
         snapshot = first.snapshot()
         for other in others:
             their_replies, their_events = other.apply(data)
-            assert decode_all(their_replies) == decode_all(replies), f"answers differ for {data.hex()}"
+            assert decode_all(their_replies) == decode_all(replies), f"replies differ for {data.hex()}"
             assert decode_all(their_events) == decode_all(events), f"events differ for {data.hex()}"
-            assert (their_replies, their_events) == (replies, events), "equal in meaning, not in bytes"
+            assert (their_replies, their_events) == (replies, events), "the values are equal but their encodings differ"
             assert other.snapshot() == snapshot, f"I6: states differ after {data.hex()}"
-        self.witness.saw(data, replies, events, snapshot)
+        self.checker.observe(data, replies, events, snapshot)
         return replies, events
 
     def restore(self, which: int) -> None:
-        """Restore one table from its own snapshot. Nothing may change, now or later (I6)."""
+        """Restore one table from its own snapshot, which must not change its state or its later behavior (I6)."""
         machine = self.machines[which]
         snapshot = machine.snapshot()
-        if self.witness.before.level > 1:
-            return  # A spoiled byte made it a level that this code does not know: it must not be loaded.
+        if self.checker.before.level > 1:
+            return  # A corrupted byte raised the format level beyond what `restore` accepts.
         machine.restore(snapshot)
         assert machine.snapshot() == snapshot, "I6: restore(snapshot()) is not the identity"
 
 
-def perform(stage: Stage, author: Author, batches: int) -> None:
-    """Play a script, and sometimes restore one of the tables."""
+def run_script(comparison: TableComparison, generator: BatchGenerator, batches: int) -> None:
+    """Apply a number of random batches, occasionally restoring one of the tables from its snapshot."""
     for _ in range(batches):
-        replies, _ = stage.play(author.next_batch())
-        author.heard(replies)
-        if author.rng.randrange(6) == 0:
-            stage.restore(author.rng.randrange(len(stage.machines)))
+        replies, _ = comparison.play(generator.next_batch())
+        generator.record_replies(replies)
+        if generator.rng.randrange(6) == 0:
+            comparison.restore(generator.rng.randrange(len(comparison.machines)))

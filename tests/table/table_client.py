@@ -1,4 +1,4 @@
-"""A client of a table for tests: operations by name, replies as lists. A witness checks every batch."""
+"""A test client for a lease table, which builds operations, decodes replies and checks invariants after each batch."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 from tenure.cluster.protocol import limits
 from tests.table.encoding import batch, decode, decode_all
-from tests.table.invariants import Witness
+from tests.table.invariants import InvariantChecker
 from tests.table.random_scripts import Machine
 
 OK, HELD, NOT_HELD, SESSION_ENDED, NOT_YET, WRONG_EPOCH, INVALID, LIMIT, REVOKED = range(9)
@@ -73,24 +73,24 @@ EPOCH, TICK = [8], [10]
 
 
 class TableClient:
-    """A table in epoch 1. ``events`` are those of the last batch."""
+    """A client of a table that starts in epoch 1. ``events`` holds the events of the last batch."""
 
     def __init__(self, machine: Machine, *, sweep_max: int = limits.SWEEP_MAX_PER_BATCH, now: int = 0) -> None:
         self.machine = machine
         self.events: list[Any] = []
         self.now = now
         self.epoch = 1
-        self.witness = Witness(machine.snapshot(), sweep_max)
+        self.checker = InvariantChecker(machine.snapshot(), sweep_max)
         self.send(batch([EPOCH], 0, 1))
 
     def send(self, data: bytes) -> list[Any]:
         replies, events = self.machine.apply(data)
         self.events = decode_all(events)
-        self.witness.saw(data, replies, events, self.machine.snapshot())
+        self.checker.observe(data, replies, events, self.machine.snapshot())
         return decode_all(replies)
 
     def all(self, *operations: Any) -> list[Any]:
-        """Apply one batch. Returns the replies."""
+        """Apply the operations as one batch, and return the replies."""
         return self.send(batch(operations, self.now, self.epoch))
 
     def one(self, operation: Any) -> list[Any]:
@@ -98,13 +98,13 @@ class TableClient:
         return answer
 
     def wait(self, ms: int) -> list[Any]:
-        """Let time pass, and expire leases. Returns the events."""
+        """Advance the clock, apply a tick to expire leases, and return the events."""
         self.now += ms
         self.one(TICK)
         return self.events
 
     def pass_time(self, ms: int) -> None:
-        """Let time pass. Only the next batch notices it."""
+        """Advance the clock without applying a batch, so the table sees the new time only with the next one."""
         self.now += ms
 
     def state(self) -> list[Any]:

@@ -1,4 +1,4 @@
-"""A state that is restored from a backup: leases end, grants wait, tokens continue."""
+"""Restoring from a backup ends all leases, starts a grace period without grants, and keeps tokens increasing."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ CLUSTER = b"c" * 16
 
 
 def restored(client: TableClient, lease_ms: int = 0) -> list[int]:
-    """Restore the state, and form a new group with it. Returns the reply to RESTORE."""
+    """Apply RESTORE, form a new group with INIT, and return the reply to RESTORE."""
     answer = client.one([RESTORE, lease_ms])
     assert client.one([11, CLUSTER, 0])[0] == OK
     return answer
 
 
 @pytest.mark.shows("E15")
-def test_nothing_is_granted_until_the_longest_lease_time_has_passed(client: TableClient) -> None:
+def test_nothing_is_granted_until_longest_lease_time_has_passed(client: TableClient) -> None:
     token = client.one(acquire(b"long", 1, lease_ms=9_000))[1]
     client.one(release(b"long", 1, token))
     client.one(acquire(b"job", 2, lease_ms=1_000))
@@ -57,8 +57,8 @@ def test_nothing_is_granted_until_the_longest_lease_time_has_passed(client: Tabl
 
 
 @pytest.mark.shows("I8")
-def test_a_holder_of_the_backup_can_do_nothing_with_its_lease(client: TableClient) -> None:
-    """It may have ended since the backup, and another process may hold the name and still run."""
+def test_restore_invalidates_existing_leases(client: TableClient) -> None:
+    """A lease may have ended after the backup was taken, and its next holder may still be running."""
     session = client.one(session_open())[1]
     hung = client.one(acquire(b"hung", 1, session=session))[1]
     free = client.one(acquire(b"free", 2))[1]
@@ -73,12 +73,12 @@ def test_a_holder_of_the_backup_can_do_nothing_with_its_lease(client: TableClien
     assert client.state()[8:10] == [[], []]
     asked = (extend(b"free", 2, free), check(b"hung", 1, hung), release(b"free", 2, free), session_renew(session))
     assert client.all(*asked) == [[NOT_HELD], [NOT_HELD], [NOT_HELD], [SESSION_ENDED]]
-    # Asked again with the id of a lease that lives in the backup: no grant either.
+    # Retrying with the acquisition id of a lease from the backup is rejected as well.
     assert client.one(acquire(b"free", 2))[0] == NOT_YET
 
 
 @pytest.mark.shows("I7")
-def test_what_was_over_and_unswept_is_told_as_what_it_was(make: Callable[..., Machine]) -> None:
+def test_restore_reports_unswept_leases_with_their_usual_event(make: Callable[..., Machine]) -> None:
     client = TableClient(make(sweep_max=1), sweep_max=1)
     for name in (b"a", b"b", b"c"):
         token = client.one(acquire(name, 1, min_ms=500))[1]
@@ -89,8 +89,8 @@ def test_what_was_over_and_unswept_is_told_as_what_it_was(make: Callable[..., Ma
 
 
 @pytest.mark.shows("I8")
-def test_the_wait_counts_from_the_beginning_of_the_group(client: TableClient) -> None:
-    """Restored nodes may be idle for long before the group starts."""
+def test_grace_period_restarts_when_group_forms(client: TableClient) -> None:
+    """Restored nodes may be idle for a long time before the group starts."""
     client.one([11, b"a" * 16, 0])
     client.one(acquire(b"job", 1, lease_ms=2_000))
     client.one([RESTORE, 0])
@@ -101,13 +101,13 @@ def test_the_wait_counts_from_the_beginning_of_the_group(client: TableClient) ->
     assert client.one(acquire(b"job", 2))[0] == OK
 
 
-def test_a_new_group_does_not_wait(client: TableClient) -> None:
+def test_new_group_has_no_grace_period(client: TableClient) -> None:
     assert client.one([11, CLUSTER, 0])[0] == OK
     assert client.one(acquire(b"job", 1))[0] == OK
     assert client.one(acquire(b"job", 2))[0] == HELD
 
 
-def test_a_state_without_leases_waits_for_nobody(client: TableClient) -> None:
+def test_restore_of_unused_table_has_no_grace_period(client: TableClient) -> None:
     client.one([11, b"a" * 16, 0])
     assert restored(client) == [OK, 0]
     assert client.one(acquire(b"job", 1))[0] == OK
@@ -116,20 +116,20 @@ def test_a_state_without_leases_waits_for_nobody(client: TableClient) -> None:
 @pytest.mark.parametrize(
     ("lease_ms", "waits_ms"), [(0, 1_000), (999, 1_000), (1_001, 1_001), (LEASE_MAX_MS, LEASE_MAX_MS)]
 )
-def test_an_operator_can_name_a_longer_lease_time(client: TableClient, lease_ms: int, waits_ms: int) -> None:
+def test_operator_can_lengthen_grace_period(client: TableClient, lease_ms: int, waits_ms: int) -> None:
     client.one(acquire(b"job", 1, lease_ms=1_000))
     assert restored(client, lease_ms) == [OK, waits_ms]
     assert client.one(acquire(b"job", 1)) == [NOT_YET, waits_ms]
 
 
-def test_a_lease_time_that_none_can_have_is_refused(client: TableClient) -> None:
+def test_restore_rejects_out_of_range_lease_time(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     assert client.one([RESTORE, LEASE_MAX_MS + 1]) == [INVALID, 1]
     assert client.one(acquire(b"job", 2))[0] == HELD
 
 
 @pytest.mark.shows("I2")
-def test_the_next_token_is_above_the_backups_and_the_wall_clocks(client: TableClient) -> None:
+def test_next_token_exceeds_backup_and_wall_clock(client: TableClient) -> None:
     last = client.one(acquire(b"job", 1))[1]
     client.one([RESTORE, 0])
     assert client.one([11, CLUSTER, 0]) == [OK, CLUSTER, last + 1]
@@ -137,7 +137,7 @@ def test_the_next_token_is_above_the_backups_and_the_wall_clocks(client: TableCl
     assert client.one([11, CLUSTER, 1_700_000_000_999])[2] == 1_700_000_000 << 21
 
 
-def test_restored_twice_in_a_row_it_still_waits(client: TableClient) -> None:
+def test_second_restore_restarts_grace_period(client: TableClient) -> None:
     client.one(acquire(b"job", 1, lease_ms=5_000))
     restored(client)
     client.pass_time(4_000)
@@ -146,7 +146,7 @@ def test_restored_twice_in_a_row_it_still_waits(client: TableClient) -> None:
 
 
 @pytest.mark.shows("E15")
-def test_the_longest_lease_time_outlives_snapshots(make: Callable[..., Machine]) -> None:
+def test_longest_lease_time_survives_snapshot(make: Callable[..., Machine]) -> None:
     machine = make()
     TableClient(machine).one(acquire(b"job", 1, lease_ms=7_000))
     other = make()
@@ -155,7 +155,7 @@ def test_the_longest_lease_time_outlives_snapshots(make: Callable[..., Machine])
     assert restored(client) == [OK, 7_000]
 
 
-def test_the_table_tells_how_long_it_waits() -> None:
+def test_table_exposes_end_of_grace_period() -> None:
     table = LeaseTable()
     table.apply(batch([[8]], 0, 1))
     table.apply(batch([acquire(b"job", 1, lease_ms=3_000)], 50, 1))

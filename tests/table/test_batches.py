@@ -1,4 +1,4 @@
-"""Batches: headers, epochs, time, unreadable operations, and operations on the group."""
+"""Batch handling: headers, epochs, cluster time, malformed operations and group-level operations."""
 
 from __future__ import annotations
 
@@ -53,9 +53,7 @@ pytestmark = pytest.mark.fast
     ],
 )
 @pytest.mark.shows("I7")
-def test_a_header_that_cannot_be_read_counts_no_operations_and_changes_nothing(
-    client: TableClient, data: bytes
-) -> None:
+def test_batch_with_invalid_header_is_ignored(client: TableClient, data: bytes) -> None:
     client.one(acquire(b"job", 1))
     before = client.state()
     assert client.send(data) == []
@@ -63,13 +61,13 @@ def test_a_header_that_cannot_be_read_counts_no_operations_and_changes_nothing(
     assert client.state() == before
 
 
-def test_a_batch_without_operations_moves_time_and_sweeps(client: TableClient) -> None:
+def test_empty_batch_advances_time_and_sweeps(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     assert client.send(batch([], 1_000, 1)) == []
     assert client.kinds() == [3]
 
 
-def test_bytes_after_the_last_operation_are_ignored(client: TableClient) -> None:
+def test_trailing_bytes_are_ignored(client: TableClient) -> None:
     assert client.send(batch([TICK], 0, 1) + b"\xc1\xff") == [[OK]]
     assert client.send(batch([TICK, TICK], 0, 1, count=1)) == [[OK]]
 
@@ -97,14 +95,15 @@ def test_bytes_after_the_last_operation_are_ignored(client: TableClient) -> None
     ],
 )
 @pytest.mark.shows("I7")
-def test_from_an_unreadable_operation_on_all_are_invalid(client: TableClient, odd: bytes) -> None:
+def test_malformed_operation_invalidates_rest_of_batch(client: TableClient, odd: bytes) -> None:
     assert client.all(TICK, odd, TICK, TICK) == [[OK], [INVALID, 0], [INVALID, 0], [INVALID, 0]]
 
 
 def test_integers_bytes_and_arrays_are_read_in_any_width(client: TableClient) -> None:
     wide = (
-        b"\xdd\x00\x00\x00\x09" + b"\xcf" + bytes(7) + b"\x01" + b"\xc6\x00\x00\x00\x10" + ident(1) + b"\xc5\x00\x03job"
-        + b"\xcf" + (1_000).to_bytes(8, "big") + b"\xcd\x00\x01" + b"\xcc\x00" + b"\xce\x00\x00\x00\x00" + b"\xc6\x00\x00\x00\x00" * 2
+        b"\xdd\x00\x00\x00\x09" + b"\xcf" + bytes(7) + b"\x01" + b"\xc6\x00\x00\x00\x10" + ident(1)
+        + b"\xc5\x00\x03job" + b"\xcf" + (1_000).to_bytes(8, "big") + b"\xcd\x00\x01" + b"\xcc\x00"
+        + b"\xce\x00\x00\x00\x00" + b"\xc6\x00\x00\x00\x00" * 2
     )  # fmt: skip
     assert client.all(wide, acquire(b"job", 1)) == [[OK, 1, 0, 1_000, False]] * 2
 
@@ -161,7 +160,7 @@ NAME = b"a" * NAME_MAX_BYTES
     ],
 )
 @pytest.mark.shows("I7")
-def test_the_first_argument_out_of_range_is_named_and_the_rest_goes_on(
+def test_out_of_range_argument_is_reported_and_batch_continues(
     client: TableClient, operation: list[Any], place: int
 ) -> None:
     before = client.state()
@@ -180,7 +179,7 @@ def test_the_first_argument_out_of_range_is_named_and_the_rest_goes_on(
         acquire_all([b"n%d" % i for i in range(64)], 1),
     ],
 )
-def test_ranges_hold_their_ends(client: TableClient, operation: list[Any]) -> None:
+def test_boundary_values_are_accepted(client: TableClient, operation: list[Any]) -> None:
     assert client.one(operation)[0] == OK
     assert client.state()[9][0][11:] == [operation[7], operation[8]]
 
@@ -189,7 +188,7 @@ def test_ranges_hold_their_ends(client: TableClient, operation: list[Any]) -> No
 
 
 @pytest.mark.shows("I3")
-def test_a_new_epoch_is_entered_by_an_entry_of_its_own(client: TableClient) -> None:
+def test_epoch_entry_starts_epoch_without_advancing_time(client: TableClient) -> None:
     client.now = 500
     client.one(acquire(b"job", 1))
     assert client.send(batch([EPOCH], 9_000, 2)) == [[OK, 500]]
@@ -198,7 +197,7 @@ def test_a_new_epoch_is_entered_by_an_entry_of_its_own(client: TableClient) -> N
 
 
 @pytest.mark.shows("I3")
-def test_an_epoch_entry_of_the_same_epoch_changes_nothing(client: TableClient) -> None:
+def test_repeated_epoch_entry_changes_nothing(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     before = client.state()
     assert client.send(batch([EPOCH], 9_000, 1)) == [[OK, 0]]
@@ -206,7 +205,7 @@ def test_an_epoch_entry_of_the_same_epoch_changes_nothing(client: TableClient) -
 
 
 @pytest.mark.shows("I3")
-def test_batches_of_other_epochs_are_refused_whole(client: TableClient) -> None:
+def test_batch_from_other_epoch_is_rejected_entirely(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     client.send(batch([EPOCH], 0, 5))
     before = client.state()
@@ -218,26 +217,26 @@ def test_batches_of_other_epochs_are_refused_whole(client: TableClient) -> None:
     assert client.state() == before
 
 
-def test_an_epoch_operation_among_others_is_invalid(client: TableClient) -> None:
+def test_epoch_operation_must_be_alone_in_batch(client: TableClient) -> None:
     assert client.all(TICK, EPOCH, TICK) == [[OK], [INVALID, 0], [OK]]
 
 
 @pytest.mark.shows("I3")
-def test_time_never_goes_back(client: TableClient) -> None:
+def test_cluster_time_never_decreases(client: TableClient) -> None:
     for stamp, expected in ((500, 500), (499, 500), (0, 500), (-1, 500), (-(2**63), 500), (501, 501)):
         client.send(batch([TICK], stamp, 1))
         assert client.state()[3] == expected
 
 
 @pytest.mark.shows("I3")
-def test_a_stamp_above_the_limit_is_ignored_and_its_batch_is_not(client: TableClient) -> None:
+def test_batch_with_out_of_range_timestamp_is_applied_without_advancing_time(client: TableClient) -> None:
     for stamp in (limits.STAMP_MAX_MS + 1, 2**62, 2**63 - 1):
         assert client.send(batch([TICK], stamp, 1)) == [[OK]]
         assert client.state()[3] == 0
 
 
 @pytest.mark.shows("I7")
-def test_at_the_end_of_time_sums_do_not_overflow(client: TableClient) -> None:
+def test_deadlines_do_not_overflow_at_maximum_time(client: TableClient) -> None:
     client.now = limits.STAMP_MAX_MS
     longest = LEASE_MAX_MS
     _, session, remaining = client.one(session_open(longest))
@@ -254,11 +253,11 @@ def test_at_the_end_of_time_sums_do_not_overflow(client: TableClient) -> None:
     assert client.one(acquire(b"job", 2))[2] == longest
 
 
-# The raft group
+# The Raft group
 
 
 @pytest.mark.shows("I2")
-def test_the_first_init_counts(client: TableClient) -> None:
+def test_only_first_init_takes_effect(client: TableClient) -> None:
     floor = 1_700_000_000 << 21
     assert client.one([11, b"c" * 16, 1_700_000_000_999]) == [OK, b"c" * 16, floor]
     assert client.one(acquire(b"job", 1))[1] == floor
@@ -266,18 +265,18 @@ def test_the_first_init_counts(client: TableClient) -> None:
 
 
 @pytest.mark.shows("I2")
-def test_an_init_never_takes_tokens_back(client: TableClient) -> None:
+def test_init_never_lowers_token_counter(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     assert client.one([11, bytes(16), 999]) == [OK, bytes(16), 2]
     assert client.state()[5] == bytes(16)
 
 
-def test_the_level_only_rises(client: TableClient) -> None:
+def test_format_level_never_decreases(client: TableClient) -> None:
     assert client.all([9, 1], [9, 255], [9, 7]) == [[OK, 1], [OK, 255], [OK, 255]]
 
 
 def state_with(make: Callable[..., Machine], **changes: int) -> TableClient:
-    """A client of a table whose state was changed from outside, as by a restore."""
+    """Return a client of a table that was restored from a snapshot with these fields changed."""
     machine = make()
     machine.apply(batch([EPOCH], 0, 1))
     state = TableClient(machine).state()
@@ -287,7 +286,7 @@ def state_with(make: Callable[..., Machine], **changes: int) -> TableClient:
     return TableClient(machine)
 
 
-def test_nothing_is_granted_before_its_time(make: Callable[..., Machine]) -> None:
+def test_nothing_is_granted_during_grace_period(make: Callable[..., Machine]) -> None:
     client = state_with(make, grants_from=500)
     client.now = 100
     assert client.all(acquire(b"job", 1), acquire_all([b"a", b"b"], 1), session_open()) == [
@@ -300,7 +299,7 @@ def test_nothing_is_granted_before_its_time(make: Callable[..., Machine]) -> Non
 
 
 @pytest.mark.shows("I2")
-def test_without_tokens_nothing_is_granted(make: Callable[..., Machine]) -> None:
+def test_nothing_is_granted_when_tokens_are_exhausted(make: Callable[..., Machine]) -> None:
     client = state_with(make, next_token=TOKEN_MAX - 1)
     assert client.one(acquire_all([b"a", b"b", b"c"], 1)) == [LIMIT, 3]
     assert client.one(acquire(b"a", 1))[1] == TOKEN_MAX - 1
@@ -309,17 +308,17 @@ def test_without_tokens_nothing_is_granted(make: Callable[..., Machine]) -> None
     assert client.state()[4] == TOKEN_MAX + 1
 
 
-def test_events_are_numbered_one_after_the_other_and_the_numbers_only_rise(make: Callable[..., Machine]) -> None:
+def test_event_numbers_are_consecutive_and_increasing(make: Callable[..., Machine]) -> None:
     client = TableClient(make())
     assert client.state()[14] == 1
     client.all(acquire(b"a", 1), acquire(b"b", 1), acquire(b"a", 2), release(b"a", 1, 1))
     assert client.state()[14] == 4
-    # A group that begins anew, from a backup or from nothing, numbers above every earlier one's, as it does with tokens.
+    # Like tokens, the event numbers of a new or restored group start above those of any earlier group.
     client.all([11, ident(9), 1_000_000], acquire(b"c", 1))
     assert client.state()[14] == (1_000 << 21) + 1
 
 
-def test_events_and_answers_are_arrays_one_after_the_other(make: Callable[..., Machine]) -> None:
+def test_replies_and_events_are_concatenated_arrays(make: Callable[..., Machine]) -> None:
     machine = make()
     machine.apply(batch([EPOCH], 0, 1))
     replies, events = machine.apply(batch([acquire(b"a", 1), TICK, acquire(b"b", 1)], 0, 1))

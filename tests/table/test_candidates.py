@@ -1,4 +1,4 @@
-"""Candidates: who is registered, revisions, turns, counters."""
+"""Election candidates: registration, revisions, turn order and outcome counters."""
 
 from __future__ import annotations
 
@@ -68,26 +68,29 @@ def elect(
 
 
 def roster(client: TableClient, name: bytes = JOB) -> Any:
-    """``[revision, last_token, open_since, {node: (registered, last_start, last_completion, successes, failures, info)}]``."""
+    """Return the roster of a name as ``[revision, last_token, open_since, candidates]``, or None.
+
+    `candidates` maps each node id to ``(registered, last_start, last_completion, successes, failures, info)``.
+    """
     for row in client.state()[13]:
         if row[0] == name:
             return [*row[1:4], {c[0]: (*c[3:8], c[8]) for c in row[4]}]
     return None
 
 
-def test_who_registers_stands_until_its_time_is_over(client: TableClient) -> None:
+def test_registration_lasts_until_ttl_expires(client: TableClient) -> None:
     assert client.one(register(b"a", 1_000)) == [OK, 1]
     assert client.one(register(b"b", 2_000, b"info")) == [OK, 2]
     client.wait(999)
-    assert client.one(refresh(b"a", 500)) == [OK, 2], "a refresh is no change"
+    assert client.one(refresh(b"a", 500)) == [OK, 2], "a refresh does not change the revision"
     client.wait(501)
     assert client.one(refresh(b"a")) == [NOT_HELD], "refreshed until 1,499 only"
-    assert client.one(refresh(b"b")) == [OK, 2], "who runs out is no change of the revision"
+    assert client.one(refresh(b"b")) == [OK, 2], "an expiry does not change the revision"
     assert client.one(register(b"a")) == [OK, 3], "a new candidate, after b"
     assert list(roster(client)[3]) == [b"b", b"a"]
 
 
-def test_a_refresh_never_shortens(client: TableClient) -> None:
+def test_refresh_never_shortens_registration(client: TableClient) -> None:
     client.one(register(b"a", 5_000))
     client.all(refresh(b"a", 100), register(b"a", 100))
     client.wait(4_999)
@@ -95,20 +98,20 @@ def test_a_refresh_never_shortens(client: TableClient) -> None:
 
 
 @pytest.mark.shows("H3")
-def test_all_of_a_candidate_are_refreshed_at_once(client: TableClient) -> None:
+def test_many_registrations_are_refreshed_in_one_operation(client: TableClient) -> None:
     names = [b"n%d" % number for number in range(ACQUIRE_ALL_MAX_NAMES)]
     client.all(*(register(b"a", name=name) for name in names[1:]), register(b"b", name=names[0]))
     client.wait(9_000)
-    assert client.one([20, names, b"a", 10_000]) == [OK, [0]], "it does not stand for the first one"
+    assert client.one([20, names, b"a", 10_000]) == [OK, [0]], "a is not registered for the first name"
     client.wait(9_000)
     assert client.one([20, names[1:], b"a", 10_000]) == [OK, []]
     client.wait(10_000)
-    assert client.one([20, names[1:3], b"a", 10_000]) == [OK, [0, 1]], "nobody who ran out is revived"
+    assert client.one([20, names[1:3], b"a", 10_000]) == [OK, [0, 1]], "expired registrations are not revived"
     assert client.one([20, [JOB, JOB], b"a", 10_000]) == [INVALID, 1]
 
 
 @pytest.mark.shows("F5")
-def test_registering_again_keeps_what_was_counted(client: TableClient) -> None:
+def test_registering_again_keeps_counters(client: TableClient) -> None:
     client.all(register(b"a", info=b"one"), register(b"b"))
     client.wait(10)
     token = client.one(elect(1, b"a", 2, 2))[1]
@@ -117,18 +120,18 @@ def test_registering_again_keeps_what_was_counted(client: TableClient) -> None:
     before = roster(client)
     assert before[3][b"a"] == (0, 10, 20, 1, 0, b"one")
     client.wait(10)
-    assert client.one(register(b"a", info=b"one")) == [OK, before[0]], "nothing new: no change"
+    assert client.one(register(b"a", info=b"one")) == [OK, before[0]], "identical info does not change the revision"
     assert roster(client) == before
     assert client.one(register(b"a", info=b"two")) == [OK, before[0] + 1]
     assert roster(client)[3][b"a"] == (0, 10, 20, 1, 0, b"two")
-    assert list(roster(client)[3]) == [b"a", b"b"], "its place among equals stays"
+    assert list(roster(client)[3]) == [b"a", b"b"], "the candidate keeps its position"
 
 
 @pytest.mark.parametrize(
     ("outcome", "counted"), [(0, (None, 0, 0)), (1, (5, 1, 0)), (2, (5, 0, 1)), (3, (5, 0, 1)), (4, (5, 0, 0))]
 )
 @pytest.mark.shows("F5")
-def test_an_outcome_is_counted_once_per_token(client: TableClient, outcome: int, counted: Any) -> None:
+def test_outcome_is_counted_once_per_token(client: TableClient, outcome: int, counted: Any) -> None:
     client.one(register(b"a"))
     token = client.one(elect(1, b"a", 1, 1, min_ms=500))[1]
     client.wait(5)
@@ -139,7 +142,7 @@ def test_an_outcome_is_counted_once_per_token(client: TableClient, outcome: int,
 
 
 @pytest.mark.shows("F5")
-def test_a_late_outcome_revives_nobody(client: TableClient) -> None:
+def test_late_outcome_does_not_revive_expired_candidate(client: TableClient) -> None:
     client.all(register(b"a", 100), register(b"b"))
     token = client.one(elect(1, b"a", 2, 2))[1]
     client.wait(200)
@@ -150,7 +153,7 @@ def test_a_late_outcome_revives_nobody(client: TableClient) -> None:
 
 
 @pytest.mark.shows("F5")
-def test_an_outcome_is_not_counted_for_who_registered_after_the_grant(client: TableClient) -> None:
+def test_outcome_is_not_counted_for_candidate_registered_after_grant(client: TableClient) -> None:
     client.all(register(b"a", 100), register(b"b"))
     token = client.one(elect(1, b"a", 2, 2))[1]
     client.wait(200)
@@ -159,7 +162,7 @@ def test_an_outcome_is_not_counted_for_who_registered_after_the_grant(client: Ta
     assert roster(client)[3][b"a"][2:5] == (None, 0, 0)
 
 
-def test_a_lease_that_runs_out_counts_nothing(client: TableClient) -> None:
+def test_expired_lease_counts_no_outcome(client: TableClient) -> None:
     client.one(register(b"a"))
     token = client.one(elect(1, b"a", 1, 1))[1]
     client.wait(1_000)
@@ -168,13 +171,13 @@ def test_a_lease_that_runs_out_counts_nothing(client: TableClient) -> None:
 
 
 @pytest.mark.shows("F4")
-def test_two_winners_of_different_views_are_one(client: TableClient) -> None:
+def test_only_one_of_two_concurrent_claims_wins(client: TableClient) -> None:
     client.all(register(b"a"), register(b"b"))
     first, second = client.all(elect(1, b"a", 2, 2), elect(2, b"b", 2, 2))
     assert first[0] == OK
     assert second[0] == HELD
     client.one(abandon(JOB, 1))
-    assert client.one(elect(2, b"b", 2, 2)) == [VERSION_DIFFERS, first[1]], "the grant was a change"
+    assert client.one(elect(2, b"b", 2, 2)) == [VERSION_DIFFERS, first[1]], "the grant changed the revision"
     assert client.one(elect(2, b"b", first[1], 2))[0] == OK
 
 
@@ -184,7 +187,7 @@ def test_two_winners_of_different_views_are_one(client: TableClient) -> None:
     ids=["new", "changed", "gone", "elsewhere"],
 )
 @pytest.mark.shows("F4")
-def test_a_claim_is_good_against_its_own_view_only(client: TableClient, change: list[Any]) -> None:
+def test_claim_requires_current_revision(client: TableClient, change: list[Any]) -> None:
     client.all(register(b"a"), register(b"b"))
     client.one(change)
     answer = client.one(elect(1, b"b", 2, 2))
@@ -192,14 +195,14 @@ def test_a_claim_is_good_against_its_own_view_only(client: TableClient, change: 
 
 
 @pytest.mark.shows("F4")
-def test_who_ran_out_makes_another_view(client: TableClient) -> None:
+def test_expired_candidate_invalidates_claim(client: TableClient) -> None:
     client.all(register(b"a", 100), register(b"b"))
     client.pass_time(100)
     assert client.one(elect(1, b"b", 2, 2)) == [VERSION_DIFFERS, 2]
     assert client.one(elect(1, b"b", 2, 1))[0] == OK
 
 
-def test_who_does_not_stand_cannot_claim(client: TableClient) -> None:
+def test_unregistered_node_cannot_claim(client: TableClient) -> None:
     assert client.one(elect(1, b"a", 0, 0)) == [NOT_HELD]
     client.all(register(b"a", 100), register(b"b"))
     assert client.one(elect(1, b"c", 2, 2)) == [NOT_HELD]
@@ -208,7 +211,7 @@ def test_who_does_not_stand_cannot_claim(client: TableClient) -> None:
 
 
 @pytest.mark.shows("F4")
-def test_who_is_next_in_line_waits_its_turn_and_no_longer(client: TableClient) -> None:
+def test_lower_ranked_candidate_waits_exactly_its_turn(client: TableClient) -> None:
     client.all(register(b"a"), register(b"b"), register(b"c"))
     client.wait(5_000)
     assert client.one(elect(2, b"b", 3, 3, 1, 200)) == [NOT_YOUR_TURN, 200], "the first claim opens the election"
@@ -226,7 +229,7 @@ def test_who_is_next_in_line_waits_its_turn_and_no_longer(client: TableClient) -
 
 
 @pytest.mark.shows("F4")
-def test_a_change_of_the_roster_does_not_start_the_turns_again(client: TableClient) -> None:
+def test_roster_change_does_not_restart_turns(client: TableClient) -> None:
     client.all(register(b"a"), register(b"b"))
     client.one(elect(2, b"b", 2, 2, 1, 200))
     client.wait(200)
@@ -235,20 +238,20 @@ def test_a_change_of_the_roster_does_not_start_the_turns_again(client: TableClie
 
 
 @pytest.mark.shows("I5")
-def test_asking_again_gets_the_same_lease(client: TableClient) -> None:
+def test_retried_claim_returns_same_lease(client: TableClient) -> None:
     client.one(register(b"a"))
     first = client.one(elect(1, b"a", 1, 1))
     assert client.one(elect(1, b"a", 1, 1)) == first
 
 
-def test_a_plain_lease_of_a_candidate_counts_like_any_other(client: TableClient) -> None:
+def test_plain_acquire_by_candidate_is_counted(client: TableClient) -> None:
     client.one(register(b"node1"))
     token = client.one(acquire(JOB, 1))[1]
     client.one(release(JOB, 1, token, 1))
     assert roster(client)[3][b"node1"][1:4] == (0, 0, 1)
 
 
-def test_the_order_of_refusals(client: TableClient) -> None:
+def test_precedence_of_claim_rejections(client: TableClient) -> None:
     client.one(register(b"a"))
     assert client.one(elect(1, b"a", 0, 0, 1, 9, session=99)) == [SESSION_ENDED]
     client.one(acquire(JOB, 7))
@@ -279,11 +282,11 @@ def test_the_order_of_refusals(client: TableClient) -> None:
         (elect(1, b"a", 1, 1, lease_ms=99), 3),
     ],
 )
-def test_what_is_out_of_range_is_named(client: TableClient, operation: list[Any], place: int) -> None:
+def test_out_of_range_argument_is_reported(client: TableClient, operation: list[Any], place: int) -> None:
     assert client.one(operation) == [INVALID, place]
 
 
-def test_what_is_just_in_range_is_taken(client: TableClient) -> None:
+def test_boundary_values_are_accepted(client: TableClient) -> None:
     info = b"i" * limits.CANDIDATE_INFO_MAX_BYTES
     assert client.one(register(b"n" * 255, LEASE_MIN_MS, info, b"n" * 255))[0] == OK
     assert client.one(register(b"a", LEASE_MAX_MS))[0] == OK
@@ -292,7 +295,7 @@ def test_what_is_just_in_range_is_taken(client: TableClient) -> None:
 
 
 @pytest.mark.slow
-def test_a_name_has_so_many_candidates_and_no_more(make: Callable[..., Machine]) -> None:
+def test_candidates_per_name_are_limited(make: Callable[..., Machine]) -> None:
     client = TableClient(make())
     nodes = [b"n%d" % i for i in range(limits.CANDIDATES_PER_NAME_MAX)]
     assert client.all(*(register(node) for node in nodes))[-1][0] == OK
@@ -305,22 +308,22 @@ def test_a_name_has_so_many_candidates_and_no_more(make: Callable[..., Machine])
     assert client.one(register(b"one more"))[0] == OK
 
 
-def test_all_names_together_have_so_many_candidates(make: Callable[..., Machine]) -> None:
+def test_total_number_of_candidates_is_limited(make: Callable[..., Machine]) -> None:
     client = TableClient(make(candidates_max=2))
     client.all(register(b"a", 100, name=b"x"), register(b"a", name=b"y"))
     assert client.one(register(b"a")) == [LIMIT, 7]
     client.pass_time(100)
-    assert client.one(register(b"a"))[0] == OK, "who has run out does not count"
+    assert client.one(register(b"a"))[0] == OK, "expired candidates do not count"
 
 
-def test_all_candidates_together_have_so_many_bytes(make: Callable[..., Machine]) -> None:
+def test_total_size_of_candidates_is_limited(make: Callable[..., Machine]) -> None:
     client = TableClient(make(candidates_bytes_max=10))
     assert client.one(register(b"abc", info=b"info")) == [OK, 1]
     assert client.all(register(b"d"), register(b"abc", info=b"info!")) == [[LIMIT, 8], [LIMIT, 8]]
     assert client.all(register(b"abc", info=b"inf"), register(b"d")) == [[OK, 2], [OK, 3]]
 
 
-def test_readers_see_who_stands_at_their_time() -> None:
+def test_reads_omit_candidates_expired_at_read_time() -> None:
     table = LeaseTable()
     client = TableClient(table)
     client.now = 50
@@ -383,7 +386,7 @@ def test_rosters_are_restored() -> None:
     ],
 )
 @pytest.mark.shows("I6")
-def test_rosters_that_cannot_be_are_refused(spoil: Callable[[Any], None]) -> None:
+def test_invalid_roster_in_snapshot_is_rejected(spoil: Callable[[Any], None]) -> None:
     row: Any = [*GOOD[:4], [list(candidate) for candidate in GOOD[4]]]
     spoil(row)
     with pytest.raises(ValueError, match="not a snapshot"):
@@ -391,7 +394,7 @@ def test_rosters_that_cannot_be_are_refused(spoil: Callable[[Any], None]) -> Non
 
 
 @pytest.mark.shows("I6")
-def test_two_rosters_are_two_names_in_order() -> None:
+def test_rosters_in_snapshot_must_be_unique_and_ordered() -> None:
     later: list[Any] = [b"other", 6, 0, None, [[b"a", 6, 6_000, 1_000, None, None, 0, 0, b""]]]
     table = LeaseTable()
     table.restore(pack(state_with(GOOD, later)))

@@ -1,4 +1,4 @@
-"""The cost of an operation, of a restore, and of a long life grows only with the amount of data."""
+"""The time of operations and restores, and the memory use over time, are proportional to the amount of data."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ NAMES = [b"n%d" % i for i in range(16)]
 
 
 def with_lapsed(live: int, lapsed: int) -> LeaseTable:
-    """Groups with live leases in the low slots, and expired ones that were not swept above them."""
+    """Return a table of leader groups with live leases in the low slots and expired, unswept leases above them."""
     table = fresh(sweep_max=0)
     for name in NAMES:
         operations = [claim(name, by, 60_000) for by in range(live)]
@@ -69,14 +69,14 @@ def ms_to_acquire_all(live: int, lapsed: int) -> float:
 
 @pytest.mark.slow
 @pytest.mark.shows("I7")
-def test_to_take_out_what_lapsed_costs_as_much_as_there_is() -> None:
-    """A walk past the live holders for each expired lease took 25 times as long."""
+def test_removing_expired_group_leases_takes_linear_time() -> None:
+    """Scanning past the live holders for each expired lease used to take 25 times as long."""
     among_live, alone = ms_to_acquire_all(512, 511), ms_to_acquire_all(1, 511)
     assert among_live < 10 * alone, f"{among_live:.2f} ms against {alone:.2f} ms"
 
 
 @pytest.mark.shows("I7")
-def test_what_lapsed_among_the_living_is_told_by_slot_before_the_grant() -> None:
+def test_expired_group_leases_are_reported_in_slot_order_before_grant() -> None:
     table = fresh(sweep_max=0)
     table.apply(batch([claim(b"job", by, 60_000 if by % 3 == 1 else 1_000 - by) for by in range(9)], 0, 1))
     replies, events = table.apply(batch([claim(b"job", 77, 60_000)], 2_000, 1))
@@ -88,8 +88,8 @@ def test_what_lapsed_among_the_living_is_told_by_slot_before_the_grant() -> None
 
 @pytest.mark.parametrize("what", ["leases", "sessions"])
 @pytest.mark.shows("I7")
-def test_the_next_deadline_is_looked_for_in_steps(what: str) -> None:
-    """After a million extensions, the first call on a new raft leader took 0.23 s."""
+def test_next_deadline_is_computed_incrementally(what: str) -> None:
+    """After a million extensions, the first call on a new Raft leader used to take 0.23 s."""
     table, tokens = fresh(), range(1, 5_001)
     if what == "leases":
         table.apply(batch([acquire(b"n%d" % i, i, lease_ms=60_000) for i in tokens], 0, 1))
@@ -98,7 +98,7 @@ def test_the_next_deadline_is_looked_for_in_steps(what: str) -> None:
         table.apply(batch([session_open(60_000) for _ in tokens], 0, 1))
         table.apply(batch([session_renew(i) for i in tokens], 1_000, 1))
     looks = [table.next_deadline() for _ in range(6)]
-    assert looks[:4] == [60_000] * 4, "never too late, and no call looks at more than a thousand"
+    assert looks[:4] == [60_000] * 4, "each call does limited work and may return an early deadline"
     assert looks[5] == 61_000
 
 
@@ -110,8 +110,8 @@ def snapshot_of_groups(groups: int, size: int) -> bytes:
 
 
 @pytest.mark.shows("I6")
-def test_a_restore_costs_as_much_as_there_is() -> None:
-    """Large groups took 65 times as long as the same number of single names."""
+def test_restoring_large_groups_takes_linear_time() -> None:
+    """Large leader groups used to take 65 times as long to restore as the same number of single leases."""
     single, grouped = snapshot_of_groups(20_000, 1), snapshot_of_groups(20, 1_000)
     table = LeaseTable()
     ms_single = min(ms_of(lambda: table.restore(single)) for _ in range(3))
@@ -128,8 +128,8 @@ def snapshot_of_rosters(names: int, size: int) -> bytes:
 
 
 @pytest.mark.shows("I6")
-def test_rosters_are_restored_at_the_cost_of_their_candidates() -> None:
-    """A thousand candidates of one name took 40 times as long as names with eight candidates each."""
+def test_restoring_large_rosters_takes_linear_time() -> None:
+    """Rosters of a thousand candidates used to take 40 times as long to restore as rosters of eight."""
     small, large = snapshot_of_rosters(1_280, 8), snapshot_of_rosters(10, 1_024)
     table = LeaseTable()
     ms_small = min(ms_of(lambda: table.restore(small)) for _ in range(3))
@@ -140,7 +140,7 @@ def test_rosters_are_restored_at_the_cost_of_their_candidates() -> None:
 
 @pytest.mark.parametrize("order", ["rising", "falling", "mixed"])
 @pytest.mark.shows("I1", "I6")
-def test_a_restored_group_is_whole_in_whatever_order_its_slots_were_granted(order: str) -> None:
+def test_group_is_restored_regardless_of_slot_grant_order(order: str) -> None:
     slots = {"rising": range(100), "falling": range(99, -1, -1), "mixed": [i * 37 % 100 for i in range(100)]}[order]
     leases = [[ident(i), b"job", slot, i + 1, 0, 9_000, 9_000, 0, 101, 0, 0, b"w", b""] for i, slot in enumerate(slots)]
     state = [b"tenure table", 1, 1, 0, 200, b"", 0, 9_000, [], leases, 0, [], [], [], 1]
@@ -156,7 +156,7 @@ def test_a_restored_group_is_whole_in_whatever_order_its_slots_were_granted(orde
             broken[other][place] = value
             with pytest.raises(ValueError, match="not a snapshot"):
                 LeaseTable().restore(pack([*state[:9], broken, *state[10:]]))
-            # Whoever is over does not live: its id may stand twice. Its slot may not, until it is swept.
+            # An expired lease may share its acquisition id with another lease, but not its slot.
             broken[one][5:7] = [1_000, 1_000]
             late = [*state[:3], 2_000, *state[4:9], broken, *state[10:]]
             if place == 0:
@@ -167,7 +167,7 @@ def test_a_restored_group_is_whole_in_whatever_order_its_slots_were_granted(orde
                     table.restore(pack(late))
 
 
-def test_infos_that_change_their_size_take_no_more_memory_than_some_times_the_most_there_was() -> None:
+def test_memory_stays_bounded_when_candidate_info_changes_size() -> None:
     table, most = fresh(), 0
     for size in range(limits.CANDIDATE_INFO_MAX_BYTES, 0, -64):
         operations = [[16, b"job", b"node%d" % i, 60_000, i.to_bytes(4, "big") * (size // 4)] for i in range(512)]
@@ -178,7 +178,7 @@ def test_infos_that_change_their_size_take_no_more_memory_than_some_times_the_mo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("what", ["metadata", "names"])
-def test_leases_that_change_their_size_take_no_more_memory_than_some_times_the_most_there_was(what: str) -> None:
+def test_memory_stays_bounded_when_leases_change_size(what: str) -> None:
     table, token, most = fresh(), 1, 0
     before = table.memory_bytes
     largest = {"metadata": METADATA_MAX_BYTES, "names": NAME_MAX_BYTES}[what]
@@ -190,7 +190,7 @@ def test_leases_that_change_their_size_take_no_more_memory_than_some_times_the_m
             names, meta = [b"%08d" % i for i in range(count)], b"m" * size
         operations = [acquire(name, 1, lease_ms=60_000, meta=meta) for name in names]
         assert {answer[0] for answer in decode_all(table.apply(batch(operations, 0, 1))[0])} == {OK}
-        # Each lease has about a hundred bytes beside its texts.
+        # Each lease uses about 100 bytes in addition to its name and metadata.
         most = max(most, sum(map(len, names)) + count * (100 + len(meta)))
         table.apply(batch([release(name, 1, token + i) for i, name in enumerate(names)], 0, 1))
         token += count

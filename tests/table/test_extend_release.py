@@ -1,4 +1,4 @@
-"""Extending, checking and ending a lease."""
+"""Extending, checking, releasing and abandoning a lease."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.shows("I4")
-def test_an_extension_keeps_the_token_and_counts_from_now(client: TableClient) -> None:
+def test_extension_keeps_token_and_counts_from_now(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     client.pass_time(400)
     assert client.one(extend(b"job", 1, 1, lease_ms=2_000)) == [OK, 2_000]
@@ -38,7 +38,7 @@ def test_an_extension_keeps_the_token_and_counts_from_now(client: TableClient) -
 
 
 @pytest.mark.shows("I4")
-def test_an_extension_never_shortens(client: TableClient) -> None:
+def test_extension_never_shortens_lease(client: TableClient) -> None:
     client.one(acquire(b"job", 1, lease_ms=5_000))
     assert client.one(extend(b"job", 1, 1, lease_ms=100)) == [OK, 5_000]
     assert client.events == []
@@ -46,7 +46,7 @@ def test_an_extension_never_shortens(client: TableClient) -> None:
 
 @pytest.mark.parametrize("wrong", [extend, check, release])
 @pytest.mark.shows("I4")
-def test_a_wrong_token_id_or_name_changes_nothing(client: TableClient, wrong: Callable[..., list[object]]) -> None:
+def test_wrong_token_id_or_name_changes_nothing(client: TableClient, wrong: Callable[..., list[object]]) -> None:
     client.one(acquire(b"job", 1))
     before = client.state()
     assert (
@@ -58,7 +58,7 @@ def test_a_wrong_token_id_or_name_changes_nothing(client: TableClient, wrong: Ca
 
 @pytest.mark.parametrize("wrong", [extend, check, release])
 @pytest.mark.shows("I7")
-def test_what_is_over_is_not_held_swept_or_not(
+def test_expired_lease_is_not_held_before_sweep(
     make: Callable[..., Machine], wrong: Callable[..., list[object]]
 ) -> None:
     client = TableClient(make(sweep_max=0), sweep_max=0)
@@ -69,7 +69,7 @@ def test_what_is_over_is_not_held_swept_or_not(
 
 
 @pytest.mark.shows("I4")
-def test_a_token_of_an_earlier_lease_of_the_same_id_is_stale(client: TableClient) -> None:
+def test_token_of_earlier_lease_with_same_id_is_stale(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     client.one(release(b"job", 1, 1))
     client.one(acquire(b"job", 1))
@@ -78,7 +78,7 @@ def test_a_token_of_an_earlier_lease_of_the_same_id_is_stale(client: TableClient
 
 
 @pytest.mark.shows("I5")
-def test_a_release_frees_the_name_and_is_idempotent_in_effect(client: TableClient) -> None:
+def test_release_frees_name_and_is_safe_to_repeat(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     assert client.one(release(b"job", 1, 1, outcome=2)) == [OK]
     assert client.events == [[RELEASED, b"job", 0, 1, b"node1", 2]]
@@ -86,11 +86,11 @@ def test_a_release_frees_the_name_and_is_idempotent_in_effect(client: TableClien
     assert client.one(acquire(b"job", 2))[0] == OK
 
 
-# The least time that a name stays occupied
+# The minimum hold time. A lease that is released before `min_ms` has passed is "dead" but still occupies its slot.
 
 
 @pytest.mark.parametrize("outcome", [1, 2, 3, 4])
-def test_an_early_end_keeps_the_slot_until_grant_plus_min(client: TableClient, outcome: int) -> None:
+def test_early_release_keeps_slot_for_min_hold_time(client: TableClient, outcome: int) -> None:
     client.one(acquire(b"job", 1, min_ms=600))
     client.pass_time(200)
     assert client.one(release(b"job", 1, 1, outcome)) == [OK]
@@ -102,20 +102,20 @@ def test_an_early_end_keeps_the_slot_until_grant_plus_min(client: TableClient, o
     assert client.one(acquire(b"job", 2))[0] == OK
 
 
-def test_min_is_not_applied_if_the_action_never_started(client: TableClient) -> None:
+def test_min_hold_time_is_skipped_if_action_never_started(client: TableClient) -> None:
     client.one(acquire(b"job", 1, min_ms=600))
     assert client.one(release(b"job", 1, 1, outcome=0)) == [OK]
     assert client.one(acquire(b"job", 2))[0] == OK
 
 
-def test_min_is_not_applied_after_it_has_passed(client: TableClient) -> None:
+def test_release_after_min_hold_time_frees_slot(client: TableClient) -> None:
     client.one(acquire(b"job", 1, min_ms=600))
     client.pass_time(600)
     client.one(release(b"job", 1, 1))
     assert client.one(acquire(b"job", 2))[0] == OK
 
 
-def test_min_counts_from_the_grant_also_after_extensions(client: TableClient) -> None:
+def test_min_hold_time_counts_from_grant_despite_extension(client: TableClient) -> None:
     client.one(acquire(b"job", 1, min_ms=600))
     client.one(extend(b"job", 1, 1, lease_ms=60_000))
     client.one(release(b"job", 1, 1))
@@ -123,7 +123,7 @@ def test_min_counts_from_the_grant_also_after_extensions(client: TableClient) ->
 
 
 @pytest.mark.shows("I4")
-def test_a_dead_lease_can_only_be_looked_at(client: TableClient) -> None:
+def test_released_lease_in_min_hold_cannot_be_changed(client: TableClient) -> None:
     client.one(acquire(b"job", 1, min_ms=600))
     client.one(release(b"job", 1, 1))
     before = client.state()
@@ -140,21 +140,21 @@ def test_a_dead_lease_can_only_be_looked_at(client: TableClient) -> None:
 
 
 @pytest.mark.shows("I5")
-def test_a_dead_lease_is_not_found_again_by_its_id(client: TableClient) -> None:
+def test_retry_does_not_return_released_lease_in_min_hold(client: TableClient) -> None:
     client.one(acquire(b"job", 1, min_ms=600, max_leaders=2))
     client.one(release(b"job", 1, 1))
     assert client.one(acquire(b"job", 1, max_leaders=2)) == [OK, 2, 1, 1_000, False]
 
 
 @pytest.mark.shows("I1")
-def test_a_dead_lease_counts_with_its_limit(client: TableClient) -> None:
+def test_released_lease_in_min_hold_still_enforces_its_max_leaders(client: TableClient) -> None:
     client.one(acquire(b"job", 1, min_ms=600, max_leaders=1))
     client.one(release(b"job", 1, 1))
     assert client.one(acquire(b"job", 2, max_leaders=5))[0] == HELD
 
 
 @pytest.mark.shows("I7")
-def test_a_dead_occupancy_that_is_over_is_vacated_before_the_grant(make: Callable[..., Machine]) -> None:
+def test_finished_min_hold_is_vacated_before_next_grant(make: Callable[..., Machine]) -> None:
     client = TableClient(make(sweep_max=0), sweep_max=0)
     client.one(acquire(b"job", 1, min_ms=600))
     client.one(release(b"job", 1, 1))
@@ -167,7 +167,7 @@ def test_a_dead_occupancy_that_is_over_is_vacated_before_the_grant(make: Callabl
 # Abandoning
 
 
-def test_abandon_frees_at_once_whatever_min_says(client: TableClient) -> None:
+def test_abandon_ignores_min_hold_time(client: TableClient) -> None:
     client.one(acquire(b"job", 1, min_ms=1_000))
     assert client.one(abandon(b"job", 1)) == [OK]
     assert client.events == [[ABANDONED, b"job", 0, 1, b"node1", 0]]
@@ -175,14 +175,14 @@ def test_abandon_frees_at_once_whatever_min_says(client: TableClient) -> None:
 
 
 @pytest.mark.shows("I5")
-def test_abandon_of_what_is_not_held_is_ok_and_nothing(client: TableClient) -> None:
+def test_abandon_of_unheld_lease_is_noop(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     assert client.all(abandon(b"job", 2), abandon(b"other", 1)) == [[OK], [OK]]
     assert client.events == []
     assert client.one(check(b"job", 1, 1))[0] == OK
 
 
-def test_the_longest_lease_time_ever_asked_for_is_kept(client: TableClient) -> None:
+def test_longest_requested_lease_time_is_remembered(client: TableClient) -> None:
     client.one(acquire(b"job", 1, lease_ms=2_000))
     assert client.state()[7] == 2_000
     client.one(extend(b"job", 1, 1, lease_ms=LEASE_MAX_MS))

@@ -1,6 +1,6 @@
-"""A frozen table gives the snapshot of its moment, on any thread, while the table continues.
+"""A frozen table serializes the state at the time of the freeze, on any thread, while the table keeps changing.
 
-The expected bytes are the model's, since ``LeaseTable.snapshot`` is a frozen table that is called at once.
+The random tests take the expected bytes from the model, because ``LeaseTable.snapshot`` itself uses a frozen table.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import pytest
 from tenure.cluster._table import FrozenTable, LeaseTable
 from tests.table.encoding import batch
 from tests.table.model import Model
-from tests.table.random_scripts import Author, Stage, perform
+from tests.table.random_scripts import BatchGenerator, TableComparison, run_script
 from tests.table.table_client import EPOCH, acquire, release
 
 pytestmark = pytest.mark.fast
@@ -31,7 +31,7 @@ def filled(count: int) -> LeaseTable:
 
 
 @pytest.mark.shows("I6")
-def test_it_is_the_snapshot_of_its_moment() -> None:
+def test_frozen_table_ignores_later_changes() -> None:
     table = filled(5_000)
     before = table.snapshot()
     frozen = table.freeze()
@@ -44,7 +44,7 @@ def test_it_is_the_snapshot_of_its_moment() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 7, 1_000])
-def test_its_slices_come_once_and_in_order(size: int) -> None:
+def test_slices_must_be_read_once_and_in_order(size: int) -> None:
     table = filled(100)
     content = table.freeze()()
     with pytest.raises(ValueError, match="sequentially from the start"):
@@ -55,7 +55,7 @@ def test_its_slices_come_once_and_in_order(size: int) -> None:
             unreadable[:]
 
 
-def test_of_an_empty_table_and_while_the_index_grows() -> None:
+def test_freeze_of_empty_table_and_during_index_growth() -> None:
     assert LeaseTable().freeze()()[:] == LeaseTable().snapshot()
     table = filled(0)
     for number in range(400):
@@ -66,14 +66,17 @@ def test_of_an_empty_table_and_while_the_index_grows() -> None:
 @pytest.mark.parametrize("seed", range(30))
 @pytest.mark.shows("I6")
 @pytest.mark.slow
-def test_whatever_a_random_script_does_before_it_is_called(seed: int) -> None:
-    """Several are frozen at a time. Every change of a lease must keep what they need."""
+def test_frozen_tables_survive_random_scripts(seed: int) -> None:
+    """Several frozen tables exist at the same time, so every change must preserve the old data for each of them."""
     rng = random.Random(seed)
     table, model = LeaseTable(), Model()
-    stage, author = Stage([table, model]), Author(rng, names=rng.choice([3, 40]), ops_max=rng.choice([5, 30]))
+    comparison, generator = (
+        TableComparison([table, model]),
+        BatchGenerator(rng, names=rng.choice([3, 40]), ops_max=rng.choice([5, 30])),
+    )
     waiting: list[tuple[FrozenTable, bytes]] = []
     for _ in range(120):
-        perform(stage, author, 1)
+        run_script(comparison, generator, 1)
         waiting.append((table.freeze(), model.snapshot()))
         while len(waiting) > 8 or (rng.randrange(3) == 0 and waiting):
             frozen, expected = waiting.pop(rng.randrange(len(waiting)))
@@ -81,8 +84,8 @@ def test_whatever_a_random_script_does_before_it_is_called(seed: int) -> None:
                 assert frozen()[:] == expected
 
 
-def test_to_freeze_a_table_does_not_cost_more_with_more_leases() -> None:
-    """It took 0.5 s with five million."""
+def test_freeze_time_is_independent_of_table_size() -> None:
+    """Freezing a table of five million leases used to take 0.5 s."""
 
     def ms_to_freeze(count: int) -> float:
         table, took = filled(count), []
@@ -97,7 +100,7 @@ def test_to_freeze_a_table_does_not_cost_more_with_more_leases() -> None:
     assert many < 20 * few, f"{many:.3f} ms against {few:.3f} ms"
 
 
-def test_writing_it_leaves_the_interpreter_to_others() -> None:
+def test_serializing_frozen_table_releases_gil() -> None:
     table = filled(100_000)
     expected = table.snapshot()
     made: list[bytes] = []
@@ -112,12 +115,12 @@ def test_writing_it_leaves_the_interpreter_to_others() -> None:
     assert turns > 100
 
 
-def test_it_is_not_copied_or_pickled() -> None:
+def test_frozen_table_cannot_be_copied() -> None:
     with pytest.raises(TypeError, match="cannot be pickled or copied"):
         copy.copy(FrozenTable())
 
 
-def test_releases_meanwhile_do_not_touch_it() -> None:
+def test_frozen_table_keeps_released_leases() -> None:
     table = filled(3_000)
     before, frozen, first = table.snapshot(), table.freeze(), table.next_token - 3_000
     table.apply(batch([release(b"name-%d" % number, number + 1, first + number) for number in range(3_000)], 1_000, 1))

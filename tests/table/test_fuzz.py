@@ -1,4 +1,4 @@
-"""Random bytes: every batch gets replies, every snapshot is loaded completely or refused, and nothing crashes."""
+"""Fuzz tests: no batch crashes the table, and a corrupted snapshot is either loaded completely or rejected."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from hypothesis import strategies as st
 
 from tenure.cluster._table import LeaseTable
 from tests.table.encoding import batch, decode, pack
-from tests.table.invariants import State, Witness, check_state
+from tests.table.invariants import InvariantChecker, State, check_state
 from tests.table.model import Model
-from tests.table.random_scripts import Author, Stage, perform
+from tests.table.random_scripts import BatchGenerator, TableComparison, run_script
 from tests.table.table_client import EPOCH
 
 
-def crowded(rng: random.Random) -> tuple[LeaseTable, Author]:
-    """A table with a history, and the author of that history."""
+def crowded(rng: random.Random) -> tuple[LeaseTable, BatchGenerator]:
+    """Return a table after 25 random batches, and the generator that produced them."""
     table = LeaseTable()
-    author = Author(rng, names=6, ops_max=8)
-    perform(Stage([table]), author, 25)
-    return table, author
+    generator = BatchGenerator(rng, names=6, ops_max=8)
+    run_script(TableComparison([table]), generator, 25)
+    return table, generator
 
 
 def damaged(data: bytes, rng: random.Random) -> bytes:
@@ -45,21 +45,24 @@ def damaged(data: bytes, rng: random.Random) -> bytes:
 
 def play_damaged_batches(seed: int, count: int) -> None:
     rng = random.Random(seed)
-    table, author = crowded(rng)
+    table, generator = crowded(rng)
     model = Model()
     model.restore(table.snapshot())
-    witness = Witness(table.snapshot(), 1_024)
+    checker = InvariantChecker(table.snapshot(), 1_024)
     for _ in range(count):
-        data = damaged(author.next_batch(), rng)
+        data = damaged(generator.next_batch(), rng)
         outcome = table.apply(data)
         assert outcome == model.apply(data), f"seed {seed}: {data.hex()}"
-        witness.saw(data, *outcome, table.snapshot())
+        checker.observe(data, *outcome, table.snapshot())
 
 
 def restore_damaged_states(seed: int, count: int) -> int:
-    """Returns how many were accepted. Those must keep the invariants, and continue like the model."""
+    """Try to restore corrupted snapshots, and return how many were accepted.
+
+    An accepted snapshot must satisfy the invariants, and the table must then keep behaving like the model.
+    """
     rng = random.Random(seed)
-    table, author = crowded(rng)
+    table, generator = crowded(rng)
     intact = table.snapshot()
     taken = 0
     for _ in range(count):
@@ -68,11 +71,11 @@ def restore_damaged_states(seed: int, count: int) -> int:
         try:
             table.restore(data)
         except ValueError:
-            assert table.snapshot() == before, "a refused snapshot left its mark"
+            assert table.snapshot() == before, "a rejected snapshot changed the table"
             continue
         taken += 1
         check_state(State(table.snapshot()))
-        go_on(table, author)
+        continue_with_model(table, generator)
     return taken
 
 
@@ -94,21 +97,21 @@ def with_one_value_changed(snapshot: bytes, rng: random.Random) -> bytes:
     return pack(state)
 
 
-def go_on(table: LeaseTable, author: Author) -> None:
+def continue_with_model(table: LeaseTable, generator: BatchGenerator) -> None:
     model = Model()
     model.restore(table.snapshot())
-    stage = Stage([table, model])
-    author.epoch = table.epoch
-    author.stamp = table.time_ms
+    comparison = TableComparison([table, model])
+    generator.epoch = table.epoch
+    generator.stamp = table.time_ms
     for _ in range(5):
-        author.heard(stage.play(author.next_batch())[0])
+        generator.record_replies(comparison.play(generator.next_batch())[0])
 
 
 @pytest.mark.fast
 @given(st.binary(max_size=300))
 @settings(max_examples=300, derandomize=True, database=None, deadline=None)
 @pytest.mark.shows("I7")
-def test_any_bytes_are_answered(data: bytes) -> None:
+def test_arbitrary_bytes_do_not_crash_apply(data: bytes) -> None:
     for table in (LeaseTable(), crowded(random.Random(1))[0]) if len(data) > 250 else (LeaseTable(),):
         before = table.snapshot()
         replies, events = table.apply(data)
@@ -119,16 +122,16 @@ def test_any_bytes_are_answered(data: bytes) -> None:
 @given(st.lists(st.binary(max_size=60), max_size=8), st.integers(-(2**63), 2**63 - 1))
 @settings(max_examples=300, derandomize=True, database=None, deadline=None)
 @pytest.mark.shows("I7")
-def test_any_bytes_in_place_of_operations_are_answered_as_the_model_does(operations: list[bytes], stamp: int) -> None:
-    stage = Stage([LeaseTable(), Model()])
-    stage.play(batch([EPOCH], 0, 1))
-    stage.play(batch(operations, stamp, 1))
+def test_arbitrary_operations_match_model(operations: list[bytes], stamp: int) -> None:
+    comparison = TableComparison([LeaseTable(), Model()])
+    comparison.play(batch([EPOCH], 0, 1))
+    comparison.play(batch(operations, stamp, 1))
 
 
 @pytest.mark.fast
 @given(st.binary(max_size=300))
 @settings(max_examples=300, derandomize=True, database=None, deadline=None)
-def test_any_bytes_are_refused_as_a_snapshot(data: bytes) -> None:
+def test_arbitrary_bytes_are_rejected_as_snapshot(data: bytes) -> None:
     table = LeaseTable()
     with pytest.raises(ValueError, match="not a snapshot"):
         table.restore(data)
@@ -136,12 +139,12 @@ def test_any_bytes_are_refused_as_a_snapshot(data: bytes) -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.shows("I7")
-def test_damaged_batches_are_answered_as_the_model_does(seed: int) -> None:
+def test_corrupted_batches_match_model(seed: int) -> None:
     play_damaged_batches(seed, 400)
 
 
 @pytest.mark.shows("I6")
-def test_a_damaged_snapshot_is_taken_whole_or_not_at_all() -> None:
+def test_corrupted_snapshot_is_loaded_completely_or_rejected() -> None:
     assert sum(restore_damaged_states(seed, 150) for seed in range(8)) > 100
 
 
@@ -149,7 +152,7 @@ def test_a_damaged_snapshot_is_taken_whole_or_not_at_all() -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", range(100, 110))
 @pytest.mark.shows("I6", "I7")
-def test_many_damaged_batches_and_snapshots(seed: int) -> None:
+def test_many_corrupted_batches_and_snapshots(seed: int) -> None:
     play_damaged_batches(seed, 10_000)
     for more in range(10):
         restore_damaged_states(seed * 100 + more, 400)

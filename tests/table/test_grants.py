@@ -1,4 +1,4 @@
-"""Who gets a lease, and the replies to all others."""
+"""When an acquire request is granted, and what the reply contains when it is rejected."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from tests.table.table_client import (
 pytestmark = pytest.mark.fast
 
 
-def test_the_first_to_ask_is_granted(client: TableClient) -> None:
+def test_first_request_is_granted(client: TableClient) -> None:
     assert client.one(acquire(b"job", 1)) == [OK, 1, 0, 1_000, False]
     assert client.events == [[GRANTED, b"job", 0, 1, b"node1", b""]]
 
 
 @pytest.mark.shows("I1")
-def test_the_second_is_told_who_leaves_when(client: TableClient) -> None:
+def test_rejection_names_holder_and_remaining_time(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     client.pass_time(400)
     assert client.one(acquire(b"job", 2)) == [HELD, b"node1", 600, 1, 0]
@@ -41,13 +41,13 @@ def test_the_second_is_told_who_leaves_when(client: TableClient) -> None:
 
 
 @pytest.mark.shows("I2")
-def test_tokens_rise_over_all_names(client: TableClient) -> None:
+def test_tokens_increase_across_names(client: TableClient) -> None:
     answers = client.all(acquire(b"a", 1), acquire(b"b", 1), acquire(b"c", 1))
     assert [answer[1] for answer in answers] == [1, 2, 3]
 
 
 @pytest.mark.shows("I7")
-def test_a_lease_is_over_at_its_deadline_and_not_before(client: TableClient) -> None:
+def test_lease_expires_exactly_at_deadline(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     client.pass_time(999)
     assert client.one(acquire(b"job", 2))[:3] == [HELD, b"node1", 1]
@@ -58,7 +58,7 @@ def test_a_lease_is_over_at_its_deadline_and_not_before(client: TableClient) -> 
 
 @pytest.mark.parametrize("lease_ms", [100, 3_600_000])
 @pytest.mark.shows("B5")
-def test_how_long_a_contender_wants_it_does_not_matter_to_the_holder(client: TableClient, lease_ms: int) -> None:
+def test_contender_lease_time_does_not_affect_holder(client: TableClient, lease_ms: int) -> None:
     client.one(acquire(b"job", 1, lease_ms=60_000))
     client.pass_time(59_999)
     assert client.one(acquire(b"job", 2, lease_ms=lease_ms))[:3] == [HELD, b"node1", 1]
@@ -67,7 +67,7 @@ def test_how_long_a_contender_wants_it_does_not_matter_to_the_holder(client: Tab
 
 
 @pytest.mark.shows("I5")
-def test_asking_again_gives_the_same_lease_and_changes_nothing(client: TableClient) -> None:
+def test_retry_returns_same_lease_unchanged(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     client.pass_time(300)
     before = client.state()
@@ -77,14 +77,14 @@ def test_asking_again_gives_the_same_lease_and_changes_nothing(client: TableClie
 
 
 @pytest.mark.shows("I5")
-def test_asking_again_after_the_end_is_a_new_lease(client: TableClient) -> None:
+def test_retry_after_release_gets_new_lease(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     client.one(release(b"job", 1, 1))
     assert client.one(acquire(b"job", 1)) == [OK, 2, 0, 1_000, False]
 
 
 @pytest.mark.shows("I5")
-def test_asking_again_is_answered_although_the_session_is_over(client: TableClient) -> None:
+def test_retry_returns_lease_after_session_expired(client: TableClient) -> None:
     _, session, _ = client.one(session_open(lease_ms=100))
     client.one(acquire(b"job", 1, session=session))
     client.pass_time(500)
@@ -93,14 +93,14 @@ def test_asking_again_is_answered_although_the_session_is_over(client: TableClie
 
 
 @pytest.mark.shows("I5")
-def test_a_refusal_is_not_remembered(client: TableClient) -> None:
+def test_rejection_is_not_remembered(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     assert client.one(acquire(b"job", 2))[0] == HELD
     client.one(release(b"job", 1, 1))
     assert client.one(acquire(b"job", 2))[0] == OK
 
 
-def test_the_lowest_free_slot_is_given(client: TableClient) -> None:
+def test_lowest_free_slot_is_granted(client: TableClient) -> None:
     slots = [answer[2] for answer in client.all(*[acquire(b"job", by, max_leaders=3) for by in range(3)])]
     assert slots == [0, 1, 2]
     client.one(release(b"job", 1, 2))
@@ -108,7 +108,7 @@ def test_the_lowest_free_slot_is_given(client: TableClient) -> None:
 
 
 @pytest.mark.shows("I1")
-def test_the_smallest_limit_of_all_counts(client: TableClient) -> None:
+def test_smallest_max_leaders_applies(client: TableClient) -> None:
     client.all(acquire(b"job", 1, max_leaders=5), acquire(b"job", 2, max_leaders=2))
     assert client.one(acquire(b"job", 3, max_leaders=5))[0] == HELD
     assert client.one(acquire(b"job", 4, max_leaders=1))[0] == HELD
@@ -116,7 +116,7 @@ def test_the_smallest_limit_of_all_counts(client: TableClient) -> None:
     assert client.one(acquire(b"job", 3, max_leaders=5))[0] == OK
 
 
-def test_held_names_the_first_to_leave_and_of_equals_the_smaller_slot(client: TableClient) -> None:
+def test_rejection_names_earliest_expiring_holder_then_lowest_slot(client: TableClient) -> None:
     client.all(
         acquire(b"job", 1, max_leaders=3, lease_ms=2_000),
         acquire(b"job", 2, max_leaders=3),
@@ -125,14 +125,14 @@ def test_held_names_the_first_to_leave_and_of_equals_the_smaller_slot(client: Ta
     assert client.one(acquire(b"job", 4)) == [HELD, b"node2", 1_000, 2, 1]
 
 
-def test_an_extended_lease_is_told_with_its_new_end(client: TableClient) -> None:
+def test_rejection_reports_extended_deadline(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     client.one(extend(b"job", 1, 1, lease_ms=5_000))
     assert client.one(acquire(b"job", 2)) == [HELD, b"node1", 5_000, 1, 0]
 
 
 @pytest.mark.shows("I7")
-def test_leftovers_are_reported_by_slot_before_the_grant(make: Callable[..., Machine]) -> None:
+def test_expired_leases_are_reported_in_slot_order_before_grant(make: Callable[..., Machine]) -> None:
     client = TableClient(make(sweep_max=0), sweep_max=0)
     client.all(acquire(b"job", 1, max_leaders=3, lease_ms=500), acquire(b"job", 2, max_leaders=3, lease_ms=300))
     client.pass_time(600)
@@ -141,7 +141,7 @@ def test_leftovers_are_reported_by_slot_before_the_grant(make: Callable[..., Mac
 
 
 @pytest.mark.shows("I4")
-def test_a_refusal_reports_no_leftovers(make: Callable[..., Machine]) -> None:
+def test_rejection_does_not_sweep_expired_leases(make: Callable[..., Machine]) -> None:
     client = TableClient(make(sweep_max=0), sweep_max=0)
     client.all(acquire(b"job", 1, max_leaders=2, lease_ms=300), acquire(b"job", 2, max_leaders=2))
     client.pass_time(600)
@@ -149,10 +149,10 @@ def test_a_refusal_reports_no_leftovers(make: Callable[..., Machine]) -> None:
     assert client.events == []
 
 
-# All or none
+# Acquiring several names atomically
 
 
-def test_all_names_are_granted_in_the_order_given(client: TableClient) -> None:
+def test_acquire_all_grants_in_request_order(client: TableClient) -> None:
     client.one(acquire(b"c", 9, max_leaders=2))
     assert client.one(acquire_all([b"b", b"a", b"c"], 1, max_leaders=2)) == [
         OK,
@@ -161,7 +161,7 @@ def test_all_names_are_granted_in_the_order_given(client: TableClient) -> None:
     assert [event[1] for event in client.events] == [b"b", b"a", b"c"]
 
 
-def test_one_held_name_refuses_all_and_is_named(client: TableClient) -> None:
+def test_acquire_all_fails_entirely_and_names_held_lease(client: TableClient) -> None:
     client.all(acquire(b"b", 9), acquire(b"c", 8))
     assert client.one(acquire_all([b"a", b"b", b"c"], 1)) == [HELD, b"node9", 1_000, 1, 0, 1]
     assert client.events == []
@@ -169,7 +169,7 @@ def test_one_held_name_refuses_all_and_is_named(client: TableClient) -> None:
 
 
 @pytest.mark.shows("I5")
-def test_names_that_the_id_holds_count_as_obtained(client: TableClient) -> None:
+def test_acquire_all_includes_names_already_held_by_same_id(client: TableClient) -> None:
     client.one(acquire(b"b", 1, lease_ms=300))
     client.pass_time(100)
     assert client.one(acquire_all([b"a", b"b"], 1)) == [OK, [[2, 0, 1_000, False], [1, 0, 200, False]]]
@@ -178,7 +178,7 @@ def test_names_that_the_id_holds_count_as_obtained(client: TableClient) -> None:
     assert client.events == []
 
 
-def test_what_remains_is_told_after_the_session_was_renewed(client: TableClient) -> None:
+def test_acquire_all_reports_remaining_time_after_session_renewal(client: TableClient) -> None:
     _, session, _ = client.one(session_open(lease_ms=1_000))
     client.one(acquire(b"a", 1, lease_ms=100, session=session))
     client.pass_time(600)
@@ -189,7 +189,7 @@ def test_what_remains_is_told_after_the_session_was_renewed(client: TableClient)
 
 
 @pytest.mark.shows("I7")
-def test_expired_leftovers_of_all_missing_names_go_first(make: Callable[..., Machine]) -> None:
+def test_acquire_all_removes_expired_leases_before_granting(make: Callable[..., Machine]) -> None:
     client = TableClient(make(sweep_max=0), sweep_max=0)
     client.all(acquire(b"a", 7), acquire(b"b", 8))
     client.pass_time(1_000)
@@ -205,7 +205,7 @@ def test_expired_leftovers_of_all_missing_names_go_first(make: Callable[..., Mac
 # Limits
 
 
-def test_a_full_table_grants_nothing_more(make: Callable[..., Machine]) -> None:
+def test_full_table_rejects_new_leases(make: Callable[..., Machine]) -> None:
     client = TableClient(make(leases_max=2))
     client.all(acquire(b"a", 1), acquire(b"b", 1))
     assert client.one(acquire(b"c", 1)) == [LIMIT, 1]
@@ -216,7 +216,7 @@ def test_a_full_table_grants_nothing_more(make: Callable[..., Machine]) -> None:
 
 
 @pytest.mark.shows("I7")
-def test_what_is_over_but_not_swept_does_not_count(make: Callable[..., Machine]) -> None:
+def test_unswept_expired_leases_do_not_count_toward_limit(make: Callable[..., Machine]) -> None:
     client = TableClient(make(leases_max=3, sweep_max=0), sweep_max=0)
     client.all(acquire(b"a", 1, lease_ms=500), acquire(b"b", 1, lease_ms=300), acquire(b"c", 1, lease_ms=9_000))
     client.pass_time(600)
@@ -226,7 +226,7 @@ def test_what_is_over_but_not_swept_does_not_count(make: Callable[..., Machine])
     assert [(event[0], event[1]) for event in client.events] == [(EXPIRED, b"a")]
 
 
-def test_the_text_of_all_leases_is_limited(make: Callable[..., Machine]) -> None:
+def test_total_lease_text_size_is_limited(make: Callable[..., Machine]) -> None:
     client = TableClient(make(text_max=19, sweep_max=0), sweep_max=0)
     client.one(acquire(b"abc", 1, meta=b"12"))
     assert client.one(acquire(b"def", 2, meta=b"12")) == [LIMIT, 4]
@@ -239,7 +239,7 @@ def test_the_text_of_all_leases_is_limited(make: Callable[..., Machine]) -> None
     assert client.one(acquire(b"b" * 5, 3))[0] == OK
 
 
-def test_a_released_lease_makes_room_at_once(make: Callable[..., Machine]) -> None:
+def test_release_frees_capacity_immediately(make: Callable[..., Machine]) -> None:
     client = TableClient(make(leases_max=1))
     client.one(acquire(b"a", 1))
     client.one(release(b"a", 1, 1))

@@ -1,4 +1,4 @@
-"""A live lease passes to another acquisition id, once, with its token."""
+"""Handing a live lease over to another acquisition id, which keeps its fencing token."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.shows("I4", "I5")
-def test_only_the_receiver_holds_the_lease_afterwards(client: TableClient) -> None:
+def test_only_receiver_holds_lease_after_hand_over(client: TableClient) -> None:
     token = client.one(acquire(b"job", 1))[1]
     assert client.one(hand_over(b"job", 1, token, 2, 3_000)) == [OK, 3_000]
     assert client.one(extend(b"job", 1, token)) == [NOT_HELD]
@@ -34,13 +34,13 @@ def test_only_the_receiver_holds_the_lease_afterwards(client: TableClient) -> No
     assert client.one(hand_over(b"job", 1, token, 3)) == [NOT_HELD]
     assert client.one(acquire(b"job", 1))[0] == HELD
     assert client.one(check(b"job", 2, token)) == [OK, 3_000]
-    # Asked again after a lost reply.
+    # A retry after a lost reply.
     assert client.one(hand_over(b"job", 1, token, 2, 9_000)) == [OK, 3_000]
     assert client.one(release(b"job", 2, token)) == [OK]
 
 
 @pytest.mark.shows("I4")
-def test_it_leaves_its_session_and_never_gets_shorter(client: TableClient) -> None:
+def test_hand_over_detaches_session_without_shortening_lease(client: TableClient) -> None:
     session = client.one(session_open(5_000))[1]
     token = client.one(acquire(b"job", 1, session=session))[1]
     client.pass_time(1_000)
@@ -50,7 +50,7 @@ def test_it_leaves_its_session_and_never_gets_shorter(client: TableClient) -> No
     assert [event[:2] for event in client.wait(1)] == [[EXPIRED, b"job"]]
 
 
-def test_what_is_over_or_revoked_or_of_another_lease_is_refused(client: TableClient) -> None:
+def test_hand_over_of_expired_revoked_or_mismatched_lease_is_rejected(client: TableClient) -> None:
     token = client.one(acquire(b"group", 1, max_leaders=2))[1]
     client.one(acquire(b"group", 2, max_leaders=2))
     assert client.one(hand_over(b"group", 1, token + 1, 3)) == [NOT_HELD]

@@ -1,4 +1,4 @@
-"""Tables with many leases: growth, memory, pauses, order."""
+"""Tables with many leases: index growth, memory use, latency and sweep order."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.table.table_client import (
     session_open,
 )
 
-NAME = b"tenant:acme:jobs-%07d"  # 24 bytes in all
+NAME = b"tenant:acme:jobs-%07d"  # Each name is 24 bytes long.
 NODE = b"worker-17:40321"
 
 
@@ -35,7 +35,7 @@ def fresh(**limits: int) -> LeaseTable:
 
 
 def acquires(first: int, count: int, *, session: int = 0, lease_ms: int = 60_000) -> list[bytes]:
-    """Pack one template: all names have the same length."""
+    """Encode many ACQUIRE operations quickly from one template, which works because all names have the same length."""
     pattern = pack(acquire(NAME % 0, 0, lease_ms=lease_ms, session=session, node=NODE))
     parts = pattern.replace(NAME % 0, b"\0NAME").replace(ident(0), b"\0ID", 1)
     before, _, rest = parts.partition(b"\0ID")
@@ -51,8 +51,8 @@ def fill(table: LeaseTable, count: int, *, session: int = 0, size: int = 1_000) 
 
 @pytest.mark.parametrize(("names", "batches"), [(40, 300), (300, 200), pytest.param(6_000, 60, marks=pytest.mark.fast)])
 @pytest.mark.shows("I1", "I4")
-def test_names_come_and_go_while_the_index_grows(names: int, batches: int) -> None:
-    """All replies and expiries match a dict. Few names make long runs in the index, many make it grow."""
+def test_random_churn_while_index_grows(names: int, batches: int) -> None:
+    """Compare all replies and expiries with a dict. Few names cause long probe sequences, and many grow the index."""
     rng = random.Random(names)
     table, now = fresh(sweep_max=2**20), 0
     held: dict[bytes, tuple[int, int, int]] = {}  # name: (id, token, end)
@@ -86,7 +86,7 @@ def test_names_come_and_go_while_the_index_grows(names: int, batches: int) -> No
         replies, events = table.apply(batch(operations, now, 1))
         answers = decode_all(replies)
         assert [answer[0] for answer in answers] == expected
-        # A lease that was granted in this batch is known by its place in it until its token is known.
+        # Leases granted in this batch have a negative placeholder for their position. Replace it with the token.
         held.update({name: (by, answers[-2 - token][1], end) for name, (by, token, end) in held.items() if token < 0})
         assert [event[3] for event in decode_all(events) if event[0] == EXPIRED] == [token for _, token, _ in due]
         assert table.lease_count == len(held)
@@ -95,8 +95,8 @@ def test_names_come_and_go_while_the_index_grows(names: int, batches: int) -> No
 
 @pytest.mark.fast
 @pytest.mark.shows("I1")
-def test_a_held_name_is_found_at_every_step_of_a_growth() -> None:
-    """Where the last run of slots meets the first one that moves depends on the seed."""
+def test_held_names_are_found_at_every_step_of_index_growth() -> None:
+    """Many seeds are tried, because the hash seed determines whether a probe sequence wraps into migrated slots."""
     for seed in range(300):
         table, rng = LeaseTable(seed=seed), random.Random(seed)
         table.apply(batch([EPOCH], 0, 1))
@@ -121,10 +121,10 @@ def all_rows(table: LeaseTable) -> Iterator[tuple[object, ...]]:
 @pytest.mark.fast
 @pytest.mark.shows("I7")
 def test_sessions_with_many_leases_are_swept_in_order() -> None:
-    """Three sessions end together. All leases expire in one order, in limited steps."""
+    """Three sessions expire in the same batch, and their leases are swept in one global order, in limited steps."""
     rng = random.Random(3)
     table = fresh(sweep_max=700)
-    ends: dict[int, int] = {}  # of tokens
+    ends: dict[int, int] = {}  # The deadline of each token.
     replies, _ = table.apply(batch([session_open(1_000), session_open(1_000), session_open(1_500)], 0, 1))
     lifetimes = {0: 0, **{answer[1]: answer[2] for answer in decode_all(replies)}}
     for first in range(0, 9_000, 300):
@@ -148,8 +148,8 @@ def test_sessions_with_many_leases_are_swept_in_order() -> None:
 
 
 @pytest.mark.parametrize("on_a_session", [False, True])
-def test_memory_of_a_lease(on_a_session: bool, record_property: Callable[[str, object], None]) -> None:
-    """With names of 24 bytes and node ids of 15. The figure at a million leases is in ``bench``."""
+def test_memory_per_lease(on_a_session: bool, record_property: Callable[[str, object], None]) -> None:
+    """Uses 24-byte names and 15-byte node ids. ``bench`` has the same measurement for a million leases."""
     table = fresh()
     empty = table.memory_bytes
     session = 0
@@ -161,8 +161,8 @@ def test_memory_of_a_lease(on_a_session: bool, record_property: Callable[[str, o
     assert each < 120
 
 
-def test_what_is_freed_is_used_again() -> None:
-    """Leases of many sizes come and go in every possible way, and the table stops growing."""
+def test_freed_memory_is_reused() -> None:
+    """The table stops growing when leases of many sizes are repeatedly granted and ended in every possible way."""
     table, now, grown = fresh(sweep_max=2**20), 0, []
     for _ in range(12):
         rng = random.Random(1)
@@ -193,8 +193,8 @@ def test_what_is_freed_is_used_again() -> None:
 
 
 @pytest.mark.shows("I7")
-def test_growth_makes_nobody_wait() -> None:
-    """No single acquire pays for the growth of the index. Moving all slots at once would take 20 ms or more."""
+def test_index_growth_is_incremental() -> None:
+    """No single acquire pays for growing the index. Rehashing all slots in one step would take 20 ms or more."""
     table, full = fresh(), (1 << 20) * 13 // 16
     fill(table, full - 100)
     before, took = table.memory_bytes, []
@@ -203,14 +203,14 @@ def test_growth_makes_nobody_wait() -> None:
         began = time.thread_time_ns()
         table.apply(data)
         took.append(time.thread_time_ns() - began)
-    assert table.memory_bytes > before + (8 << 20), "this was to be the moment at which it grows"
+    assert table.memory_bytes > before + (8 << 20), "the index was expected to grow during this test"
     assert table.lease_count == full + 4_900
-    # Not the very worst, which may be the machine's: a rehash at once would be all of it in one operation.
+    # Sum the three slowest operations, with a margin for machine noise. A full rehash would exceed it on its own.
     assert sum(sorted(took)[-3:]) < 12_000_000, f"{[ns / 1e6 for ns in sorted(took)[-5:]]} ms"
 
 
 @pytest.mark.shows("I6")
-def test_a_large_state_goes_through_its_snapshot() -> None:
+def test_large_table_snapshot_round_trip() -> None:
     table = fresh()
     fill(table, 300_000)
     snapshot = table.snapshot()

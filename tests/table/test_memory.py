@@ -1,4 +1,4 @@
-"""Without memory the table raises an error. It does not crash, and can still be read."""
+"""When memory runs out, the table raises MemoryError instead of crashing, and remains readable."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only here does a limit of the address space bind")
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces RLIMIT_AS")
 @pytest.mark.parametrize("more", [3_000_000, 5_000_000, 12_000_000, 20_000_000])
-def test_without_memory_it_raises_and_does_not_crash(more: int) -> None:
+def test_out_of_memory_raises_without_crashing(more: int) -> None:
     command = [sys.executable, "-m", "tests.table.out_of_memory", str(more)]
     outcome = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert outcome.returncode == 0, outcome.stderr

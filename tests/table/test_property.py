@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.protocol import limits
 from tests.table.model import Model
-from tests.table.random_scripts import Author, Machine, Stage, perform
+from tests.table.random_scripts import BatchGenerator, Machine, TableComparison, run_script
 
 QUIET = [HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.filter_too_much]
 
 
 def play(rng: random.Random, batches: int) -> None:
-    """Play one script, with small limits so that they are reached."""
+    """Run one script, with limits that are small enough to be reached."""
     small = {
         "leases_max": rng.choice([4, 12, limits.LEASES_MAX]),
         "text_max": rng.choice([40, 100, limits.LEASES_TEXT_MAX_BYTES, limits.LEASES_TEXT_MAX_BYTES]),
@@ -29,12 +29,14 @@ def play(rng: random.Random, batches: int) -> None:
         "candidates_max": rng.choice([1, 3, limits.CANDIDATES_MAX, limits.CANDIDATES_MAX]),
         "candidates_bytes_max": rng.choice([30, 60, limits.CANDIDATES_MAX_BYTES, limits.CANDIDATES_MAX_BYTES]),
     }
-    author = Author(rng, names=rng.choice([1, 2, 3, 8]), ids=rng.choice([2, 4, 8]), ops_max=rng.choice([1, 5, 12]))
-    author.records = rng.choice([0, 20, 60])
-    author.candidates = rng.choice([0, 15, 60])
+    generator = BatchGenerator(
+        rng, names=rng.choice([1, 2, 3, 8]), ids=rng.choice([2, 4, 8]), ops_max=rng.choice([1, 5, 12])
+    )
+    generator.records = rng.choice([0, 20, 60])
+    generator.candidates = rng.choice([0, 15, 60])
     machines: list[Machine] = [LeaseTable(**small), Model(**small), LeaseTable(seed=rng.randrange(2**64), **small)]
-    stage = Stage(machines, small["sweep_max"])
-    perform(stage, author, batches)
+    comparison = TableComparison(machines, small["sweep_max"])
+    run_script(comparison, generator, batches)
 
 
 @pytest.mark.fast

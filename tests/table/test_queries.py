@@ -1,4 +1,4 @@
-"""Reads of the table: rows, pages, and when a name may be free."""
+"""Reading the table: lease rows, paginated listings, and the time at which a name becomes free."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tenure.cluster._table import LeaseTable
 from tests.table import model_views
 from tests.table.encoding import batch, pack
 from tests.table.model import Model
-from tests.table.random_scripts import Author, Stage
+from tests.table.random_scripts import BatchGenerator, TableComparison
 from tests.table.table_client import (
     EPOCH,
     TICK,
@@ -41,7 +41,7 @@ def client(table: LeaseTable) -> TableClient:
     return TableClient(table)
 
 
-def test_rows_are_the_occupants_by_slot(table: LeaseTable, client: TableClient) -> None:
+def test_rows_are_in_slot_order(table: LeaseTable, client: TableClient) -> None:
     client.now = 100
     client.all(session_open(5_000), acquire(b"job", 1, max_leaders=4, lease_ms=2_000, meta=b"meta"))
     client.all(
@@ -61,7 +61,7 @@ def test_rows_are_the_occupants_by_slot(table: LeaseTable, client: TableClient) 
     assert table.rows(b"nobody", 0) == []
 
 
-def test_a_time_before_the_tables_own_is_not_looked_at(table: LeaseTable, client: TableClient) -> None:
+def test_read_time_is_clamped_to_table_time(table: LeaseTable, client: TableClient) -> None:
     client.now = 500
     client.one(acquire(b"job", 1))
     assert table.rows(b"job", -(2**63))[0][4:6] == (1_000, 0)
@@ -74,7 +74,7 @@ Rows = list[tuple[Any, ...]]
 def pages(
     table: LeaseTable, prefix: bytes, limit: int, between: Callable[[], object] = lambda: None, now_ms: int = 0
 ) -> Iterator[Rows]:
-    """All pages of a listing; ``between`` runs after each."""
+    """Yield all pages of a listing, calling ``between`` after each one."""
     after: tuple[bytes, int] | None = (b"", 0)
     while after is not None:
         rows, after = table.scan(prefix, *after, limit, now_ms)
@@ -96,13 +96,13 @@ def test_pages_list_every_occupant_once(table: LeaseTable, client: TableClient) 
         assert places(found) == sorted([(name, 0) for name in names] + [(b"group", slot) for slot in range(5)])
     assert places(pages(table, b"a", 3)) == [(b"a", 0), (b"a/b", 0), (b"a0", 0), (b"ab", 0)]
     assert table.scan(b"x" * 300, b"", 0, 100, 0) == ([], None)
-    assert len(table.scan(b"", b"b" * 300, 0, 100, 0)[0]) == 6, "any name is a place to continue from"
+    assert len(table.scan(b"", b"b" * 300, 0, 100, 0)[0]) == 6, "any name is a valid cursor"
 
 
 @pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 8))])
 @pytest.mark.slow
-def test_what_stays_is_listed_once_whatever_comes_and_goes_meanwhile(seed: int) -> None:
-    """Also while the table sorts. The index grows meanwhile, and the name after which a page ended may be gone."""
+def test_stable_leases_are_listed_once_despite_concurrent_changes(seed: int) -> None:
+    """This must hold while the table sorts its names, while the index grows, and when the cursor's lease is gone."""
     rng = random.Random(seed)
     table = LeaseTable()
     client = TableClient(table)
@@ -112,7 +112,7 @@ def test_what_stays_is_listed_once_whatever_comes_and_goes_meanwhile(seed: int) 
     turns = iter(range(25))
 
     def change() -> None:
-        """Not for ever: new names may come faster than pages."""
+        """Add and remove leases, but only 25 times, because new names could otherwise outpace the listing forever."""
         if (turn := next(turns, None)) is not None:
             gone = rng.sample(sorted(held), len(held) // 3)
             names = [b"goes-%d-%d" % (turn, i) for i in range(rng.randint(1, 600))]
@@ -127,7 +127,7 @@ def test_what_stays_is_listed_once_whatever_comes_and_goes_meanwhile(seed: int) 
     assert [name for name, _ in places(pages(table, b"", 1_000))] == sorted([*stay, *held])
 
 
-def test_the_first_listing_sorts_in_steps_and_the_order_is_kept_for_a_minute() -> None:
+def test_first_listing_sorts_in_steps_and_caches_order_for_a_minute() -> None:
     table = LeaseTable()
     table.apply(batch([EPOCH], 0, 1))
     table.apply(
@@ -143,7 +143,7 @@ def test_the_first_listing_sorts_in_steps_and_the_order_is_kept_for_a_minute() -
         assert (places(found), len(found)) == ([(b"wanted", 0)], steps)
 
 
-def test_a_page_passes_a_limited_number_of_expired_leases() -> None:
+def test_page_skips_limited_number_of_expired_leases() -> None:
     table = LeaseTable()
     table.apply(batch([EPOCH], 0, 1))
     table.apply(
@@ -154,11 +154,11 @@ def test_a_page_passes_a_limited_number_of_expired_leases() -> None:
 
 
 @pytest.mark.slow
-def test_a_walk_does_not_look_at_what_has_moved_while_the_index_grows() -> None:
-    """The time of 300,000 names half moved, against the time once all have moved."""
+def test_scan_is_not_slower_during_index_growth() -> None:
+    """Compare the scan time when half of the index has been migrated with the time after the migration."""
     table = LeaseTable()
     table.apply(batch([EPOCH], 0, 1))
-    # 13 sixteenths of 2**19 slots are full, and half of these have moved.
+    # The index grows when 13/16 of its 2**19 slots are full. The first round stops halfway through the migration.
     names = iter(range(1 << 20))
     full = (1 << 19) * 13 // 16
     times = []
@@ -174,7 +174,7 @@ def test_a_walk_does_not_look_at_what_has_moved_while_the_index_grows() -> None:
 
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.slow
-def test_a_record_that_stays_is_listed_once_also_if_it_is_written_meanwhile(seed: int) -> None:
+def test_stable_records_are_listed_once_despite_concurrent_writes(seed: int) -> None:
     rng = random.Random(seed)
     table = LeaseTable()
     client = TableClient(table)
@@ -207,7 +207,7 @@ def test_a_record_that_stays_is_listed_once_also_if_it_is_written_meanwhile(seed
     assert [row[1:] for row in whole] == [table.record(row[0]) for row in whole]
 
 
-def test_listing_of_records_costs_its_rows_once_they_are_sorted() -> None:
+def test_record_listing_takes_one_call_once_sorted() -> None:
     table = LeaseTable()
     client = TableClient(table)
     others = [b"%s/%d" % (kind, i) for kind in (b"done", b"twice") for i in range(10_000)]
@@ -226,20 +226,20 @@ def test_listing_of_records_costs_its_rows_once_they_are_sorted() -> None:
         [14, ident(30_000), b"open/a", b"", b"", 0, None, None], [15, ident(30_001), b"open/b", b"", 0, None, None]
     )
     assert listing() == ([b"open/a", b"open/c"], 1)
-    # The order is dropped when most of its leaves are nearly empty.
+    # The sorted index is discarded when most of its leaves are nearly empty.
     client.all(*[[15, ident(40_000 + i), key, b"", 0, None, None] for i, key in enumerate(sorted(others)) if i % 100])
     assert listing() == ([b"open/a", b"open/c"], 1)
 
 
 @pytest.mark.parametrize("limit", [0, -1, -(2**63)])
-def test_a_page_has_at_least_one_row(table: LeaseTable, client: TableClient, limit: int) -> None:
+def test_page_has_at_least_one_row(table: LeaseTable, client: TableClient, limit: int) -> None:
     client.all(acquire(b"a", 1), acquire(b"b", 1))
     rows, following = table.scan(b"", b"", 0, limit, 0)
     assert len(rows) == 1
     assert following is not None
 
 
-def test_next_free_is_now_or_the_next_end(table: LeaseTable, client: TableClient) -> None:
+def test_next_free_is_zero_or_earliest_expiry(table: LeaseTable, client: TableClient) -> None:
     assert table.next_free(b"job", 1, 0) == 0
     client.all(acquire(b"job", 1, max_leaders=2, lease_ms=2_000), acquire(b"job", 2, max_leaders=3, lease_ms=1_000))
     assert table.next_free(b"job", 3, 0) == 1_000
@@ -250,7 +250,7 @@ def test_next_free_is_now_or_the_next_end(table: LeaseTable, client: TableClient
     assert table.next_free(b"x" * 300, -(2**63), 2**63 - 1) == 0
 
 
-def test_nothing_is_free_before_grants_begin(table: LeaseTable, client: TableClient) -> None:
+def test_next_free_respects_grace_period(table: LeaseTable, client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     state = client.state()
     state[6] = 5_000
@@ -275,7 +275,7 @@ def test_next_deadline_is_exact(table: LeaseTable, client: TableClient) -> None:
     assert table.next_deadline() == 500
 
 
-def test_next_deadline_is_past_while_something_waits_to_be_swept() -> None:
+def test_next_deadline_is_in_past_until_sweep_finishes() -> None:
     table = LeaseTable(sweep_max=1)
     client = TableClient(table, sweep_max=1)
     client.all(*[acquire(b"n%d" % i, 1) for i in range(3)])
@@ -287,7 +287,7 @@ def test_next_deadline_is_past_while_something_waits_to_be_swept() -> None:
     assert ends == [1_000, 1_000, -1]
 
 
-def look_around(table: LeaseTable, model: Model, rng: random.Random) -> None:
+def compare_reads(table: LeaseTable, model: Model, rng: random.Random) -> None:
     now = model.now + rng.choice([-100, 0, 0, 1, 50, 100, 300, 1_000, 10_000])
     name = b"n%d" % rng.randrange(5)
     assert table.rows(name, now) == model_views.rows(model, name, now)
@@ -301,7 +301,7 @@ def look_around(table: LeaseTable, model: Model, rng: random.Random) -> None:
     listed = [row for rows in pages(table, prefix, limit, now_ms=now) for row in rows]
     assert sorted(listed) == [row for row in model_views.all_rows(model, now) if row[0].startswith(prefix)]
     assert (table.lease_count, table.session_count) == (len(model.leases), len(model.sessions))
-    # Numbers go up to billions once a group is formed: of those that are over the last ones do.
+    # Tokens reach billions once a group is formed, so only the last 100 are checked as expired session ids.
     others = range(max(0, model.next_token - 100), model.next_token)
     assert table.live_sessions(sorted({*model.sessions, *others, 2**64 - 1})) == [*model.sessions]
     assert (table.time_ms, table.epoch, table.level) == (model.now, model.epoch, model.level)
@@ -309,7 +309,7 @@ def look_around(table: LeaseTable, model: Model, rng: random.Random) -> None:
 
 
 @pytest.mark.slow
-def test_the_leases_of_a_client_are_found_among_many(table: LeaseTable, client: TableClient) -> None:
+def test_leases_of_client_are_found_in_large_table(table: LeaseTable, client: TableClient) -> None:
     names = [b"job-%d" % number for number in range(25_000)]
     for at in range(0, len(names), 5_000):
         client.all(*[acquire(name, number % 5 << 64) for number, name in enumerate(names[at : at + 5_000])])
@@ -329,11 +329,11 @@ def test_the_leases_of_a_client_are_found_among_many(table: LeaseTable, client: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
-def test_views_agree_with_the_model(seed: int) -> None:
+def test_reads_agree_with_model(seed: int) -> None:
     rng = random.Random(seed)
     sweep_max = rng.choice([1, 3, 1_024])
     table, model = LeaseTable(sweep_max=sweep_max), Model(sweep_max=sweep_max)
-    stage, author = Stage([table, model], sweep_max), Author(rng, names=5, ops_max=6)
+    comparison, generator = TableComparison([table, model], sweep_max), BatchGenerator(rng, names=5, ops_max=6)
     for _ in range(30):
-        author.heard(stage.play(author.next_batch())[0])
-        look_around(table, model, rng)
+        generator.record_replies(comparison.play(generator.next_batch())[0])
+        compare_reads(table, model, rng)

@@ -1,4 +1,4 @@
-"""Records in the table and the model: who may write, repeated writes, and both sides of every limit."""
+"""Records in the table and the model: fencing, retried writes, and the boundaries of every limit."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.table.table_client import INVALID, LIMIT, OK, REVOKED, TableClient, a
 pytestmark = pytest.mark.fast
 
 FENCED, VERSION_DIFFERS, FORGOTTEN = 9, 10, 11
-RECORDS, WRITES = 11, 12  # where a snapshot has them
+RECORDS, WRITES = 11, 12  # The positions of these fields in a snapshot.
 
 
 def put(
@@ -38,7 +38,7 @@ def delete(
     return [15, ident(write), key, *by, expected, known]
 
 
-def test_a_record_is_written_read_and_deleted(client: TableClient) -> None:
+def test_record_is_written_read_and_deleted(client: TableClient) -> None:
     assert client.one(put(b"key", b"one", 1)) == [OK, 1, 0]
     assert client.one(put(b"key", b"two", 2)) == [OK, 2, 0]
     assert client.state()[RECORDS] == [[b"key", b"", 2, 0, b"two"]]
@@ -48,14 +48,14 @@ def test_a_record_is_written_read_and_deleted(client: TableClient) -> None:
 
 
 @pytest.mark.shows("I2")
-def test_versions_and_tokens_are_one_row_of_numbers(client: TableClient) -> None:
+def test_versions_and_tokens_share_one_counter(client: TableClient) -> None:
     first = client.one(acquire(b"job", 1))[1]
     assert client.one(put(b"key", b"", 1))[1] == first + 1
     assert client.one(acquire(b"other", 1))[1] == first + 2
 
 
 @pytest.mark.shows("I10")
-def test_a_bound_record_is_written_by_a_live_token_of_its_name_only(client: TableClient) -> None:
+def test_bound_record_requires_live_token_of_its_lease_name(client: TableClient) -> None:
     client.one(put(b"key", b"anybody's", 1))
     token = client.one(acquire(b"job", 1))[1]
     other = client.one(acquire(b"other", 1))[1]
@@ -65,14 +65,14 @@ def test_a_bound_record_is_written_by_a_live_token_of_its_name_only(client: Tabl
             assert client.one(write) == [FENCED, b"job"]
     assert client.one(put(b"fresh", b"", 4, by=(b"job", other))) == [FENCED, b""]
     client.pass_time(1_000)
-    # Over, and not swept yet: it is over.
+    # The lease has expired, so the write is fenced.
     answers = client.all(put(b"key", b"late", 5, by=(b"job", token)), acquire(b"job", 2))
     assert answers[0] == [FENCED, b"job"]
     assert client.one(put(b"key", b"next", 6, by=(b"job", answers[1][1])))[0] == OK
 
 
 @pytest.mark.shows("I7", "I10")
-def test_over_but_unswept_is_over(make: Callable[..., Machine]) -> None:
+def test_expired_unswept_lease_cannot_write(make: Callable[..., Machine]) -> None:
     client = TableClient(make(sweep_max=1), sweep_max=1)
     client.all(acquire(b"a", 1), acquire(b"b", 1))
     token = client.one(acquire(b"job", 1))[1]
@@ -81,7 +81,7 @@ def test_over_but_unswept_is_over(make: Callable[..., Machine]) -> None:
 
 
 @pytest.mark.shows("I10")
-def test_a_token_that_only_occupies_is_dead(client: TableClient) -> None:
+def test_released_lease_in_min_hold_cannot_write(client: TableClient) -> None:
     token = client.one(acquire(b"job", 1, min_ms=500))[1]
     assert client.one(put(b"key", b"", 1, by=(b"job", token)))[0] == OK
     client.one(release(b"job", 1, token))
@@ -89,7 +89,7 @@ def test_a_token_that_only_occupies_is_dead(client: TableClient) -> None:
 
 
 @pytest.mark.shows("I10")
-def test_a_revoked_holder_writes_until_it_ends(client: TableClient) -> None:
+def test_revoked_holder_can_write_until_lease_ends(client: TableClient) -> None:
     token = client.one(acquire(b"job", 1))[1]
     client.one(revoke(b"job"))
     assert client.one(check(b"job", 1, token))[0] == REVOKED
@@ -99,7 +99,7 @@ def test_a_revoked_holder_writes_until_it_ends(client: TableClient) -> None:
 
 
 @pytest.mark.shows("I10")
-def test_a_deleted_record_is_bound_to_nothing(client: TableClient) -> None:
+def test_deleting_record_removes_its_binding(client: TableClient) -> None:
     token = client.one(acquire(b"job", 1))[1]
     client.one(put(b"key", b"", 1, by=(b"job", token)))
     assert client.one(delete(b"key", 2, by=(b"job", token)))[0] == OK
@@ -107,7 +107,7 @@ def test_a_deleted_record_is_bound_to_nothing(client: TableClient) -> None:
 
 
 @pytest.mark.shows("C2")
-def test_an_expected_version_is_compared_in_the_same_step(client: TableClient) -> None:
+def test_expected_version_is_checked_atomically(client: TableClient) -> None:
     assert client.one(put(b"key", b"", 1, expected=7)) == [VERSION_DIFFERS, 0]
     version = client.one(put(b"key", b"", 1, expected=0))[1]
     assert client.one(put(b"key", b"", 2, expected=0)) == [VERSION_DIFFERS, version]
@@ -117,7 +117,7 @@ def test_an_expected_version_is_compared_in_the_same_step(client: TableClient) -
 
 
 @pytest.mark.shows("C6", "I10")
-def test_a_retried_write_is_applied_once_whatever_came_between(client: TableClient) -> None:
+def test_retried_write_is_applied_once_despite_later_writes(client: TableClient) -> None:
     token = client.one(acquire(b"job", 1))[1]
     first = client.one(put(b"key", b"one", 1, by=(b"job", token), expected=0))
     client.one(put(b"key", b"two", 2, by=(b"job", token)))
@@ -130,19 +130,19 @@ def test_a_retried_write_is_applied_once_whatever_came_between(client: TableClie
 
 
 @pytest.mark.shows("I10")
-def test_a_retry_of_what_may_be_forgotten_is_refused(make: Callable[..., Machine]) -> None:
+def test_retry_older_than_write_history_is_rejected(make: Callable[..., Machine]) -> None:
     client = TableClient(make(writes_max=2))
     first = client.one(put(b"key", b"one", 1))[1]
     client.all(put(b"key", b"two", 2), put(b"key", b"three", 3))
     assert [write[0] for write in client.state()[WRITES]] == [ident(2), ident(3)]
     assert client.one(put(b"key", b"one", 1, known=first - 1)) == [FORGOTTEN]
     assert client.one(delete(b"key", 9, known=0)) == [FORGOTTEN]
-    # One that was first sent after what is forgotten would be remembered: it was not applied.
+    # This write was first sent after the evicted one, so the history would still have it if it had been applied.
     assert client.one(put(b"key", b"four", 4, known=first))[0] == OK
 
 
 @pytest.mark.shows("I10")
-def test_refusals_are_not_remembered(client: TableClient) -> None:
+def test_rejected_writes_are_not_remembered(client: TableClient) -> None:
     assert client.one(put(b"key", b"", 1, expected=5)) == [VERSION_DIFFERS, 0]
     assert client.one(put(b"key", b"", 1, known=0))[0] == OK
 
@@ -167,11 +167,11 @@ def test_refusals_are_not_remembered(client: TableClient) -> None:
     ],
 )
 @pytest.mark.shows("I7")
-def test_a_bad_argument_is_named(client: TableClient, operation: list[Any], place: int) -> None:
+def test_invalid_argument_is_reported(client: TableClient, operation: list[Any], place: int) -> None:
     assert client.one(operation) == [INVALID, place]
 
 
-def test_the_longest_key_name_and_value(client: TableClient) -> None:
+def test_longest_key_name_and_value_are_accepted(client: TableClient) -> None:
     key, name, value = b"k" * 255, b"n" * 255, b"v" * RECORD_VALUE_MAX_BYTES
     token = client.one(acquire(name, 1))[1]
     version = client.one(put(key, value, 1, by=(name, token)))[1]
@@ -181,7 +181,7 @@ def test_the_longest_key_name_and_value(client: TableClient) -> None:
     assert client.machine.snapshot() == before
 
 
-def test_as_many_records_as_there_may_be_and_no_more(make: Callable[..., Machine]) -> None:
+def test_number_of_records_is_limited(make: Callable[..., Machine]) -> None:
     client = TableClient(make(records_max=2))
     assert [answer[0] for answer in client.all(put(b"a", b"", 1), put(b"b", b"", 2))] == [OK, OK]
     assert client.one(put(b"c", b"", 3)) == [LIMIT, 5]
@@ -190,7 +190,7 @@ def test_as_many_records_as_there_may_be_and_no_more(make: Callable[..., Machine
     assert client.one(put(b"c", b"", 6))[0] == OK
 
 
-def test_as_many_bytes_as_there_may_be_and_no_more(make: Callable[..., Machine]) -> None:
+def test_total_size_of_records_is_limited(make: Callable[..., Machine]) -> None:
     client = TableClient(make(records_bytes_max=10))
     token = client.one(acquire(b"job", 1))[1]
     assert client.one(put(b"key", b"12345678", 1)) == [LIMIT, 6]
@@ -202,7 +202,7 @@ def test_as_many_bytes_as_there_may_be_and_no_more(make: Callable[..., Machine])
     assert client.one(put(b"x", b"123456789", 5))[0] == OK
 
 
-def test_without_a_number_left_nothing_is_written(client: TableClient) -> None:
+def test_nothing_is_written_when_versions_are_exhausted(client: TableClient) -> None:
     client.one(put(b"key", b"", 1))
     state = client.state()
     state[4] = TOKEN_MAX
@@ -214,7 +214,7 @@ def test_without_a_number_left_nothing_is_written(client: TableClient) -> None:
     assert client.one(delete(b"absent", 5)) == [OK, 0, 0]
 
 
-def test_the_real_number_of_writes_is_remembered() -> None:
+def test_snapshot_write_history_is_limited_to_default_size() -> None:
     client = TableClient(LeaseTable())
     kept = limits.RECORD_WRITES_KEPT
     table = LeaseTable()
@@ -252,7 +252,7 @@ def test_the_real_number_of_writes_is_remembered() -> None:
     ],
 )
 @pytest.mark.shows("I6")
-def test_records_that_cannot_be_are_refused(place: int, value: Any) -> None:
+def test_invalid_records_in_snapshot_are_rejected(place: int, value: Any) -> None:
     state: list[Any] = [
         b"tenure table",
         1,
@@ -279,7 +279,7 @@ def test_records_that_cannot_be_are_refused(place: int, value: Any) -> None:
     assert table.record(b"key") == (b"job", 3, 2, b"v")
 
 
-def test_a_snapshot_beyond_the_limits_of_records_is_refused() -> None:
+def test_snapshot_exceeding_record_limits_is_rejected() -> None:
     client = TableClient(LeaseTable())
     client.all(put(b"a", b"12345", 1), put(b"b", b"", 2))
     for small in (LeaseTable(records_max=1), LeaseTable(records_bytes_max=6), LeaseTable(writes_max=1)):
@@ -287,7 +287,7 @@ def test_a_snapshot_beyond_the_limits_of_records_is_refused() -> None:
             small.restore(client.machine.snapshot())
 
 
-def test_what_it_shows_of_records() -> None:
+def test_record_reads_and_counters() -> None:
     table = LeaseTable()
     client = TableClient(table)
     token = client.one(acquire(b"job", 1))[1]
@@ -299,7 +299,7 @@ def test_what_it_shows_of_records() -> None:
 
 
 @pytest.mark.shows("I6")
-def test_a_frozen_copy_keeps_what_is_overwritten_and_deleted() -> None:
+def test_frozen_table_keeps_overwritten_and_deleted_records() -> None:
     client = TableClient(LeaseTable())
     client.all(*(put(b"k%d" % number, b"x" * number * 100, number + 1) for number in range(200)))
     table = client.machine
@@ -314,7 +314,7 @@ def test_a_frozen_copy_keeps_what_is_overwritten_and_deleted() -> None:
 
 
 @pytest.mark.shows("I10")
-def test_records_of_a_backup_stay_with_their_fences(client: TableClient) -> None:
+def test_records_stay_fenced_after_restore(client: TableClient) -> None:
     token = client.one(acquire(b"job", 1))[1]
     client.all(put(b"bound", b"mine", 1, by=(b"job", token)), put(b"free", b"", 2))
     before = client.state()
@@ -327,8 +327,8 @@ def test_records_of_a_backup_stay_with_their_fences(client: TableClient) -> None
     assert client.one(put(b"bound", b"next", 4, by=(b"job", again)))[0] == OK
 
 
-def test_memory_is_given_back_whatever_the_sizes() -> None:
-    """Values of all sizes, one after the other, need no more memory than the largest."""
+def test_memory_of_overwritten_values_is_freed() -> None:
+    """Overwriting a record with ever larger values must not keep the memory of the earlier ones."""
     client = TableClient(LeaseTable())
     table = client.machine
     assert isinstance(table, LeaseTable)

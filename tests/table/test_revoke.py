@@ -1,4 +1,4 @@
-"""An operator ends a lease, with or without force."""
+"""Revoking a lease, with and without force."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.shows("I4")
-def test_a_marked_lease_lives_to_its_deadline_and_is_not_extended(client: TableClient) -> None:
+def test_revoked_lease_lasts_until_deadline_and_cannot_be_extended(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     assert client.one(revoke(b"job")) == [OK, 1]
     assert client.events == [[MARKED, b"job", 0, 1, b"node1", 0]]
@@ -44,21 +44,21 @@ def test_a_marked_lease_lives_to_its_deadline_and_is_not_extended(client: TableC
     assert client.wait(600) == [[EXPIRED, b"job", 0, 1, b"node1", 0]]
 
 
-def test_the_holder_who_asks_again_is_told(client: TableClient) -> None:
+def test_retried_acquire_reports_revocation(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     client.one(revoke(b"job"))
     assert client.one(acquire(b"job", 1)) == [OK, 1, 0, 1_000, True]
     assert client.one(acquire_all([b"job"], 1)) == [OK, [[1, 0, 1_000, True]]]
 
 
-def test_a_marked_lease_is_not_counted_again(client: TableClient) -> None:
+def test_second_revocation_is_noop(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     client.one(revoke(b"job"))
     assert client.one(revoke(b"job")) == [OK, 0]
     assert client.events == []
 
 
-def test_its_release_frees_at_once_whatever_min_says(client: TableClient) -> None:
+def test_release_of_revoked_lease_ignores_min_hold_time(client: TableClient) -> None:
     client.one(acquire(b"job", 1, min_ms=1_000))
     client.one(revoke(b"job"))
     assert client.one(release(b"job", 1, 1, outcome=3)) == [OK]
@@ -66,14 +66,14 @@ def test_its_release_frees_at_once_whatever_min_says(client: TableClient) -> Non
     assert client.one(acquire(b"job", 2))[0] == OK
 
 
-def test_it_can_be_abandoned(client: TableClient) -> None:
+def test_revoked_lease_can_be_abandoned(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     client.one(revoke(b"job"))
     client.one(abandon(b"job", 1))
     assert client.kinds() == [ABANDONED]
 
 
-def test_a_marked_lease_leaves_its_session_with_the_end_that_it_had(client: TableClient) -> None:
+def test_revoked_lease_is_detached_from_session_and_keeps_deadline(client: TableClient) -> None:
     _, session, _ = client.one(session_open(1_000))
     client.all(acquire(b"a", 1, lease_ms=100, session=session), acquire(b"b", 1, lease_ms=100, session=session))
     client.pass_time(400)
@@ -86,7 +86,7 @@ def test_a_marked_lease_leaves_its_session_with_the_end_that_it_had(client: Tabl
     assert client.one(session_renew(session)) == [OK, 1_000, 2]
 
 
-def test_one_slot_or_every_slot(client: TableClient) -> None:
+def test_revoke_one_slot_or_all_slots(client: TableClient) -> None:
     client.all(*[acquire(b"job", by, max_leaders=3) for by in range(3)])
     assert client.one(revoke(b"job", 1)) == [OK, 1]
     assert [event[2] for event in client.events] == [1]
@@ -95,7 +95,7 @@ def test_one_slot_or_every_slot(client: TableClient) -> None:
     assert [event[2] for event in client.events] == [0, 2]
 
 
-def test_force_frees_at_once(client: TableClient) -> None:
+def test_force_frees_slots_immediately(client: TableClient) -> None:
     client.all(*[acquire(b"job", by, max_leaders=3, min_ms=1_000) for by in range(3)])
     client.one(revoke(b"job", 0))
     client.one(release(b"job", 1, 2))
@@ -106,7 +106,7 @@ def test_force_frees_at_once(client: TableClient) -> None:
 
 
 @pytest.mark.shows("I8")
-def test_what_force_frees_counts_for_its_session_so_that_its_holder_learns_of_it(client: TableClient) -> None:
+def test_forced_revocation_is_reported_on_session_renewal(client: TableClient) -> None:
     _, session, _ = client.one(session_open(1_000))
     client.all(acquire(b"a", 1, session=session), acquire(b"b", 1, session=session), acquire(b"c", 1))
     client.one(revoke(b"a", force=True))
@@ -117,7 +117,7 @@ def test_what_force_frees_counts_for_its_session_so_that_its_holder_learns_of_it
     assert client.one(session_renew(session)) == [OK, 1_000, 2]
 
 
-def test_a_mark_passes_over_dead_occupants(client: TableClient) -> None:
+def test_revoke_skips_released_lease_in_min_hold(client: TableClient) -> None:
     client.one(acquire(b"job", 1, min_ms=1_000))
     client.one(release(b"job", 1, 1))
     assert client.one(revoke(b"job")) == [OK, 0]
@@ -126,7 +126,7 @@ def test_a_mark_passes_over_dead_occupants(client: TableClient) -> None:
 
 @pytest.mark.parametrize("force", [False, True])
 @pytest.mark.shows("I7")
-def test_what_is_over_is_not_revoked_swept_or_not(make: Callable[..., Machine], force: bool) -> None:
+def test_expired_lease_is_not_revoked(make: Callable[..., Machine], force: bool) -> None:
     client = TableClient(make(sweep_max=0), sweep_max=0)
     client.one(acquire(b"job", 1))
     client.pass_time(1_000)

@@ -1,4 +1,4 @@
-"""Sessions: one renewal for many leases."""
+"""Sessions, which let a client renew many leases with a single request."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ def open_session(client: TableClient, lease_ms: int = 1_000) -> int:
 
 
 @pytest.mark.shows("I2")
-def test_a_session_takes_its_id_from_the_token_counter(client: TableClient) -> None:
+def test_session_id_comes_from_token_counter(client: TableClient) -> None:
     answers = client.all(acquire(b"a", 1), session_open(), acquire(b"b", 1), session_open())
     assert [answer[1] for answer in answers] == [1, 2, 3, 4]
 
 
-def test_a_lease_on_a_session_lives_as_long_as_it(client: TableClient) -> None:
+def test_lease_lasts_as_long_as_its_session(client: TableClient) -> None:
     session = open_session(client)
     assert client.one(acquire(b"job", 1, lease_ms=100, session=session)) == [OK, 2, 0, 1_000, False]
     for _ in range(5):
@@ -53,7 +53,7 @@ def test_a_lease_on_a_session_lives_as_long_as_it(client: TableClient) -> None:
     assert client.wait(1_000) == [[EXPIRED, b"job", 0, 2, b"node1", 0]]
 
 
-def test_joining_renews_the_session(client: TableClient) -> None:
+def test_grant_renews_session(client: TableClient) -> None:
     session = open_session(client)
     client.one(acquire(b"a", 1, lease_ms=100, session=session))
     client.pass_time(700)
@@ -62,7 +62,7 @@ def test_joining_renews_the_session(client: TableClient) -> None:
 
 
 @pytest.mark.shows("I4")
-def test_a_refused_acquire_does_not_renew(client: TableClient) -> None:
+def test_rejected_acquire_does_not_renew_session(client: TableClient) -> None:
     session = open_session(client)
     client.all(acquire(b"a", 1, lease_ms=100, session=session), acquire(b"b", 9, lease_ms=5_000))
     client.pass_time(700)
@@ -71,7 +71,7 @@ def test_a_refused_acquire_does_not_renew(client: TableClient) -> None:
     assert client.one(check(b"a", 1, 2)) == [OK, 300]
 
 
-def test_a_lease_with_a_later_deadline_of_its_own_outlives_its_session(client: TableClient) -> None:
+def test_lease_with_later_deadline_outlives_session(client: TableClient) -> None:
     session = open_session(client)
     client.one(acquire(b"job", 1, lease_ms=3_000, session=session))
     assert client.wait(2_999) == []
@@ -81,7 +81,7 @@ def test_a_lease_with_a_later_deadline_of_its_own_outlives_its_session(client: T
     assert client.wait(1) == [[EXPIRED, b"job", 0, 2, b"node1", 0]]
 
 
-def test_an_extension_beyond_the_session_counts(client: TableClient) -> None:
+def test_lease_can_be_extended_beyond_session(client: TableClient) -> None:
     session = open_session(client)
     client.one(acquire(b"job", 1, lease_ms=100, session=session))
     assert client.one(extend(b"job", 1, 2, lease_ms=200)) == [OK, 1_000]
@@ -90,7 +90,7 @@ def test_an_extension_beyond_the_session_counts(client: TableClient) -> None:
     assert client.one(check(b"job", 1, 2)) == [OK, 3_000]
 
 
-def test_an_ended_session_never_comes_back(client: TableClient) -> None:
+def test_expired_session_cannot_be_revived(client: TableClient) -> None:
     session = open_session(client)
     client.pass_time(1_000)
     assert client.one(session_renew(session)) == [SESSION_ENDED]
@@ -100,12 +100,12 @@ def test_an_ended_session_never_comes_back(client: TableClient) -> None:
     assert client.one(session_renew(session)) == [SESSION_ENDED]
 
 
-def test_sessions_that_never_were_are_over(client: TableClient) -> None:
+def test_unknown_session_is_reported_as_ended(client: TableClient) -> None:
     client.one(acquire(b"job", 1))
     assert client.all(session_renew(0), session_renew(1), session_renew(2**64 - 1)) == [[SESSION_ENDED]] * 3
 
 
-def test_a_session_is_over_at_its_deadline_and_not_before(client: TableClient) -> None:
+def test_session_expires_exactly_at_deadline(client: TableClient) -> None:
     session = open_session(client)
     client.pass_time(999)
     assert client.one(session_renew(session)) == [OK, 1_000, 0]
@@ -114,7 +114,7 @@ def test_a_session_is_over_at_its_deadline_and_not_before(client: TableClient) -
 
 
 @pytest.mark.shows("I7")
-def test_leases_of_an_ended_session_expire_in_order_of_deadline_and_token(client: TableClient) -> None:
+def test_leases_of_expired_session_are_swept_by_deadline_then_token(client: TableClient) -> None:
     session = open_session(client)
     client.all(
         acquire(b"a", 1, lease_ms=1_000),
@@ -128,7 +128,7 @@ def test_leases_of_an_ended_session_expire_in_order_of_deadline_and_token(client
 
 
 @pytest.mark.shows("I7")
-def test_the_cap_cuts_an_ended_session_where_the_order_says(make: Callable[..., Machine]) -> None:
+def test_sweep_limit_preserves_order_within_expired_session(make: Callable[..., Machine]) -> None:
     client = TableClient(make(sweep_max=2), sweep_max=2)
     session = open_session(client)
     client.all(*[acquire(b"n%d" % i, 1, lease_ms=1_000, session=session if i % 2 else 0) for i in range(6)])
@@ -141,7 +141,7 @@ def test_the_cap_cuts_an_ended_session_where_the_order_says(make: Callable[..., 
     assert order == [b"n0", b"n1", b"n2", b"n3", b"n4", b"n5"]
 
 
-def test_a_lease_leaves_an_ended_session_that_was_not_swept_yet(make: Callable[..., Machine]) -> None:
+def test_lease_can_be_removed_from_partly_swept_session(make: Callable[..., Machine]) -> None:
     client = TableClient(make(sweep_max=1), sweep_max=1)
     session = open_session(client)
     client.all(*[acquire(b"n%d" % i, 1, lease_ms=100, session=session) for i in range(4)])
@@ -158,7 +158,7 @@ def test_a_lease_leaves_an_ended_session_that_was_not_swept_yet(make: Callable[.
     assert client.one(check(b"more", 1, 7))[0] == OK
 
 
-def test_a_released_lease_leaves_its_session(client: TableClient) -> None:
+def test_released_lease_is_detached_from_session(client: TableClient) -> None:
     session = open_session(client)
     client.one(acquire(b"job", 1, min_ms=500, session=session))
     client.one(release(b"job", 1, 2))
@@ -168,7 +168,7 @@ def test_a_released_lease_leaves_its_session(client: TableClient) -> None:
 
 
 @pytest.mark.shows("I6")
-def test_an_ended_session_is_gone_from_the_state_and_its_leases_stand_free(client: TableClient) -> None:
+def test_expired_session_is_removed_and_its_leases_detached(client: TableClient) -> None:
     session = open_session(client)
     client.one(acquire(b"job", 1, lease_ms=5_000, session=session))
     assert client.state()[8] == [[session, 1_000, 1_000, 0, b"host:1"]]
@@ -178,7 +178,7 @@ def test_an_ended_session_is_gone_from_the_state_and_its_leases_stand_free(clien
     assert client.state()[9][0][5:10] == [5_000, 5_000, 0, 1, 0]
 
 
-def test_a_full_table_opens_no_more_sessions_until_one_ends(make: Callable[..., Machine]) -> None:
+def test_number_of_sessions_is_limited(make: Callable[..., Machine]) -> None:
     client = TableClient(make(sessions_max=2))
     open_session(client, 500)
     open_session(client, 1_000)
@@ -189,7 +189,7 @@ def test_a_full_table_opens_no_more_sessions_until_one_ends(make: Callable[..., 
 
 
 @pytest.mark.shows("I7")
-def test_an_ended_session_with_unswept_leases_does_not_count(make: Callable[..., Machine]) -> None:
+def test_expired_session_with_unswept_leases_does_not_count_toward_limit(make: Callable[..., Machine]) -> None:
     client = TableClient(make(sessions_max=1, sweep_max=0), sweep_max=0)
     session = open_session(client, 500)
     client.one(acquire(b"job", 1, lease_ms=100, session=session))

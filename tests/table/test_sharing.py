@@ -1,4 +1,4 @@
-"""Leases share their terms, and listings keep an order. Neither changes what the table says."""
+"""Internal optimizations must not affect results: lease parameters shared between leases, and the sorted name index."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.parametrize("field", ["meta", "node", "lease_ms", "min_ms", "max_leaders"])
-def test_leases_that_differ_in_one_term_each_keep_their_own(field: str) -> None:
-    """So many that different terms meet in the cache."""
+def test_leases_that_differ_in_one_parameter_keep_their_own_values(field: str) -> None:
+    """Enough leases are created for different parameters to collide in the cache."""
     operations = []
     for i in range(100, 300):
         terms: dict[str, Any] = {field: b"%d" % i if field in ("meta", "node") else i}
@@ -29,7 +29,7 @@ def test_leases_that_differ_in_one_term_each_keep_their_own(field: str) -> None:
 
 
 @pytest.mark.parametrize("stay", [range(500), range(0, 1_000, 50)], ids=["empty leaves", "sparse leaves"])
-def test_the_order_gives_memory_back_when_leases_end(stay: range) -> None:
+def test_sorted_index_frees_memory_when_leases_expire(stay: range) -> None:
     listed, plain = LeaseTable(), LeaseTable()
     for table in (listed, plain):
         table.apply(batch([EPOCH], 0))

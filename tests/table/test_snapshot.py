@@ -1,4 +1,4 @@
-"""Snapshots: canonical, complete, and checked when they are loaded."""
+"""Table snapshots are canonical and complete, and are validated when they are loaded."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ from tenure.cluster._table import LeaseTable
 from tenure.cluster.protocol import limits
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.core.limits import LEASE_MAX_MS, TOKEN_MAX
-from tests.table.encoding import batch, decode, pack, pack_anyhow
+from tests.table.encoding import batch, decode, pack, pack_random_width
 from tests.table.invariants import State, check_state
 from tests.table.model import Model
-from tests.table.random_scripts import Author, Stage, perform
+from tests.table.random_scripts import BatchGenerator, TableComparison, run_script
 from tests.table.table_client import EPOCH, TICK, TableClient, acquire, extend, ident, release, revoke, session_open
 
 pytestmark = pytest.mark.fast
 
 
 def a_rich_state() -> list[Any]:
-    """Sessions, groups, revoked and dead leases, in epoch 1 at time 1,000."""
+    """Return a state with sessions, a leader group, and revoked and released leases, in epoch 1 at time 1,000."""
     client = TableClient(LeaseTable())
     client.now = 1_000
     client.all([11, b"c" * 16, 0], session_open(2_000), session_open(500))
@@ -58,13 +58,13 @@ def restored(state: Any) -> LeaseTable:
 
 
 @pytest.mark.shows("I6")
-def test_restoring_is_the_identity() -> None:
+def test_snapshot_round_trip() -> None:
     state = a_rich_state()
     assert restored(state).snapshot() == pack(state)
 
 
 @pytest.mark.shows("I6")
-def test_a_snapshot_does_not_depend_on_seed_or_history() -> None:
+def test_snapshot_does_not_depend_on_seed_or_history() -> None:
     snapshots = set()
     for seed in range(5):
         rng = random.Random(seed)
@@ -80,7 +80,7 @@ def test_a_snapshot_does_not_depend_on_seed_or_history() -> None:
 
 
 @pytest.mark.shows("I6")
-def test_a_fresh_table_has_a_snapshot_like_any_other() -> None:
+def test_empty_table_snapshot_round_trip() -> None:
     table = LeaseTable()
     assert decode(table.snapshot())[0] == [b"tenure table", FORMAT_LEVEL, 0, 0, 1, b"", 0, 0, [], [], 0, [], [], [], 1]
     table.restore(table.snapshot())
@@ -88,10 +88,10 @@ def test_a_fresh_table_has_a_snapshot_like_any_other() -> None:
 
 
 @pytest.mark.shows("I6")
-def test_a_snapshot_is_read_in_any_width_and_written_in_the_shortest() -> None:
+def test_snapshot_is_read_in_any_width_and_written_in_shortest() -> None:
     state = a_rich_state()
     table = LeaseTable()
-    table.restore(pack_anyhow(state, random.Random(1)))
+    table.restore(pack_random_width(state, random.Random(1)))
     assert table.snapshot() == pack(state)
 
 
@@ -117,14 +117,14 @@ def test_a_snapshot_is_read_in_any_width_and_written_in_the_shortest() -> None:
         ("next_event", b""),
     ],
 )
-def test_an_impossible_head_is_refused(place: str, value: Any) -> None:
+def test_invalid_header_is_rejected(place: str, value: Any) -> None:
     state = a_rich_state()
     state[HEAD[place]] = value
     with pytest.raises(ValueError, match="not a snapshot"):
         restored(state)
 
 
-def test_the_largest_number_of_an_event_is_restored() -> None:
+def test_largest_event_number_is_restored() -> None:
     state = a_rich_state()
     state[HEAD["next_event"]] = limits.EVENT_MAX
     assert restored(state).next_event == limits.EVENT_MAX
@@ -145,7 +145,7 @@ def test_the_largest_number_of_an_event_is_restored() -> None:
         (0, "node_id", b"x" * 256),
     ],
 )
-def test_an_impossible_session_is_refused(which: int, place: str, value: Any) -> None:
+def test_invalid_session_is_rejected(which: int, place: str, value: Any) -> None:
     state = a_rich_state()
     state[8][which][SESSION[place]] = value
     with pytest.raises(ValueError, match="not a snapshot"):
@@ -186,7 +186,7 @@ def test_an_impossible_session_is_refused(which: int, place: str, value: Any) ->
         (PLAIN, "metadata", 5),
     ],
 )
-def test_an_impossible_lease_is_refused(which: int, place: str, value: Any) -> None:
+def test_invalid_lease_is_rejected(which: int, place: str, value: Any) -> None:
     state = a_rich_state()
     assert restored(state).lease_count == 5
     state[9][which][LEASE[place]] = value
@@ -195,7 +195,7 @@ def test_an_impossible_lease_is_refused(which: int, place: str, value: Any) -> N
 
 
 @pytest.mark.shows("I1")
-def test_more_occupants_than_one_of_them_allows_are_refused() -> None:
+def test_group_exceeding_max_leaders_is_rejected() -> None:
     state = a_rich_state()
     state[9][PLAIN][LEASE["name"]] = b"group"
     state[9][PLAIN][LEASE["slot"]] = 2
@@ -206,7 +206,7 @@ def test_more_occupants_than_one_of_them_allows_are_refused() -> None:
     assert restored(state).lease_count == 5
 
 
-def test_a_lease_older_than_its_session_is_refused() -> None:
+def test_lease_older_than_its_session_is_rejected() -> None:
     state = a_rich_state()
     del state[9][MARKED]
     state[8][1][SESSION["id"]] = 5
@@ -218,14 +218,14 @@ def test_a_lease_older_than_its_session_is_refused() -> None:
 
 
 @pytest.mark.shows("I1")
-def test_occupants_that_are_over_do_not_count() -> None:
+def test_expired_leases_are_exempt_from_holder_checks() -> None:
     state = [b"tenure table", 1, 1, 5_000, 9, b"", 0, 1_000, [], [], 0, [], [], [], 1]
     lease = [ident(1), b"job", 0, 1, 0, 1_000, 1_000, 0, 2, 0, 0, b"", b""]
     state[9] = [lease, [*lease[:2], 1, 2, *lease[4:]]]
     assert restored(state).lease_count == 2
 
 
-def test_what_fails_leaves_the_state_as_it_was() -> None:
+def test_failed_restore_leaves_state_unchanged() -> None:
     table = restored(a_rich_state())
     before = table.snapshot()
     for data in (b"", b"\x9d", before[:-1], before + b"\0", bytes(100), pack([b"tenure table"])):
@@ -235,7 +235,7 @@ def test_what_fails_leaves_the_state_as_it_was() -> None:
     assert table.apply(batch([TICK], 0, 1)) == (b"\x91\x00", b"")
 
 
-def test_a_snapshot_beyond_the_limits_is_refused() -> None:
+def test_snapshot_exceeding_limits_is_rejected() -> None:
     snapshot = pack(a_rich_state())
     for small in (LeaseTable(leases_max=4), LeaseTable(sessions_max=1), LeaseTable(text_max=50)):
         with pytest.raises(ValueError, match="not a snapshot"):
@@ -244,22 +244,22 @@ def test_a_snapshot_beyond_the_limits_is_refused() -> None:
 
 @pytest.mark.slow
 @pytest.mark.shows("I6")
-def test_a_restored_table_goes_on_like_the_original() -> None:
-    """Even though the original has outdated keys in its heaps, ended sessions and a growing index."""
+def test_restored_table_behaves_like_original() -> None:
+    """This holds even though only the original has stale heap keys, expired sessions and a growing index."""
     for seed in range(40):
         rng = random.Random(seed)
         original, copy, model = LeaseTable(sweep_max=2), LeaseTable(seed=seed, sweep_max=2), Model(sweep_max=2)
-        author = Author(rng, names=8, ops_max=8)
-        perform(Stage([original], 2), author, rng.randrange(10, 40))
+        generator = BatchGenerator(rng, names=8, ops_max=8)
+        run_script(TableComparison([original], 2), generator, rng.randrange(10, 40))
         if original.level > FORMAT_LEVEL:
             continue
         copy.restore(original.snapshot())
         model.restore(original.snapshot())
         for _ in range(30):
-            data = author.next_batch()
+            data = generator.next_batch()
             outcome = original.apply(data)
             assert copy.apply(data) == outcome
             assert model.apply(data) == outcome
-            author.heard(outcome[0])
+            generator.record_replies(outcome[0])
         assert copy.snapshot() == original.snapshot() == model.snapshot()
         check_state(State(copy.snapshot()))

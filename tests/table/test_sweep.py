@@ -1,4 +1,4 @@
-"""Expired leases are removed in order, a limited number per batch, and no reply depends on it."""
+"""Expired leases are swept in order, a limited number per batch, and replies do not depend on when that happens."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ pytestmark = pytest.mark.fast
 
 
 @pytest.mark.shows("I7")
-def test_in_order_of_deadline_then_token(client: TableClient) -> None:
+def test_sweep_order_is_deadline_then_token(client: TableClient) -> None:
     client.all(*[acquire(b"n%d" % i, 1, lease_ms=lease_ms) for i, lease_ms in enumerate([500, 300, 500, 300, 100])])
     assert [event[3] for event in client.wait(600)] == [5, 2, 4, 1, 3]
 
 
 @pytest.mark.shows("I7")
-def test_an_extension_moves_a_lease_in_the_order(client: TableClient) -> None:
+def test_extension_changes_sweep_order(client: TableClient) -> None:
     client.all(*[acquire(b"n%d" % i, 1, lease_ms=200) for i in range(3)])
     client.all(extend(b"n0", 1, 1, 400), extend(b"n1", 1, 2, 300))
     assert [event[3] for event in client.wait(500)] == [3, 2, 1]
 
 
 @pytest.mark.shows("I7")
-def test_an_early_end_moves_a_lease_to_the_front(client: TableClient) -> None:
+def test_early_release_changes_sweep_order(client: TableClient) -> None:
     client.all(
         acquire(b"a", 1, lease_ms=200), acquire(b"b", 1, lease_ms=9_000, min_ms=100), acquire(b"c", 1, lease_ms=150)
     )
@@ -36,7 +36,7 @@ def test_an_early_end_moves_a_lease_to_the_front(client: TableClient) -> None:
 
 
 @pytest.mark.shows("I7")
-def test_not_more_than_the_cap_in_one_batch_and_the_rest_later() -> None:
+def test_sweep_is_limited_per_batch() -> None:
     client = TableClient(LeaseTable())
     for first in range(0, 2_500, 500):
         client.all(*[acquire(b"n%d" % i, 1) for i in range(first, first + 500)])
@@ -49,7 +49,7 @@ def test_not_more_than_the_cap_in_one_batch_and_the_rest_later() -> None:
 
 
 @pytest.mark.shows("I7")
-def test_what_waits_to_be_swept_does_not_show(make: Callable[..., Machine]) -> None:
+def test_unswept_leases_do_not_block_grants(make: Callable[..., Machine]) -> None:
     client = TableClient(make(sweep_max=1), sweep_max=1)
     client.all(*[acquire(b"n%d" % i, 1) for i in range(5)])
     client.pass_time(1_000)
@@ -59,7 +59,7 @@ def test_what_waits_to_be_swept_does_not_show(make: Callable[..., Machine]) -> N
 
 
 @pytest.mark.shows("I7")
-def test_a_lease_that_was_expired_by_a_grant_is_not_swept_again(make: Callable[..., Machine]) -> None:
+def test_lease_removed_by_grant_is_not_swept_again(make: Callable[..., Machine]) -> None:
     client = TableClient(make(sweep_max=0), sweep_max=0)
     client.one(acquire(b"job", 1))
     client.pass_time(1_000)

@@ -1,4 +1,4 @@
-"""``python -m tests.twins`` stores the fingerprints. Run it after you have changed a function and its twin."""
+"""Update the stored fingerprints. Run ``python -m tests.twins`` after changing a function and its compiled twin."""
 
 import json
 

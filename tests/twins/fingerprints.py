@@ -1,6 +1,7 @@
-"""Fingerprints of the Python functions that have a compiled twin.
+"""Fingerprints of the Python functions that have a "twin", a compiled copy in ``ext/cluster/``.
 
-They depend only on what a function does: not on comments, docstrings, annotations, imports, its file, or the version of Python.
+A fingerprint is a hash of the function's syntax tree. It ignores comments, docstrings, annotations and imports, and
+does not depend on the function's file or on the Python version.
 """
 
 from __future__ import annotations
@@ -37,19 +38,19 @@ HELPERS: list[Any] = [
     vars(RaftLog)["durable_index"].fget,
     vars(Replication)["leads"].fget,
 ]
-"""The listed functions call these, and the twins contain them or rely on when they do nothing."""
+"""Functions that the compiled twins inline, or skip in cases where the function would do nothing."""
 
 _IGNORED_FIELDS = {"annotation", "returns", "type_comment", "type_params", "ctx", "kind"}
 
 
-def _says_nothing(value: object) -> bool:
+def _is_ignored(value: object) -> bool:
     is_docstring = isinstance(value, ast.Expr) and isinstance(value.value, ast.Constant)
     return is_docstring or isinstance(value, (ast.Import, ast.ImportFrom))
 
 
 def _shape(value: Any, names: Mapping[str, Any]) -> Any:
     if isinstance(value, list):
-        return [_shape(each, names) for each in value if not _says_nothing(each)]
+        return [_shape(each, names) for each in value if not _is_ignored(each)]
     if (
         isinstance(value, ast.Attribute)
         and isinstance(value.value, ast.Name)
@@ -57,7 +58,7 @@ def _shape(value: Any, names: Mapping[str, Any]) -> Any:
     ):
         return _shape(ast.Name(value.attr), names)
     if isinstance(value, ast.JoinedStr):
-        # Versions of Python differ in the empty pieces.
+        # Python versions differ in whether an f-string's syntax tree contains empty string constants.
         return _shape([part for part in value.values if not isinstance(part, ast.Constant) or part.value], names)
     if isinstance(value, ast.AST):
         fields = [(name, _shape(field, names)) for name, field in ast.iter_fields(value) if name not in _IGNORED_FIELDS]
@@ -66,7 +67,7 @@ def _shape(value: Any, names: Mapping[str, Any]) -> Any:
 
 
 def fingerprint(source: str, names: Mapping[str, Any]) -> str:
-    """``names``: the globals of the function's module."""
+    """Return the fingerprint of a function's source. `names` are the globals of its module."""
     return hashlib.sha256(ascii(_shape(ast.parse(textwrap.dedent(source)).body, names)).encode()).hexdigest()[:16]
 
 

@@ -1,4 +1,4 @@
-"""The compiled twins in a node stay in step with the Python code that they stand for."""
+"""The compiled copies ("twins") of a node's hot functions stay in sync with the Python originals."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def python_class(base: type) -> type:
 
 @cache
 def defined_in(owner: type) -> set[str]:
-    """The methods and attributes that the Python code of a class defines."""
+    """Return the methods and attributes that the Python code of a class defines."""
     written = [each for each in owner.__mro__ if each.__module__.startswith("tenure.") and each not in BASES.values()]
     nodes = [node for each in written for node in ast.walk(ast.parse(inspect.getsource(each)))]
     stores = [node for node in nodes if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)]
@@ -42,13 +42,13 @@ def defined_in(owner: type) -> set[str]:
     )
 
 
-def test_function_with_a_twin_is_unchanged() -> None:
+def test_functions_with_twins_match_stored_fingerprints() -> None:
     stored, now = json.loads(STORED.read_text()), fingerprints()
     changed = sorted(name for name in stored.keys() | now.keys() if stored.get(name) != now.get(name))
-    assert not changed, f"change the twin of {', '.join(changed)} in ext/cluster/, then run 'python -m tests.twins'"
+    assert not changed, f"update the twin of {', '.join(changed)} in ext/cluster/, then run 'python -m tests.twins'"
 
 
-def test_fingerprint_depends_only_on_what_a_function_does() -> None:
+def test_fingerprint_ignores_comments_annotations_and_imports() -> None:
     plain = fingerprint("def f(a):\n    return loads(a) > 0", {})
     assert (
         fingerprint(
@@ -62,7 +62,7 @@ def test_fingerprint_depends_only_on_what_a_function_does() -> None:
 
 @pytest.mark.parametrize("name", BASES)
 def test_python_class_sets_every_field_of_its_compiled_base(name: str) -> None:
-    """Otherwise the twin would read a field that stays empty for ever."""
+    """Otherwise the compiled twin would read a field that is never set."""
     owner = python_class(BASES[name])
     fields = {field for field in vars(BASES[name]) if not field.startswith("__")}
     assert fields
@@ -73,7 +73,7 @@ def test_python_class_sets_every_field_of_its_compiled_base(name: str) -> None:
 
 @pytest.mark.parametrize("file", [name for name in files("ext", suffixes=(".pxi",)) if "/_fast_" in name])
 def test_every_attribute_that_a_twin_looks_up_exists(file: str) -> None:
-    """Otherwise the twin would raise AttributeError, perhaps only after a full disk."""
+    """Otherwise the compiled twin would raise AttributeError, possibly only in a rare case such as a full disk."""
     source = re.sub(r'(?s:""".*?""")|#.*', "", read(file))
     owners = UNTYPED | {name: python_class(BASES[base]) for base, name in re.findall(r"\b(\w+Fields) _?(\w+)", source)}
     used = [(ALIASES.get(name, name), attribute) for name, attribute in re.findall(r"\b_?(\w+)\.(?=(\w+))", source)]

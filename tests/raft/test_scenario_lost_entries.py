@@ -1,7 +1,7 @@
-"""A member returns without the last entry that it had acknowledged (R15). It does not count until it has the entry again.
+"""A member restarts without the last entry that it acknowledged (R15), and must not be counted as having that entry.
 
-This happens after a power cut with ``durability="process"``, or when the last records on its disk were damaged, which looks like an
-interrupted write.
+This happens after a power failure with ``durability="process"``, or when the last records on disk are corrupted in a
+way that looks like a torn write.
 """
 
 from __future__ import annotations
@@ -9,13 +9,13 @@ from __future__ import annotations
 import pytest
 
 from tests.raft.lab import World
-from tests.raft.variants import WHOLE, Variant, without
+from tests.raft.variants import UNMODIFIED, Variant, without
 
 pytestmark = pytest.mark.fast
 
 
 def forget_last_record(w: World, name: str) -> None:
-    """Damage the end of its journal, as an interrupted write does. The node is down."""
+    """Corrupt the end of a stopped node's journal, as a torn write would."""
     drive = w[name].drive
     file = [each for each in drive.files() if each.startswith("journal")][-1]
     data = bytearray(drive.files()[file])
@@ -25,13 +25,15 @@ def forget_last_record(w: World, name: str) -> None:
 
 
 def one_of_two_forgets(variant: Variant) -> tuple[World, int]:
-    """One of three nodes is down, and the one that the leader needs has lost the end of its log. Returns also how many messages that
-    one was sent in five seconds."""
+    """One of three nodes is down, and the remaining follower has lost the end of its log.
+
+    Return the group and the number of messages that were sent to this follower in five seconds.
+    """
     w = World("ABC", variant)
     w.form("A")
     for i in range(5):
         w.propose("A", f"x{i}")
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     w.kill("B")
     w.kill("C")
     forget_last_record(w, "B")
@@ -44,29 +46,31 @@ def one_of_two_forgets(variant: Variant) -> tuple[World, int]:
         w.tick("A", 0.05)
         for _ in range(5):
             sent += len(w.pending("A", "B"))
-            w.flow("A", "B")
+            w.deliver_all("A", "B")
             w.work("B")
-            w.flow("B", "A")
+            w.deliver_all("B", "A")
     assert not w.checker.violations
     return w, sent
 
 
-def test_a_member_that_lost_its_last_entry_is_sent_it_again() -> None:
-    w, sent = one_of_two_forgets(WHOLE)
+def test_lost_last_entry_is_resent() -> None:
+    w, sent = one_of_two_forgets(UNMODIFIED)
     assert b"later" in w.checker.acked
     assert w["B"].last == w["A"].last
-    assert sent < 150, "beats, and little else"
+    assert sent < 150, "almost all messages are heartbeats"
 
 
-def test_without_asking_anew_the_group_stands_still_although_two_of_three_run() -> None:
+def test_group_stalls_if_match_index_is_not_reset() -> None:
     w, sent = one_of_two_forgets(without("asksanew"))
     assert b"later" not in w.checker.acked
-    assert w["A"].raft.is_leader, "every refusal is a sign of life"
+    assert w["A"].raft.is_leader, "the rejections count as contact with a quorum"
     assert sent > 400
 
 
-def counted_for_what_it_lost(variant: Variant) -> list[tuple[str, str]]:
-    """The leader's own disk is slow. It commits when that is done, and by then the other node has lost the entry."""
+def commit_after_follower_lost_entry(variant: Variant) -> list[tuple[str, str]]:
+    """The leader's disk is slow. By the time its sync completes, the follower has lost the entry that it
+    acknowledged.
+    """
 
     class Synced(World):
         durability = "fsync"
@@ -77,13 +81,13 @@ def counted_for_what_it_lost(variant: Variant) -> list[tuple[str, str]]:
     w.form("A")
     for name in "ABC":
         w.work(name)
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     w.cut("A", "C")
     w.cut("B", "C")
     w.propose("A", "xx")
-    w.flow("A", "B")
+    w.deliver_all("A", "B")
     w.work("B")
-    w.flow("B", "A")
+    w.deliver_all("B", "A")
     assert b"xx" not in w.checker.acked
     w.kill("B", power=True)
     forget_last_record(w, "B")
@@ -95,9 +99,9 @@ def counted_for_what_it_lost(variant: Variant) -> list[tuple[str, str]]:
     w.propose("B", "yy")
     for _ in range(6):
         w.tick("B", 0.08)
-        w.flow("B", "C")
+        w.deliver_all("B", "C")
         w.work("C")
-        w.flow("C", "B")
+        w.deliver_all("C", "B")
         w.work("B")
     assert b"yy" in w.checker.acked
     w.checker.check_kept("B", w["B"].machine.commands)
@@ -105,7 +109,7 @@ def counted_for_what_it_lost(variant: Variant) -> list[tuple[str, str]]:
 
 
 @pytest.mark.shows("I9")
-def test_what_a_member_has_lost_is_not_counted() -> None:
-    assert counted_for_what_it_lost(WHOLE) == []
-    rules = {rule for rule, _ in counted_for_what_it_lost(without("asksanew"))}
+def test_lost_entry_does_not_count_toward_commit() -> None:
+    assert commit_after_follower_lost_entry(UNMODIFIED) == []
+    rules = {rule for rule, _ in commit_after_follower_lost_entry(without("asksanew"))}
     assert "AckedLost" in rules

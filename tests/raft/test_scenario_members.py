@@ -1,58 +1,66 @@
-"""Changing the members: s08, s19, and the schedule that was found after Raft's single-server changes were published."""
+"""Membership change scenarios: hazards s08 and s19 in docs/raft.md, and the known bug in Raft's
+single-server changes.
+"""
 
 from __future__ import annotations
 
 import pytest
 
 from tests.raft.lab import World
-from tests.raft.member_requests import change, exchange, grown, members, ready
-from tests.raft.variants import WHOLE, Variant, commands, without
+from tests.raft.member_requests import change, exchange, formed_group, members, start_adding
+from tests.raft.variants import UNMODIFIED, Variant, commands, without
 
 pytestmark = pytest.mark.fast
 
 
-# The schedules.
+# Unsafe membership changes.
 
 
-def two_at_once(variant: Variant) -> World:
-    """s08: A is cut off with D and removes B and C at once: it has two of three. B, C and E are three of five."""
-    w = grown("ABCDE", variant)
+def concurrent_removals(variant: Variant) -> World:
+    """s08: A is partitioned with D and removes B and C concurrently, which gives both sides a majority.
+
+    A and D are two of three members, while B, C and E are three of five.
+    """
+    w = formed_group("ABCDE", variant)
     for name in "BCE":
         w.isolate(name, list("AD"))
     change(w, "A", "remove", "B")
-    # The first request is forgotten; its entry stays in the log.
+    # Discard the first request, but leave its entry in the log.
     w["A"].raft._changes.current = None
     change(w, "A", "remove", "C")
     w.propose("A", "p0")
     exchange(w, "A", "D")
     w.elect("B", "CE")
     w.propose("B", "q0")
-    w.beat("B", "CE")
+    w.heartbeat("B", "CE")
     return w
 
 
 @pytest.mark.shows("s08", "I9")
-def test_two_membership_changes_at_once() -> None:
-    w = two_at_once(without("oneatatime"))
+def test_concurrent_membership_changes_are_prevented() -> None:
+    w = concurrent_removals(without("oneatatime"))
     assert b"p0" in w.checker.acked
     assert {rule for rule, _ in w.checker.violations} & {"LeaderCompleteness", "StateMachineSafety"}
-    w = two_at_once(WHOLE)
+    w = concurrent_removals(UNMODIFIED)
     assert not w.checker.violations
     assert b"q0" in w.checker.acked
     assert b"p0" not in w.checker.acked
 
 
 def forgotten(variant: Variant) -> World:
-    """s19: D and E are added while C is down. B restarts with the members of its configuration: with C it has two of three."""
-    w = grown(variant=variant)
+    """s19: D and E are added while C is unreachable, and B then restarts with its original peer list.
+
+    If B used that list, B and C would be a majority of three.
+    """
+    w = formed_group(variant=variant)
     w.isolate("C")
     for name, voters in (("D", "B"), ("E", "BD")):
-        asked = ready(w, "A", name, "ABC", voters)
+        result = start_adding(w, "A", name, "ABC", voters)
         exchange(w, "A", voters + name)
-        assert asked.kind == "done"
+        assert result.kind == "done"
     assert members(w, "B") == "ABCDE"
     w.kill("B")
-    w["B"].told = ("A", "C")
+    w["B"].configured_peers = ("A", "C")
     w.restart("B", "C")
     w.propose("A", "p0")
     exchange(w, "A", "DE")
@@ -62,29 +70,31 @@ def forgotten(variant: Variant) -> World:
     except AssertionError:
         return w
     w.propose("B", "q0")
-    w.beat("B", "C")
+    w.heartbeat("B", "C")
     return w
 
 
 @pytest.mark.shows("s19", "I9")
-def test_a_restart_keeps_the_members_of_its_log() -> None:
+def test_restart_keeps_members_from_log() -> None:
     w = forgotten(without("keepsmembers"))
     assert {rule for rule, _ in w.checker.violations} & {"LeaderCompleteness", "StateMachineSafety"}
-    w = forgotten(WHOLE)
+    w = forgotten(UNMODIFIED)
     assert not w.checker.violations
     assert members(w, "B") == "ABCDE"
     assert b"q0" not in w.checker.acked
 
 
-def first_change_of_a_reign(variant: Variant) -> World:
-    """A begins to add E and reaches only E. B, C and D elect B, which removes A with C alone. Then A asks D and E for their votes."""
-    w = grown("ABCD", variant)
-    ready(w, "A", "E", "ABCD", "BCD")
+def change_at_start_of_term(variant: Variant) -> World:
+    """A starts to add E but reaches only E. B is elected and removes A, reaching only C. A then asks D and
+    E for votes.
+    """
+    w = formed_group("ABCD", variant)
+    start_adding(w, "A", "E", "ABCD", "BCD")
     for name in "BCD":
         w.isolate(name, ["A"])
     exchange(w, "A", "E", 2)
     assert members(w, "E") == "ABCDE"
-    w.elect("B", "CD", and_no_more=True)
+    w.elect("B", "CD", silent_once_elected=True)
     w.isolate("D", "BC")
     exchange(w, "B", "C", 4)
     change(w, "B", "remove", "A")
@@ -102,24 +112,26 @@ def first_change_of_a_reign(variant: Variant) -> World:
 
 
 @pytest.mark.shows("I9")
-def test_two_leaders_that_begin_with_a_change_each() -> None:
-    w = first_change_of_a_reign(without("owntermfirst"))
+def test_leader_commits_in_own_term_before_changing_members() -> None:
+    w = change_at_start_of_term(without("owntermfirst"))
     assert b"q0" in w.checker.acked
     assert {rule for rule, _ in w.checker.violations} & {"LeaderCompleteness", "StateMachineSafety"}
-    w = first_change_of_a_reign(WHOLE)
+    w = change_at_start_of_term(UNMODIFIED)
     assert not w.checker.violations
     assert b"q0" not in w.checker.acked
 
 
 class Fsync(World):
-    """Entries are sent before they are on the disk."""
+    """A group in fsync mode, in which the leader sends entries before they are on its own disk."""
 
     durability = "fsync"
 
 
 def removal_that_is_lost(variant: Variant, before: str = "") -> World:
-    """One of two nodes removes the other. The removed node has the entry, and perhaps one before it, but the first node loses power before
-    it is on its own disk. Then it restarts."""
+    """A removes B from a group of two, then loses power before the entry is on its own disk, and restarts.
+
+    B has the removal entry, preceded by the command `before` if one is passed.
+    """
     w = Fsync("AB", variant)
     w.form("A")
     w.propose("A", "x0")
@@ -127,7 +139,7 @@ def removal_that_is_lost(variant: Variant, before: str = "") -> World:
     if before:
         w.propose("A", before)
     change(w, "A", "remove", "B")
-    w.flow("A", "B")
+    w.deliver_all("A", "B")
     w.work("B")
     w.kill("A", power=True)
     assert members(w, "B") == "A"
@@ -139,11 +151,11 @@ def removal_that_is_lost(variant: Variant, before: str = "") -> World:
 
 @pytest.mark.parametrize("before", ["", "p0"])
 @pytest.mark.shows("I9")
-def test_a_leader_whose_removal_of_another_was_lost_is_elected_by_that_other(before: str) -> None:
+def test_node_with_uncommitted_removal_still_votes(before: str) -> None:
     w = removal_that_is_lost(without("unlisted"), before)
     with pytest.raises(AssertionError, match="A was not elected"):
         w.elect("A", "B")
-    w = removal_that_is_lost(WHOLE, before)
+    w = removal_that_is_lost(UNMODIFIED, before)
     w.elect("A", "B")
     exchange(w, "A", "B")
     assert members(w, "B") == "AB", "the removal is undone"
@@ -154,12 +166,12 @@ def test_a_leader_whose_removal_of_another_was_lost_is_elected_by_that_other(bef
 
 
 def removal_that_is_committed(variant: Variant) -> World:
-    """A removes D from four members, with B's help. C does not know it and asks B and D for their votes. It must not be elected."""
-    w = grown("ABCD", variant)
+    """A removes D from a group of four, with B's acknowledgment. C is unaware of this, and asks B and D for votes."""
+    w = formed_group("ABCD", variant)
     w.isolate("C")
     change(w, "A", "remove", "D")
     w.propose("A", "p0")
-    w.flow("A", "D")
+    w.deliver_all("A", "D")
     exchange(w, "A", "B")
     w.isolate("A")
     for name in "BD":
@@ -174,8 +186,8 @@ def removal_that_is_committed(variant: Variant) -> World:
 
 
 @pytest.mark.shows("I9")
-def test_a_removal_that_is_committed_keeps_out_who_has_not_heard_of_it() -> None:
-    w = removal_that_is_committed(WHOLE)
+def test_node_missing_committed_removal_is_not_elected() -> None:
+    w = removal_that_is_committed(UNMODIFIED)
     assert b"p0" in w.checker.acked
     assert members(w, "D") == "ABC"
     assert b"q0" not in w.checker.acked
@@ -187,13 +199,13 @@ def test_a_removal_that_is_committed_keeps_out_who_has_not_heard_of_it() -> None
     assert commands(w["C"].machine) == ["x0", "p0"]
 
 
-# Restarts, removed entries, snapshots.
+# Restarts, truncated entries and snapshots.
 
 
 @pytest.mark.shows("I9")
-def test_a_change_that_is_not_committed_survives_a_restart_and_is_undone_when_it_is_cut_off() -> None:
-    w = grown()
-    ready(w, "A", "D", "ABC", "BC")
+def test_uncommitted_change_survives_restart_and_is_undone_by_truncation() -> None:
+    w = formed_group()
+    start_adding(w, "A", "D", "ABC", "BC")
     assert members(w, "A") == "ABCD"
     w.isolate("A")
     w.kill("A")
@@ -201,19 +213,19 @@ def test_a_change_that_is_not_committed_survives_a_restart_and_is_undone_when_it
     assert members(w, "A") == "ABCD"
     w.elect("B", "C")
     w.propose("B", "q0")
-    w.beat("B", "C")
+    w.heartbeat("B", "C")
     w.link("A", "B")
-    w.beat("B", "AC", 4)
+    w.heartbeat("B", "AC", 4)
     assert members(w, "A") == "ABC"
     assert sorted(w["A"].net.known) == ["B", "C"]
     assert not w.checker.violations
 
 
-def test_snapshots_carry_the_members_of_their_index() -> None:
-    w = grown(tail_bytes=0)
-    asked = ready(w, "A", "D", "ABC", "BC")
+def test_snapshot_contains_members_at_its_index() -> None:
+    w = formed_group(tail_bytes=0)
+    result = start_adding(w, "A", "D", "ABC", "BC")
     exchange(w, "A", "BCD")
-    assert asked.kind == "done"
+    assert result.kind == "done"
     w.isolate("C")
     w.propose("A", "x1")
     exchange(w, "A", "BD")
@@ -233,12 +245,12 @@ def test_snapshots_carry_the_members_of_their_index() -> None:
     assert sorted(w["C"].net.known) == ["A", "D"]
 
 
-def test_a_newcomer_makes_no_snapshot_before_it_knows_the_members() -> None:
-    w = grown()
-    w.newcomer("D", "A")
+def test_new_node_takes_no_snapshot_before_it_knows_members() -> None:
+    w = formed_group()
+    w.add_node("D", "A")
     w["A"].raft._members.set_other("D", "joining")
     w.link("A", "D")
-    w.flow("A", "D")
+    w.deliver_all("A", "D")
     w["D"].raft._compaction._compact_at = 0
     w["D"].raft._compaction.compact_if_due()
     w.work("D")

@@ -1,4 +1,4 @@
-"""Elections: s15, s18, pauses, isolated leaders, and the promise of ``has_fresh_majority``."""
+"""Elections: hazards s15 and s18 in docs/raft.md, pauses, isolated leaders and the ``has_fresh_majority`` guarantee."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from tenure.cluster.raft.messages import APPEND, PRE_VOTE, REQUEST_VOTE, VOTE, e
 from tenure.core.limits import CLOCK_DRIFT
 from tests.raft.lab import World
 from tests.raft.profiles import Profile
-from tests.raft.sim import Weather
-from tests.raft.variants import WHOLE, Variant, without
+from tests.raft.sim import Simulation
+from tests.raft.variants import UNMODIFIED, Variant, without
 
 pytestmark = pytest.mark.fast
 
-# These schedules look at the effect on the other nodes.
+# These scenarios check the effect on the other nodes, so the checks inside each node are disabled.
 CALM = Profile(
     inside=False,
     proposals=10.0,
@@ -28,9 +28,9 @@ CALM = Profile(
 )
 
 
-def running(variant: Variant = WHOLE, seed: int = 1, nodes: int = 3) -> tuple[Weather, str, list[str]]:
-    """A group that runs by itself, its leader and its followers."""
-    w = Weather(seed, Profile(**{**CALM.__dict__, "nodes": nodes}) if nodes != 3 else CALM, variant)
+def running(variant: Variant = UNMODIFIED, seed: int = 1, nodes: int = 3) -> tuple[Simulation, str, list[str]]:
+    """Start a simulation without faults, and return it along with its leader and followers."""
+    w = Simulation(seed, Profile(**{**CALM.__dict__, "nodes": nodes}) if nodes != 3 else CALM, variant)
     w.advance(w.now + 3.0)
     (leader,) = (name for name in w.names if w[name].raft.is_leader)
     return w, leader, [name for name in w.names if name != leader]
@@ -44,32 +44,32 @@ def s15_vote_twice(variant: Variant) -> list[tuple[str, str]]:
         node = w[name]
         node.raft._elections.campaign(forced=True)
         node.env.run_soon()
-    w.flow("A", "B")
+    w.deliver_all("A", "B")
     votes = [message for message in w.pending("B", "A") if message[0] == VOTE]
     assert votes == [[VOTE, 1]]
     for _ in range(2):
         w.inject("B", "A", encode(*votes[0]))
     for voter in "CD":
-        w.flow("E", voter)
-        w.flow(voter, "E")
+        w.deliver_all("E", voter)
+        w.deliver_all(voter, "E")
     assert w["E"].raft.is_leader
     return w.checker.violations
 
 
 @pytest.mark.shows("s15")
-def test_a_vote_counts_once_election_safety() -> None:
-    assert s15_vote_twice(WHOLE) == []
+def test_duplicate_vote_counts_once_election_safety() -> None:
+    assert s15_vote_twice(UNMODIFIED) == []
     assert [rule for rule, _ in s15_vote_twice(without("voteid"))] == ["ElectionSafety"]
 
 
-def test_a_late_vote_of_an_earlier_term_does_not_make_a_vote_count_twice_election_safety() -> None:
+def test_stale_vote_does_not_reset_duplicate_detection_election_safety() -> None:
     w = World("ABCDE")
     w.now += 0.7
     a = w["A"]
     for voter in "CB":
         a.raft._elections.campaign(forced=True)
         a.env.run_soon()
-        w.flow("A", voter)
+        w.deliver_all("A", voter)
     (early,), (*_, late) = ([vote for vote in w.pending(name, "A") if vote[0] == VOTE] for name in "CB")
     assert (early, late) == ([VOTE, 1], [VOTE, 2])
     for sender, vote in (("B", late), ("C", early), ("B", late)):
@@ -78,7 +78,9 @@ def test_a_late_vote_of_an_earlier_term_does_not_make_a_vote_count_twice_electio
 
 
 def s18_deaf_follower(variant: Variant) -> int:
-    """For a minute, no message reaches one follower for 2.5 s of every 3, but its own messages arrive. Returns the number of elections."""
+    """Delay a follower's incoming messages for 2.5 of every 3 seconds, and return the number of elections
+    in a minute.
+    """
     w, leader, (deaf, other) = running(variant)
     before = w.checker.elections
     for _ in range(20):
@@ -91,18 +93,21 @@ def s18_deaf_follower(variant: Variant) -> int:
 
 @pytest.mark.slow
 @pytest.mark.shows("s18")
-def test_a_deaf_node_deposes_nobody() -> None:
-    assert s18_deaf_follower(WHOLE) == 0
+def test_follower_that_receives_nothing_does_not_depose_leader() -> None:
+    assert s18_deaf_follower(UNMODIFIED) == 0
     assert s18_deaf_follower(without("prevote", "stickiness")) > 5
-    assert s18_deaf_follower(without("prevote")) > 5, "it raises its term meanwhile, and is heard when it answers"
+    assert s18_deaf_follower(without("prevote")) > 5, "without pre-vote, the follower's higher term deposes the leader"
 
 
 def r5_paused_follower(variant: Variant) -> int:
-    """A follower is paused for half a second, twenty times, and runs its timers first each time. Returns by how much the term rose."""
+    """Pause a follower twenty times for half a second, and return the increase of the term.
+
+    The follower runs its timers before it reads its sockets each time it resumes.
+    """
     w, leader, (follower, _) = running(variant)
     before = w[leader].raft.term
     for _ in range(20):
-        w.asleep[follower] = []
+        w.paused[follower] = []
         w.advance(w.now + 0.5)
         w.wake(follower)
         w.advance(w.now + 1.0)
@@ -112,25 +117,25 @@ def r5_paused_follower(variant: Variant) -> int:
 
 @pytest.mark.slow
 @pytest.mark.shows("R5")
-def test_twenty_pauses_of_a_follower_change_no_term() -> None:
-    assert r5_paused_follower(WHOLE) == 0
+def test_follower_pauses_do_not_change_term() -> None:
+    assert r5_paused_follower(UNMODIFIED) == 0
     assert r5_paused_follower(without("latetimers")) == 0, "pre-vote is enough"
     without_votes = r5_paused_follower(without("prevote", "stickiness"))
     without_all = r5_paused_follower(without("prevote", "stickiness", "latetimers"))
     assert without_votes <= 8 < 15 <= without_all, (
-        "reading the sockets first helps, but for what fell due just before the end"
+        "reading the sockets first helps, except for timers that expire just before the pause ends"
     )
 
 
 def r6_isolated_leader(variant: Variant) -> bool:
-    """A leader is cut off. Returns whether it still leads two seconds later."""
+    """Isolate the leader, and return whether it still considers itself the leader two seconds later."""
     w, leader, followers = running(variant)
     for follower in followers:
-        w.apart.add(frozenset((leader, follower)))
+        w.partitioned.add(frozenset((leader, follower)))
         w.cut(leader, follower)
     config = w[leader].raft._runtime.config
     w.advance(w.now + config.election_min_s)
-    assert not w[leader].raft.has_fresh_majority(), "it trusts itself no longer, whatever its role is"
+    assert not w[leader].raft.has_fresh_majority(), "the majority is no longer fresh, regardless of the role"
     w.advance(w.now + config.election_max_s + 2 * config.heartbeat_s - config.election_min_s)
     soon = w[leader].raft.is_leader
     w.advance(w.now + 2.0)
@@ -142,13 +147,13 @@ def r6_isolated_leader(variant: Variant) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.shows("R6", "E2")
-def test_an_isolated_leader_steps_down_within_the_election_timeout() -> None:
-    assert not r6_isolated_leader(WHOLE)
+def test_isolated_leader_steps_down_within_election_timeout() -> None:
+    assert not r6_isolated_leader(UNMODIFIED)
     assert r6_isolated_leader(without("checkquorum"))
 
 
 def old_leader_returns(variant: Variant) -> bool:
-    """A replaced leader is connected again. Returns whether an answer alone makes it step down."""
+    """Reconnect a deposed leader, and return whether a follower's reply is enough to make it step down."""
     w = World("ABC", variant)
     w.form("A")
     w.isolate("A")
@@ -156,22 +161,22 @@ def old_leader_returns(variant: Variant) -> bool:
     w.link("A", "C")
     w.lose("C", "A")
     w.tick("A")
-    w.flow("A", "C")
-    w.flow("C", "A")
+    w.deliver_all("A", "C")
+    w.deliver_all("C", "A")
     return not w["A"].raft.is_leader
 
 
-def test_an_old_leader_steps_down_on_an_answer_of_a_greater_term() -> None:
-    assert old_leader_returns(WHOLE)
+def test_old_leader_steps_down_on_reply_with_higher_term() -> None:
+    assert old_leader_returns(UNMODIFIED)
     assert not old_leader_returns(without("stepdown"))
 
 
-def test_nobody_votes_within_the_shortest_election_timeout_of_hearing_a_leader() -> None:
+def test_no_vote_within_minimum_timeout_of_leader_contact() -> None:
     w = World("ABC")
     w.form("A")
     config = w["B"].raft._runtime.config
     w.tick("A")
-    w.flow("A", "B")
+    w.deliver_all("A", "B")
     heard = w.now
     for at, answered in ((heard + config.election_min_s - 0.001, 0), (heard + config.election_min_s, 1)):
         w.now = at
@@ -180,12 +185,12 @@ def test_nobody_votes_within_the_shortest_election_timeout_of_hearing_a_leader()
         w.lose("B", "C")
     w.now = heard + config.election_min_s - 0.001
     w.inject("C", "B", encode(REQUEST_VOTE, 2, 100, 1, False))
-    assert w["B"].raft.term == 1, "it does not even take the greater term"
+    assert w["B"].raft.term == 1, "B must not even adopt the higher term"
     w.inject("C", "B", encode(REQUEST_VOTE, 2, 100, 1, True))
-    assert w.pending("B", "C") == [[VOTE, 2]], "unless the leader itself asked for the election"
+    assert w.pending("B", "C") == [[VOTE, 2]], "a forced election, requested by the leader, gets the vote"
 
 
-def test_nobody_votes_for_the_shortest_election_timeout_after_its_start() -> None:
+def test_no_vote_within_minimum_timeout_of_startup() -> None:
     w = World("ABC")
     w.form("A")
     w.kill("B")
@@ -198,7 +203,7 @@ def test_nobody_votes_for_the_shortest_election_timeout_after_its_start() -> Non
     assert w.pending("B", "C") == [[VOTE, 2]]
 
 
-def test_freshness_counts_from_the_sending_of_what_was_answered() -> None:
+def test_fresh_majority_is_measured_from_send_time() -> None:
     w = World("ABC")
     w.form("A")
     window = w["A"].raft._runtime.config.election_min_s * (1 - CLOCK_DRIFT)
@@ -206,20 +211,20 @@ def test_freshness_counts_from_the_sending_of_what_was_answered() -> None:
     assert not w["A"].raft.has_fresh_majority()
     w.propose("A", "x0")
     sent = w.now
-    w.flow("A", "B")
+    w.deliver_all("A", "B")
     w.now += window - 0.01
-    w.flow("B", "A")  # The answer comes late, and counts only for the rest of the time window.
+    w.deliver_all("B", "A")  # The reply is late, so it counts only for the remainder of the window.
     assert w["A"].raft.has_fresh_majority()
     w.now = sent + window + 0.001
     assert not w["A"].raft.has_fresh_majority()
 
 
-def test_a_copy_of_a_vote_request_cannot_make_a_second_vote_in_a_term_election_safety() -> None:
+def test_vote_request_after_restart_gets_no_second_vote_election_safety() -> None:
     w = World("ABC")
     w.now += 0.7
     for name in "AC":
         w[name].raft._elections.campaign(forced=True)
-    w.flow("A", "B")
+    w.deliver_all("A", "B")
     w.kill("B")
     w.restart("B", "AC")
     w.now += 0.7
@@ -227,21 +232,21 @@ def test_a_copy_of_a_vote_request_cannot_make_a_second_vote_in_a_term_election_s
     assert not w.pending("B", "C"), "the vote of this term was kept on disk"
 
 
-def test_appends_carry_the_commit_index_at_once() -> None:
+def test_next_append_carries_commit_index() -> None:
     w = World("ABC")
     w.form("A")
     w.propose("A", "x0")
-    w.flow("A", "B")
-    w.flow("B", "A")
-    assert w["A"].machine.commands == [b"x0"], "committed and applied when the answer came, without a tick"
+    w.deliver_all("A", "B")
+    w.deliver_all("B", "A")
+    assert w["A"].machine.commands == [b"x0"], "the entry is applied when the reply arrives, without a tick"
     w.propose("A", "x1")
     assert w.pending("A", "B")[-1][0] == APPEND
-    w.flow("A", "B")
+    w.deliver_all("A", "B")
     assert w["B"].machine.commands == [b"x0"]
 
 
 def leaderless() -> World:
-    """The leader of three nodes died, and the others have waited long enough to stand for election."""
+    """Return a group of three whose leader has died and whose election timeouts have elapsed."""
     w = World("ABC")
     w.form("A")
     w.kill("A")
@@ -249,44 +254,44 @@ def leaderless() -> World:
     return w
 
 
-def asks(w: World, name: str) -> None:
+def start_campaign(w: World, name: str) -> None:
     w[name].raft._runtime.guard(w[name].raft._elections.campaign)
     w[name].env.run_soon()
 
 
-def test_of_two_that_ask_at_the_same_time_one_stands() -> None:
+def test_simultaneous_pre_votes_produce_one_candidate() -> None:
     w = leaderless()
-    asks(w, "B")
-    asks(w, "C")
+    start_campaign(w, "B")
+    start_campaign(w, "C")
     for _ in range(3):
-        w.flow("B", "C")
-        w.flow("C", "B")
+        w.deliver_all("B", "C")
+        w.deliver_all("C", "B")
     assert [w[name].raft.is_leader for name in "BC"] == [False, True]
     assert [w[name].raft.term for name in "BC"] == [2, 2]
 
 
-def test_who_gave_its_vote_does_not_stand_on_the_answers_to_an_earlier_question() -> None:
+def test_voter_abandons_its_own_pre_vote() -> None:
     w = leaderless()
-    asks(w, "B")
-    w.flow("B", "C")
-    w.flow("C", "B")
+    start_campaign(w, "B")
+    w.deliver_all("B", "C")
+    w.deliver_all("C", "B")
     asked = [message for message in w.pending("B", "C") if message[0] == REQUEST_VOTE]
-    assert asked, "B stands"
-    asks(w, "C")
-    w.flow("C", "B")
+    assert asked, "B is a candidate"
+    start_campaign(w, "C")
+    w.deliver_all("C", "B")
     for _ in range(3):
-        w.flow("B", "C")
-        w.flow("C", "B")
+        w.deliver_all("B", "C")
+        w.deliver_all("C", "B")
     assert [w[name].raft.is_leader for name in "BC"] == [True, False]
     assert [w[name].raft.term for name in "BC"] == [2, 2]
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
-def test_a_killed_leader_is_replaced_right_after_the_shortest_timeout(nodes: int) -> None:
+def test_killed_leader_is_replaced_right_after_minimum_timeout(nodes: int) -> None:
     w = World("ABCDE"[:nodes])
     w.form()
     *others, first = w.names[1:]
-    w.beat("A", w.names[1:])
+    w.heartbeat("A", w.names[1:])
     w.kill("A")
     for step_s in 0, 0.31:
         w.now += step_s
@@ -294,17 +299,17 @@ def test_a_killed_leader_is_replaced_right_after_the_shortest_timeout(nodes: int
             w.tick(name, 0)
     assert not any(w.pending(name, first) for name in others), "one at a time"
     for name in 2 * others:
-        w.flow(first, name)
-        w.flow(name, first)
+        w.deliver_all(first, name)
+        w.deliver_all(name, first)
     assert w[first].raft.is_leader
 
 
-def test_the_only_node_that_can_win_asks_again_if_it_asked_too_early() -> None:
+def test_only_electable_node_retries_premature_pre_vote() -> None:
     w = World()
     w.form()
     w.tick("A")
     w.propose("A", "only for C")
-    w.flow("A", "C")
+    w.deliver_all("A", "C")
     w.now += 0.03
     w.deliver("A", "B")
     w.kill("A")
@@ -312,12 +317,12 @@ def test_the_only_node_that_can_win_asks_again_if_it_asked_too_early() -> None:
     for _ in range(80):
         for name, other in "BC", "CB":
             w.tick(name, 0.0025)
-            w.flow(name, other)
+            w.deliver_all(name, other)
     assert w["C"].raft.is_leader
 
 
-def test_followers_get_their_heartbeats_together_also_after_one_has_reconnected() -> None:
-    """Otherwise the one that heard the leader last refuses the first candidate."""
+def test_heartbeats_stay_aligned_after_follower_reconnects() -> None:
+    """Otherwise the follower that received the latest heartbeat would reject the first candidate."""
     w = World()
     w.form()
     w.tick("A")
@@ -325,8 +330,8 @@ def test_followers_get_their_heartbeats_together_also_after_one_has_reconnected(
     w.link("A", "C")
     for _ in range(30):
         for name in "BC":
-            w.flow("A", name)
-            w.flow(name, "A")
+            w.deliver_all("A", name)
+            w.deliver_all(name, "A")
         w.tick("A", 0.01)
     for _ in range(30):
         assert len(w.pending("A", "B")) == len(w.pending("A", "C"))

@@ -1,8 +1,8 @@
-"""What a node must not forget when it restarts: s13, s14, s20.
+"""State that a node must keep across a restart (hazards s13, s14 and s20 in docs/raft.md).
 
-Each schedule also runs with a storage that behaves like pysyncobj in its usual configuration: no file for term and vote, snapshots in
-memory, and a dump of a forked child that is written last and counts. Two checks back each other up: each file is checked by itself, and
-the files are compared with each other (``check_files``).
+Each scenario also runs with storage that behaves like pysyncobj's usual configuration: the term and vote are not saved,
+snapshots are kept in memory, and the last dump written by a forked child wins. Two checks guard against this: each file
+is validated individually, and ``check_files`` compares the files with each other.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from tenure.cluster.storage import StorageDamaged, storage
 from tenure.cluster.storage import meta as meta_file
 from tenure.cluster.storage.snapshots import Done, FileSnapshots, Snapshot
 from tests.raft.lab import World
-from tests.raft.test_schedule_log import rules
-from tests.raft.test_schedule_snapshot import follow_up
-from tests.raft.variants import WHOLE, Variant, commands, without
+from tests.raft.test_scenario_log import rules
+from tests.raft.test_scenario_snapshot import elect_and_check
+from tests.raft.variants import UNMODIFIED, Variant, commands, without
 
 pytestmark = pytest.mark.fast
 
@@ -29,7 +29,7 @@ def without_check_files(patch: pytest.MonkeyPatch) -> None:
 
 
 class InMemory(FileSnapshots):
-    """Keeps a snapshot only as long as the process runs."""
+    """A deliberate bug: snapshots are kept in memory only, so they are lost on restart."""
 
     _kept: Snapshot | None = None
 
@@ -42,7 +42,7 @@ class InMemory(FileSnapshots):
 
 
 class LastWins(FileSnapshots):
-    """The snapshot that is written last is the newest, and replaces the other."""
+    """A deliberate bug: the snapshot that is written last replaces the others, even if it is older."""
 
     def _next(self) -> None:
         for name in self._disk.listdir():
@@ -58,11 +58,11 @@ def s13_log_without_its_snapshot(variant: Variant) -> World:
     w.form("A")
     for i in range(3):
         w.propose("A", f"x{i}")
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     for name in "ABC":
         w.compact(name)
     w.propose("A", "y0")
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     for name in "ABC":
         w.kill(name)
     for name in "ABC":
@@ -72,18 +72,18 @@ def s13_log_without_its_snapshot(variant: Variant) -> World:
 
 
 @pytest.mark.shows("s13", "I9")
-def test_no_log_is_shortened_without_a_snapshot_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = s13_log_without_its_snapshot(WHOLE)
-    assert follow_up(whole, "A", "B") == []
-    assert commands(whole["A"].machine)[:4] == ["x0", "x1", "x2", "y0"]
+def test_log_is_not_compacted_without_snapshot_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    correct = s13_log_without_its_snapshot(UNMODIFIED)
+    assert elect_and_check(correct, "A", "B") == []
+    assert commands(correct["A"].machine)[:4] == ["x0", "x1", "x2", "y0"]
     monkeypatch.setattr(storage, "FileSnapshots", InMemory)
     with pytest.raises(StorageDamaged, match="there is no snapshot"):
-        s13_log_without_its_snapshot(WHOLE)
+        s13_log_without_its_snapshot(UNMODIFIED)
     without_check_files(monkeypatch)
     with pytest.raises(StorageDamaged, match="there is no snapshot"):
-        s13_log_without_its_snapshot(WHOLE)
+        s13_log_without_its_snapshot(UNMODIFIED)
     gone = s13_log_without_its_snapshot(without("startup"))
-    assert commands(gone["A"].machine) == [], "and the log goes on from what nobody has any more"
+    assert commands(gone["A"].machine) == [], "the compacted entries are lost on every node"
     assert gone["A"].raft._log.first > 1
 
 
@@ -91,38 +91,38 @@ FORGOTTEN = b"\0" * 16
 
 
 def s14_term_and_vote_are_gone(before: bytes) -> World:
-    """B elects A in a term that no other node hears of. Then B restarts, and C stands for election in the same term."""
+    """B votes for A in a term that C never sees. B then restarts, and C campaigns in the same term."""
     w = World("ABC")
     w.form("A")
     w.isolate("C")
     w.kill("A")
     w.restart("A", "B")
-    w.elect("A", "B", and_no_more=True)
+    w.elect("A", "B", silent_once_elected=True)
     w.kill("B")
     w["B"].drive.set_file("meta", before + w["B"].drive.files()["meta"])
     w.restart("B", "C")
     w.now += 1.0
     w["C"].raft._runtime.guard(w["C"].raft._elections.campaign)
     for _ in range(3):
-        w.flow("C", "B")
-        w.flow("B", "C")
+        w.deliver_all("C", "B")
+        w.deliver_all("B", "C")
     return w
 
 
 @pytest.mark.shows("s14")
-def test_who_voted_does_not_vote_again_in_that_term_after_a_restart_election_safety(
+def test_restarted_node_does_not_vote_twice_election_safety(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    whole = s14_term_and_vote_are_gone(b"")
-    assert whole["A"].raft.is_leader
-    assert whole["B"].raft.term >= whole["A"].raft.term
-    assert not whole.checker.violations
+    correct = s14_term_and_vote_are_gone(b"")
+    assert correct["A"].raft.is_leader
+    assert correct["B"].raft.term >= correct["A"].raft.term
+    assert not correct.checker.violations
     with pytest.raises(StorageDamaged, match="meta"):
         s14_term_and_vote_are_gone(FORGOTTEN)
     decode = meta_file.decode
 
     def is_term_0(data: bytes) -> meta_file.PersistentState:
-        """Only term and vote are lost."""
+        """Decode the meta file, dropping only the term and the vote."""
         state = decode(data.removeprefix(FORGOTTEN))
         return replace(state, term=0, voted_for=None) if data.startswith(FORGOTTEN) else state
 
@@ -135,42 +135,42 @@ def test_who_voted_does_not_vote_again_in_that_term_after_a_restart_election_saf
     assert twice["A"].raft.term == twice["C"].raft.term
 
 
-def s20_a_dump_that_ends_late(variant: Variant) -> list[tuple[str, str]]:
-    """B's own snapshot is written after the leader's newer one was installed and more was acknowledged. Then A is lost."""
+def s20_late_snapshot_write(variant: Variant) -> list[tuple[str, str]]:
+    """B finishes writing its own snapshot after it installed a newer one and acknowledged more entries. Then A dies."""
     w = World("ABC", variant, tail_bytes=0)
     w.form("A")
     w.propose("A", "x0")
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     node = w["B"]
     index, term, content = node.last, node.raft.term, node.machine.freeze()()
     w.isolate("B")
     for i in range(3):
         w.propose("A", f"y{i}")
-    w.beat("A", "C")
+    w.heartbeat("A", "C")
     w.compact("A")
     w.link("A", "B")
-    w.beat("A", "B", 6)
+    w.heartbeat("A", "B", 6)
     assert node.storage.snapshots.index > index, "installed"
     w.isolate("C")
     for i in range(3):
         w.propose("A", f"z{i}")
-    w.beat("A", "B", 4)
+    w.heartbeat("A", "B", 4)
     assert b"z2" in w.checker.acked
     node.storage.snapshots.save(index, term, encode_snapshot(index, term, "ABC", content), lambda error: None)
     w.work("B")
     w.kill("A")
     w.kill("B")
     w.restart("B", "C")
-    return follow_up(w, "B", "C")
+    return elect_and_check(w, "B", "C")
 
 
 @pytest.mark.shows("s20", "I9")
-def test_a_snapshot_never_replaces_a_newer_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert s20_a_dump_that_ends_late(WHOLE) == []
+def test_old_snapshot_never_replaces_newer_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert s20_late_snapshot_write(UNMODIFIED) == []
     monkeypatch.setattr(storage, "FileSnapshots", LastWins)
     with pytest.raises(StorageDamaged, match="begins at index"):
-        s20_a_dump_that_ends_late(WHOLE)
+        s20_late_snapshot_write(UNMODIFIED)
     without_check_files(monkeypatch)
     with pytest.raises(StorageDamaged, match="begins at index"):
-        s20_a_dump_that_ends_late(WHOLE)
-    assert "AckedLost" in rules(s20_a_dump_that_ends_late(without("startup")))
+        s20_late_snapshot_write(UNMODIFIED)
+    assert "AckedLost" in rules(s20_late_snapshot_write(without("startup")))

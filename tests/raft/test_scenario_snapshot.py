@@ -1,6 +1,6 @@
-"""Snapshots and restarts: s01, s04, s05, s06, s07, s12.
+"""Snapshot and restart scenarios (hazards s01, s04, s05, s06, s07 and s12 in docs/raft.md).
 
-As in ``test_schedule_log``, each schedule runs with the whole node, and with the hazard let in.
+As in ``test_scenario_log``, each scenario runs both on the unmodified node and with its safeguards disabled.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from tenure.cluster.storage import StorageDamaged
 from tenure.cluster.storage.journal import Journal
 from tests.lab.disk import Crash
 from tests.raft.lab import World
-from tests.raft.test_schedule_log import lost, rules
-from tests.raft.variants import WHOLE, Variant, commands, without
+from tests.raft.test_scenario_log import commit_and_check, rules
+from tests.raft.variants import UNMODIFIED, Variant, commands, without
 
 pytestmark = pytest.mark.fast
 
@@ -24,18 +24,18 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshots, "PIECE_BYTES", 40)
 
 
-def follow_up(w: World, one: str, other: str) -> list[tuple[str, str]]:
-    """Two nodes are left. Elect the one that can win, have it commit one more entry, and return all violations."""
+def elect_and_check(w: World, one: str, other: str) -> list[tuple[str, str]]:
+    """Elect whichever of the two remaining nodes can win, commit one more entry, and return all violations."""
     try:
         w.elect(one, other)
     except AssertionError:
         one, other = other, one
         w.elect(one, other)
-    return lost(w, one, other)
+    return commit_and_check(w, one, other)
 
 
 def s01_tail_under_a_snapshot(variant: Variant) -> World:
-    """A returning leader has entries that no other node has, and is sent a snapshot."""
+    """A former leader reconnects with entries that no other node has, and receives a snapshot."""
     w = World("ABC", variant, tail_bytes=0)
     w.form("A")
     w.isolate("A")
@@ -44,25 +44,25 @@ def s01_tail_under_a_snapshot(variant: Variant) -> World:
     w.elect("B", "C")
     for i in range(4):
         w.propose("B", f"y{i}")
-    w.beat("B", "C")
+    w.heartbeat("B", "C")
     w.compact("B")
     w.link("A", "B")
     for _ in range(6):
         w.tick("B")
-        w.flow("B", "A")
-        w.flow("A", "B")
+        w.deliver_all("B", "A")
+        w.deliver_all("A", "B")
         w.work("A")
     return w
 
 
 @pytest.mark.shows("s01", "I9")
-def test_a_snapshot_commits_nothing_but_itself() -> None:
-    whole = s01_tail_under_a_snapshot(WHOLE)
-    assert not whole.checker.violations
-    assert commands(whole["A"].machine) == ["y0", "y1", "y2", "y3"]
+def test_snapshot_does_not_commit_unverified_entries() -> None:
+    correct = s01_tail_under_a_snapshot(UNMODIFIED)
+    assert not correct.checker.violations
+    assert commands(correct["A"].machine) == ["y0", "y1", "y2", "y3"]
     damaged = s01_tail_under_a_snapshot(without("snapcommit"))
     assert "StateMachineSafety" in rules(damaged.checker.violations)
-    assert b"x1" in damaged.checker.acked, "its client was told success"
+    assert b"x1" in damaged.checker.acked, "the lost entry was acknowledged to its client"
 
 
 def s04_snapshot_twice(variant: Variant) -> list[tuple[str, str]]:
@@ -72,32 +72,32 @@ def s04_snapshot_twice(variant: Variant) -> list[tuple[str, str]]:
     w.isolate("B")
     for i in range(4):
         w.propose("A", f"x{i}")
-    w.beat("A", "C")
+    w.heartbeat("A", "C")
     w.compact("A")
     w.link("A", "B")
     stale: list[bytes] = []
     for _ in range(6):
         queue = w["A"].net.links["B"].queues["A"]
         stale += [payload for payload in queue if decode(payload)[0] == PIECE]
-        w.flow("A", "B")
+        w.deliver_all("A", "B")
         w.work("B")
-        w.flow("B", "A")
+        w.deliver_all("B", "A")
         w.tick("A")
     w.isolate("C")
     w.propose("A", "y0")
-    w.beat("A", "B")
+    w.heartbeat("A", "B")
     assert b"y0" in w.checker.acked
     for payload in stale:
         w.inject("A", "B", payload)
         w.work("B")
     w.kill("A")
     w.link("B", "C")
-    return follow_up(w, "B", "C")
+    return elect_and_check(w, "B", "C")
 
 
 @pytest.mark.shows("s04", "I9")
-def test_a_snapshot_keeps_what_follows_it() -> None:
-    assert s04_snapshot_twice(WHOLE) == []
+def test_duplicate_snapshot_keeps_later_entries() -> None:
+    assert s04_snapshot_twice(UNMODIFIED) == []
     assert s04_snapshot_twice(without("snapkeep")) == []
     assert s04_snapshot_twice(without("oneconn")) == []
     assert rules(s04_snapshot_twice(without("oneconn", "snapkeep"))) & {
@@ -107,129 +107,129 @@ def test_a_snapshot_keeps_what_follows_it() -> None:
 
 
 def s05_transfer_is_broken_off(variant: Variant) -> World:
-    """Half of a snapshot has arrived when its sender dies. The next leader sends another one."""
+    """A snapshot transfer is interrupted halfway, and the next leader sends a different snapshot."""
     w = World("ABC", variant, tail_bytes=0)
     w.form("A")
     w.isolate("C")
     for i in range(12):
         w.propose("A", f"x{i}")
-    w.beat("A", "B")
+    w.heartbeat("A", "B")
     w.compact("A")
     w.link("A", "C")
     while not w["C"].raft._receiver._arrived:
         w.deliver("A", "C") if w.pending("A", "C") else w.tick("A")
-        w.flow("C", "A")
+        w.deliver_all("C", "A")
     w.isolate("C")
     w.lose("A", "B")
     w.elect("B", "A")
     for i in range(5):
         w.propose("B", f"y{i}")
-    w.beat("B", "A")
+    w.heartbeat("B", "A")
     w.compact("B")
     w.link("B", "C")
     for _ in range(12):
         w.tick("B")
-        w.flow("B", "C")
+        w.deliver_all("B", "C")
         w.work("C")
-        w.flow("C", "B")
+        w.deliver_all("C", "B")
     return w
 
 
 @pytest.mark.usefixtures("small_pieces")
 @pytest.mark.shows("s05", "I9")
-def test_pieces_of_two_snapshots_never_mix(caplog: pytest.LogCaptureFixture) -> None:
-    whole = s05_transfer_is_broken_off(WHOLE)
-    assert not whole["C"].fatal
-    assert not whole.checker.violations
-    assert commands(whole["C"].machine) == commands(whole["B"].machine)
+def test_chunks_of_two_snapshots_are_never_mixed(caplog: pytest.LogCaptureFixture) -> None:
+    correct = s05_transfer_is_broken_off(UNMODIFIED)
+    assert not correct["C"].fatal
+    assert not correct.checker.violations
+    assert commands(correct["C"].machine) == commands(correct["B"].machine)
     assert "raft.snapshot_damaged" not in caplog.text
     mixed = s05_transfer_is_broken_off(without("snapseq"))
-    assert "raft.snapshot_damaged" in caplog.text, "only the checksum still stands in the way"
+    assert "raft.snapshot_damaged" in caplog.text, "the checksum is the only remaining safeguard"
     assert commands(mixed["C"].machine) == commands(mixed["B"].machine)
     loaded = s05_transfer_is_broken_off(without("snapseq", "failstop"))
     status = loaded["B"].raft.status()
     acknowledged = next(member for member in status["members"] if member["node_id"] == "C")
-    assert acknowledged["match_index"] > 0, "the leader believes that C has everything"
+    assert acknowledged["match_index"] > 0, "the leader assumes that C is up to date"
     assert commands(loaded["C"].machine) != commands(loaded["B"].machine)
 
 
 @pytest.mark.usefixtures("small_pieces")
-def test_a_transfer_goes_on_where_it_was_after_a_broken_connection() -> None:
+def test_snapshot_transfer_resumes_after_reconnect() -> None:
     w = World("ABC", tail_bytes=0)
     w.form("A")
     w.isolate("C")
     for i in range(40):
         w.propose("A", f"x{i}")
-    w.beat("A", "B")
+    w.heartbeat("A", "B")
     w.compact("A")
     w.link("A", "C")
     while not w["C"].raft._receiver._arrived:
         w.deliver("A", "C") if w.pending("A", "C") else w.tick("A")
-        w.flow("C", "A")
+        w.deliver_all("C", "A")
     had = len(w["C"].raft._receiver._arrived)
     w.link("A", "C")
-    w.flow("A", "C")
-    w.flow("C", "A")
+    w.deliver_all("A", "C")
+    w.deliver_all("C", "A")
     offsets = [message[8] for message in w.pending("A", "C") if message[0] == PIECE and message[9]]
     assert offsets[0] >= had
     for _ in range(20):
-        w.flow("A", "C")
+        w.deliver_all("A", "C")
         w.work("C")
-        w.flow("C", "A")
+        w.deliver_all("C", "A")
     assert commands(w["C"].machine) == commands(w["A"].machine)
 
 
-def test_a_snapshot_that_the_machine_refuses_stops_the_node_unacknowledged() -> None:
+def test_unloadable_snapshot_stops_follower() -> None:
     w = World("ABC", tail_bytes=0)
     w.form("A")
     w.isolate("C")
     w.propose("A", "x0")
-    w.beat("A", "B")
+    w.heartbeat("A", "B")
     w["A"].machine.freeze = lambda: lambda: b"\xc1"  # type: ignore[method-assign]
     w.compact("A")
     w.link("A", "C")
     for _ in range(4):
-        w.flow("A", "C")
+        w.deliver_all("A", "C")
         w.work("C")
         w.tick("A")
         if not w["C"].fatal:
-            w.flow("C", "A")
+            w.deliver_all("C", "A")
     assert len(w["C"].fatal) == 1
     assert "cannot load the Raft leader's snapshot" in w["C"].fatal[0]
     assert not [message for message in w.pending("C", "A") if message[0] not in (PIECE_ACK,)]
 
 
 def s06_killed_between_snapshot_and_log(variant: Variant) -> list[tuple[str, str]]:
-    """The snapshot is saved, and the log is not shortened yet."""
+    """A node is killed after it saved a snapshot but before it compacted its log."""
     w = World("ABC", variant, tail_bytes=0)
     w.form("A")
     w.isolate("C")
     for i in range(3):
         w.propose("A", f"x{i}")
-    w.beat("A", "B")
+    w.heartbeat("A", "B")
     node = w["B"]
     node.raft._compaction.compact()
     for i in range(3):
         w.propose("A", f"y{i}")
-    w.flow("A", "B")
-    w.flow("B", "A")
+    w.deliver_all("A", "B")
+    w.deliver_all("B", "A")
     assert b"y2" in w.checker.acked
     while not any(name.startswith("snapshot-") and not name.endswith(".new") for name in node.drive.files()):
         node.env.do_disk_job()
     w.kill("B")
     w.kill("A")
     w.restart("B", "C")
-    return follow_up(w, "B", "C")
+    return elect_and_check(w, "B", "C")
 
 
 @pytest.mark.shows("s06", "I9")
-def test_the_log_is_kept_where_it_goes_on_from_the_snapshot() -> None:
-    assert s06_killed_between_snapshot_and_log(WHOLE) == []
+def test_entries_after_snapshot_survive_crash_before_compaction() -> None:
+    assert s06_killed_between_snapshot_and_log(UNMODIFIED) == []
     assert "AckedLost" in rules(s06_killed_between_snapshot_and_log(without("startup")))
 
 
 def s07_killed_inside_compaction() -> set[str]:
-    """The beginning of the log is deleted, and the node is killed at each disk call in turn."""
+    """Kill a node at each disk call of a log compaction in turn, and return the violated rules."""
     damage: set[str] = set()
     call, finished = 1, False
     while not finished:
@@ -238,13 +238,13 @@ def s07_killed_inside_compaction() -> set[str]:
         w.isolate("C")
         for i in range(3):
             w.propose("A", f"x{i}")
-        w.beat("A", "B")
+        w.heartbeat("A", "B")
         node = w["B"]
         node.raft._compaction.compact()
         for i in range(3):
             w.propose("A", f"y{i}")
-        w.flow("A", "B")
-        w.flow("B", "A")
+        w.deliver_all("A", "B")
+        w.deliver_all("B", "A")
         node.drive.crash_at = node.drive.calls + call
         try:
             w.work("B")
@@ -256,17 +256,17 @@ def s07_killed_inside_compaction() -> set[str]:
         w.kill("B")
         w.kill("A")
         w.restart("B", "C")
-        damage |= rules(follow_up(w, "B", "C"))
+        damage |= rules(elect_and_check(w, "B", "C"))
     assert call > 5
     return damage
 
 
 @pytest.mark.shows("s07", "I9")
-def test_a_log_is_shortened_all_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_log_compaction_is_atomic(monkeypatch: pytest.MonkeyPatch) -> None:
     assert s07_killed_inside_compaction() == set()
 
     def one_by_one(journal: Journal, pos: int) -> None:
-        """As pysyncobj does: empty the file, then add what is kept."""
+        """Compact as pysyncobj does, by clearing the journal and then appending the remaining entries."""
         kept = journal[pos:]
         journal.clear()
         for entry in kept:
@@ -283,7 +283,7 @@ def s12_unreadable_snapshot(variant: Variant) -> World:
     w.form("A")
     for i in range(3):
         w.propose("A", f"x{i}")
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     w["B"].machine.freeze = lambda: lambda: b"\xc1"  # type: ignore[method-assign]
     w.compact("B")
     w.kill("B")
@@ -292,21 +292,21 @@ def s12_unreadable_snapshot(variant: Variant) -> World:
 
 
 @pytest.mark.shows("s12", "I9")
-def test_a_node_does_not_start_from_a_snapshot_that_it_cannot_read() -> None:
+def test_node_does_not_start_from_unreadable_snapshot() -> None:
     with pytest.raises(StorageDamaged, match="snapshot of index"):
-        s12_unreadable_snapshot(WHOLE)
+        s12_unreadable_snapshot(UNMODIFIED)
     w = s12_unreadable_snapshot(without("startup"))
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     w.elect("B", "AC")
-    assert commands(w["B"].machine) == [], "it leads, and its state is empty"
+    assert commands(w["B"].machine) == [], "B leads with an empty state"
 
 
 @pytest.mark.shows("E8")
-def test_a_truncated_snapshot_file_is_named() -> None:
+def test_error_names_truncated_snapshot_file() -> None:
     w = World("ABC", tail_bytes=0)
     w.form("A")
     w.propose("A", "x0")
-    w.beat("A", "BC")
+    w.heartbeat("A", "BC")
     w.compact("B")
     w.kill("B")
     drive = w["B"].drive
@@ -316,65 +316,65 @@ def test_a_truncated_snapshot_file_is_named() -> None:
         w.restart("B")
 
 
-def test_a_snapshot_larger_than_the_limit_is_not_collected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oversized_snapshot_is_not_buffered(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshots, "SNAPSHOT_MAX_BYTES", 10)
     w = World("ABC", tail_bytes=0)
     w.form("A")
     w.isolate("C")
     for i in range(3):
         w.propose("A", f"x{i}")
-    w.beat("A", "B")
+    w.heartbeat("A", "B")
     w.compact("A")
     w.link("A", "C")
-    w.beat("A", "C", 5)
+    w.heartbeat("A", "C", 5)
     assert not w["C"].raft._receiver._arrived
     assert commands(w["C"].machine) == []
 
 
 def behind_a_snapshot(w: World) -> None:
-    """C is connected, and needs entries that A's log no longer has."""
+    """Set up a group in which C is connected and needs entries that A has already compacted."""
     w.form("A")
     w.isolate("C")
     w.propose("A", "x0")
-    w.beat("A", "B")
+    w.heartbeat("A", "B")
     w.compact("A")
     w.link("A", "C")
-    w.flow("A", "C")
-    w.flow("C", "A")
+    w.deliver_all("A", "C")
+    w.deliver_all("C", "A")
 
 
-def test_while_a_snapshot_is_read_its_receiver_hears_the_leader_and_the_loop_is_not_busy() -> None:
+def test_heartbeats_continue_while_snapshot_is_read() -> None:
     w = World("ABC", tail_bytes=0)
     behind_a_snapshot(w)
     jobs = list(w["A"].env.disk_jobs)
-    assert jobs, "it is read on a thread"
+    assert jobs, "the snapshot is read on the disk thread"
     w["A"].env.disk_jobs.clear()
     config = w["A"].raft._runtime.config
     for _ in range(5):
         w.now += config.heartbeat_s
         w["A"].env.fire_due()
         assert w["A"].raft._leader.next_heartbeat > w.now
-        w.flow("A", "C")
+        w.deliver_all("A", "C")
         assert w["C"].raft._elections.heard_at == w.now
-        w.flow("C", "A")
+        w.deliver_all("C", "A")
     w["A"].env.disk_jobs.extend(jobs)
     w.work("A")
-    w.beat("A", "BC", 4)
+    w.heartbeat("A", "BC", 4)
     assert commands(w["C"].machine) == ["x0"]
 
 
-def test_a_snapshot_that_is_gone_when_it_is_read_is_tried_again() -> None:
+def test_read_of_deleted_snapshot_is_retried() -> None:
     w = World("ABC", tail_bytes=0)
     behind_a_snapshot(w)
     drive = w["A"].drive
     drive.faults = {drive.calls + 1: FileNotFoundError(2, "No such file or directory")}
     w.work("A")
     assert not w["A"].fatal
-    w.beat("A", "BC", 4)
+    w.heartbeat("A", "BC", 4)
     assert commands(w["C"].machine) == ["x0"]
 
 
-def test_a_snapshot_that_is_damaged_when_it_is_to_be_sent_stops_the_leader() -> None:
+def test_corrupted_outgoing_snapshot_stops_leader() -> None:
     w = World("ABC", tail_bytes=0)
     behind_a_snapshot(w)
     drive = w["A"].drive
