@@ -1,9 +1,7 @@
-"""Builds the site: ``tox -e docs``, then open ``.tox/site/README.html``.
+"""Sphinx configuration. Run ``tox -e docs``, then open ``.tox/site/README.html``.
 
-Why Sphinx with MyST: it reads the Markdown that you also see in the repository, and the docstrings, and fails at a broken reference.
-
-The pages are the project's Markdown files, as they are. Two facts are taken from them: ``docs/README.md`` lists the pages in the order of
-the site's menu, and ``docs/reference.md`` lists the public names, which the site describes by their docstrings.
+Sphinx with MyST reads both the repository's Markdown files and the docstrings, and fails on a broken reference.
+``docs/README.md`` determines the site's menu, and ``docs/reference.md`` lists the public names to document.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from sphinx.transforms import SphinxTransform
 
 ROOT = Path(__file__).parent.parent
 GENERATED = ROOT / "docs" / "api"
-# Arguments that only tenure itself passes: you get such objects, and never make one.
+# Constructor signatures that only tenure itself calls. They are hidden, because users never create these objects.
 NOT_YOURS = re.compile(r"\((backends?|client|connector|blocking|call_off|iterable|value\)|\*args, \*\*kwargs)|plan: ")
 KINDS = {"class": inspect.isclass, "function": inspect.isfunction, "module": inspect.ismodule}
 
@@ -42,7 +40,7 @@ html_copy_source = False
 html_show_copyright = False
 html_theme_options = {"source_repository": "", "navigation_with_keys": True}
 copybutton_exclude = ".linenos, .gp, .go"
-# Headings get the anchors that code hosts give them, so that a link works in both places.
+# Use the same heading anchors as GitHub, so that a link works in both places.
 myst_heading_anchors = 4
 pygments_dark_style = "github-dark"
 highlight_language = "text"
@@ -59,7 +57,7 @@ toc_object_entries_show_parents = "hide"
 
 
 def menu(app: Sphinx, page: str, source: list[str]) -> None:
-    """The start page gets the site's menu: one part for each heading of ``docs/README.md``, with the pages that its table links."""
+    """Add the menu to the start page, with one section for each heading of ``docs/README.md``."""
     if page == "docs/reference":
         source[0] += "\n```{toctree}\n:hidden:\n\n" + "\n".join(f"api/{name}" for name in described()) + "\n```\n"
     if page != root_doc:
@@ -73,7 +71,7 @@ def menu(app: Sphinx, page: str, source: list[str]) -> None:
 
 @cache
 def described() -> dict[str, tuple[str, list[str]]]:
-    """The generated pages, one for each public module: its title, and the names that it describes."""
+    """Return the title and the names of each generated page. There is one page per public module."""
     pages: dict[str, tuple[str, list[str]]] = {}
     for part in (ROOT / "docs" / "reference.md").read_text().split("\n## ")[1:]:
         module, _, text = part.partition("\n")
@@ -84,7 +82,7 @@ def described() -> dict[str, tuple[str, list[str]]]:
 
 
 def describe(app: Sphinx) -> None:
-    """Write the pages of the reference."""
+    """Generate the API reference pages."""
     GENERATED.mkdir(exist_ok=True)
     pages = described()
     modules = {title for title, _ in pages.values()}
@@ -101,14 +99,14 @@ def describe(app: Sphinx) -> None:
 
 
 class LinkedNames(SphinxTransform):
-    """A public name in a sentence, such as ``tenure.join`` or ``LeaderElector``, leads to its description."""
+    """Links public names in the text, such as ``tenure.join`` or ``LeaderElector``, to the API reference."""
 
     default_priority = 500
 
     def apply(self, **kwargs: Any) -> None:
         pages = dict(described())
         here = pages.pop(self.env.docname.rpartition("/")[2], ("", []))
-        # If two have one name, that of this page counts, then that of ``tenure`` itself, which comes first in the reference.
+        # If a name is ambiguous, prefer the one on the current page, and then the one that ``tenure`` exports.
         names = [name for _, found in [*reversed(pages.values()), here] for name in found]
         known = {
             name.rpartition(".")[2]: name
@@ -127,7 +125,7 @@ class LinkedNames(SphinxTransform):
 
 
 def public_name(app: Sphinx, env: BuildEnvironment, node: pending_xref, text: nodes.Element) -> nodes.Element | None:
-    """Signatures name a class by the module that defines it; the site describes it by its public name."""
+    """Resolve a class in a signature, which Sphinx names by its defining module, to its public name."""
     module, _, name = str(node.get("reftarget", "")).rpartition(".")
     if node.get("refdomain") != "py":
         return None
@@ -145,7 +143,7 @@ def public_name(app: Sphinx, env: BuildEnvironment, node: pending_xref, text: no
 def shorten(
     app: Sphinx, what: str, name: str, value: object, options: object, signature: str | None, returns: str | None
 ) -> Any:
-    """No arguments for classes of which you only get objects; and readable types where Sphinx cannot parse the signature."""
+    """Hide internal constructors, and simplify the signatures that Sphinx cannot parse."""
     if signature and inspect.isclass(value) and (issubclass(value, BaseException) or NOT_YOURS.search(signature)):
         return "", returns
     if signature and ("~P" in signature or "<factory>" in signature):
@@ -154,11 +152,11 @@ def shorten(
 
 
 def keep_colons(app: Sphinx, what: str, name: str, value: object, options: object, lines: list[str]) -> None:
-    """What is returned is described in sentences. Without this, Sphinx takes the text before a colon for a type."""
+    """Keep Sphinx from treating the text before a colon as a type, and fix the docstrings of slots and constants."""
     if not lines and inspect.ismemberdescriptor(value) and isinstance(slots := value.__objclass__.__slots__, dict):
         lines.append(slots[value.__name__])
     if what == "data" and lines[:1] == (type(value).__doc__ or "").splitlines()[:1]:
-        # A constant has only the docstring of its type.
+        # A constant has no docstring of its own, so this is the docstring of its type.
         lines.clear()
     elif what in ("property", "attribute"):
         lines[:1] = [f": {line}" for line in lines[:1]]
@@ -169,7 +167,7 @@ def keep_colons(app: Sphinx, what: str, name: str, value: object, options: objec
 
 
 def skip_fields(app: Sphinx, what: str, name: str, value: object, skip: bool, options: object) -> bool | None:
-    """The docstring of a named tuple describes its fields already."""
+    """Skip the fields of named tuples, because the class docstring describes them."""
     return True if (value.__doc__ or "").startswith("Alias for field number") else None
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.house import ROOT
+from tests.project_files import ROOT
 from tests.repeat_failures import FLAKY_MAX
 
 HEADER = """

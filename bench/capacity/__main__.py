@@ -100,7 +100,8 @@ def draw(results: Sequence[simulation.Result]) -> None:
 
     gray, blue = "#7d8590", "#388bfd"
     colored = ("text.color", "axes.edgecolor", "axes.labelcolor", "xtick.color", "ytick.color")
-    mpl.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "capacity", **dict.fromkeys(colored, gray)})
+    style: Any = {"svg.fonttype": "none", "svg.hashsalt": "capacity", **dict.fromkeys(colored, gray)}
+    mpl.rcParams.update(style)
     figure = Figure(figsize=(9, 3.2), layout="constrained")
     plots: Any = figure.subplots(1, 3, sharey=True)
     workers = [result.workers for result in results]

@@ -140,7 +140,7 @@ def _etcd(system: str, address: str, terms: Terms) -> Locks:
 def _zookeeper(system: str, address: str, terms: Terms) -> Locks:
     from kazoo.client import KazooClient
 
-    client, locks = KazooClient(address), dict[str, Any]()
+    client, locks = KazooClient(address, timeout=terms.lease_s), dict[str, Any]()
     client.start()
     return lambda name: locks.get(name) or locks.setdefault(name, client.Lock(f"/{name}"))
 

@@ -56,16 +56,20 @@ STORES_KILLED = {
     "redis/tenure-no-witness": "tenure on Redis, without a witness",
 }
 OTHERS = {
-    "tenure": "tenure on its Raft group",
+    "tenure": "tenure on Raft",
+    "postgresql/tenure": STORES["postgresql/tenure"],
+    "redis/tenure": STORES["redis/tenure"],
+    "etcd/tenure": "tenure on etcd",
+    **{system: THREADS[system] for system in ("etcd", "zookeeper", "redis")},
     "postgresql/tooz": "tooz on PostgreSQL",
     "redis/tooz": "tooz on Redis",
-    "etcd/tenure": "tenure on etcd",
-    "etcd": THREADS["etcd"],
     "etcd/tooz": "tooz on etcd",
 }
-OTHERS_KILLED = {**OTHERS, "redis/redbeat": "RedBeat on Redis"}
-# The ratios to tooz need tenure on the same server in the same round.
-OTHERS_COMPARED = {**OTHERS, **{system: name for system, name in STORES.items() if "tenure" in system}}
+OTHERS_KILLED = {
+    **OTHERS,
+    "tenure/no-witness": "tenure on Raft, without a witness",
+    "redis/redbeat": "RedBeat on Redis",
+}
 ROUND_TRIP_S = 0.001
 KILLS = 7
 
@@ -110,9 +114,9 @@ NEAR = (
 )
 DISTANT = tuple(replace(group, distant=True) for group in NEAR)
 ON_OTHERS = (
-    Group("others-1", "1 thread", "users", ("threads", "1"), OTHERS_COMPARED),
-    Group("others-16", "16 threads", "users", ("threads", "16"), OTHERS_COMPARED),
-    Group("release", "after a release", "waits", ("release",), OTHERS_COMPARED),
+    Group("others-1", "1 thread", "users", ("threads", "1"), OTHERS),
+    Group("others-16", "16 threads", "users", ("threads", "16"), OTHERS),
+    Group("release", "after a release", "waits", ("release",), OTHERS),
     Group("kill", "after `kill -9`", "waits", ("kill", "1"), OTHERS_KILLED),
 )
 GROUPS = (*NEAR, *DISTANT, *PYTHON, *THIN, *ON_OTHERS)
@@ -173,7 +177,8 @@ def store_ratios(groups: Sequence[Group], results: Results) -> str:
         measured = results.get(group.key, {})
         return ratio(measured.get(f"{server_of(system)}/tenure", []), measured.get(system, []))
 
-    peers = {system: name for system, name in groups[0].names.items() if "tenure" not in system}
+    names = groups[0].names
+    peers = {each: names[each] for each in names if "tenure" not in each and f"{server_of(each)}/tenure" in names}
     body = ([name, *(cell(group, system) for group in groups)] for system, name in peers.items())
     return rows(["tenure's speedup, same server", *(group.title for group in groups)], body)
 

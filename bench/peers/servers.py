@@ -181,7 +181,8 @@ def zookeeper(directory: Path) -> Iterator[Leader]:
             data = directory / f"n{i}"
             data.mkdir()
             (data / "myid").write_text(f"{i}\n")
-            lines = ["tickTime=2000", "initLimit=10", "syncLimit=5", f"dataDir={data}", f"clientPort={ports[i]}"]
+            # A session must last at least two ticks, and the benchmark's leases last 3 s.
+            lines = ["tickTime=500", "initLimit=40", "syncLimit=20", f"dataDir={data}", f"clientPort={ports[i]}"]
             lines += [
                 "clientPortAddress=127.0.0.1",
                 "maxClientCnxns=0",

@@ -32,7 +32,7 @@ class CallerRequest(Request):
     @property
     def about(self) -> str:
         """A short description for error messages, such as ``release 'nightly-report'``."""
-        raise AssertionError("subclasses of CallerRequest must implement about")
+        raise NotImplementedError
 
     def begin(self) -> None:
         """Submit the request. Runs on the I/O thread."""

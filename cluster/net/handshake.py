@@ -213,7 +213,7 @@ class DialerHandshake:
 
     Attributes:
         done: the handshake is complete, and this side may send data.
-        spoke_last: this side has sent its last handshake message, so the other side will not read another one.
+        sent_last_message: this side has sent its last handshake message, so the other side will not read another one.
         other: the acceptor's hello. If there is a secret, this is set only after the acceptor has authenticated.
         welcome: the acceptor's welcome, once the handshake is complete.
         channel: the underlying TLS session, if any. Set it before the first call to ``receive``.
@@ -306,7 +306,7 @@ class AcceptorHandshake:
     """The handshake of the side that accepted the connection.
 
     Attributes:
-        done, spoke_last, channel: see ``DialerHandshake``.
+        done, sent_last_message, channel: see ``DialerHandshake``.
         other: the dialer's hello. Until the dialer has authenticated, it is untrusted and its ``info`` is empty.
     """
 

@@ -10,7 +10,7 @@ import time
 import pytest
 
 from tenure.testing import free_ports
-from tests.house import ROOT
+from tests.project_files import ROOT
 
 STARTUP_S = 30.0
 HEAD = """

@@ -13,7 +13,7 @@ from collections.abc import Callable
 import pytest
 
 import tenure
-from tests.house import ROOT, files, module_of, read
+from tests.project_files import ROOT, files, module_of, read
 from tests.support_cluster import free_ports
 
 pytestmark = pytest.mark.fast

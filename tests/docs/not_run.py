@@ -15,9 +15,7 @@ NOT_RUN = {
     ),
     ".ci/run runs it outside the tests": ("python -m tenure demo", "tox"),
     "would run the tests inside a test": ("python -m pytest ", "python -m tests.raft.sim "),
-    "takes minutes: benchmarks, and fuzzing with sanitizers": (
-        "python -m bench.peers",
-        "python -m bench.kills ",
+    "takes minutes: fuzzing with sanitizers": (
         'CFLAGS="-fsanitize=',
         "export LD_PRELOAD=",
         "python -m tests.fuzz --seconds 60 ",

@@ -9,7 +9,7 @@ import pytest
 from tests.docs import test_operators
 from tests.docs.markdown import blocks, markdown_files, typed
 from tests.docs.not_run import BEGINNINGS
-from tests.house import files, read
+from tests.project_files import files, read
 
 pytestmark = pytest.mark.fast
 

@@ -23,7 +23,7 @@ from tenure.cli.main import actions_of, make_parser
 from tests.cli.support_cli import environ, start, tenure
 from tests.docs.markdown import at_ports, typed
 from tests.docs.support_terminals import Reader, needs, ports_of
-from tests.house import ROOT, files, read
+from tests.project_files import ROOT, files, read
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
 from tests.system.support_metrics import fetch

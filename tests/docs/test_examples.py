@@ -1,14 +1,16 @@
-"""The README's program runs as it stands."""
+"""Runs the examples in the README."""
 
 from __future__ import annotations
 
+import re
 import signal
 from pathlib import Path
 
 import pytest
 
-from tests.docs.markdown import examples, markdown_files
+from tests.docs.markdown import examples, markdown_files, typed
 from tests.docs.support_shop import open_shop
+from tests.docs.support_terminals import Reader, the_one_of
 from tests.docs.test_pages import PRINTED
 from tests.support import eventually
 
@@ -16,7 +18,7 @@ EXAMPLES = examples("README.md")
 
 
 def test_every_example_is_run_here() -> None:
-    assert set(EXAMPLES) == {"billing"}
+    assert set(EXAMPLES) == {"billing", "election"}
     elsewhere = {Path(name).stem.replace("_", "-") for name in markdown_files() if examples(name)} - {"README"}
     files = [
         path for room in ("docs", "integrations") for path in (Path(__file__).parent.parent / room).glob("test_*.py")
@@ -26,6 +28,17 @@ def test_every_example_is_run_here() -> None:
         "each page with examples is in test_pages.py, or has a test_….py of its own"
     )
     assert {"electors", "fencing", "security"} <= elsewhere
+
+
+def test_second_process_takes_over_with_a_higher_token(tmp_path: Path) -> None:
+    with Reader(tmp_path) as reader:
+        reader.save("leader.py", EXAMPLES["election"])
+        *programs, _ = [reader.start(line) for line in typed("README.md", "python leader.py").splitlines()]
+        first = the_one_of(programs, "leading with")
+        first.end(signal.SIGKILL)
+        second = the_one_of([each for each in programs if each is not first], "leading with")
+        old, new = (int(re.findall(r"fencing token (\d+)", each.printed())[0]) for each in (first, second))
+        assert old < new
 
 
 @pytest.mark.timeout(240)

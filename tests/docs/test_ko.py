@@ -1,4 +1,4 @@
-"""The program of docs/ko.md, the quick start in Korean, runs as it stands."""
+"""Runs the examples in the Korean quick start."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from tests.docs.support_terminals import Reader, the_one_of
 from tests.support import eventually
 
 
-def test_one_of_two_bills_and_the_other_goes_on(tmp_path: Path) -> None:
-    (program,) = examples("docs/ko.md").values()
+def test_second_worker_resumes_billing(tmp_path: Path) -> None:
+    program = examples("docs/ko.md")["billing"]
     with Reader(tmp_path) as reader:
         reader.save("billing.py", program)
         processes = [reader.start(typed("docs/ko.md", "python billing.py")) for _ in range(2)]
@@ -22,3 +22,11 @@ def test_one_of_two_bills_and_the_other_goes_on(tmp_path: Path) -> None:
         second = the_one_of([process for process in processes if process is not first], "청구")
         billed = re.findall(r"고객 (\d+)", first.printed() + second.printed())
         assert list(map(int, billed)) == list(range(1, len(billed) + 1))
+
+
+def test_election_example_is_that_of_the_readme() -> None:
+    korean, english = (
+        re.sub(r'#.*|print\(".*?"', "", examples(page)["election"]) for page in ("docs/ko.md", "README.md")
+    )
+    assert korean == english
+    assert typed("docs/ko.md", "python leader.py") == typed("README.md", "python leader.py")

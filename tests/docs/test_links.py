@@ -13,7 +13,7 @@ import pytest
 from tenure.cli.action import Action
 from tenure.cli.main import COMMANDS, actions_of, make_parser
 from tests.docs.markdown import anchors, blocks, examples, links, markdown_files
-from tests.house import ROOT, read
+from tests.project_files import ROOT, read
 
 pytestmark = pytest.mark.fast
 

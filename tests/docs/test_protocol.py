@@ -11,7 +11,7 @@ from tenure.cluster._table import LeaseTable
 from tenure.cluster.client.rows import Row
 from tenure.cluster.protocol.codes import Event, LimitCode, Op, Status
 from tenure.cluster.protocol.operations import ARGUMENTS
-from tests.house import read
+from tests.project_files import read
 from tests.table.table_client import TableClient, acquire, ident
 
 pytestmark = pytest.mark.fast

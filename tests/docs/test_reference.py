@@ -12,7 +12,7 @@ import pytest
 import tenure
 from tenure.cli.main import COMMANDS
 from tests.docs.markdown import markdown_files, rows
-from tests.house import ROOT, files, nodes, read
+from tests.project_files import ROOT, files, nodes, read
 
 pytestmark = pytest.mark.fast
 
@@ -42,6 +42,13 @@ def test_reference_lists_exactly_the_public_names() -> None:
     for module, names in public_names().items():
         listed = re.findall(r"`(\w+)`", " ".join(cells[0] for cells in rows("docs/reference.md", f"## {module}\n")))
         assert sorted(listed) == sorted(names), module
+
+
+def test_referenced_tests_exist() -> None:
+    text = "\n".join(read(name) for name in markdown_files())
+    references = set(re.findall(r"(tests/[\w/]+\.py)::(test_\w+)", text))
+    assert references
+    assert not sorted((file, test) for file, test in references if f"def {test}(" not in read(file))
 
 
 def test_documented_files_and_methods_exist() -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from tests.cli.support_cli import environ
 from tests.docs.markdown import typed
-from tests.house import ROOT
+from tests.project_files import ROOT
 
 KILL = "killed a worker"
 PRINTED = {

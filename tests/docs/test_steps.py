@@ -13,7 +13,7 @@ from tenure.jobs.health import PROBLEM_KINDS
 from tenure.jobs.records import State
 from tests.docs.markdown import examples
 from tests.docs.support_shop import open_shop
-from tests.house import read
+from tests.project_files import read
 from tests.support import eventually
 
 PROGRAMS = examples("docs/jobs/steps.md")

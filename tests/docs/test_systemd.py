@@ -11,7 +11,7 @@ import pytest
 from tests.docs.markdown import typed
 from tests.docs.support_terminals import Reader, needs
 from tests.faults.support_machine import small_disk
-from tests.house import ROOT
+from tests.project_files import ROOT
 
 # With an empty /run, systemctl cannot reach the machine's systemd.
 PRIVATE = """

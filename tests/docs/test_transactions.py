@@ -12,7 +12,7 @@ import pytest
 from tenure.jobs.transactions import step_table
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples
-from tests.house import read
+from tests.project_files import read
 from tests.support_cluster import free_ports
 from tests.support_postgres import running_postgres
 

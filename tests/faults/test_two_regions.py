@@ -24,7 +24,7 @@ from tenure.stores import lookup
 from tenure.stores.connect import prepare
 from tests.faults.program_region import LEASE_S
 from tests.faults.support_group import LinkedGroup
-from tests.house import ROOT
+from tests.project_files import ROOT
 from tests.stores.support_servers import Postgres
 from tests.support import eventually
 

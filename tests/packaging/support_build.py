@@ -10,7 +10,7 @@ import zipfile
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.house import ROOT
+from tests.project_files import ROOT
 
 
 @dataclass(frozen=True)

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.house import ROOT
 from tests.packaging.support_build import Built
+from tests.project_files import ROOT
 
 COMPILED = [path.stem for path in sorted((ROOT / "ext" / "cluster").glob("*.pyx"))]
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.house import ROOT, read
 from tests.packaging.support_build import Built
+from tests.project_files import ROOT, read
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.support_terminals import needs
-from tests.house import ROOT, files, read
+from tests.project_files import ROOT, files, read
 
 HOME = "https://example.com/team/tenure"
 (VERSION,) = re.findall(r'^version = "(.+)"$', read("pyproject.toml"), re.MULTILINE)

@@ -16,7 +16,7 @@ from tenure.cluster.raft.leader import Replication
 from tenure.cluster.raft.member_changes import MemberChanges
 from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.pysyncobj_engine import CALLED, PysyncobjEngine
-from tests.house import files, read
+from tests.project_files import files, read
 from tests.raft.faults import INSIDE
 from tests.raft.parallel_runs import reports
 from tests.raft.profiles import PROFILES

@@ -270,7 +270,7 @@ class World:
             for hold in ordered:
                 hold.held_at = min(hold.held_at, self.forced.get(hold.token, hold.held_at))
             safety_violations += (
-                twice + checker.tokens_rise(ordered) + checker.exclusive(ordered) + checker.handles_keep(ordered)
+                twice + checker.tokens_increase(ordered) + checker.exclusive(ordered) + checker.deadlines_hold(ordered)
             )
         if self.fault != "lost writes":
             # The holders of a group may write one record in any order of their tokens.

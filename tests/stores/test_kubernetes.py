@@ -15,7 +15,7 @@ import yaml  # type: ignore[import-untyped]
 import tenure
 from tenure.errors import AuthenticationError
 from tenure.stores import lookup
-from tests.house import ROOT
+from tests.project_files import ROOT
 from tests.stores.support_etcd import Etcd
 from tests.stores.support_providers import PASSWORD, ServerContract, certificates, connection_error, http
 from tests.stores.support_servers import Server

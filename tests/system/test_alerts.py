@@ -28,7 +28,7 @@ from tenure.jobs.health import PROBLEM_KINDS
 from tenure.observe.metrics import COUNTERS, HISTOGRAMS
 from tests.docs.markdown import anchors, typed
 from tests.faults.support_machine import small_disk
-from tests.house import ROOT, read
+from tests.project_files import ROOT, read
 from tests.support import eventually
 from tests.support_cluster import free_ports
 from tests.system.support_metrics import MeteredGroup, fetch

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.markdown import typed
-from tests.house import ROOT, read
+from tests.project_files import ROOT, read
 from tests.stores.support_servers import Postgres
 from tests.support import eventually
 from tests.support_cluster import free_ports

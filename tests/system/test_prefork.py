@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.house import ROOT
+from tests.project_files import ROOT
 from tests.support import eventually
 from tests.support_cluster import free_ports
 

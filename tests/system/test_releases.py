@@ -16,7 +16,7 @@ import tenure
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.testing import NodeGroup, NodeProcess
-from tests.house import ROOT
+from tests.project_files import ROOT
 from tests.support import eventually
 from tests.system.support_run_log import Run, judge
 

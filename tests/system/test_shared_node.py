@@ -26,7 +26,7 @@ from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import LockedFile
 from tenure.core.runtime.env import boot_clock
 from tenure.core.runtime.io_thread import IoThread
-from tests.house import ROOT
+from tests.project_files import ROOT
 from tests.support import eventually
 from tests.support_cluster import free_ports
 from tests.system.program_shared_node import join_shared

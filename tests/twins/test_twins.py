@@ -15,7 +15,7 @@ from tenure.cluster.raft.follower import FollowerLog
 from tenure.cluster.raft.node import RaftNode
 from tenure.cluster.server.connections import ClientConnections
 from tenure.cluster.server.events import EpochClock
-from tests.house import files, read
+from tests.project_files import files, read
 from tests.twins.fingerprints import STORED, fingerprint, fingerprints
 
 pytestmark = pytest.mark.fast

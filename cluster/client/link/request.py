@@ -68,7 +68,7 @@ class Request(Awaited):
 
     def operation(self, now: float) -> Sequence[Any]:
         """Return the operation to send in this attempt."""
-        raise AssertionError("subclasses of Request must implement operation()")
+        raise NotImplementedError
 
     def on_reply(self, reply: Reply, base: float) -> None:
         """Handle the final reply. Raising ValueError or IndexError for a malformed one leads to ``on_malformed``."""

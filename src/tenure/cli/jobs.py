@@ -97,7 +97,7 @@ Work = Callable[[Coordinator, argparse.Namespace], int]
 def _action(usage: str, summary: str, description: str, example: str, work: Work) -> Action:
     def declare(parser: Parser) -> None:
         words = [word for word in usage.split() if not word.startswith("--")]
-        parser.usage = " ".join([parser.prog, *words, "--connect HOST:PORT [OPTIONS]"])
+        parser.usage = " ".join([parser.prog, *words, "--connect URL|HOST:PORT [OPTIONS]"])
         for word in usage.split():
             name, settings = ARGUMENTS[word]
             parser.add_argument(name, **settings)

@@ -98,7 +98,7 @@ _INTERRUPTING = (*_ENDING, signal.SIGINT, signal.SIGQUIT)
 
 
 def declare(parser: Parser) -> None:
-    parser.usage = f"{parser.prog} NAME --connect HOST:PORT [OPTIONS] -- COMMAND [ARGUMENT ...]"
+    parser.usage = f"{parser.prog} NAME --connect URL|HOST:PORT [OPTIONS] -- COMMAND [ARGUMENT ...]"
     parser.surplus = "put the command after --, as in: lock NAME … -- COMMAND"
     parser.add_argument("name", metavar="NAME", help="the name of the lease")
     parser.add_options(OPTIONS)

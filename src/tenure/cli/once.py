@@ -62,7 +62,7 @@ QUIET_S = 1.0
 
 
 def declare(parser: Parser) -> None:
-    parser.usage = f"{parser.prog} NAME --connect HOST:PORT [OPTIONS] -- COMMAND [ARGUMENT ...]"
+    parser.usage = f"{parser.prog} NAME --connect URL|HOST:PORT [OPTIONS] -- COMMAND [ARGUMENT ...]"
     parser.surplus = "put the command after --, as in: once NAME … -- COMMAND"
     parser.add_argument("name", metavar="NAME", help="a name that identifies the task, such as schema-v3")
     parser.add_options(OPTIONS)

@@ -22,7 +22,7 @@ examples:
 
 
 def declare(parser: Parser) -> None:
-    parser.usage = f"{parser.prog} NAME --connect HOST:PORT [OPTIONS]"
+    parser.usage = f"{parser.prog} NAME --connect URL|HOST:PORT [OPTIONS]"
     parser.add_argument("name", metavar="NAME", help="the name of the lease to revoke")
     parser.add_options(
         (

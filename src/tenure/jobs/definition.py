@@ -182,7 +182,7 @@ class Definition:
         is_thread_bound: returns whether ``job.run`` must call the function in the current thread, for example inside a
             test's transaction.
         follows_django: ``submit`` takes part in the current Django transaction.
-        tidy_at: the monotonic time at which each step with ``connection=`` next checks for old rows to delete.
+        cleanup_at: the monotonic time at which each step with ``connection=`` next checks for old rows to delete.
         warned_steps: the steps for which this process has already warned that the result cannot be stored.
         unwritable_since: when writes started failing during shutdown.
         started_at: the monotonic time at which this process started the job. Reset to None once the schedule's cursor

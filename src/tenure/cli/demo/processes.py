@@ -17,6 +17,9 @@ from tenure.stores import connect as stores
 from tenure.stores import lookup
 
 TIMEOUT_S = 10.0
+JOB = "billing"
+RUN = "this-month"
+LEASE_S = 3.0
 
 
 class DemoEnvironment:

@@ -13,8 +13,7 @@ from typing import Any, TypeVar
 
 from tenure._options import JSON, LOG_FORMAT, Option, Parser, count, log_level
 from tenure.cli.demo import service
-from tenure.cli.demo.processes import DemoEnvironment
-from tenure.cli.demo.worker import JOB, LEASE_S, RUN
+from tenure.cli.demo.processes import JOB, LEASE_S, RUN, DemoEnvironment
 from tenure.cli.output import duration, emit_json
 from tenure.core.errors import CoordinationError, Indeterminate, Unavailable
 from tenure.core.runtime.env import boot_clock

@@ -12,11 +12,8 @@ from http.client import HTTPConnection
 
 import tenure
 from tenure.cli.child_process import end_with_parent
+from tenure.cli.demo.processes import JOB, LEASE_S, RUN
 from tenure.jobs import Run
-
-JOB = "billing"
-RUN = "this-month"
-LEASE_S = 3.0
 
 
 def charge(port: int, worker: str, customer: int, key: str) -> None:

@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from tests.house import (
+from tests.project_files import (
     committed_files,
     cython_function_lengths,
     cython_imports,

@@ -16,7 +16,7 @@ pytest.importorskip("fastapi")
 httpx = pytest.importorskip("httpx")
 
 
-def test_the_mounted_page_asks_for_its_password(tenure_group: NodeGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mounted_dashboard_requires_its_password(tenure_group: NodeGroup, monkeypatch: pytest.MonkeyPatch) -> None:
     program = examples("docs/dashboard.md")["mounted"]
     monkeypatch.setenv("VIEWER", "look")
     monkeypatch.setenv("ADMIN", "act")
@@ -40,7 +40,9 @@ def test_the_command_gives_each_password_its_role(tenure_group: NodeGroup, tmp_p
         Reader(tmp_path, ports_of(tenure_group)) as reader,
         httpx.Client(transport=httpx.HTTPTransport(retries=6), timeout=30) as client,
     ):
-        the_one_of([reader.start(typed("docs/dashboard.md", "tenure web") + f" --listen {address}")], "the dashboard is at")
+        the_one_of(
+            [reader.start(typed("docs/dashboard.md", "tenure web") + f" --listen {address}")], "the dashboard is at"
+        )
         url = f"http://{address}/api/overview"
         for role, password in (("viewer", "look"), ("admin", "act")):
             assert client.get(url, auth=(role, password)).json()["role"] == role
