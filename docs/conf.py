@@ -36,6 +36,7 @@ templates_path: list[str] = []
 html_theme = "furo"
 html_static_path = ["site.css"]
 html_css_files = ["site.css"]
+html_search_scorer = str(ROOT / "docs" / "search-scorer.js")
 html_copy_source = False
 html_show_copyright = False
 html_theme_options = {"source_repository": "", "navigation_with_keys": True}

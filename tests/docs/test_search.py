@@ -1,0 +1,49 @@
+"""The site's search finds the right page first for the terms that users bring from other tools."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+
+from tests.project_files import ROOT
+from tests.support import eventually
+from tests.web.conftest import driver as driver
+
+PAGES = {
+    "concurrency": "jobs/concurrency",
+    "retry": "jobs/retries",
+    "timeout": "jobs/timeouts",
+    "rate limit": "jobs/rate-limits",
+    "transaction": "jobs/transactions",
+    "standby": "managed-postgresql",
+    "failover": "managed-postgresql",
+    "traceback": "jobs/failed-runs",
+    "Sentry": "integrations/sentry",
+    "retention": "jobs/retention",
+    "dead letter": "jobs/failed-runs",
+    "misfire": "jobs/schedules",
+    "exactly once": "jobs/steps",
+    "singleton": "electors",
+    "distributed lock": "locks",
+    "leader election": "electors",
+}
+FIRST_RESULT = "return document.querySelector('ul.search li a')?.href"
+
+
+def first_result(driver: Any, site: Path, term: str) -> str:
+    driver.get(f"{(site / 'search.html').as_uri()}?q={quote(term)}")
+    eventually(lambda: driver.execute_script(FIRST_RESULT), 30.0, f"the search for {term!r} has a result")
+    return str(driver.execute_script(FIRST_RESULT)).removeprefix(f"{site.as_uri()}/docs/").partition(".html")[0]
+
+
+@pytest.mark.long
+def test_search_finds_the_right_page_first(driver: Any, tmp_path: Path) -> None:
+    pytest.importorskip("sphinx")
+    command = [sys.executable, "-m", "sphinx", "--quiet", "--conf-dir", "docs", ".", str(tmp_path)]
+    subprocess.run(command, cwd=ROOT, check=True)
+    assert {term: first_result(driver, tmp_path, term) for term in PAGES} == PAGES
