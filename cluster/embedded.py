@@ -324,7 +324,7 @@ class LocalNode:
     """
 
     def __init__(self, env: Env) -> None:
-        if why := wall_clock.objection(env.wall()):
+        if why := wall_clock.rejection_reason(env.wall()):
             raise CoordinationError(why)
         self._env = env
         self.server = Server(env, new_cluster_id=lambda: env.entropy(16), peers_wall_s=env.wall)

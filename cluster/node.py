@@ -148,7 +148,7 @@ class Node:
             env, new_cluster_id=lambda: storage.meta.cluster_id or env.entropy(16), peers_wall_s=self._peers_wall_s
         )
         self.server.on_cluster_id = self._learn_cluster_id
-        self.server.surroundings = {**machine.describe(), "tls": tls is not None, "ephemeral": config.ephemeral}
+        self.server.host_info = {**machine.describe(), "tls": tls is not None, "ephemeral": config.ephemeral}
         self.net = NodeNetwork(
             env,
             node_id=self.address,
@@ -156,7 +156,7 @@ class Node:
             secrets=config.secrets,
             hello=self._hello,
             welcome=self.server.welcome,
-            accept=lambda other: self.raft.objection(other) if other.role == "peer" else None,
+            accept=lambda other: self.raft.rejection_reason(other) if other.role == "peer" else None,
             tls=tls,
         )
         self.raft = RaftNode(

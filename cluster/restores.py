@@ -18,7 +18,7 @@ from tenure.core.backend import Loss, with_loss
 
 KEY: Final = b"tenure/restores"
 _VALUE_BYTES: Final = 1280
-FORMING_S: Final = 5
+FORMATION_MAX_S: Final = 5
 """The most seconds of cluster time that may have passed when the first leader starts to form the group.
 
 Forming then takes one more commit.
@@ -80,7 +80,7 @@ def last_write_ms(table: LeaseTable) -> int:
     if found.open:
         return int(found.losses[-1].since * 1000)
     formed_wall_ms = int(found.losses[-1].until * 1000) if found.losses else wall_clock.begun_ms(table.next_token)
-    return max(0, formed_wall_ms + table.time_ms - found.formed_ms - 2 * FORMING_S * 1000)
+    return max(0, formed_wall_ms + table.time_ms - found.formed_ms - 2 * FORMATION_MAX_S * 1000)
 
 
 def _put(losses: tuple[Loss, ...], formed_ms: int, write_id: bytes) -> bytes:

@@ -40,9 +40,9 @@ from tenure.core.runtime.waiters import report_blocked_loop
 logger = logging.getLogger(__name__)
 
 LOCK_SUFFIX: Final = ".lock"
-TRY_EVERY_S: Final = 0.1
+LOCK_RETRY_S: Final = 0.1
 # How often the node's process checks that its lock file still exists, because temp directory cleaners may delete it.
-KEEP_EVERY_S: Final = 0.25
+LOCK_FILE_CHECK_S: Final = 0.25
 # How long to keep trying to start the node after getting the lock. The data directory may still be in use by an exiting
 # process, or by a node whose lock file was deleted.
 START_RETRY_FOR_S: Final = 2.0
@@ -136,7 +136,7 @@ class SharedNode:
         try:
             while True:
                 try:
-                    pause_s = await self._try()
+                    pause_s = await self._try_to_run_node()
                 except Exception as error:
                     if not self._settled.done():
                         self._settled.set_exception(error)
@@ -152,12 +152,12 @@ class SharedNode:
         finally:
             self._unlock()
 
-    async def _try(self) -> float:
+    async def _try_to_run_node(self) -> float:
         """Run the node if this process gets the lock. Returns the seconds to wait before the next attempt."""
         if not self._take_lock():
             self._blocked_since = None
             self._settle()
-            return TRY_EVERY_S
+            return LOCK_RETRY_S
         self._failure = None
         try:
             node = await Node.start(self._env, self._config, lambda why: None)
@@ -175,7 +175,7 @@ class SharedNode:
         self._settle()
         try:
             while node.failure is None:
-                await asyncio.sleep(KEEP_EVERY_S)
+                await asyncio.sleep(LOCK_FILE_CHECK_S)
                 self._keep_lock()
         finally:
             node.close()

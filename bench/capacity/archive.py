@@ -16,7 +16,7 @@ from typing import NamedTuple
 import tenure
 from tenure.cluster.protocol.limits import RECORDS_MAX_BYTES
 from tenure.jobs import Run
-from tenure.jobs.storage.job_storage import FULL_AT
+from tenure.jobs.storage.job_storage import FULL_THRESHOLD
 from tenure.jobs.storage.keys import ARCHIVE_BUCKETS
 from tenure.jobs.sweep import ARCHIVE_AFTER_ATTEMPTS, DETAILS_KEPT
 from tenure.testing import NodeGroup, eventually
@@ -90,4 +90,4 @@ def measure() -> Storage:
     per_bucket = found.key_bytes["archive"] / buckets + 1
     other = sum(size for kind, size in (found.key_bytes + found.value_bytes).items() if kind not in ("run", "archive"))
     fixed = other + max(detailed, DETAILS_KEPT + ARCHIVE_AFTER_ATTEMPTS) * per_detailed + ARCHIVE_BUCKETS * per_bucket
-    return Storage(per_detailed, per_archived, (FULL_AT * RECORDS_MAX_BYTES - fixed) / per_archived / DAYS)
+    return Storage(per_detailed, per_archived, (FULL_THRESHOLD * RECORDS_MAX_BYTES - fixed) / per_archived / DAYS)

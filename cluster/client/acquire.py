@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from tenure.cluster.client import replies
 from tenure.cluster.client.lease_requests import AbandonRequest, CancelRequest, CheckRequest, renew_without_session
-from tenure.cluster.client.link.dispatcher import ASK_TIMEOUT_MIN_S
+from tenure.cluster.client.link.dispatcher import DIRECT_TIMEOUT_MIN_S
 from tenure.cluster.client.link.request import Request, RequestState
 from tenure.cluster.client.renewal import Session, Sessions
 from tenure.cluster.client.replies import Grant, Reply
@@ -28,9 +28,9 @@ from tenure.core.runtime.waiters import TaskWaiter
 # A lease's deadline is counted from the last frame that the Raft leader had read when it granted the lease, which may
 # be a ping sent a second earlier. If this uses up more than the following fraction of the lease time, the client
 # fetches the actual deadline before it returns the lease.
-STALE_SHARE: Final = 0.2
+STALE_FRACTION: Final = 0.2
 CONFIRMATIONS_MAX: Final = 3
-CONFIRM_LEAST_S: Final = 1.0
+CONFIRM_TIMEOUT_MIN_S: Final = 1.0
 
 
 class Phase(IntEnum):
@@ -92,7 +92,7 @@ class AcquireRequest(Request):
         return self.limit
 
     def ask(self) -> bool:
-        if self._many or self._timeout_s < ASK_TIMEOUT_MIN_S:
+        if self._many or self._timeout_s < DIRECT_TIMEOUT_MIN_S:
             return False
         if self._in_session:
             self.session = self._sessions.of(self) if self.blocks else None
@@ -134,7 +134,7 @@ class AcquireRequest(Request):
     def joined(self, session: Session) -> None:
         """Submit the request now that its session is open."""
         self.session = session
-        session.asking.add(self)
+        session.pending_acquisitions.add(self)
         if self.spec.wait_ms:
             session.add_waiter(self)
         self._dispatcher.submit(self, self.limit)
@@ -325,7 +325,7 @@ class AcquireRequest(Request):
                 renew_without_session(dispatcher, self._held, lease)
             if revoked:
                 lease.end(LossReason.REVOKED)
-            stale = stale or late_s > STALE_SHARE * remaining_ms / 1000
+            stale = stale or late_s > STALE_FRACTION * remaining_ms / 1000
             leases.append(lease)
         self._leases = leases
         self._needs_check = self._missed_recheck()
@@ -341,7 +341,7 @@ class AcquireRequest(Request):
         self._unconfirmed = len(leases)
         self._revoked = self.session.revoked if self.session is not None else 0
         self.phase = Phase.CONFIRMING
-        until = max(self.limit, dispatcher.clock() + CONFIRM_LEAST_S)
+        until = max(self.limit, dispatcher.clock() + CONFIRM_TIMEOUT_MIN_S)
         for lease in leases:
             dispatcher.submit(CheckRequest(lease, self._confirmed), until)
 

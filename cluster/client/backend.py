@@ -12,7 +12,7 @@ from tenure.cluster.client.election.candidacy import KeepCandidateRequest, regis
 from tenure.cluster.client.election.candidates import encoded, read_candidate_poll
 from tenure.cluster.client.election.elected_acquire import ElectedAcquire
 from tenure.cluster.client.election.registrations import Registrations
-from tenure.cluster.client.group_facts import GroupFacts
+from tenure.cluster.client.group_info import GroupInfoCache
 from tenure.cluster.client.handover import ExportedLease, ExportRequest, ResumeRequest
 from tenure.cluster.client.lease_history import HistoryListing
 from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest, VerifyRequest
@@ -129,8 +129,8 @@ class RaftBackend(Backend):
         self.sessions = Sessions(dispatcher, held)
         self.registrations = Registrations(dispatcher)
         self.witness = Witness(env, dispatcher)
-        self._facts = GroupFacts(dispatcher)
-        dispatcher.held, dispatcher.listeners = held.leases, (self.sessions, held, self.registrations, self._facts)
+        self._group_info = GroupInfoCache(dispatcher)
+        dispatcher.held, dispatcher.listeners = held.leases, (self.sessions, held, self.registrations, self._group_info)
         super().__init__(
             dispatcher, held, timeout_s=timeout_s, node_id=shown, io=io, at_close=at_close, shutdown=shutdown
         )
@@ -212,13 +212,13 @@ class RaftBackend(Backend):
 
     def server_wall(self) -> float | None:
         # A local node runs in this process, so there is no separate server clock.
-        return None if self.promises.store == "local" else self._facts.wall()
+        return None if self.promises.store == "local" else self._group_info.wall()
 
     def known_losses(self) -> tuple[Loss, ...] | None:
-        return () if self.promises.store == "local" else self._facts.losses
+        return () if self.promises.store == "local" else self._group_info.losses
 
     def losses(self, timeout_s: float) -> Call[tuple[Loss, ...]]:
-        return self._facts.fetch(timeout_s)
+        return self._group_info.fetch(timeout_s)
 
     def records_used(self, timeout_s: float) -> Call[float]:
         return self.request(operations.RECORDS_USED, timeout_s)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from tenure.cluster.client import replies
-from tenure.cluster.client.link.dispatcher import ASK_TIMEOUT_MIN_S, Dispatcher
+from tenure.cluster.client.link.dispatcher import DIRECT_TIMEOUT_MIN_S, Dispatcher
 from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.operations import CallerRequest
 from tenure.cluster.client.replies import Reply
@@ -35,7 +35,7 @@ class CancelRequest(Request):
     def wants_retry(self) -> bool:
         # There is no need to retry after a lost connection, because the node drops that connection's waiters. The
         # acquisition itself releases anything it was granted.
-        return not self.unknown and self.tries < 2
+        return not self.unknown and self.retry_count < 2
 
 
 class AbandonRequest(Request):
@@ -171,7 +171,7 @@ class ExtendRequest(CallerRequest):
         lease = self._lease
         timeout_s = min(self._timeout_s, lease.remaining())
         # Only the I/O thread updates ``longest_ms``, so leave a longer lease time to that thread.
-        if timeout_s < ASK_TIMEOUT_MIN_S or self._lease_ms > lease.longest_ms:
+        if timeout_s < DIRECT_TIMEOUT_MIN_S or self._lease_ms > lease.longest_ms:
             return False
         return self._dispatcher.ask(self, self._dispatcher.clock() + timeout_s)
 
@@ -248,7 +248,7 @@ class ReleaseRequest(CallerRequest):
         self._outcome = outcome
 
     def ask(self) -> bool:
-        if (self._lease.session is not None and not self.blocks) or self._timeout_s < ASK_TIMEOUT_MIN_S:
+        if (self._lease.session is not None and not self.blocks) or self._timeout_s < DIRECT_TIMEOUT_MIN_S:
             return False
         asked = self._dispatcher.ask(self, self._dispatcher.clock() + self._timeout_s)
         if asked:

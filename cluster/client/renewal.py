@@ -34,7 +34,7 @@ from tenure.core.runtime.env import Timer
 logger = logging.getLogger(__name__)
 
 RENEW_SPREAD: Final = 0.1
-RETRY_SHARE: Final = 0.05
+RETRY_FRACTION: Final = 0.05
 
 
 class SessionUser(Protocol):
@@ -108,7 +108,7 @@ class Session:
         deadline: the time on this process's clock until which the session is certain to be alive.
         leases: the active leases attached to the session.
         waiting: the acquisitions that are in a wait queue and will be attached when granted.
-        asking: all pending acquisitions that may be granted on this session.
+        pending_acquisitions: all acquisitions that may be granted on this session.
         renewed_at: when the last successful renewal was sent.
         revoked: the number of revoked leases as of the current or most recent check of all leases.
         ended: whether the session has ended, after which no lease may be attached.
@@ -123,7 +123,7 @@ class Session:
         self.deadline = 0.0
         self.leases: dict[LeaseState, None] = {}
         self.waiting: set[SessionUser] = set()
-        self.asking: set[SessionUser] = set()
+        self.pending_acquisitions: set[SessionUser] = set()
         self.ended = False
         # Expired leases that the holder has not released, mapped to the time at which each would have expired in the
         # cluster without the session.
@@ -144,7 +144,7 @@ class Session:
     @property
     def renewing(self) -> bool:
         """Whether the session is still in use: it has a lease, or a pending acquisition may soon add one."""
-        return bool(self.leases or self.waiting or self.asking) and not self.ended
+        return bool(self.leases or self.waiting or self.pending_acquisitions) and not self.ended
 
     @property
     def expired(self) -> bool:
@@ -166,10 +166,10 @@ class Session:
 
     def admits(self, acquisition: SessionUser) -> bool:
         """Join from a calling thread. Returns False unless the session is open and has not expired."""
-        self.asking.add(acquisition)
+        self.pending_acquisitions.add(acquisition)
         if self._dispatcher.clock() < self.deadline and not self.ended:
             return True
-        self.asking.discard(acquisition)
+        self.pending_acquisitions.discard(acquisition)
         return False
 
     def leave(self, acquisition: SessionUser) -> None:
@@ -253,7 +253,7 @@ class Session:
         If it was granted, attach its lease first so that the session does not appear idle.
         """
         self.waiting.discard(acquisition)
-        self.asking.discard(acquisition)
+        self.pending_acquisitions.discard(acquisition)
         self.pause_if_idle()
 
     def pause_if_idle(self) -> None:
@@ -308,7 +308,7 @@ class Session:
         self._renewal = RenewSessionRequest(self)
         # The dispatcher retries across connections and leader changes until all of the session's leases have expired.
         self._dispatcher.submit(
-            self._renewal, max(self._last_deadline(), self._dispatcher.clock() + self.lease_ms / 1000 * RETRY_SHARE)
+            self._renewal, max(self._last_deadline(), self._dispatcher.clock() + self.lease_ms / 1000 * RETRY_FRACTION)
         )
 
     def _last_deadline(self) -> float:
@@ -349,7 +349,7 @@ class Session:
     def renewal_failed(self) -> None:
         """Retry soon after a renewal that timed out or got an unexpected reply, if the session is still in use."""
         self._renewal = None
-        self._arm_renewal(pause_s=self.lease_ms / 1000 * RETRY_SHARE)
+        self._arm_renewal(pause_s=self.lease_ms / 1000 * RETRY_FRACTION)
 
     def _recheck(self, deadline: float, revoked: int) -> None:
         if self._checks:
@@ -432,7 +432,7 @@ class Sessions(LinkListener):
         session = self.of(acquisition)
         if session is not None:
             # Do not let a retried acquisition keep its previous, expired session in use.
-            session.asking.discard(acquisition)
+            session.pending_acquisitions.discard(acquisition)
         if session is None or session.expired:
             for idle in self.all():
                 if idle.expired:

@@ -25,8 +25,8 @@ logger = logging.getLogger(__name__)
 # Stop retrying a report after this long without a Raft leader. The leases then expire normally.
 REPORT_S: Final = 60.0
 # The first retry delay while a new group has elected a leader but has no cluster id yet.
-FORMING_S: Final = 0.01
-ANSWER_S: Final = 5.0
+FORMATION_RETRY_S: Final = 0.01
+REPLY_TIMEOUT_S: Final = 5.0
 
 
 class ClientEndedRequest(Request):
@@ -84,41 +84,41 @@ class Witness(LinkListener):
         self._dispatcher = dispatcher
         self._own_ids: list[bytes] = []
         self._cluster_id = b""
-        self._forming_s = FORMING_S
-        self._neighbours: ProcessMonitor | None = None
+        self._formation_retry_s = FORMATION_RETRY_S
+        self._process_monitor: ProcessMonitor | None = None
 
     def register(self, own_id: bytes) -> None:
         """Register a client id or a node's boot key, which other processes will report if this process dies."""
         self._own_ids.append(own_id)
-        if self._neighbours is not None:
-            self._neighbours.register(own_id)
+        if self._process_monitor is not None:
+            self._process_monitor.register(own_id)
 
     def linked(self, cluster_id: bytes) -> None:
         if not cluster_id and not self._cluster_id and self._dispatcher.link.leading:
-            self._dispatcher.call_later(self._forming_s, self._ask)
-            self._forming_s = min(2 * self._forming_s, ANSWER_S)
+            self._dispatcher.call_later(self._formation_retry_s, self._ask)
+            self._formation_retry_s = min(2 * self._formation_retry_s, REPLY_TIMEOUT_S)
         if not cluster_id or cluster_id == self._cluster_id or self._dispatcher.stopped:
             return
         self.stopped()
         self._cluster_id = cluster_id
-        self._neighbours = ProcessMonitor(self._env, f"tenure-{cluster_id.hex()}", self._report)
+        self._process_monitor = ProcessMonitor(self._env, f"tenure-{cluster_id.hex()}", self._report)
         for own_id in self._own_ids:
-            self._neighbours.register(own_id)
+            self._process_monitor.register(own_id)
 
     def _ask(self) -> None:
         if not self._cluster_id:
-            self._dispatcher.submit_background(ClusterIdRequest(self), self._dispatcher.clock() + ANSWER_S)
+            self._dispatcher.submit_background(ClusterIdRequest(self), self._dispatcher.clock() + REPLY_TIMEOUT_S)
 
     def stopped(self) -> None:
-        if self._neighbours is not None:
-            self._neighbours.close()
-            self._neighbours = None
+        if self._process_monitor is not None:
+            self._process_monitor.close()
+            self._process_monitor = None
 
     def _report(self, ids: list[bytes]) -> None:
         now = self._dispatcher.clock()
         for each in ids:
             if each.startswith(BOOT_KEY_PREFIX):
-                self._dispatcher.submit_background(NodeEndedRequest(each), now + ANSWER_S)
+                self._dispatcher.submit_background(NodeEndedRequest(each), now + REPLY_TIMEOUT_S)
             else:
                 self._dispatcher.submit_background(ClientEndedRequest(each), now + REPORT_S)
         self._dispatcher.link.restart_search()

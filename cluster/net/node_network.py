@@ -141,9 +141,9 @@ class NodeNetwork(Mesh):
         return pending.protocol
 
     def _check_connection(self, other: Hello) -> Refused | None:
-        objection = self._policy(other) if self._policy is not None else None
-        if objection is not None:
-            return Refused(*objection)
+        rejection_reason = self._policy(other) if self._policy is not None else None
+        if rejection_reason is not None:
+            return Refused(*rejection_reason)
         if other.role == "peer":
             return self.check_peer(other)
         if len(self._clients) >= CONNECTIONS_MAX:

@@ -13,8 +13,8 @@ from tenure.core.runtime.env import Timer
 # Long enough for the two round trips of a handshake on a local network.
 GRACE_S: Final = 0.05
 # Limits on log messages about unauthenticated connections. See ``LogThrottle``.
-REPEAT_S: Final = 60.0
-DIFFERENT_MAX: Final = 256
+REPEAT_INTERVAL_S: Final = 60.0
+DISTINCT_MESSAGES_MAX: Final = 256
 
 
 class PendingHandshakes:
@@ -73,7 +73,7 @@ class PendingHandshakes:
 
 
 class LogThrottle:
-    """Allows each message once per ``REPEAT_S`` seconds, and up to ``DIFFERENT_MAX`` distinct ones in that time."""
+    """Allows each message once per ``REPEAT_INTERVAL_S``, up to ``DISTINCT_MESSAGES_MAX`` messages per interval."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -82,9 +82,9 @@ class LogThrottle:
     def should_log(self, message: tuple[str, ...]) -> bool:
         """Return whether to log this message now."""
         now = self._clock()
-        while self._logged and now - next(iter(self._logged.values())) >= REPEAT_S:
+        while self._logged and now - next(iter(self._logged.values())) >= REPEAT_INTERVAL_S:
             del self._logged[next(iter(self._logged))]
-        if message in self._logged or len(self._logged) >= DIFFERENT_MAX:
+        if message in self._logged or len(self._logged) >= DISTINCT_MESSAGES_MAX:
             return False
         self._logged[message] = now
         return True

@@ -142,7 +142,7 @@ class TlsSession:
         # Created lazily on the first byte, so that an idle connection uses almost no memory.
         self._object: ssl.SSLObject | None = None
         self._sent: list[bytes] = []
-        self._heard = False
+        self._has_received_data = False
         self._ended = False
         self.done = False
 
@@ -178,9 +178,9 @@ class TlsSession:
 
         Always send ``outgoing`` afterward, even if this raises TlsFailure.
         """
-        if not self._heard and data[0] not in (_HANDSHAKE_RECORD, _ALERT_RECORD):
+        if not self._has_received_data and data[0] not in (_HANDSHAKE_RECORD, _ALERT_RECORD):
             raise TlsFailure("the other side does not use TLS", plain=True)
-        self._heard = True
+        self._has_received_data = True
         tls = self._open()
         plain: list[bytes] = []
         for piece in _pieces(data):
@@ -200,7 +200,7 @@ class TlsSession:
         except ssl.SSLZeroReturnError:
             pass
         except ssl.SSLError as error:
-            raise TlsFailure(_why(error)) from None
+            raise TlsFailure(_describe_reason(error)) from None
         # The other side has sent close_notify. Ignore any further data, which OpenSSL would buffer without limit.
         self._ended = True
 
@@ -210,7 +210,7 @@ class TlsSession:
         except ssl.SSLWantReadError:
             return False
         except ssl.SSLError as error:
-            raise TlsFailure(_why(error)) from None
+            raise TlsFailure(_describe_reason(error)) from None
         self.done = True
         return True
 
@@ -267,7 +267,7 @@ def _readable_reason(reason: str) -> str:
     return reason.replace("_", " ").lower()
 
 
-def _why(error: ssl.SSLError) -> str:
+def _describe_reason(error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the other side's certificate was rejected: {error.verify_message.rstrip('.')}"
     reason = _readable_reason(error.reason or "the other side closed during the TLS handshake")

@@ -17,8 +17,8 @@ from tenure.cluster.platform.ports import File
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.runtime.forks import release_after_fork
 
-BEFORE: Final = ".before-recover"
-BESIDE: Final = ".recovered"
+BEFORE_RECOVERY_SUFFIX: Final = ".before-recover"
+RECOVERED_SUFFIX: Final = ".recovered"
 META: Final = "meta"
 
 
@@ -205,7 +205,7 @@ def refuse_interrupted_recovery(directory: str) -> None:
     A node that started there with an empty state could grant leases that are still held.
     """
     path = resolved_path(directory)
-    beside = [each for each in (path + BEFORE, path + BESIDE) if os.path.isdir(each)]
+    beside = [each for each in (path + BEFORE_RECOVERY_SUFFIX, path + RECOVERED_SUFFIX) if os.path.isdir(each)]
     if beside and not _has_node_data(path):
         raise _interrupted(path, beside)
 
@@ -224,11 +224,11 @@ def _interrupted(path: str, beside: list[str]) -> CoordinationError:
         # A recovery never starts if either directory exists, so having both means that it stopped between its two
         # renames.
         return CoordinationError(
-            f"{os.path.join(path, META)!r} is missing, but {path + BEFORE!r} exists: "
+            f"{os.path.join(path, META)!r} is missing, but {path + BEFORE_RECOVERY_SUFFIX!r} exists: "
             "an earlier recovery was interrupted",
-            f"move {path!r} away if it exists, then rename {path + BESIDE!r} to {path!r}",
+            f"move {path!r} away if it exists, then rename {path + RECOVERED_SUFFIX!r} to {path!r}",
         )
-    then = "start the node" if beside[0] == path + BESIDE else "recover again"
+    then = "start the node" if beside[0] == path + RECOVERED_SUFFIX else "recover again"
     return CoordinationError(
         f"{os.path.join(path, META)!r} is missing, but {beside[0]!r} exists: "
         "an earlier recovery was interrupted, or this node's data was deleted afterward",
@@ -237,14 +237,14 @@ def _interrupted(path: str, beside: list[str]) -> CoordinationError:
     )
 
 
-def refuse_unmovable(path: str) -> None:
+def check_renamable(path: str) -> None:
     """Raise UsageError if the directory cannot be renamed within its parent. Nothing is changed.
 
     The test renames it onto a non-empty directory, which always fails. The system reports any other obstacle first,
     such as a mount point, a read-only parent, or a file system that cannot rename directories.
     """
     try:
-        taken = path + BEFORE + ".new"
+        taken = path + BEFORE_RECOVERY_SUFFIX + ".new"
         os.makedirs(os.path.join(taken, "taken"), exist_ok=True)
         try:
             os.rename(path, taken)
@@ -270,9 +270,9 @@ def replace(path: str) -> None:
     Raises:
         CoordinationError: a node was started between the renames and created the directory again.
     """
-    os.rename(path, path + BEFORE)
+    os.rename(path, path + BEFORE_RECOVERY_SUFFIX)
     try:
-        os.rename(path + BESIDE, path)
+        os.rename(path + RECOVERED_SUFFIX, path)
     except OSError:
         refuse_interrupted_recovery(path)
         raise

@@ -24,7 +24,7 @@ from tenure.core.runtime.forks import release_after_fork
 
 ACCEPT_RETRY_S: Final = 0.05
 ACCEPT_RETRY_MAX_S: Final = 1.0
-LOG_AGAIN_S: Final = 60.0
+LOG_INTERVAL_S: Final = 60.0
 # How often to check that a Unix socket's file still exists, because temp directory cleaners may delete it.
 PATH_CHECK_S: Final = 0.5
 ACCEPTS_PER_TURN: Final = 64
@@ -165,7 +165,7 @@ class SocketListener:
         self._factory = factory
         self._backlog = backlog
         self._make_room = make_room
-        self._logged_at = -LOG_AGAIN_S
+        self._logged_at = -LOG_INTERVAL_S
         self._sockets = sockets
         self._retries: dict[socket.socket, asyncio.TimerHandle] = {}
         self._retry_s = ACCEPT_RETRY_S
@@ -243,8 +243,8 @@ class SocketListener:
             self._retry_s = min(2 * self._retry_s, ACCEPT_RETRY_MAX_S)
         else:
             self._retry_s = ACCEPT_RETRY_S
-            # Warn at most once per LOG_AGAIN_S, so that repeated brief shortages do not flood the log.
-            news = self._loop.time() - self._logged_at >= LOG_AGAIN_S
+            # Warn at most once per LOG_INTERVAL_S, so that repeated brief shortages do not flood the log.
+            news = self._loop.time() - self._logged_at >= LOG_INTERVAL_S
             self._level = logging.WARNING if news else logging.DEBUG
             self._logged_at = self._loop.time() if news else self._logged_at
             logger.log(

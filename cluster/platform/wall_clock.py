@@ -9,7 +9,7 @@ from __future__ import annotations
 from tenure.cluster.protocol.limits import TOKENS_PER_SECOND_BITS, WALL_MAX_MS
 
 
-def can_be(wall_ms: int) -> bool:
+def is_plausible(wall_ms: int) -> bool:
     """Return whether a first token can be derived from this time, in milliseconds since the Unix epoch."""
     return 0 <= wall_ms <= WALL_MAX_MS
 
@@ -23,9 +23,9 @@ def begun_ms(token: int) -> int:
     return (token >> TOKENS_PER_SECOND_BITS) * 1000
 
 
-def objection(wall_s: float) -> str:
+def rejection_reason(wall_s: float) -> str:
     """Return the reason why no group can be formed at this wall-clock time, or an empty string if one can."""
-    if can_be(int(wall_s * 1000)):
+    if is_plausible(int(wall_s * 1000)):
         return ""
     return (
         f"cannot form a Raft group: the wall clock reads {wall_s:.0f} s since 1970, but fencing tokens require a time "

@@ -31,7 +31,7 @@ The leader must have been in office, and its successor connected, for at least t
 SUCCESSOR_LAG_MAX: Final = 64
 """Maximum number of entries by which a successor may lag. Proposals are paused until it catches up."""
 
-DOUBLINGS_MAX: Final = 8
+BACKOFF_EXPONENT_MAX: Final = 8
 
 
 def refused(text: str, hint: str, *, again: bool = False) -> ChangeOutcome:
@@ -132,7 +132,7 @@ class LeaderTransfer(LeaderTransferFields):
         """
         config, journal = self._runtime.config, self._runtime.journal
         min_wait_s = DISK_STALL_TIMEOUTS * config.election_max_s
-        if now - self._leader.leading_since < min_wait_s * 2 ** min(self._attempts, DOUBLINGS_MAX):
+        if now - self._leader.leading_since < min_wait_s * 2 ** min(self._attempts, BACKOFF_EXPONENT_MAX):
             return
         last, behind = journal[-1][1], journal.unsettled_bytes
         # The followers can commit without the leader's disk. Unwritten entries then accumulate in the leader's memory,

@@ -107,9 +107,9 @@ class MemberChanges(MemberChangesFields):
             settled(DONE)
             return
         change = Change(add, node_id, request, settled, 0 if again is None else again.index)
-        objection = None if change.index else self._objection(change)
-        if objection is not None:
-            settled(objection)
+        rejection_reason = None if change.index else self._rejection_reason(change)
+        if rejection_reason is not None:
+            settled(rejection_reason)
             return
         self._begin(change)
 
@@ -137,7 +137,7 @@ class MemberChanges(MemberChangesFields):
         if outcome is not DONE:
             self._end(outcome)
 
-    def _objection(self, change: Change) -> ChangeOutcome | None:
+    def _rejection_reason(self, change: Change) -> ChangeOutcome | None:
         name, names = change.node_id, self._members.names
         if change.add:
             if name in names:

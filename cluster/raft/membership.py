@@ -33,7 +33,7 @@ from tenure.core.errors import UsageError
 
 logger = logging.getLogger(__name__)
 
-GUEST_S: Final = 5.0
+GUEST_TIMEOUT_S: Final = 5.0
 """How long a guest remains a peer without connecting. A guest claims to be a member but is not in this log yet."""
 
 ABANDONED_CLUSTER_ID: Final = bytes(16)
@@ -145,14 +145,14 @@ class Membership:
         """Return the latest wall-clock time among this node and its connected peers, in milliseconds.
 
         A peer's time is the one from its handshake plus the time elapsed since. Implausible times from peers are
-        ignored. This node's own time is always included, and is checked by ``wall_clock.objection``.
+        ignored. This node's own time is always included, and is checked by ``wall_clock.rejection_reason``.
         """
         walls = [int(self._runtime.env.wall() * 1000)]
         for peer in self._members.followers:
             reported = peer.hello.info.get("wall_ms") if peer.connected and peer.hello is not None else None
             if isinstance(reported, int):
                 now = reported + int((self._runtime.clock() - peer.connected_at) * 1000)
-                if wall_clock.can_be(now):
+                if wall_clock.is_plausible(now):
                     walls.append(now)
                 else:
                     logger.warning(
@@ -200,7 +200,7 @@ class Membership:
         configured = [members.peers[name] for name in config.peers if name in members.peers]
         if len(configured) < len(config.peers) or not all(self._agrees_to_form(peer) for peer in configured):
             return
-        if why := wall_clock.objection(self._runtime.env.wall()):
+        if why := wall_clock.rejection_reason(self._runtime.env.wall()):
             self._runtime.stop(why)
             return
         formed = {peer.id: peer.hello.incarnation for peer in configured if peer.hello is not None}
@@ -347,7 +347,7 @@ class Membership:
         if self._members.others.get(name) == GUEST and (peer is None or not peer.connected):
             self._members.set_other(name, None)
 
-    def objection(self, other: Hello) -> tuple[str, str] | None:
+    def rejection_reason(self, other: Hello) -> tuple[str, str] | None:
         """Return an error code and a message if an authenticated peer must be rejected, or None if it may connect.
 
         As a side effect, the peer may be registered as a guest.
@@ -391,7 +391,7 @@ class Membership:
             # The peer is probably a member that is missing because this node's log is behind. It may even be the new
             # leader.
             members.set_other(other.node_id, GUEST)
-            self._runtime.later(GUEST_S, self._drop_guest, other.node_id)
+            self._runtime.later(GUEST_TIMEOUT_S, self._drop_guest, other.node_id)
             return None
         how = f"add it with 'members add {other.node_id}'"
         return "member", f"node {other.node_id} is not a member of the Raft group of {me}; {how}"

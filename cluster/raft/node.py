@@ -34,7 +34,7 @@ from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)
 
-LATE_S: Final = 0.02
+TIMER_LATE_S: Final = 0.02
 LATE_ROUNDS_MAX: Final = 4
 SEAL_S: Final = 1.0
 """Minimum interval between the journal's writes of a seal record, which marks the preceding entries as durable."""
@@ -99,7 +99,7 @@ class RaftNode:
         self.has_fresh_majority = self._leader.has_fresh_majority
         self.transfer_leadership = self._transfer.request
         self.change_members = self._changes.request
-        self.objection = self._membership.objection
+        self.rejection_reason = self._membership.rejection_reason
         self.removal_reported = self._membership.removal_reported
         self.hello_info = self._membership.hello_info
         self.peers_wall_ms = self._membership.peers_wall_ms
@@ -324,7 +324,7 @@ class RaftNode:
         half a second deposed a healthy leader in 20 out of 20 trials (hazard R5). The timeout is deferred at most
         LATE_ROUNDS_MAX times in a row, so that a permanently overloaded node can still start an election.
         """
-        if lateness_s < LATE_S or self._late_rounds >= LATE_ROUNDS_MAX:
+        if lateness_s < TIMER_LATE_S or self._late_rounds >= LATE_ROUNDS_MAX:
             self._late_rounds = 0
             return False
         self._late_rounds += 1

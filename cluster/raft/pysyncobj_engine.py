@@ -5,7 +5,7 @@ Importing this module has the following process-wide side effects, and no others
 - pysyncobj changes two entries in the dispatch table of ``pickle._Unpickler``, the pure-Python unpickler. tenure itself
   never unpickles anything.
 - ``createJournal`` and ``monotonicTime`` in ``pysyncobj.syncobj`` are replaced. During a call into one of tenure's
-  engines (``run_inside``), they return that engine's journal and clock. At all other times they behave as before, so
+  engines (``run_in_engine``), they return that engine's journal and clock. At all other times they behave as before, so
   nodes in the same process stay independent and the application can still use pysyncobj.
 - Each ``SyncObj`` sets the timeouts of pysyncobj's process-wide DNS resolver, which tenure does not use.
 """
@@ -42,7 +42,7 @@ STATE: Final = {
 }
 """Maps attributes of ``PysyncobjEngine`` to their private names in pysyncobj."""
 
-CALLED: Final = {
+CALLED_METHODS: Final = {
     "save_term": "_SyncObj__setCurrentTerm",
     "connected": "_SyncObj__onNodeConnected",
     "disconnected": "_SyncObj__onNodeDisconnected",
@@ -69,7 +69,9 @@ def check(version: str, syncobj: Any) -> None:
     if version != VERSION:
         raise ImportError(f"tenure requires pysyncobj {VERSION}, but {version} is installed")
     missing = set(STATE.values()) - set(syncobj.__init__.__code__.co_names)
-    missing |= {name for name in (*CALLED.values(), *REPLACED.values()) if not callable(getattr(syncobj, name, None))}
+    missing |= {
+        name for name in (*CALLED_METHODS.values(), *REPLACED.values()) if not callable(getattr(syncobj, name, None))
+    }
     if missing:
         raise ImportError(
             f"the installed pysyncobj {version} has been modified and lacks {sorted(missing)}; reinstall it from PyPI"
@@ -94,24 +96,24 @@ class Member(_module.Node):  # type: ignore[misc]
         return zlib.crc32(self.id.encode())
 
 
-class _Inside(threading.local):
+class _EngineContext(threading.local):
     """The journal and clock of the engine that the current thread is running."""
 
     journal: Any = None
     clock: Callable[[], float] | None = None
 
 
-_inside = _Inside()
+_engine_context = _EngineContext()
 _create_journal = _module.createJournal
 _monotonic = _module.monotonicTime
 
 
 def _journal_of_engine(*args: Any) -> Any:
-    return _create_journal(*args) if _inside.clock is None else _inside.journal
+    return _create_journal(*args) if _engine_context.clock is None else _engine_context.journal
 
 
 def _clock_of_engine() -> float:
-    clock = _inside.clock
+    clock = _engine_context.clock
     return _monotonic() if clock is None else clock()
 
 
@@ -119,14 +121,14 @@ _module.createJournal = _journal_of_engine
 _module.monotonicTime = _clock_of_engine
 
 
-def run_inside(journal: Any, clock: Callable[[], float], call: Callable[..., _R], *args: Any) -> _R:
+def run_in_engine(journal: Any, clock: Callable[[], float], call: Callable[..., _R], *args: Any) -> _R:
     """Call into pysyncobj with the given journal and clock in effect."""
-    before = _inside.journal, _inside.clock
-    _inside.journal, _inside.clock = journal, clock
+    before = _engine_context.journal, _engine_context.clock
+    _engine_context.journal, _engine_context.clock = journal, clock
     try:
         return call(*args)
     finally:
-        _inside.journal, _inside.clock = before
+        _engine_context.journal, _engine_context.clock = before
 
 
 class EngineEvents(Protocol):
@@ -219,7 +221,7 @@ class PysyncobjEngine(EngineFields, _module.SyncObj):  # type: ignore[misc]
         self._poller = _NoPoller()
 
     def _run(self, call: Callable[..., Any], *args: Any) -> None:
-        run_inside(self._journal, self._clock, call, *args)
+        run_in_engine(self._journal, self._clock, call, *args)
 
     def start_election(self, forced: bool) -> bool:
         """Increment the term and request votes. ``forced`` marks an election for a leadership transfer.
@@ -270,5 +272,5 @@ class PysyncobjEngine(EngineFields, _module.SyncObj):  # type: ignore[misc]
 
 for _ours, _theirs in (*STATE.items(), *REPLACED.items()):
     setattr(PysyncobjEngine, _theirs, getattr(PysyncobjEngine, _ours))
-for _ours, _theirs in CALLED.items():
+for _ours, _theirs in CALLED_METHODS.items():
     setattr(PysyncobjEngine, _ours, getattr(_module.SyncObj, _theirs))

@@ -30,7 +30,7 @@ STAGGER: Final = 0.5
 LOG_TO_SNAPSHOT_RATIO: Final = 2
 """The log must grow by this multiple of the snapshot size between snapshots, which limits their share of the work."""
 
-LOADED_SHARE: Final = 1 / 16
+LOADED_FRACTION: Final = 1 / 16
 """The fraction of ``compact_bytes`` kept in memory. Older entries are read from disk if a follower needs them."""
 
 DROP_SLICE_ENTRIES: Final = 1 << 14
@@ -260,7 +260,7 @@ class Compaction(CompactionFields):
         self._stagger = 1.0 + rank * STAGGER
         self._compact_at = int(config.compact_bytes * self._stagger)
         self._snapshot_bytes = 0
-        self._loaded_max = config.compact_bytes * LOADED_SHARE if self._journal.on_disk else inf
+        self._loaded_max = config.compact_bytes * LOADED_FRACTION if self._journal.on_disk else inf
 
     def compact_if_due(self) -> None:
         if self._journal.loaded_bytes > self._loaded_max and not self._log.installing:

@@ -15,7 +15,7 @@ from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)
 
-KEPT_S: Final = 10.0
+BACKUP_KEPT_S: Final = 10.0
 """A backup is discarded if no chunk has been fetched for this long."""
 
 IDLE_S: Final = 1.0
@@ -120,7 +120,7 @@ class Backups:
         assert self._data is not None
         self._stop_timer()
         self._fetched_at = self._env.clock()
-        self._timer = self._env.call_later(KEPT_S, self._forget)
+        self._timer = self._env.call_later(BACKUP_KEPT_S, self._forget)
         piece = self._data[offset : offset + BACKUP_PIECE_BYTES]
         return replies.encode(Status.OK, self._id, len(self._data), offset, piece)
 

@@ -38,7 +38,7 @@ SWEEP_INTERVAL_S = 1.0
 # Delay before the next sweep if one sweep could not remove all expired leases.
 SWEEP_AGAIN_S = 0.02
 # Events after which the name may be granted to a waiter.
-_FREEING = frozenset({Event.RELEASED, Event.EXPIRED, Event.FREED, Event.VACATED, Event.ABANDONED})
+_FREEING_EVENTS = frozenset({Event.RELEASED, Event.EXPIRED, Event.FREED, Event.VACATED, Event.ABANDONED})
 _EPOCH = pack([int(Op.EPOCH)])
 # Statuses of operations that were interrupted by a leader change. The next Raft leader proposes INIT again.
 _STOPPED_SERVING = (Status.WRONG_EPOCH, Status.NOT_LEADER, Status.CLOSING, Status.UNSURE)
@@ -56,7 +56,7 @@ class Server(ServerFields, ServerContext):
         self._sweep_ms = 0
         self._closed = False
         self._members_push = b""
-        self.surroundings: dict[str, Any] = {}
+        self.host_info: dict[str, Any] = {}
         self._knows_cluster = False
         self.on_cluster_id: Callable[[bytes], None] = lambda cluster_id: None
 
@@ -158,7 +158,7 @@ class Server(ServerFields, ServerContext):
 
     def _propose_epoch(self, term: int) -> None:
         if self._opening == term and self.log.term == term:
-            if not self.table.cluster_id and self.cluster_clock.idle_s() > restores.FORMING_S:
+            if not self.table.cluster_id and self.cluster_clock.idle_s() > restores.FORMATION_MAX_S:
                 # Exclude a long wait for the other members from cluster time, so that ``restores.last_write_ms`` can
                 # measure from the moment the group formed.
                 self.cluster_clock.applied(self.table.time_ms)
@@ -199,7 +199,7 @@ class Server(ServerFields, ServerContext):
         Raises CoordinationError, which stops this node, if the wall clock is implausible.
         """
         wall_s = self._peers_wall_s()
-        if why := wall_clock.objection(wall_s):
+        if why := wall_clock.rejection_reason(wall_s):
             raise CoordinationError(why)
         return pack([int(Op.INIT), self._new_cluster_id(), int(wall_s * 1000)])
 
@@ -260,7 +260,7 @@ class Server(ServerFields, ServerContext):
         freed: dict[bytes, list[Any]] = {}
         pushes: list[bytes] = []
         for kind, name, slot, token, node_id, detail in replies.events_of(events):
-            if kind in _FREEING:
+            if kind in _FREEING_EVENTS:
                 freed[name] = [kind, node_id, detail]
             if kind == Event.REVOKED or kind == Event.FREED:
                 pushes.append(replies.push(int(Push.REVOKED), name, slot, token))
@@ -350,7 +350,7 @@ class Server(ServerFields, ServerContext):
             "clients": len(self.connections),
             "refused": self.refused,
             "wall_ms": int(self.env.wall() * 1000),
-            **self.surroundings,
+            **self.host_info,
         }
 
     def close(self) -> None:

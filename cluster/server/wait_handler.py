@@ -8,7 +8,12 @@ from typing import Any
 
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.cluster.protocol.limits import REFUSALS_QUEUED_MAX_BYTES, WAITER_UNHEARD_S, WAITERS_MAX, WAITERS_MAX_BYTES
+from tenure.cluster.protocol.limits import (
+    REFUSALS_QUEUED_MAX_BYTES,
+    WAITER_SILENCE_MAX_S,
+    WAITERS_MAX,
+    WAITERS_MAX_BYTES,
+)
 from tenure.cluster.protocol.operations import arguments_of
 from tenure.cluster.server import replies
 from tenure.cluster.server.batcher import Answered
@@ -133,7 +138,7 @@ class WaitHandler:
 
     def alive(self, waiter: QueuedAcquire) -> bool:
         client = self._context.connections.get(waiter.number)
-        return client is not None and self._context.env.clock() - client.connection.heard_at <= WAITER_UNHEARD_S
+        return client is not None and self._context.env.clock() - client.connection.heard_at <= WAITER_SILENCE_MAX_S
 
     def free_in_s(self, waiter: QueuedAcquire, name: bytes) -> float:
         table, clock = self._context.table, self._context.cluster_clock

@@ -10,7 +10,7 @@ import pytest
 
 import tenure
 import tenure.types
-from tenure.cli.group.checks import CHECKS, Facts
+from tenure.cli.group.checks import CHECKS, GroupState
 from tests.cli.support_cli import tenure as command
 from tests.support_cluster import NodeGroup
 
@@ -32,7 +32,7 @@ def found(changes: dict[str, Any], members: list[str] = ADDRESSES) -> list[tuple
     """Return the findings for a healthy group after applying ``changes`` to its last node."""
     nodes = dict.fromkeys(members, HEALTHY)
     nodes[members[-1]] = {**HEALTHY, **changes}
-    return [(finding.severity, finding.text) for check in CHECKS for finding in check(Facts(members, nodes, []))]
+    return [(finding.severity, finding.text) for check in CHECKS for finding in check(GroupState(members, nodes, []))]
 
 
 def test_a_healthy_group_has_no_findings() -> None:
@@ -69,7 +69,7 @@ def test_nearly_expired_lease_is_reported() -> None:
 
     leases = [lease("report", 5, 0), lease("poll", 5, 7), lease("import", 50, 0)]
     nodes = dict.fromkeys(ADDRESSES, HEALTHY)
-    (finding,) = [finding for check in CHECKS for finding in check(Facts(ADDRESSES, nodes, leases))]
+    (finding,) = [finding for check in CHECKS for finding in check(GroupState(ADDRESSES, nodes, leases))]
     assert finding.text.startswith("report: more than 80% of the lease time has passed")
 
 

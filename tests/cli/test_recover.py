@@ -23,7 +23,7 @@ from tenure.cluster import recovery
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.backup import NewGroupState
 from tenure.cluster.platform.env import RealEnv
-from tenure.cluster.platform.files import BEFORE, RealDisk, refuse_interrupted_recovery, refuse_unmovable
+from tenure.cluster.platform.files import BEFORE_RECOVERY_SUFFIX, RealDisk, check_renamable, refuse_interrupted_recovery
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.raft.formats import encode_member_list, encode_snapshot
@@ -222,7 +222,7 @@ def test_unmovable_directory_is_rejected_before_any_change(
 
 def test_real_mount_point_is_detected_as_unmovable() -> None:
     with pytest.raises(UsageError, match="'/dev' cannot be replaced: "):
-        refuse_unmovable("/dev")
+        check_renamable("/dev")
 
 
 def interrupt_recovery(env: RealEnv, directory: Path, empty: bool) -> None:
@@ -334,7 +334,7 @@ def test_node_starting_between_renames_refuses_to_start(
     rename = os.rename
 
     def rename_meanwhile(old: str, new: str) -> None:
-        if new != f"{directory}{BEFORE}":
+        if new != f"{directory}{BEFORE_RECOVERY_SUFFIX}":
             rename(old, new)
             return
 

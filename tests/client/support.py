@@ -76,7 +76,7 @@ def pending_counts(coordinator: Coordinator) -> dict[str, int]:
         "calls": dispatcher.live,
         "in_flight": dispatcher._in_flight,
         "dated": len(dispatcher._deadlines),
-        "timers": (link._search_timer is not None) + (link._pulse_timer is not None) + len(link._dials),
+        "timers": (link._search_timer is not None) + (link._tick_timer is not None) + len(link._dials),
         "leases": len(client.held.leases),
         "attempts": len(dispatcher.open_calls),
         "candidacies": len(client.registrations),

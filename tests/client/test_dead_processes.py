@@ -268,13 +268,13 @@ def test_process_exit_is_detected_without_pidfd_open(monkeypatch: pytest.MonkeyP
 def test_earlier_sibling_is_not_mistaken_for_descendant() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as sibling:
         origin = processes.origin_of(sibling.pid)
-        assert origin._replace(process=sibling.pid + 1).came_after(sibling.pid, origin.started)
-        assert not origin._replace(process=sibling.pid - 1).came_after(sibling.pid, origin.started)
-        assert not origin._replace(process=sibling.pid + 30_000).came_after(sibling.pid, origin.started)
+        assert origin._replace(process=sibling.pid + 1).started_after(sibling.pid, origin.started)
+        assert not origin._replace(process=sibling.pid - 1).started_after(sibling.pid, origin.started)
+        assert not origin._replace(process=sibling.pid + 30_000).started_after(sibling.pid, origin.started)
 
 
 def test_closed_clients_are_not_announced_to_new_watchers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(processes, "_DYING_S", 0.01)
+    monkeypatch.setattr(processes, "_EXIT_WAIT_S", 0.01)
     monkeypatch.setattr(processes, "own_mark", lambda: 1)
 
     async def work(env: RealEnv) -> None:

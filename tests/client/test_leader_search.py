@@ -8,11 +8,11 @@ import random
 import pytest
 
 from tenure.cluster.client.link.leader_search import (
+    ANNOUNCEMENT_WAIT_S,
     HEDGE_S,
-    HURRY_S,
     PAUSE_MAX_S,
     PAUSE_MIN_S,
-    SCOUT_STALE_S,
+    SEARCH_AGAIN_MIN_S,
     LeaderSearch,
 )
 from tenure.core.errors import AuthenticationError
@@ -77,8 +77,8 @@ def test_client_follows_leader_hint_immediately() -> None:
 def test_client_waits_for_follower_hint_then_tries_other_nodes() -> None:
     search = new_search()
     search.reached("a:1", "a:1", "", 5.0)
-    assert search.next(5.0 + SCOUT_STALE_S / 2, "a:1", ()) == ""
-    assert search.next(5.0 + SCOUT_STALE_S, "a:1", ()) in ("b:1", "c:1")
+    assert search.next(5.0 + ANNOUNCEMENT_WAIT_S / 2, "a:1", ()) == ""
+    assert search.next(5.0 + ANNOUNCEMENT_WAIT_S, "a:1", ()) in ("b:1", "c:1")
 
 
 @pytest.mark.shows("H8")
@@ -132,8 +132,8 @@ def test_new_call_shortens_backoff() -> None:
     last, _ = attempts(search, 0.0, 300.0)[-1]
     assert search.hurry(last)
     assert not search.hurry(last + 0.1), "further calls must not speed up the search again"
-    assert not attempts(search, last, last + HURRY_S - 0.01)
-    assert {address for _, address in attempts(search, last, last + HURRY_S + 0.01)} == set(NODES)
+    assert not attempts(search, last, last + SEARCH_AGAIN_MIN_S - 0.01)
+    assert {address for _, address in attempts(search, last, last + SEARCH_AGAIN_MIN_S + 0.01)} == set(NODES)
 
 
 def test_an_error_type_counts_only_if_all_nodes_agree() -> None:

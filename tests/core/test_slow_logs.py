@@ -108,7 +108,7 @@ def test_log_records_keep_order_and_drops_are_counted(
     lines = [line for line in handler.messages if line.startswith("line ")]
     assert lines == [f"line {number}" for number in range(100)]
 
-    monkeypatch.setattr(logs._threads.get(), "_most", 5)
+    monkeypatch.setattr(logs._threads.get(), "_max_queued", 5)
     handler.acquire()
     try:
         dispatcher.post(log_lines, "more %d")

@@ -13,7 +13,7 @@ import pytest
 import tenure
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Run, health
-from tenure.jobs.health import LATE_S, LONG_LEAST_S, LONG_WITHOUT_HISTORY_S, RETRYING_S
+from tenure.jobs.health import OVERDUE_S, RETRYING_S, SLOW_RUN_DEFAULT_S, SLOW_RUN_MIN_S
 from tenure.jobs.records import Duplicate, Intent
 from tenure.jobs.status import RECORDS_READ, read_status
 from tenure.jobs.storage import JobStorage
@@ -177,7 +177,7 @@ def test_job_without_a_worker_is_a_problem_only_while_it_has_runs(tenure_fake: F
     tenure_fake.jobs.pause("job")
     assert ids_after(tenure_fake, DAY) == []
     tenure_fake.jobs.resume("job")
-    assert ids_after(tenure_fake, LATE_S + 1) == ["job:no_worker", "job:overdue"]
+    assert ids_after(tenure_fake, OVERDUE_S + 1) == ["job:no_worker", "job:overdue"]
     job.run("b")
     assert problem_ids(tenure_fake) == []
 
@@ -208,7 +208,7 @@ def test_work_that_a_live_worker_does_not_start_is_overdue(tenure_fake: FakeCoor
             job.submit("a")
         elif work == "request":
             tenure_fake.jobs.run_now("job")
-        tenure_fake.clock.advance(LATE_S - 1)
+        tenure_fake.clock.advance(OVERDUE_S - 1)
         assert problem_ids(tenure_fake) == []
         tenure_fake.clock.advance(2)
         assert "start" in stable_problem(tenure_fake, tenure_fake.clock.advance, "job:overdue")
@@ -233,8 +233,8 @@ def test_schedule_whose_lease_is_held_elsewhere_is_a_problem(tenure_fake: FakeCo
 
 def test_jitter_is_not_reported_as_overdue(tenure_fake: FakeCoordinator) -> None:
     with JobDriver(Timeline(tenure_fake).periodic(jitter=600)):
-        assert ids_after(tenure_fake, PERIOD + 600 + LATE_S - 2) == []
-        assert ids_after(tenure_fake, PERIOD + 600 + LATE_S) == ["job:overdue"]
+        assert ids_after(tenure_fake, PERIOD + 600 + OVERDUE_S - 2) == []
+        assert ids_after(tenure_fake, PERIOD + 600 + OVERDUE_S) == ["job:overdue"]
 
 
 @pytest.mark.slow
@@ -245,7 +245,7 @@ def test_hung_runs_are_reported_as_too_long(tenure_local: tenure.Coordinator, co
             job.submit(str(number))
         eventually(lambda: len(began) == count, PATIENCE_S)
         assert problem_ids(tenure_local) == []
-        eventually(lambda: ids_after(tenure_local, LONG_WITHOUT_HISTORY_S + 1) == ["job:too_long"], PATIENCE_S)
+        eventually(lambda: ids_after(tenure_local, SLOW_RUN_DEFAULT_S + 1) == ["job:too_long"], PATIENCE_S)
     assert ids_after(tenure_local, DAY) == []
 
 
@@ -254,7 +254,7 @@ def test_runs_behind_a_hung_run_are_overdue(tenure_local: tenure.Coordinator) ->
         job.submit("a")
         eventually(lambda: began, PATIENCE_S)
         job.submit("b")
-        assert ids_after(tenure_local, LATE_S + 1) == ["job:overdue"]
+        assert ids_after(tenure_local, OVERDUE_S + 1) == ["job:overdue"]
 
 
 @KINDS
@@ -274,7 +274,7 @@ def test_hung_scheduled_run_is_compared_with_earlier_runs(
         tenure_local.jobs.run_now("job")
         eventually(lambda: began, PATIENCE_S)
         assert problem_ids(tenure_local) == []
-        assert ids_after(tenure_local, LONG_LEAST_S + 1) == expected
+        assert ids_after(tenure_local, SLOW_RUN_MIN_S + 1) == expected
 
 
 def test_long_loop_with_progress_is_healthy(tenure_fake: FakeCoordinator) -> None:
@@ -283,7 +283,7 @@ def test_long_loop_with_progress_is_healthy(tenure_fake: FakeCoordinator) -> Non
     @tenure.job(tenure_fake, "job", each=pages(range(4)))
     def job(run: Run, item: int) -> None:
         if run.id == "long":
-            run.step("work", lambda key: tenure_fake.clock.advance(LONG_LEAST_S / 2))
+            run.step("work", lambda key: tenure_fake.clock.advance(SLOW_RUN_MIN_S / 2))
             seen.extend(problem_ids(tenure_fake))
 
     with JobDriver(job) as driver:
@@ -300,15 +300,15 @@ def test_waiting_for_shared_resource_is_healthy(tenure_local: tenure.Coordinator
         eventually(lambda: began, PATIENCE_S)
         second.submit("a")
         eventually(lambda: tenure_local.jobs.state("second").workers, PATIENCE_S)
-        assert ids_after(tenure_local, 2 * LATE_S) == []
-        assert ids_after(tenure_local, 2 * LONG_WITHOUT_HISTORY_S) == ["first:too_long"]
+        assert ids_after(tenure_local, 2 * OVERDUE_S) == []
+        assert ids_after(tenure_local, 2 * SLOW_RUN_DEFAULT_S) == ["first:too_long"]
 
 
 def test_backlog_is_reported_only_when_stalled_or_very_old(tenure_fake: FakeCoordinator) -> None:
     job = stepping(tenure_fake, str)
     with JobDriver(job):
         job.submit("last")
-        tenure_fake.clock.advance(2 * LATE_S)
+        tenure_fake.clock.advance(2 * OVERDUE_S)
         assert problem_ids(tenure_fake) == ["job:overdue"]
         job.run("a")
         assert problem_ids(tenure_fake) == []

@@ -155,6 +155,24 @@ def test_failure_of_a_schedule_is_kept_for_the_retention(tenure_fake: FakeCoordi
     assert without_loop(JobStorage(tenure_fake).peek("job", id)) is None
 
 
+def test_long_traceback_keeps_the_job_function_and_the_origin(tenure_local: tenure.Coordinator) -> None:
+    def origin() -> None:
+        raise ValueError
+
+    def library(depth: int) -> None:
+        library(depth - 1) if depth else origin()
+
+    @tenure.job(tenure_local, "job")
+    def own_code(run: Run) -> None:
+        library(99)
+
+    traceback = str(own_code.run("a").traceback)
+    lines = traceback.splitlines()
+    assert (lines[0].split()[-1], lines[-1].split()[-1]) == ("own_code", "origin")
+    assert f"  ... {102 - (len(lines) - 1)} frames omitted ..." in lines
+    assert len(traceback) <= 3000
+
+
 def test_step_traceback_starts_in_job_function(tenure_local: tenure.Coordinator) -> None:
     async def send(key: str) -> None:
         raise OSError

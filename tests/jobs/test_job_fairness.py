@@ -11,7 +11,7 @@ import pytest
 import tenure
 from tenure.jobs import Run
 from tenure.jobs.attempt.loops import YIELD_AFTER_S
-from tenure.jobs.health import LATE_S, findings
+from tenure.jobs.health import OVERDUE_S, findings
 from tenure.jobs.records import Owner, Registration, StoredRun, Work
 from tenure.jobs.status import JobStatus
 from tenure.testing import FakeCoordinator, JobDriver
@@ -99,7 +99,7 @@ def test_always_due_schedule_does_not_starve_queued_runs(tenure_fake: FakeCoordi
     ("competitors", "late"),
     [
         ([[(0, 100)], [(101, math.inf)]], False),
-        ([[(0, 100)], [(101 + LATE_S, math.inf)]], True),
+        ([[(0, 100)], [(101 + OVERDUE_S, math.inf)]], True),
         ([[(0, 50), (50, 100), (100, math.inf)]], True),
     ],
     ids=["in line", "the resource was free", "starved"],
@@ -191,7 +191,7 @@ def test_unrelated_resource_excuses_delay_only_via_job_waiting_for_both(
 
     @tenure.job(tenure_fake, "b", resources=["b"], lease_time=3600)
     def b(run: Run) -> None:
-        tenure_fake.clock.advance(2 * LATE_S)
+        tenure_fake.clock.advance(2 * OVERDUE_S)
         late.extend(each.id for each in tenure_fake.jobs.problems() if each.kind == "overdue")
 
     assert (b.run("run").state, late) == ("done", [] if both_waits else ["a:overdue"])

@@ -513,6 +513,7 @@ async def _never(key: str) -> None:
         (lambda run: run.step("a", lambda key: run.step("b", kill)), "during another step"),
         (lambda run: run.step("a", _never), "tenure.aio.job"),
         (lambda run: run.step("a", "charged"), "take the key"),
+        (lambda run: run.step("a", lambda: None), "take the key"),
         (lambda run: run.step("a", kill, repeat_after=5), "without lookup"),
         (lambda run: (run.step(name, kill) for name in "a"), "generator"),
     ],

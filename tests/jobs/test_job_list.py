@@ -188,7 +188,7 @@ def test_progress_of_a_scheduled_loop_is_shown_and_a_waiting_run_does_not_block_
 def test_unknown_name_is_refused(
     tenure_local: tenure.Coordinator, command: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admin, "REGISTERING_S", ())
+    monkeypatch.setattr(admin, "REGISTRATION_RETRY_DELAYS_S", ())
     with pytest.raises(tenure.UsageError, match="no job is registered as 'typo'"):
         getattr(tenure_local.jobs, command)("typo")
     assert not list(tenure_local.records.list())

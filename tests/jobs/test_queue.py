@@ -134,7 +134,7 @@ def test_rows_read_for_a_new_run_do_not_grow_with_failed_delayed_and_finished_ru
         count = min(count, 50_000)
         # In a nearly full group, a worker also archives finished runs. Disable that, because it reads them all and is
         # unrelated to finding a run.
-        monkeypatch.setattr("tenure.jobs.sweep.CROWDED_AT", 1.0)
+        monkeypatch.setattr("tenure.jobs.sweep.EARLY_SWEEP_THRESHOLD", 1.0)
     with tenure.connect(target) as client:
         add_idle_runs(client, name, range(100))
         few = rows_for_a_new_run("first")

@@ -11,7 +11,7 @@ import tracemalloc
 import pytest
 
 from tenure.cluster.net.handshake import NONCE_BYTES, AcceptorHandshake, DialerHandshake
-from tenure.cluster.net.pending_handshakes import DIFFERENT_MAX, REPEAT_S, LogThrottle
+from tenure.cluster.net.pending_handshakes import DISTINCT_MESSAGES_MAX, REPEAT_INTERVAL_S, LogThrottle
 from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello, Welcome
@@ -234,8 +234,8 @@ def test_log_throttle_limits_repeated_and_distinct_messages() -> None:
     complaints = LogThrottle(lambda: now)
     assert complaints.should_log(("secret", "a"))
     assert not complaints.should_log(("secret", "a"))
-    assert sum(complaints.should_log(("secret", str(number))) for number in range(1000)) == DIFFERENT_MAX - 1
-    now = REPEAT_S
+    assert sum(complaints.should_log(("secret", str(number))) for number in range(1000)) == DISTINCT_MESSAGES_MAX - 1
+    now = REPEAT_INTERVAL_S
     assert complaints.should_log(("secret", "a"))
     assert not complaints.should_log(("secret", "a"))
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from tenure.cluster.raft.elections import Elections
 from tenure.cluster.raft.formats import decode_member_list
 from tenure.cluster.raft.members import Members
-from tenure.cluster.raft.node import LATE_S, RaftNode
+from tenure.cluster.raft.node import TIMER_LATE_S, RaftNode
 from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.snapshots import Identity, SnapshotReceiver
 from tests.raft.variants import Variant
@@ -62,7 +62,7 @@ def watched(world: Simulation) -> Variant:
     class Candidate(Elections):
         def campaign(self, forced: bool = False) -> None:
             name, leader = self._runtime.node_id, self._engine.leader
-            late = late_s.get(self, 0.0) >= LATE_S
+            late = late_s.get(self, 0.0) >= TIMER_LATE_S
             if not forced and late and leader is not None and leader.id in world.unread.get(name, ()):
                 world.damage("StoodUnread", f"{name} campaigns with unread messages from its leader {leader.id}")
             super().campaign(forced)

@@ -249,10 +249,10 @@ class World:
         """Return whether `caller` would dial `called`, and `called` would accept the connection."""
         if called not in self[caller].net.known:
             return False
-        objection = self[called].raft.objection(self[caller].hello())
-        if objection is not None and objection[0] == "removed":
-            self[caller].raft.removal_reported(called, objection[1])
-        return objection is None
+        rejection_reason = self[called].raft.rejection_reason(self[caller].hello())
+        if rejection_reason is not None and rejection_reason[0] == "removed":
+            self[caller].raft.removal_reported(called, rejection_reason[1])
+        return rejection_reason is None
 
     def cut(self, a: str, b: str) -> None:
         """Break the connection between two nodes. Messages in flight are lost."""

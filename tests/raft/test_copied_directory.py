@@ -60,10 +60,10 @@ def test_added_member_rejects_peer_with_copy_of_its_directory() -> None:
     for name in "DE":
         w.restart(name)
     for caller, called in ("DE", "ED"):
-        objection = w[called].raft.objection(w[caller].hello())
-        assert objection is not None
-        assert objection[0] == "duplicate"
-        assert "with an empty directory" in objection[1]
+        rejection_reason = w[called].raft.rejection_reason(w[caller].hello())
+        assert rejection_reason is not None
+        assert rejection_reason[0] == "duplicate"
+        assert "with an empty directory" in rejection_reason[1]
     assert w.can_connect("D", "B")
 
 

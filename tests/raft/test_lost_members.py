@@ -119,9 +119,9 @@ def test_other_group_with_same_members_does_not_stop_node() -> None:
         for name in "ABC":
             each[name].storage.meta.save(cluster_id=cluster_id)
     assert other["A"].hello().info["led"]
-    objection = w["B"].raft.objection(other["A"].hello())
-    assert objection is not None
-    assert objection[0] == "cluster"
+    rejection_reason = w["B"].raft.rejection_reason(other["A"].hello())
+    assert rejection_reason is not None
+    assert rejection_reason[0] == "cluster"
     assert not w["B"].fatal
 
 

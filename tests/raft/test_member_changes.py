@@ -193,7 +193,7 @@ def test_non_member_is_rejected() -> None:
     other = World("XY")
     other.form("X")
     hello = other["X"].hello()
-    code, text = w["A"].raft.objection(hello) or ("", "")
+    code, text = w["A"].raft.rejection_reason(hello) or ("", "")
     assert code == "member"
     assert "add it with 'members add X'" in text
 

@@ -75,7 +75,7 @@ def test_nodes_on_different_threads_are_isolated() -> None:
     def look(name: str) -> None:
         for _ in range(200):
             barrier.wait()
-            pysyncobj_engine.run_inside(
+            pysyncobj_engine.run_in_engine(
                 None, lambda: clocks[name], lambda: seen[name].add(pysyncobj.syncobj.monotonicTime())
             )
 

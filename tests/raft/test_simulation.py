@@ -15,7 +15,7 @@ from tenure.cluster.raft.follower import FollowerLog
 from tenure.cluster.raft.leader import Replication
 from tenure.cluster.raft.member_changes import MemberChanges
 from tenure.cluster.raft.progress import Peer
-from tenure.cluster.raft.pysyncobj_engine import CALLED, PysyncobjEngine
+from tenure.cluster.raft.pysyncobj_engine import CALLED_METHODS, PysyncobjEngine
 from tests.project_files import files, read
 from tests.raft.faults import INSIDE
 from tests.raft.parallel_runs import reports
@@ -111,7 +111,7 @@ class ForgetsItsVote(PysyncobjEngine):
         super().save_term(term, None)
 
 
-setattr(ForgetsItsVote, CALLED["save_term"], ForgetsItsVote.save_term)
+setattr(ForgetsItsVote, CALLED_METHODS["save_term"], ForgetsItsVote.save_term)
 
 
 class SeveralAtOnce(MemberChanges):

@@ -143,7 +143,7 @@ def test_failed_backup_is_reported_and_can_be_retried() -> None:
 
 
 def test_slow_backup_survives_expiry_of_previous_backup(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backups_module, "KEPT_S", 0.2)
+    monkeypatch.setattr(backups_module, "BACKUP_KEPT_S", 0.2)
     monkeypatch.setattr(backups_module, "IDLE_S", 0.0)
     over = threading.Event()
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from tenure.cluster.node import Node, NodeConfig
 from tenure.cluster.protocol.codec import unpack
-from tenure.cluster.protocol.limits import WAITER_UNHEARD_S
+from tenure.cluster.protocol.limits import WAITER_SILENCE_MAX_S
 from tenure.core.errors import CoordinationError
 from tests.lab.host import Host
 from tests.sim.cluster_time_check import Stamp
@@ -144,7 +144,7 @@ class SimNode:
         client = operation[7].decode()
         heard_at = self.world.network.heard.get((client, self.name), 0.0)
         silent_s = self.world.loop.time() - heard_at
-        if silent_s > WAITER_UNHEARD_S * 1.01 + HEARD_SLACK_S:
+        if silent_s > WAITER_SILENCE_MAX_S * 1.01 + HEARD_SLACK_S:
             raise Violation(f"{self.name} proposes a waiter of {client}, which has been silent for {silent_s:.2f} s")
 
 

@@ -8,7 +8,7 @@ import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from tenure.cluster.client.acquire import CONFIRM_LEAST_S, AcquireRequest
+from tenure.cluster.client.acquire import CONFIRM_TIMEOUT_MIN_S, AcquireRequest
 from tenure.cluster.client.backend import RaftBackend, raft_of
 from tenure.cluster.client.lease_requests import AbandonRequest, ReleaseRequest
 from tenure.cluster.client.link.connector import TcpConnector
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from tests.sim.work_electors import ElectorRun
     from tests.sim.world import World
 
-TOLD_SLACK_S = 0.5 + CONFIRM_LEAST_S
+TOLD_SLACK_S = 0.5 + CONFIRM_TIMEOUT_MIN_S
 """How long a call may exceed its wait time plus its timeout. This includes the time to confirm a late grant."""
 EXTENDED = {Extended: "ok", NotHeld: "no", Unknown: "unknown"}
 _ENDED = (Status.OK, Status.NOT_HELD)

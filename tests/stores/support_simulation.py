@@ -41,8 +41,8 @@ QUEUED_S = REGRANT_S + 30.0
 # Messages from the first phase can still arrive, and delay calls, for this long after it ends.
 AFTERMATH_S = 6.0
 # These limits are lowered so that a short simulation reaches them.
-LOWERED_LIMITS = {"names.EVENTS_KEPT": 1, "names.SETTLED_AT_A_TIME": 4}
-LOWERED_SWEEP_LIMITS = {"sweep.IDLE_S": 1.5, "grants.CONFIRM_S": 0.7, "documents.READING_S": 0.7}
+LOWERED_LIMITS = {"names.EVENTS_KEPT": 1, "names.SETTLE_BATCH_SIZE": 4}
+LOWERED_SWEEP_LIMITS = {"sweep.IDLE_S": 1.5, "grants.CONFIRM_S": 0.7, "documents.CLOCK_READING_MAX_AGE_S": 0.7}
 
 
 class World:

@@ -280,7 +280,7 @@ def test_token_increases_after_pause_during_sweep(url: str, monkeypatch: pytest.
         return seen
 
     with tenure.connect(url) as one, tenure.connect(url) as other:
-        monkeypatch.setattr("tenure.stores.rules.documents.READING_S", 0.2)
+        monkeypatch.setattr("tenure.stores.rules.documents.CLOCK_READING_MAX_AGE_S", 0.2)
         monkeypatch.setattr(MemoryStore, "read", pause)
         with held(one) as lease:
             assert lease.token > earlier[0]

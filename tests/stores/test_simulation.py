@@ -78,13 +78,13 @@ SAFETY_BUGS: dict[str, Bug] = {
     "expiry by the store's clock alone": (
         "store's clock",
         Documents,
-        "by_clocks",
+        "remaining_by_clocks",
         lambda _, by_store, by_wall: by_store + SLACK_S,
     ),
     "expiry by the client's clock alone": (
         "client's clock",
         Documents,
-        "by_clocks",
+        "remaining_by_clocks",
         lambda _, by_store, by_wall: by_wall + SLACK_S,
     ),
     "no grace period": ("lost writes", Grace, "left", _no_grace),
@@ -98,7 +98,7 @@ SAFETY_BUGS: dict[str, Bug] = {
         "_observe",
         lambda own, seen, sent: _observe(own, seen, own.clock()),
     ),
-    "older conflicting holders kept": ("lost writes", LeaseRules, "_drop_older_rivals", lambda *_: None),
+    "older conflicting holders kept": ("lost writes", LeaseRules, "_drop_older_conflicting_holders", lambda *_: None),
     "a grant ignores fenced transactions": ("store's clock", Names, "drop", _drop_and_forget_transactions),
     "a live holder's transaction is aborted": ("store's clock", Names, "drop", _drop_and_abort_transactions),
 }

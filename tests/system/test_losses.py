@@ -10,7 +10,7 @@ import pytest
 
 import tenure
 from tenure.cluster.client.backend import raft_of
-from tenure.cluster.platform.files import BEFORE
+from tenure.cluster.platform.files import BEFORE_RECOVERY_SUFFIX
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
@@ -76,7 +76,7 @@ def test_each_recovery_is_a_loss_since_the_last_write_of_the_survivor(tmp_path: 
                 ["recover", "--listen", survivor.address, "--single", "--data-dir", str(survivor.data_dir), "--yes"],
                 tmp_path,
             )
-            shutil.rmtree(f"{survivor.data_dir}{BEFORE}")
+            shutil.rmtree(f"{survivor.data_dir}{BEFORE_RECOVERY_SUFFIX}")
             survivor.peers, endpoints = (survivor.address,), survivor.address
             survivor.start()
             with tenure.connect(endpoints, timeout=PATIENCE_S) as coordinator:

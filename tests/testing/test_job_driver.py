@@ -224,6 +224,14 @@ def test_started_job_keeps_its_coordinator(tenure_local: tenure.Coordinator) -> 
         assert not states(driver.coordinator)
 
 
+def test_asyncio_job_in_an_async_test_is_rejected(tenure_local: tenure.Coordinator) -> None:
+    async def test() -> None:
+        JobDriver(tenure.aio.job(tenure_local, "job")(lambda run: asyncio.sleep(0)))
+
+    with pytest.raises(tenure.UsageError, match="regular def"):
+        asyncio.run(test())
+
+
 def test_bad_arguments_are_refused(tenure_local: tenure.Coordinator) -> None:
     job: Any = tenure.job(tenure_local, "job")(print)
     bad: list[Any] = [([],), (print,), ([job, job],), (job, job)]

@@ -34,13 +34,13 @@ def query_nodes(
     connector = TcpConnector(wanted, Secrets.of(secret), timeout_s, None if tls is None else Credentials(tls))
     io = IoThread("tenure-status", RealEnv)
     try:
-        answers = io.run(_ask_all(io.env, connector, wanted, timeout_s))
+        answers = io.run(_query_all(io.env, connector, wanted, timeout_s))
     finally:
         io.stop()
     return {address: answer for address, answer in zip(wanted, answers, strict=True) if answer is not None}
 
 
-async def _ask_all(
+async def _query_all(
     env: Env, connector: Connector, addresses: list[str], timeout_s: float
 ) -> list[Mapping[str, Any] | None]:
     return await asyncio.gather(*(_ask(env, connector, address, timeout_s) for address in addresses))

@@ -16,7 +16,7 @@ from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)
 
-BEATS_PER_TTL: Final = 3
+REFRESHES_PER_TTL: Final = 3
 UNREGISTER_S: Final = 5.0
 
 
@@ -167,7 +167,7 @@ class RenewalGroup:
         self.ttl_ms = ttl_ms
 
     def next_due(self) -> float:
-        return self._dispatcher.clock() + self.ttl_ms / 1000 / BEATS_PER_TTL
+        return self._dispatcher.clock() + self.ttl_ms / 1000 / REFRESHES_PER_TTL
 
     def add(self, registration: CandidateRegistration) -> None:
         if not self._registrations:

@@ -26,15 +26,15 @@ SENT_LOG_MAX: Final = 4096
 UNREAD_MAX_BYTES: Final = 4 << 20
 # How long a calling thread waits for its own reply. Slower replies are left to the I/O thread, which monitors the
 # connection and enforces timeouts.
-ASK_WITHIN_MS: Final = 100
+DIRECT_WAIT_MS: Final = 100
 # Calling threads send requests directly only up to this count and size. Other requests go through the dispatcher, which
 # applies flow control.
-ASKED_MAX: Final = 1000
-ASKED_MAX_BYTES: Final = 512
+DIRECT_REQUESTS_MAX: Final = 1000
+DIRECT_REQUEST_MAX_BYTES: Final = 512
 # Requests sent directly by calling threads are numbered from here, above those of the I/O thread.
-ASKED_FROM: Final = 1 << 40
+FIRST_DIRECT_ID: Final = 1 << 40
 _PING = (int(Op.PING),)
-_asked_numbers: Final = itertools.count(ASKED_FROM)
+_direct_ids: Final = itertools.count(FIRST_DIRECT_ID)
 
 
 def checked_reply(reply: Any) -> list[Any]:
@@ -127,13 +127,13 @@ class NodeConnection:
             because the request is too large or too many are pending.
         """
         waiting = self.waiting
-        rid = request.rid = next(_asked_numbers)
+        rid = request.rid = next(_direct_ids)
         request.sent_at = now
-        request.asked_among = waiting
+        request.connection_pending = waiting
         data = frame(pack((rid, epoch, operation)))
-        if len(data) > ASKED_MAX_BYTES or len(waiting) > ASKED_MAX:
+        if len(data) > DIRECT_REQUEST_MAX_BYTES or len(waiting) > DIRECT_REQUESTS_MAX:
             return None
-        payload = self._stream.ask(waiting, rid, request, data, ASK_WITHIN_MS if wait and not self._pings else 0)
+        payload = self._stream.ask(waiting, rid, request, data, DIRECT_WAIT_MS if wait and not self._pings else 0)
         if payload is None:
             self.send_soon(request, data)
         return payload or b""
@@ -144,7 +144,7 @@ class NodeConnection:
         The thread is woken in the same way as in ``Dispatcher.post``.
         """
         # Python runs no signal handler between these two lines, so a registered request is always queued too.
-        request.asked_among[request.rid] = request
+        request.connection_pending[request.rid] = request
         self._out.append(data)
         flushes = self._flushes
         if self._woken_after != flushes:
@@ -268,7 +268,7 @@ class NodeConnection:
             self._owner.pushed(self, reply)
             return
         if rid in self._pings:
-            self._answered_ping(rid)
+            self._on_ping_reply(rid)
             return
         group = self.waiting if rid in self.waiting else self._long_polls
         if rid not in group:
@@ -281,7 +281,7 @@ class NodeConnection:
                 base = self._heard(message[2], rid, base)
             self._owner.replied(self, request, reply, base)
 
-    def _answered_ping(self, rid: int) -> None:
+    def _on_ping_reply(self, rid: int) -> None:
         """Handle the reply to a ping, and raise ValueError if an earlier ping got no reply.
 
         Nodes reply to pings immediately and in order, so a gap means that replies are being lost, possibly including a
@@ -299,7 +299,7 @@ class NodeConnection:
 
         The result is never earlier than ``own``, the send time of the request itself.
         """
-        if type(heard) is int and heard >= ASKED_FROM:
+        if type(heard) is int and heard >= FIRST_DIRECT_ID:
             # The frame was sent directly by a calling thread, so its send time was not recorded.
             return own
         if type(heard) is not int or not rid <= heard < self._next_rid:

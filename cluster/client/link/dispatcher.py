@@ -39,7 +39,7 @@ PAUSE_MAX_S: Final = 0.2
 # Extra time after which a lease has certainly expired. It covers a short failover and frames in transit.
 EXPIRY_SLACK_S: Final = 5.0
 # Requests with a shorter timeout always go through the I/O thread, because a direct send does not enforce timeouts.
-ASK_TIMEOUT_MIN_S: Final = 1.0
+DIRECT_TIMEOUT_MIN_S: Final = 1.0
 
 
 class LinkListener(LoopListener):
@@ -75,9 +75,9 @@ class Dispatcher(CallLoop, LinkOwner):
     def __init__(self, env: Env, connector: Connector, hello: Hello) -> None:
         super().__init__(env)
         # Requests that calling threads sent directly, and that the I/O thread does not track yet.
-        self._asked: dict[Request, None] = {}
+        self._sent_directly: dict[Request, None] = {}
         # Requests whose calling thread is currently inside ``ask``.
-        self._asking: dict[Request, None] = {}
+        self._sending_directly: dict[Request, None] = {}
         # The prefix of this client's acquisition ids. The Raft leader uses it to find the leases of a dead client.
         self._id_prefix = hello.incarnation[:CLIENT_KEY_BYTES]
         self._ready: deque[Request] = deque()
@@ -117,10 +117,10 @@ class Dispatcher(CallLoop, LinkOwner):
         """
         try:
             # Register before checking ``closing``, so that a shutdown either sees this request or prevents it.
-            self._asking[request] = None
+            self._sending_directly[request] = None
             asked = self._ask(request, deadline)
         finally:
-            del self._asking[request]
+            del self._sending_directly[request]
         return asked
 
     def _ask(self, request: Request, deadline: float) -> bool:
@@ -145,7 +145,7 @@ class Dispatcher(CallLoop, LinkOwner):
         if payload:
             self._answered(connection, request, payload)
         else:
-            self._asked[request] = None
+            self._sent_directly[request] = None
             self._ensure_watched(request)
         return True
 
@@ -183,8 +183,8 @@ class Dispatcher(CallLoop, LinkOwner):
 
     def catch_up(self) -> None:
         """Take over the pending requests that calling threads sent directly."""
-        for request in list(self._asked):
-            self._asked.pop(request, None)
+        for request in list(self._sent_directly):
+            self._sent_directly.pop(request, None)
             self.take_over(request)
         super().catch_up()
         self.pump()
@@ -194,13 +194,13 @@ class Dispatcher(CallLoop, LinkOwner):
         if request.state is not RequestState.ASKED:
             return
         connection = self.link.connection
-        if request.asked_among.get(request.rid) is not request:
+        if request.connection_pending.get(request.rid) is not request:
             # The reply arrived, but the caller was interrupted before it could process it.
             request.state = RequestState.DONE
             request.unknown = request.changes
         elif self.stopped:
             request.on_stopped()
-        elif connection is not None and connection.waiting is request.asked_among:
+        elif connection is not None and connection.waiting is request.connection_pending:
             self._count(request)
         else:
             # The connection was being closed while the request was sent.
@@ -240,12 +240,12 @@ class Dispatcher(CallLoop, LinkOwner):
 
     @property
     def _busy(self) -> bool:
-        return self._in_flight + len(self._asked) >= IN_FLIGHT_MAX
+        return self._in_flight + len(self._sent_directly) >= IN_FLIGHT_MAX
 
     @property
     def callers_busy(self) -> bool:
         # The order matters: a calling thread posts its remaining work to the inbox before it leaves ``ask``.
-        return bool(self._asking or self._inbox)
+        return bool(self._sending_directly or self._inbox)
 
     @property
     def live(self) -> int:
@@ -260,7 +260,7 @@ class Dispatcher(CallLoop, LinkOwner):
             request.on_stopped()
             return
         request.deadline = deadline
-        request.tries = 0
+        request.retry_count = 0
         self._live += 1
         self._deadlines.set(request, deadline)
         self._queue(request)
@@ -409,7 +409,7 @@ class Dispatcher(CallLoop, LinkOwner):
         if request.state is RequestState.ASKED:
             if request.settles(reply):
                 request.state = RequestState.DONE
-                self._asked.pop(request, None)
+                self._sent_directly.pop(request, None)
                 self._read(request, reply, base)
                 return
             self._count(request)
@@ -451,16 +451,16 @@ class Dispatcher(CallLoop, LinkOwner):
             self._retry(request, pause=True)
         else:
             request.unknown = request.unknown or (status == Status.UNSURE and request.changes)
-            self._retry(request, pause=request.tries > 0)
+            self._retry(request, pause=request.retry_count > 0)
 
     def _retry(self, request: Request, *, first: bool = False, pause: bool = False) -> None:
         request.state = RequestState.NEW
-        request.tries += 1
+        request.retry_count += 1
         if not request.wants_retry():
             self._settle(request)
         elif pause:
             request.state = RequestState.BACKING_OFF
-            longest = min(PAUSE_MAX_S, PAUSE_FIRST_S * 2 ** min(request.tries, 10))
+            longest = min(PAUSE_MAX_S, PAUSE_FIRST_S * 2 ** min(request.retry_count, 10))
             request.timer = self._env.call_later(self._env.random.uniform(0.0, longest), self._backoff_over, request)
         else:
             self._queue(request, first=first)

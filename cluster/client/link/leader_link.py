@@ -24,16 +24,16 @@ from tenure.core.runtime.env import Timer
 
 logger = logging.getLogger(__name__)
 
-# The Raft leader skips a waiting client after WAITER_UNHEARD_S without a message, so ping well within that time.
+# The Raft leader skips a waiting client after WAITER_SILENCE_MAX_S without a message, so ping well within that time.
 PING_EVERY_S: Final = 0.9
-BEATS_PER_PING: Final = 3
+TICKS_PER_PING: Final = 3
 # The client starts to look for another leader when a reply is overdue by this many seconds or by this many round trips,
 # whichever is longer.
-SILENT_S: Final = 0.25
-SILENT_ROUND_TRIPS: Final = 3
+REPLY_OVERDUE_S: Final = 0.25
+REPLY_OVERDUE_ROUND_TRIPS: Final = 3
 RESPONSE_TIMEOUT_S: Final = 3.0
-LATE_S: Final = 0.5
-LOST_SPREAD_S: Final = 0.05
+TIMER_LATE_S: Final = 0.5
+RECONNECT_JITTER_S: Final = 0.05
 ADOPT_AFTER_S: Final = 5.0
 # Log a warning after this long without a leader. No normal election takes that long.
 LEADERLESS_S: Final = 12.0
@@ -87,9 +87,9 @@ class LeaderLink:
         self._search = LeaderSearch(list(connector.endpoints), env.random)
         self._dials: dict[str, asyncio.Task[None]] = {}
         self._search_timer: Timer | None = None
-        self._pulse_timer: Timer | None = None
+        self._tick_timer: Timer | None = None
         # Infinite while the periodic timer is stopped.
-        self._pulse_due = float("inf")
+        self._tick_due = float("inf")
         self._beats = 0
         # The last time at which the connection was healthy: a message had arrived, or none was expected.
         self._healthy_at = 0.0
@@ -114,9 +114,9 @@ class LeaderLink:
             return
         if not self.leading and self._search_timer is None:
             self._search_step()
-        if self._pulse_timer is None:
+        if self._tick_timer is None:
             self._healthy_at = self._led_at = self._env.clock()
-            self._arm_pulse()
+            self._arm_tick_timer()
 
     def hurry(self) -> None:
         """Shorten the search's backoff, because a new call has started while no leader is known."""
@@ -145,8 +145,8 @@ class LeaderLink:
 
         Returns 0.0 if the process is running normally. Safe to call from any thread.
         """
-        late_s = self._env.clock() - self._pulse_due
-        return late_s if late_s > LATE_S else 0.0
+        late_s = self._env.clock() - self._tick_due
+        return late_s if late_s > TIMER_LATE_S else 0.0
 
     def not_leader(self, connection: NodeConnection, leader: str) -> None:
         """Handle a NOT_LEADER reply. ``leader`` is the node id that the reply redirects to, or empty."""
@@ -169,9 +169,9 @@ class LeaderLink:
             task.cancel()
         self._dials.clear()
         self._stop_search()
-        if self._pulse_timer is not None:
-            self._pulse_timer.cancel()
-            self._pulse_timer = None
+        if self._tick_timer is not None:
+            self._tick_timer.cancel()
+            self._tick_timer = None
         connection, self.connection = self.connection, None
         self.leading = False
         return self._requests(connection.close("the client is closing")) if connection is not None else []
@@ -179,7 +179,7 @@ class LeaderLink:
     @property
     def awake(self) -> bool:
         """Whether the leader is connected and the periodic timer is running, so that ``want`` has nothing to do."""
-        return self.leading and self._pulse_timer is not None
+        return self.leading and self._tick_timer is not None
 
     # Called by the connection.
 
@@ -240,7 +240,7 @@ class LeaderLink:
             # election takes longer.
             self._stop_search()
             self._search_timer = self._env.call_later(
-                self._env.random.uniform(0.0, LOST_SPREAD_S), self._on_search_timer
+                self._env.random.uniform(0.0, RECONNECT_JITTER_S), self._on_search_timer
             )
             self.want()
 
@@ -383,19 +383,19 @@ class LeaderLink:
 
     # The periodic health check.
 
-    def _arm_pulse(self) -> None:
-        self._pulse_due = self._env.clock() + PING_EVERY_S / BEATS_PER_PING
-        self._pulse_timer = self._env.call_later(PING_EVERY_S / BEATS_PER_PING, self._beat)
+    def _arm_tick_timer(self) -> None:
+        self._tick_due = self._env.clock() + PING_EVERY_S / TICKS_PER_PING
+        self._tick_timer = self._env.call_later(PING_EVERY_S / TICKS_PER_PING, self._beat)
 
     def _beat(self) -> None:
         """Ping the node and check that it responds.
 
         If the node is slow to respond, start searching for another leader. If it stays unresponsive, disconnect.
         """
-        self._pulse_timer = None
+        self._tick_timer = None
         now = self._env.clock()
         connection = self.connection
-        late = now - self._pulse_due > LATE_S
+        late = now - self._tick_due > TIMER_LATE_S
         if late:
             # This process was paused, so the silence is not the node's fault. Check the leases' deadlines before
             # reading the replies that arrived in the meantime.
@@ -409,12 +409,12 @@ class LeaderLink:
             self._healthy_at = now
             self._silent = False
         self._beats += 1
-        pings = self._beats % BEATS_PER_PING == 0
+        pings = self._beats % TICKS_PER_PING == 0
         self._owner.beat()
         if not self._owner.needs_link():
-            self._pulse_due = float("inf")
+            self._tick_due = float("inf")
             return
-        self._arm_pulse()
+        self._arm_tick_timer()
         if self.leading:
             self._cluster_seen_at = self._led_at = now
         elif now - self._led_at > LEADERLESS_S and not self._leaderless:
@@ -430,7 +430,7 @@ class LeaderLink:
         silent_s = now - self._healthy_at
         if silent_s > RESPONSE_TIMEOUT_S:
             self.connection_closed(connection, f"no response for {RESPONSE_TIMEOUT_S:g} s")
-        elif not self._silent and silent_s > max(SILENT_S, SILENT_ROUND_TRIPS * connection.round_trip_s):
+        elif not self._silent and silent_s > max(REPLY_OVERDUE_S, REPLY_OVERDUE_ROUND_TRIPS * connection.round_trip_s):
             self._silent = True
             self._search.begin(now, connection.address)
             self._search_now()

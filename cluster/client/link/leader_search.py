@@ -13,13 +13,13 @@ from tenure.core.errors import CoordinationError
 # If a connection attempt takes longer than this, the next one starts in parallel.
 HEDGE_S: Final = 0.15
 # How long the client waits for a connected follower to announce the new leader before it tries other nodes.
-SCOUT_STALE_S: Final = 1.0
+ANNOUNCEMENT_WAIT_S: Final = 1.0
 PAUSE_MIN_S: Final = 0.2
 PAUSE_MAX_S: Final = 5.0
 # The maximum backoff is this fraction of the outage's duration so far.
-PAUSE_SHARE: Final = 0.5
+BACKOFF_FRACTION: Final = 0.5
 # A new call makes the client try every address again, but no sooner than this after the last attempt.
-HURRY_S: Final = 0.4
+SEARCH_AGAIN_MIN_S: Final = 0.4
 
 
 @dataclass(slots=True)
@@ -71,7 +71,7 @@ class LeaderSearch:
         if now - self._last_at > PAUSE_MAX_S:
             self.begin(now)
             return True
-        at = max(now, self._last_at + HURRY_S)
+        at = max(now, self._last_at + SEARCH_AGAIN_MIN_S)
         if at >= self._next_at:
             return False
         self._try_all(at)
@@ -111,7 +111,7 @@ class LeaderSearch:
         if scouting and address in self._node_at:
             # This node is down. If it was the leader, an election is in progress, and the connected node will announce
             # the winner.
-            self._next_at = now + SCOUT_STALE_S
+            self._next_at = now + ANNOUNCEMENT_WAIT_S
         else:
             self._schedule_next(now)
 
@@ -120,7 +120,7 @@ class LeaderSearch:
 
     def _pause_s(self, now: float) -> float:
         """Return a random backoff, up to a limit that grows with the length of the outage."""
-        return self._random.uniform(0.0, min(PAUSE_MAX_S, max(PAUSE_MIN_S, PAUSE_SHARE * (now - self._began))))
+        return self._random.uniform(0.0, min(PAUSE_MAX_S, max(PAUSE_MIN_S, BACKOFF_FRACTION * (now - self._began))))
 
     def reached(self, address: str, node_id: str, leader: str, now: float) -> None:
         """Record that the node at ``address`` responded but is not the leader. ``leader`` is its hint, or empty."""
@@ -137,7 +137,7 @@ class LeaderSearch:
         """
         if not leader:
             # An election is in progress, and the connected node will announce the winner.
-            self._next_at = now + max(SCOUT_STALE_S, self._pause_s(now))
+            self._next_at = now + max(ANNOUNCEMENT_WAIT_S, self._pause_s(now))
         elif leader == self._leader:
             self._schedule_next(now)
         else:

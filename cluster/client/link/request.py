@@ -33,7 +33,7 @@ class Request(Awaited):
         background: no caller is waiting for the result.
         waits: the request is a long poll, so a slow reply is normal.
         unknown: an earlier attempt got no reply and may have been applied.
-        asked_among: for a directly sent request, the pending requests of the connection that it was sent on.
+        connection_pending: for a directly sent request, the pending requests of the connection that it was sent on.
         reached: the name of the limit that last made the Raft leader reject the request, or empty.
     """
 
@@ -51,9 +51,9 @@ class Request(Awaited):
     sent_bytes = 0
     state = RequestState.NEW
     timer: Timer | None = None
-    tries = 0
+    retry_count = 0
     reached = ""
-    asked_among: dict[int, Any] = {}  # noqa: RUF012  (replaced, never changed)
+    connection_pending: dict[int, Any] = {}  # noqa: RUF012  (replaced, never changed)
 
     def ask(self) -> bool:
         """Try to send the request directly from the calling thread. Returns False to leave it to the I/O thread."""

@@ -8,7 +8,7 @@ from datetime import datetime, timezone
 from typing import Final
 
 from tenure._options import CLIENT, JSON, Parser
-from tenure.cli.findings import CLOCKS_APART_MAX_S, Finding
+from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding
 from tenure.cli.output import emit, emit_json, printable
 from tenure.core.errors import UsageError
 from tenure.core.plain import plain
@@ -77,7 +77,7 @@ def _check_store(url: str, timeout_s: float) -> Iterator[Finding]:
         yield Finding(
             "warning", f"the store is in its grace period and grants no leases for another {grants_in_s:.0f} s", remedy
         )
-    if abs(ahead_s) > CLOCKS_APART_MAX_S + target.provider.clock_step:
+    if abs(ahead_s) > CLOCK_SKEW_MAX_S + target.provider.clock_step:
         yield Finding(
             "warning",
             f"the store's clock differs from this machine's by {abs(ahead_s):.1f} s",

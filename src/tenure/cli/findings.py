@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal
 
-CLOCKS_APART_MAX_S: Final = 1.0
+CLOCK_SKEW_MAX_S: Final = 1.0
 
 Severity = Literal["error", "warning", "notice"]
 

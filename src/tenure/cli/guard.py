@@ -201,7 +201,7 @@ class Guard:
         own = os.getpid()
         # ``lock`` may have sent a newer deadline by now.
         self._listen(0.0)
-        if self.control is None or self._time_is_over():
+        if self.control is None or self._is_time_to_terminate():
             return _LATE
         self.pid = os.fork()
         if self.pid == 0:
@@ -209,7 +209,7 @@ class Guard:
         os.close(error_write)
         problem = b""
         # exec() can be slow on a slow disk, so the deadline also applies to a command that is still starting.
-        while not self._time_is_over():
+        while not self._is_time_to_terminate():
             if select.select([error_read], [], [], _MAX_SLEEP_S)[0]:
                 break
         # Check once more, because the child may have reported a failure while the machine was suspended.
@@ -220,7 +220,7 @@ class Guard:
             self._send(early)
         return int(problem) if problem else 0
 
-    def _time_is_over(self) -> bool:
+    def _is_time_to_terminate(self) -> bool:
         return clock() >= self.deadline - self.term_lead
 
     def _on_stop_signal(self, number: int, _frame: object) -> None:
@@ -238,7 +238,7 @@ class Guard:
             if os.getppid() != guard:
                 os._exit(127)
             # Check the deadline again, because the machine may have been suspended since the fork.
-            if self._time_is_over():
+            if self._is_time_to_terminate():
                 os.write(error_write, str(_LATE).encode())
                 os._exit(127)
             os.execvp(command[0], command)
@@ -277,7 +277,7 @@ class Guard:
             if self.code is not None and self.ending_at is None:
                 # The command has exited. Stop its remaining children, which would otherwise run without a lease.
                 self._end(signal.SIGTERM, "leftovers")
-            elif self.ending_at is None and self._time_is_over():
+            elif self.ending_at is None and self._is_time_to_terminate():
                 self._end(signal.SIGTERM, "lease")
             elif self.stop_signal and self.ending_at is None:
                 self._end(self.stop_signal, "signal")
@@ -289,13 +289,13 @@ class Guard:
                     self._send(signal.SIGKILL)
                 # Repeat this on every pass, because a process may have created a new process group since the last one.
                 signal_all(self.pid, signal.SIGKILL)
-                if now >= self.killed_at + _REAP_TIMEOUT_S and self._gives_up(now) and self.code is not None:
+                if now >= self.killed_at + _REAP_TIMEOUT_S and self._should_give_up(now) and self.code is not None:
                     self.outlived = True
                     return self.code
             self._scan_s = clock() - begun
             self._sleep(clock())
 
-    def _gives_up(self, now: float) -> bool:
+    def _should_give_up(self, now: float) -> bool:
         """Report a process that cannot be killed, and return whether to stop trying.
 
         The guard keeps trying for as long as ``lock`` can renew the lease.

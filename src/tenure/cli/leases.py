@@ -107,7 +107,7 @@ def _show_history(periods: Sequence[LeasePeriod], args: argparse.Namespace) -> N
             moment(period.since),
             moment(period.until) if period.over else "now",
             duration(period.held_for),
-            _why(period),
+            _describe_reason(period),
             period.worker_version,
             period.slot,
             period.token,
@@ -117,7 +117,7 @@ def _show_history(periods: Sequence[LeasePeriod], args: argparse.Namespace) -> N
     emit(table(("holder", "from", "until", "held for", "why it ended", "version", "slot", "token"), rows))
 
 
-def _why(period: LeasePeriod) -> str:
+def _describe_reason(period: LeasePeriod) -> str:
     if period.end == "revoked" and not period.over:
         return f"revoked: free once the holder releases it, or at {moment(period.until)}"
     return f"{period.end}: {period.reason}" if period.reason else period.end

@@ -92,9 +92,9 @@ OPTIONS = (
     Option("--worker-version", "version of COMMAND, shown by 'tenure leases'", str, None, metavar="TEXT"),
     GRACE,
 )
-_PASSED_ON = (signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
-_ENDING = (signal.SIGTERM, signal.SIGHUP)
-_INTERRUPTING = (*_ENDING, signal.SIGINT, signal.SIGQUIT)
+_FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
+_TERMINATING_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
+_INTERRUPTING_SIGNALS = (*_TERMINATING_SIGNALS, signal.SIGINT, signal.SIGQUIT)
 
 
 def declare(parser: Parser) -> None:
@@ -161,7 +161,7 @@ async def until_signal(work: Coroutine[Any, Any, T], signals: asyncio.Queue[int]
 
     If ``work`` completes despite the cancellation, the lease or coordinator that it returned is released or closed.
     """
-    task, number = asyncio.ensure_future(work), asyncio.ensure_future(next_ending(signals))
+    task, number = asyncio.ensure_future(work), asyncio.ensure_future(next_terminating_signal(signals))
     await asyncio.wait({task, number}, return_when=asyncio.FIRST_COMPLETED)
     if not number.done():
         number.cancel()
@@ -180,7 +180,7 @@ async def until_signal(work: Coroutine[Any, Any, T], signals: asyncio.Queue[int]
     raise Signalled(number.result())
 
 
-async def next_ending(signals: asyncio.Queue[int]) -> int:
+async def next_terminating_signal(signals: asyncio.Queue[int]) -> int:
     """Return the next terminating signal, skipping SIGWINCH (terminal resize)."""
     while (number := await signals.get()) == signal.SIGWINCH:
         pass
@@ -191,7 +191,7 @@ def listen() -> asyncio.Queue[int]:
     """Install handlers that put signals into the returned queue. Ignored signals (``nohup``) stay ignored."""
     signals: asyncio.Queue[int] = asyncio.Queue()
     loop = asyncio.get_running_loop()
-    for number in (*_PASSED_ON, *_ENDING):
+    for number in (*_FORWARDED_SIGNALS, *_TERMINATING_SIGNALS):
         if signal.getsignal(number) != signal.SIG_IGN:
             loop.add_signal_handler(number, signals.put_nowait, int(number))
     # Ignore Ctrl-Z. It would suspend this process, which renews the lease, while the command keeps running.
@@ -275,9 +275,9 @@ async def _supervise(command: GuardedCommand, lease: AsyncLease, signals: asynci
         while True:
             await asyncio.wait({report, number}, timeout=min(0.25, poll_s), return_when=asyncio.FIRST_COMPLETED)
             if number.done():
-                if number.result() in _INTERRUPTING:
+                if number.result() in _INTERRUPTING_SIGNALS:
                     command.interrupted = number.result()
-                (command.end if number.result() in _ENDING else command.send)(number.result())
+                (command.end if number.result() in _TERMINATING_SIGNALS else command.send)(number.result())
                 number = asyncio.ensure_future(signals.get())
             if report.done():
                 words = report.result()

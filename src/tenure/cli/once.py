@@ -9,7 +9,15 @@ from typing import cast
 
 from tenure._options import CLIENT, TIMEOUT, Option, Parser, open_coordinator_async, seconds
 from tenure.cli.guarded_command import GuardedCommand
-from tenure.cli.lock import GRACE, LEASE_TIME, check_executable, listen, next_ending, run_guarded, until_signal
+from tenure.cli.lock import (
+    GRACE,
+    LEASE_TIME,
+    check_executable,
+    listen,
+    next_terminating_signal,
+    run_guarded,
+    until_signal,
+)
 from tenure.cli.main import EXIT_FAILURE, EXIT_NOT_GRANTED, EXIT_UNAVAILABLE, report_error, report_problem
 from tenure.cli.output import background_stderr, printable
 from tenure.core.coordinator import AsyncCoordinator
@@ -58,7 +66,7 @@ OPTIONS = (
     GRACE,
 )
 # After waiting this long, print which process is running COMMAND.
-QUIET_S = 1.0
+REPORT_HOLDER_AFTER_S = 1.0
 
 
 def declare(parser: Parser) -> None:
@@ -95,7 +103,7 @@ class _CommandGate(AsyncMigrationGate):
         self._signals = signals
         # The command's exit status, or None until it has exited.
         self._status: int | None = None
-        self._ending = asyncio.ensure_future(next_ending(signals))
+        self._ending = asyncio.ensure_future(next_terminating_signal(signals))
         self._notice = asyncio.ensure_future(self._report_holder())
 
     async def exit_status(self) -> int:
@@ -142,7 +150,7 @@ class _CommandGate(AsyncMigrationGate):
             raise ChildProcessError(f"exit status {status}")
 
     async def _report_holder(self) -> None:
-        await asyncio.sleep(QUIET_S)
+        await asyncio.sleep(REPORT_HOLDER_AFTER_S)
         # The message is only informational, so skip it if the backend is unavailable.
         with contextlib.suppress(CoordinationError):
             leader = (await self._coordinator.aio.state(self._args.name)).leader

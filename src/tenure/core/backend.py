@@ -42,7 +42,7 @@ CLOSE_LIMIT_S: Final = 5.0
 CLOSE_GRACE_S: Final = 1.0
 LOSSES_KEPT: Final = 16
 # In these cases the backend may still have the lease, so it is worth waiting for the release to be confirmed.
-_WORTH_RELEASING: Final = frozenset(("", LossReason.REVOKED, LossReason.CLOSING))
+_RELEASABLE_REASONS: Final = frozenset(("", LossReason.REVOKED, LossReason.CLOSING))
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -397,7 +397,7 @@ class Backend(ABC):
             reason = lease.mark_released()
             if reason is None or self.loop.stopped:
                 return None
-            worth_it = reason in _WORTH_RELEASING
+            worth_it = reason in _RELEASABLE_REASONS
             self.loop.start(self.release(lease, until, outcome), waiter if worth_it else None)
             return reason if worth_it else None
         except BaseException:

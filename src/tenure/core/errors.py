@@ -46,10 +46,10 @@ class LossReason(str, Enum):
 
 
 def with_hint(detail: str, hint: str) -> str:
-    """Join an error's detail and hint, adding a period unless the detail already ends with punctuation."""
+    """Join an error's detail and hint, adding a semicolon unless the detail already ends with punctuation."""
     if not hint:
         return detail
-    return f"{detail} {hint}" if detail.endswith((".", "?", "!")) else f"{detail}. {hint}"
+    return f"{detail} {hint}" if detail.endswith((".", "?", "!")) else f"{detail}; {hint}"
 
 
 class CoordinationError(Exception):

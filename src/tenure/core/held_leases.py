@@ -118,15 +118,15 @@ class HeldLeases(LoopListener):
         """Describe the last renewal and any connection problem, for ``LostEvent.detail``."""
         session = lease.session
         renewed_at = lease.renewed_at if session is None else max(lease.renewed_at, session.renewed_at)
-        facts = [
+        details = [
             f"last renewed {self.clock() - renewed_at:.1f} s ago"
             + ("" if lease.auto_extend else ", without auto_extend")
         ]
         if paused_s := self._loop.paused_s():
-            facts.append(f"this process was paused for {paused_s:.1f} s")
+            details.append(f"this process was paused for {paused_s:.1f} s")
         elif error := self._loop.error():
-            facts.append(error)
-        return "; ".join(facts)
+            details.append(error)
+        return "; ".join(details)
 
     def _after_loss(self, lease: LeaseState) -> None:
         if self.leases.get(lease.key) is lease and lease.was_lost:

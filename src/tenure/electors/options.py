@@ -18,7 +18,7 @@ OnLost = Literal["cancel", "signal"]
 NodeId = str | Callable[[], str]
 
 # A shorter lease can expire during a backend failover, even though its holder is healthy.
-_LEASE_ADVISED_S: Final = 3.0
+_RECOMMENDED_LEASE_MIN_S: Final = 3.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,11 +76,11 @@ class ElectionOptions:
         object.__setattr__(self, "wait_time", _seconds(self.wait_time))
         object.__setattr__(self, "lease_time", lease_s)
         object.__setattr__(self, "min_lease_time", _seconds(self.min_lease_time))
-        if lease_s < _LEASE_ADVISED_S:
+        if lease_s < _RECOMMENDED_LEASE_MIN_S:
             log.warning(
                 "options.lease-short lease_time_s=%g advised_s=%g: the lease may expire during a backend failover",
                 lease_s,
-                _LEASE_ADVISED_S,
+                _RECOMMENDED_LEASE_MIN_S,
             )
 
 

@@ -66,11 +66,11 @@ class ThreadLeaderElector(BackgroundMixin):
         metrics: ElectionListener | None = None,
     ) -> None:
         super().__init__(coordinator, options, listeners=listeners, history=history, metrics=metrics)
-        self._each_runs = PerProcess(_Runs)
+        self._runs_per_process = PerProcess(_Runs)
 
     @property
     def _runs(self) -> _Runs:
-        return self._each_runs.get()
+        return self._runs_per_process.get()
 
     def run_if_leader(
         self, name: str, action: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs

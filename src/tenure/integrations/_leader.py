@@ -47,7 +47,7 @@ class Leader:
         while True:
             began = clock()
             self._latch = AsyncLeaderLatch(coordinator, self._options)
-            running = asyncio.create_task(self._latch.run(self._name, self._work_and_stay))
+            running = asyncio.create_task(self._latch.run(self._name, self._run_and_keep_leading))
             given_up = await until_done(running)
             if given_up is not None:
                 raise given_up
@@ -61,7 +61,7 @@ class Leader:
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
-    async def _work_and_stay(self) -> None:
+    async def _run_and_keep_leading(self) -> None:
         try:
             await self._work()
         except SystemExit as error:

@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 # How often the leader polls for "run now" requests and writes the run history.
 POLL_S: Final = 2.0
 # Spend at most this fraction of the time on updating the list, no matter how often entries change.
-SHARE: Final = 0.2
+TIME_FRACTION_MAX: Final = 0.2
 TIMEOUT_S: Final = 1.0
 # The estimated next run time is only rewritten if it has changed by more than this.
 NEXT_STEP_MS: Final = 1000
@@ -124,7 +124,7 @@ class SchedulerListing:
             self._changed.clear()
             began = clock()
             self._guarded(lambda: without_loop(self._update(lease)))
-            lease.lost.wait(min((clock() - began) / SHARE, POLL_S))
+            lease.lost.wait(min((clock() - began) / TIME_FRACTION_MAX, POLL_S))
             self._changed.wait(max(POLL_S, self._coordinator.promises.poll_interval))
 
     def _guarded(self, work: Callable[[], object]) -> None:

@@ -40,7 +40,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 # A job is registered shortly after ``start`` returns, so an unknown name is retried after each of these delays.
-REGISTERING_S: Final = (0.02, 0.08, 0.2, 0.7)
+REGISTRATION_RETRY_DELAYS_S: Final = (0.02, 0.08, 0.2, 0.7)
 # ``retry`` sleeps for these intervals while a worker holds the run, because the worker may be about to release it.
 OWNER_WAIT_S: Final = (0.05, 0.15, 0.3, 0.5, 1.0)
 CANCELLING_KEPT: Final = 100
@@ -409,7 +409,7 @@ class AsyncJobs:
 
     async def _registration(self, name: str) -> Registration:
         slot(name)
-        for pause_s in (0.0, *REGISTERING_S):
+        for pause_s in (0.0, *REGISTRATION_RETRY_DELAYS_S):
             await self._storage.sleep(pause_s)
             if (about := await self._storage.read(Registration, name)) is not None:
                 return about

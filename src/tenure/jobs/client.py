@@ -26,14 +26,14 @@ from tenure.observe.jobs import submitter_traceparent
 
 ARGUMENTS_MAX_BYTES: Final = 16_384
 # ``job.run`` receives no notifications, so it checks for a pause at this interval.
-CONTROLS_AGE_S: Final = 0.5
+CONTROLS_MAX_AGE_S: Final = 0.5
 HISTORY_S: Final = 2.0
 
 
 class DirectWorker:
     """A ``Worker`` that makes attempts directly, without a dispatcher. Releasing its lease clears its claim."""
 
-    controls_age_s = CONTROLS_AGE_S
+    controls_age_s = CONTROLS_MAX_AGE_S
     resource_wait_s = LEASE_WAIT_S
     in_callers_thread = True
 
@@ -157,7 +157,7 @@ class Client:
             holding(job, job.resources if own else (), 0.0) as resources,
         ):
             caller = DirectWorker(own[0]) if own and resources is not None else None
-            if caller and not storage.control(job.name).holds_back(job.version):
+            if caller and not storage.control(job.name).blocks_run(job.version):
                 # Create the run with this process as its owner, so that no worker claims it first.
                 new.owner = owner_of(caller.lease)
             if not await self._create(new):
@@ -179,6 +179,6 @@ class Client:
         if now >= self._history_at:
             self._history_at = now + HISTORY_S
             await storage.record_history(job.name)
-        if (crowded := sweep.is_crowded(storage, self._attempts)) or now >= self._sweep_at:
+        if (crowded := sweep.needs_early_sweep(storage, self._attempts)) or now >= self._sweep_at:
             self._sweep_at, self._attempts = now + sweep.interval(job), 0
             await sweep.sweep_if_due(job, storage, early=crowded)

@@ -148,7 +148,7 @@ def may_claim(job: Definition, run: StoredRun) -> bool:
 
 
 def _is_paused(job: Definition, run: StoredRun) -> bool:
-    return job.storage.control(job.name).holds_back(job.version, run.bypassed_pause)
+    return job.storage.control(job.name).blocks_run(job.version, run.bypassed_pause)
 
 
 async def _verify_origin(job: Definition, run: StoredRun) -> Disposition | None:

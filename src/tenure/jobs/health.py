@@ -21,20 +21,20 @@ PROBLEM_KINDS: Final[tuple[ProblemKind, ...]] = get_args(ProblemKind)
 """All problem kinds, most urgent first."""
 
 # How long due work may wait before it is reported as overdue. This is long enough to cover a failover.
-LATE_S: Final = 30.0
+OVERDUE_S: Final = 30.0
 # The longer limit that applies to a backlog while the workers are still making progress.
 BACKLOG_S: Final = 10 * 60.0
 # A run that has been failing for this long is reported even though it is still being retried.
 RETRYING_S: Final = 60.0
 # A run is reported as too slow when it makes no progress for this multiple of the slowest recent run's duration, and
-# for at least ``LONG_LEAST_S``.
-LONG_FACTOR: Final = 3
-LONG_LEAST_S: Final = 60.0
-LONG_WITHOUT_HISTORY_S: Final = 15 * 60.0
+# for at least ``SLOW_RUN_MIN_S``.
+SLOW_RUN_FACTOR: Final = 3
+SLOW_RUN_MIN_S: Final = 60.0
+SLOW_RUN_DEFAULT_S: Final = 15 * 60.0
 # How many times each other job may take a shared resource before the job waiting for it is reported as overdue.
 COMPETITOR_TURNS: Final = 2
 # If a schedule's cursor is further in the future than this, a worker with a wrong clock must have advanced it.
-AHEAD_S: Final = 60.0
+CURSOR_AHEAD_MAX_S: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,25 +176,25 @@ def _free_since(job: JobStatus, since: float) -> float:
     """
     turns = [[each for each in times if each[1] > since][:COMPETITOR_TURNS] for times in job.competitors]
     for began, ended in sorted(each for times in turns for each in times):
-        if began <= since + LATE_S:
+        if began <= since + OVERDUE_S:
             since = max(since, ended)
     return since
 
 
 def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    if job.next_ms is not None and job.about.owner is None and job.cursor.last_ms / 1000 - now > AHEAD_S:
+    if job.next_ms is not None and job.about.owner is None and job.cursor.last_ms / 1000 - now > CURSOR_AHEAD_MAX_S:
         message = (
             f"A worker whose clock was ahead already ran the job for {run_id(job.cursor.last_ms)}, so it will not run "
             "again until then. Correct the clock, then reset the schedule with 'tenure jobs forget'."
         )
         yield Diagnosis("overdue", now, message)
 
-    def is_late(since: float, patience_s: float) -> bool:
-        return now - _free_since(job, since) > patience_s
+    def is_late(since: float, allowed_delay_s: float) -> bool:
+        return now - _free_since(job, since) > allowed_delay_s
 
     progress = [*(run.ended for run in job.history.runs), *(run.updated for run in job.open if run.owner is not None)]
-    advancing = now - max(progress, default=0.0) <= LATE_S
-    queue_s = BACKLOG_S if advancing else LATE_S
+    advancing = now - max(progress, default=0.0) <= OVERDUE_S
+    queue_s = BACKLOG_S if advancing else OVERDUE_S
     if late := sorted(
         (run for run in _unpaused(job) if is_late(_ready_since(job, run), queue_s)),
         key=lambda run: _ready_since(job, run),
@@ -205,17 +205,19 @@ def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         yield Diagnosis("overdue", since, message, len(late), late[0])
     # The next scheduled run cannot start until the current one ends, so allow for the job's usual duration.
     running = any(run.owner is not None or states.is_slowed_down(run) for run in job.open)
-    patience_s = LATE_S + job.about.jitter_ms / 1000 + (LONG_FACTOR * _usual_wait_s(job) if running else 0.0)
-    if job.next_ms is not None and is_late(max(job.next_ms / 1000, _resumed_at(job)), patience_s):
+    allowed_delay_s = (
+        OVERDUE_S + job.about.jitter_ms / 1000 + (SLOW_RUN_FACTOR * _usual_wait_s(job) if running else 0.0)
+    )
+    if job.next_ms is not None and is_late(max(job.next_ms / 1000, _resumed_at(job)), allowed_delay_s):
         blocked = ", because an earlier run is still in progress" if running else ""
         yield Diagnosis("overdue", job.next_ms / 1000, f"The run for {run_id(job.next_ms)} has not started{blocked}.")
     requested = job.requested and not job.control.request_is_paused
-    if requested and is_late(max(job.control.requested_ms / 1000, _resumed_at(job)), patience_s):
+    if requested and is_late(max(job.control.requested_ms / 1000, _resumed_at(job)), allowed_delay_s):
         yield Diagnosis("overdue", job.control.requested_ms / 1000, "The run that was requested has not started.")
 
 
 def _outbox(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    if job.outbox is not None and now - job.outbox[1] > LATE_S:
+    if job.outbox is not None and now - job.outbox[1] > OVERDUE_S:
         count, since = job.outbox
         what = "A submitted run is" if count == 1 else f"{count} submitted runs are"
         reason = "Its workers are behind, or run an older release." if job.workers else "No worker has this job."
@@ -243,7 +245,7 @@ def _skipping(job: JobStatus, now: float) -> Iterator[Diagnosis]:
             "Check whether it was done. If not, 'tenure jobs run' starts a new run with new idempotency keys."
         )
         yield Diagnosis("overdue", skip.first_ms / 1000, message)
-    if skip.reason == "missed" and skip.last_ms == job.cursor.last_ms and skip.last_ms / 1000 - since > LATE_S:
+    if skip.reason == "missed" and skip.last_ms == job.cursor.last_ms and skip.last_ms / 1000 - since > OVERDUE_S:
         message = (
             f"The runs scheduled from {run_id(skip.first_ms)} to {run_id(skip.last_ms)} were missed, and none has run "
             "since."
@@ -271,7 +273,7 @@ def _duplicates(job: JobStatus, now: float) -> Iterator[Diagnosis]:
 
 def _too_long(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     longest = longest_run_s(job)
-    limit = LONG_WITHOUT_HISTORY_S if longest is None else max(LONG_LEAST_S, LONG_FACTOR * longest)
+    limit = SLOW_RUN_DEFAULT_S if longest is None else max(SLOW_RUN_MIN_S, SLOW_RUN_FACTOR * longest)
     for worker in job.saturated:
         message = (
             f"{worker.node_id} takes no more runs, because {worker.saturated[job.name]} calls that timed out or were "

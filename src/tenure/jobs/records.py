@@ -23,6 +23,7 @@ RESULT_MAX_BYTES: Final = 4096
 FOREVER_S: Final = 316_224_000_000
 ERROR_MAX_CHARACTERS: Final = 300
 TRACEBACK_MAX_CHARACTERS: Final = 3000
+_OMITTED: Final = "  ... {} frames omitted ...\n"
 HISTORY_LENGTH: Final = 20
 SKIPS_KEPT: Final = 50
 PAUSES_KEPT: Final = 50
@@ -49,9 +50,10 @@ def describe(error: BaseException) -> str:
 
 
 def traceback_of(error: BaseException) -> str:
-    """Format the innermost frames of a traceback as file, line and function, without source code or values.
+    """Format the frames of a traceback as file, line and function, without source code or values.
 
-    Frames from tenure's job engine are omitted unless there are no others.
+    Frames from tenure's job engine are omitted unless there are no others. A long traceback keeps both of its ends,
+    because the outermost frames are the user's code and the innermost ones show where the error was raised.
     """
     every = list(traceback.walk_tb(error.__traceback__))
     others = [each for each in every if not str(each[0].f_globals.get("__name__")).startswith(_ENGINE)]
@@ -59,8 +61,12 @@ def traceback_of(error: BaseException) -> str:
         f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}\n'
         for frame, line in others or every
     ]
-    text = "".join(frames).encode("ascii", "replace").decode()[-TRACEBACK_MAX_CHARACTERS:]
-    return text[text.find('  File "') :] if frames else ""
+    text = "".join(frames).encode("ascii", "replace").decode()
+    if len(text) <= TRACEBACK_MAX_CHARACTERS:
+        return text
+    half = (TRACEBACK_MAX_CHARACTERS - len(_OMITTED.format(len(frames)))) // 2
+    outer, inner = text[:half].splitlines(True)[:-1], text[-half:].splitlines(True)[1:]
+    return "".join([*outer, _OMITTED.format(len(frames) - len(outer) - len(inner)), *inner])
 
 
 # Runs.
@@ -362,7 +368,7 @@ class Control(Stored):
         """Whether the current pause began after the last ``run_now`` request, in which case it also holds that run."""
         return self.requested_ms < (self.paused_since_ms or 0)
 
-    def holds_back(self, version: int, bypassed_pause: int | None = None) -> bool:
+    def blocks_run(self, version: int, bypassed_pause: int | None = None) -> bool:
         """Return whether a pause prevents a worker with this job version from executing a run."""
         return version < self.below or self.paused_since_ms not in (None, bypassed_pause)
 

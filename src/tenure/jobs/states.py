@@ -53,11 +53,13 @@ SOURCES: Final[dict[Event, tuple[State, ...]]] = {
 """The states in which each event is allowed."""
 
 # An idempotency key is trusted for this fraction of ``key_ttl``. The rest is a margin for clock skew and call duration.
-KEY_TRUSTED: Final = 0.9
+KEY_TTL_FRACTION: Final = 0.9
 FAILURES_KEPT: Final = 10
 FAILURES_MAX_BYTES: Final = 2048
 STEP_NAMES_KEPT: Final = 10
-WORKER_LOST: Final = "its worker died or lost its lease (if C code blocked it by holding the GIL, increase lease_time)"
+WORKER_LOST: Final = (
+    "its worker died or lost its lease (in an outage, or because C code held the GIL for longer than lease_time)"
+)
 
 
 class RetryPolicy(NamedTuple):
@@ -111,7 +113,7 @@ def is_exhausted(run: StoredRun, retry: RetryPolicy) -> bool:
 
 
 def key_is_valid(sent: float, key_ttl: float, now: float) -> bool:
-    return abs(now - sent) < key_ttl * KEY_TRUSTED
+    return abs(now - sent) < key_ttl * KEY_TTL_FRACTION
 
 
 def is_slowed_down(run: StoredRun) -> bool:

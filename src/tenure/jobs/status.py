@@ -326,7 +326,7 @@ async def read_open_runs(
             found[name].pop(id, None)
         else:
             found[name][id] = run
-    runs = await _as_workers_see(storage, [run for of_job in found.values() for run in of_job.values()])
+    runs = await _with_pending_changes(storage, [run for of_job in found.values() for run in of_job.values()])
     by_job: dict[str, list[StoredRun]] = {}
     for run in sorted(runs, key=lambda run: (run.created, run.id)):
         by_job.setdefault(run.job, []).append(run)
@@ -366,7 +366,7 @@ def _age(entry: Entry) -> float:
     return entry.run.wake_at or entry.run.created
 
 
-async def _as_workers_see(storage: JobStorage, runs: list[StoredRun]) -> list[StoredRun]:
+async def _with_pending_changes(storage: JobStorage, runs: list[StoredRun]) -> list[StoredRun]:
     """Apply two changes in memory that are only stored at the next claim: the suspect mark and the owner's death."""
     if read := [run for run in runs if run.revision and not run.finished]:
         # During the grace period after a failover, it is not yet known whether writes were lost.
@@ -435,7 +435,7 @@ async def read_record(storage: JobStorage, job: str, id: str) -> StoredRun | Non
     run = await storage.peek(job, slot(id))
     if run is not None and run.state == "cancelled":
         await _apply_late_results(storage, run)
-    return run and (await _as_workers_see(storage, [run]))[0]
+    return run and (await _with_pending_changes(storage, [run]))[0]
 
 
 async def _apply_late_results(storage: JobStorage, run: StoredRun) -> None:

@@ -11,7 +11,7 @@ from tenure.jobs import states
 from tenure.jobs.codec import Unreadable
 from tenure.jobs.definition import Definition
 from tenure.jobs.records import HISTORY_LENGTH, Cursor, Entry, StoredRun, Swept
-from tenure.jobs.storage import PENDING_S, SOON_S, JobStorage, slot
+from tenure.jobs.storage import DUE_SOON_S, PENDING_S, JobStorage, slot
 
 SWEEPS_PER_RETENTION: Final = 24
 SWEEP_MIN_S: Final = 1.0
@@ -25,7 +25,7 @@ DETAILS_KEPT: Final = 1000
 FAILED_RUNS_KEPT: Final = 500
 ARCHIVE_AFTER_ATTEMPTS: Final = 500
 # When this fraction of the backend's capacity is used, all jobs are swept early, before new runs are rejected.
-CROWDED_AT: Final = 0.5
+EARLY_SWEEP_THRESHOLD: Final = 0.5
 # A listing that starts this long after a loop has finished is guaranteed to include the loop's split-off items.
 SETTLED_S: Final = 5.0
 
@@ -36,7 +36,7 @@ def interval(job: Definition) -> float:
     return max(min(job.retention / SWEEPS_PER_RETENTION, frequent), SWEEP_MIN_S)
 
 
-def is_crowded(storage: JobStorage, attempts: int) -> bool:
+def needs_early_sweep(storage: JobStorage, attempts: int) -> bool:
     """Return whether to sweep early, given the number of attempts that this worker has made since its last sweep."""
     return storage.backend.limits_records and attempts >= ARCHIVE_AFTER_ATTEMPTS
 
@@ -178,7 +178,7 @@ async def _repair_entries(job: Definition, storage: JobStorage, named: dict[str,
 
 async def promote(storage: JobStorage) -> None:
     """Move runs that will be due soon into the queue. Any worker can do this for all jobs."""
-    horizon = storage.now() + SOON_S - 1.0
+    horizon = storage.now() + DUE_SOON_S - 1.0
 
     async def move(entry: Entry) -> None:
         with contextlib.suppress(Unreadable, VersionConflictError):
@@ -190,5 +190,5 @@ async def promote(storage: JobStorage) -> None:
 
     async for entries, _ in storage.later():
         await storage.for_each([each for each in entries if (each.run.wake_at or 0.0) <= horizon], move)
-        if entries and storage.is_beyond(entries[-1].key, horizon):
+        if entries and storage.is_due_after(entries[-1].key, horizon):
             return

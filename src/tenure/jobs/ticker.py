@@ -164,7 +164,7 @@ async def tick(job: Definition, worker: Worker, waiting_since_ms: int) -> Tick:
 
 
 def _is_held_back(job: Definition) -> bool:
-    return job.storage.control(job.name).holds_back(job.version)
+    return job.storage.control(job.name).blocks_run(job.version)
 
 
 async def _next(job: Definition, waiting_since_ms: int) -> tuple[Cursor, StoredRun | None]:

@@ -87,7 +87,7 @@ def moment(at_ms: int, zone: tzinfo) -> datetime:
     return datetime.fromtimestamp(at_ms // 1000, zone)
 
 
-def _is_local_season(offset: timezone) -> bool:
+def _is_local_zone_offset(offset: timezone) -> bool:
     """Return whether ``offset`` is the standard or daylight saving offset of a local time zone that has both."""
     year = datetime.now(timezone.utc).year
     names = {datetime(year, month, 1, tzinfo=timezone.utc).astimezone().tzname() for month in (1, 7)}
@@ -96,7 +96,7 @@ def _is_local_season(offset: timezone) -> bool:
 
 def zone_of(value: object) -> tzinfo:
     """Convert a time zone name or ``tzinfo`` to a ``tzinfo``. Raises UsageError if it is unknown or unsuitable."""
-    if isinstance(value, timezone) and _is_local_season(value):
+    if isinstance(value, timezone) and _is_local_zone_offset(value):
         # Such a fixed offset comes from ``datetime.now().astimezone()``. Processes started in summer and in winter
         # would have different offsets, and a daily job would run twice.
         raise UsageError(

@@ -50,7 +50,7 @@ class _Electors(Generic[E]):
         self.limits_rate, self._coordinator = per is not None, coordinator
         self._too_large_for_a_store = per is not None and at_most > STORE_RATE_MAX
         self._plain: E = kind(coordinator, options)
-        self._paced: E = kind(coordinator, replace(options, min_lease_time=period))
+        self._rate_limited: E = kind(coordinator, replace(options, min_lease_time=period))
 
     def current(self) -> E:
         if self._too_large_for_a_store and not self._coordinator.promises.raft_group:
@@ -58,7 +58,9 @@ class _Electors(Generic[E]):
                 f"on a store, a Limit with per= allows at most {STORE_RATE_MAX} calls per period",
                 "choose a shorter period, such as at_most=100, per=360 for 1,000 an hour",
             )
-        return self._paced if self.limits_rate and not self._coordinator._backend.skips_rate_limits else self._plain
+        return (
+            self._rate_limited if self.limits_rate and not self._coordinator._backend.skips_rate_limits else self._plain
+        )
 
 
 def _owner() -> object:

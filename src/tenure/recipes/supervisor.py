@@ -144,7 +144,7 @@ class _SupervisorBase(ABC, Generic[W]):
         try:
             while not coordinator.closed:
                 try:
-                    mine = await self._mine(coordinator)
+                    mine = await self._assigned_keys(coordinator)
                     for key in serving.keys() - mine:
                         leaving[key] = serving.pop(key)
                         leaving[key].cancel()
@@ -169,7 +169,7 @@ class _SupervisorBase(ABC, Generic[W]):
                 worker.cancel()
             await self._join([*serving.values(), *leaving.values()])
 
-    async def _mine(self, coordinator: Any) -> set[str]:
+    async def _assigned_keys(self, coordinator: Any) -> set[str]:
         self._read_keys(await settled(coordinator.records.get(self._keys)) if isinstance(self._keys, str) else None)
         if not self._spread or self._wanted is None:
             return self._wanted or set()

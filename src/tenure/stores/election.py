@@ -22,7 +22,7 @@ from tenure.stores.tasks import Task
 # How often a candidate polls while the lease is free but higher-ranked candidates may still claim it.
 FREE_POLL_S: Final = 0.1
 # The limit on immediate retries, so that a constantly changing candidate list cannot cause a busy loop.
-OVERTAKEN_MAX: Final = 3
+IMMEDIATE_RETRIES_MAX: Final = 3
 
 
 @dataclass(slots=True)
@@ -135,7 +135,10 @@ class StoreElection:
                 leases: Grants = yield self._claim
                 if leases is not None:
                     return leases
-                if refused != (refused := (view.revision, len(view))) and (overtaken := overtaken + 1) <= OVERTAKEN_MAX:
+                if (
+                    refused != (refused := (view.revision, len(view)))
+                    and (overtaken := overtaken + 1) <= IMMEDIATE_RETRIES_MAX
+                ):
                     # The candidates may have changed since the last poll, so poll again immediately.
                     pause_s = 0.0
                     continue

@@ -39,15 +39,15 @@ FENCED_POLL_S: Final = 0.2
 LISTEN_AFTER_S: Final = 0.25
 RENEWAL_TIMEOUT_MIN_S: Final = 0.5
 # The longest that a renewal may queue behind another call, as a fraction of the lease time.
-RENEWAL_MAX_WAIT: Final = 0.1
+RENEWAL_WAIT_FRACTION: Final = 0.1
 # If acquiring a lease took longer than this fraction of the renewal interval, the lease is renewed immediately.
-LATE_GRANT: Final = 0.25
+LATE_GRANT_FRACTION: Final = 0.25
 # The maximum lease time for the names that ``acquire_all`` holds while it waits for the next one. It is short so that a
 # process killed during the wait does not block those names for long.
 PROVISIONAL_MS: Final = 10_000
 # ``store.crowded`` is logged if renewals keep a name's document busy for more than this fraction of the time.
-CROWDED: Final = 0.3
-_OBSTACLES: Final = {
+CROWDED_FRACTION: Final = 0.3
+_REFUSAL_REASONS: Final = {
     "queue": "the first waiter in the queue has not claimed it yet",
     "fenced": "the previous holder still has a fenced transaction open",
 }
@@ -74,7 +74,7 @@ def hold_of(lease: LeaseState, held: HeldLeases) -> Hold:
 
 
 def _make_urgent(task: Task[Any], lease: StoreLease) -> None:
-    task.urgent, task.patience_s = True, min(task.patience_s, lease.granted_ms / 1000 * RENEWAL_MAX_WAIT)
+    task.urgent, task.stuck_after_s = True, min(task.stuck_after_s, lease.granted_ms / 1000 * RENEWAL_WAIT_FRACTION)
 
 
 def _provisional(spec: AcquireSpec) -> AcquireSpec:
@@ -100,7 +100,7 @@ class Holding:
         self.client = ""
         self.on_first_use: Callable[[], object] | None = None
         self.unreleased = 0
-        self._warned_of: str | None = None
+        self._warned_epoch: str | None = None
         self._listen_scheduled = False
         self._crowded: set[str] = set()
         loop.changed = self._changed
@@ -244,7 +244,7 @@ class Holding:
                 # make the client skip its work.
                 turn, pause_s = got.turn, min(poll_s, (task.until - loop.clock()) / 2)
                 if pause_s < POLL_MIN_S:
-                    raise refused(f"{about}: the lease is free, but {_OBSTACLES[got.why]}", "try again")
+                    raise refused(f"{about}: the lease is free, but {_REFUSAL_REASONS[got.why]}", "try again")
             else:
                 return None
             poll_s = min(POLL_MAX_S, poll_s * loop.random.uniform(1.2, 1.8))
@@ -259,8 +259,8 @@ class Holding:
                 "the store is new or may have lost data. "
                 "If it is new and no process holds a lease, run tenure init to skip the wait"
             )
-        if self._warned_of != epoch:
-            self._warned_of = epoch
+        if self._warned_epoch != epoch:
+            self._warned_epoch = epoch
             logger.warning("store.grace store=%s grants_in_s=%.1f hint=%s", loop.target.shown, grace_s, hint)
         if isinstance(task.timeout_s, DefaultTimeout):
             task.until = max(task.until, loop.clock() + grace_s + task.timeout_s)
@@ -290,11 +290,11 @@ class Holding:
         self.held.add(lease, None, f" after={before.reason or before.kind} previous={before.node}" if before else "")
         if (
             spec.auto_extend
-            and self.loop.clock() - (hold.end - spec.lease_ms / 1000) > lease.renew_every_s * LATE_GRANT
+            and self.loop.clock() - (hold.end - spec.lease_ms / 1000) > lease.renew_every_s * LATE_GRANT_FRACTION
         ):
             # The renewal timer only starts now, but the lease has been running since before the request was sent.
             self._renew_soon(lease)
-        if hold.renewals_per_s * self.loop.sender.round_trip_s > CROWDED and hold.name not in self._crowded:
+        if hold.renewals_per_s * self.loop.sender.round_trip_s > CROWDED_FRACTION and hold.name not in self._crowded:
             self._crowded.add(hold.name)
             logger.warning(
                 "store.crowded name=%s hint=this lease has too many holders to renew reliably. "

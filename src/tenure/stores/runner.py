@@ -36,10 +36,10 @@ logger = logging.getLogger(__name__)
 
 RETRY_MAX_S: Final = 1.0
 CLOSE_S: Final = 0.05
-BEAT_S: Final = 0.02
+TICK_INTERVAL_S: Final = 0.02
 # A call that fails this close to its deadline does not count as a store failure, because it may simply have had too
 # little time. The exception is a call that was in flight for longer than ``HUNG_S``.
-CUT_SHORT_S: Final = 0.005
+DEADLINE_MARGIN_S: Final = 0.005
 HUNG_S: Final = 1.0
 # Notifications need a third connection, besides those for ordinary calls and renewals. With fewer, waiters poll.
 CONNECTIONS_TO_LISTEN: Final = 3
@@ -115,7 +115,7 @@ class StoreLoop(CallLoop):
         """
         if not self._beat_due:
             self._beat_due = True
-            self.call_later(BEAT_S, self._beat)
+            self.call_later(TICK_INTERVAL_S, self._beat)
 
     def _beat(self) -> None:
         self._beat_due = False
@@ -183,7 +183,7 @@ class StoreLoop(CallLoop):
         now = self.clock()
         if outage is None:
             self._answered_at = now
-        elif now < max(pending.until for pending in batch) - CUT_SHORT_S or now - batch[0].sent_at > HUNG_S:
+        elif now < max(pending.until for pending in batch) - DEADLINE_MARGIN_S or now - batch[0].sent_at > HUNG_S:
             self._failed_at = now
         self._report(outage)
         self.sender.finished(batch, answers)

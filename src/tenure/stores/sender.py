@@ -34,7 +34,7 @@ class RequestOwner(Protocol):
 
     urgent: bool
     retrying: bool
-    patience_s: float
+    stuck_after_s: float
 
     def delivered(self, pending: PendingRequest, answer: Any) -> None: ...
 
@@ -155,7 +155,7 @@ class Sender:
         busy_s = max(BUSY_S, BUSY_ROUND_TRIPS * self.round_trip_s)
         if not owner.urgent and len(in_flight) >= STALLED_CALLS and self._answered_at < self._loop.clock() - busy_s:
             return False
-        at = self._busy_since + (min(busy_s, owner.patience_s) if owner.urgent else busy_s)
+        at = self._busy_since + (min(busy_s, owner.stuck_after_s) if owner.urgent else busy_s)
         if (wait_s := at - self._loop.clock()) <= 0:
             return True
         if self._timer is None or at < self._timer[0]:

@@ -31,10 +31,10 @@ logger = logging.getLogger(__name__)
 
 RETRY_MIN_S: Final = 0.02
 # Extra time that lets the adapter's own timeout fire first, because its error message is more informative.
-LATE_S: Final = 0.05
-PATIENCE_S: Final = 1.0
+TIMEOUT_SLACK_S: Final = 0.05
+STUCK_AFTER_S: Final = 1.0
 # A timeout is not reported as an outage if the store has responded within this many seconds.
-SERVING_S: Final = 2.0
+RECENT_RESPONSE_S: Final = 2.0
 
 T = TypeVar("T")
 
@@ -86,7 +86,7 @@ class Task(Awaited, Generic[T]):
         background: if True, closing the coordinator does not wait for this task.
         urgent: if True, the task goes ahead of other queued tasks, and may use the reserved connection.
         retrying: whether the last swap was rejected, which moves the task's requests toward the front of the queue.
-        patience_s: how long the task waits behind another task before assuming that the other one is stuck.
+        stuck_after_s: how long the task waits behind another task before assuming that the other one is stuck.
         ends_quietly: if True, cancelling the call makes it return None.
         retry_max_s: the maximum backoff between retries.
     """
@@ -96,7 +96,7 @@ class Task(Awaited, Generic[T]):
     ended: Callable[[BaseException | None], object] | None = None
     undo: Callable[[T], object] | None = None
     timeout_result: T | None = None
-    patience_s = PATIENCE_S
+    stuck_after_s = STUCK_AFTER_S
     retry_max_s = RETRY_MAX_S
 
     _rule: Rule[T] | None = None
@@ -114,7 +114,7 @@ class Task(Awaited, Generic[T]):
         self, loop: StoreLoop, about: str, rule: Callable[[Task[T]], Rule[T]], timeout_s: float, *, waits: bool = False
     ) -> None:
         self._loop = loop
-        self._about = about
+        self._description = about
         self._make = rule
         self._waits = waits
         self._began = loop.clock()
@@ -147,10 +147,10 @@ class Task(Awaited, Generic[T]):
         """Cancel the call. If a swap is in flight, wait for its result first, so that the cleanup can undo it."""
         self._given_up = True
         if not self._swapping():
-            self._end(None, closing_error(self._about, applied_unknown=self._in_doubt()))
+            self._end(None, closing_error(self._description, applied_unknown=self._in_doubt()))
 
     def on_stopped(self) -> None:
-        self.finish(None, closing_error(self._about, applied_unknown=self._in_doubt()))
+        self.finish(None, closing_error(self._description, applied_unknown=self._in_doubt()))
 
     # Methods used by the rule and the loop.
 
@@ -237,14 +237,14 @@ class Task(Awaited, Generic[T]):
                 return False
             if request.queued_edit is not None:
                 request.queued_edit.on_done = lambda: loop.post(self._check_queued_edit, request.queued_edit)
-            self._request, self._timer = request, loop.call_later(min(left_s, self.patience_s), self._check_turn)
+            self._request, self._timer = request, loop.call_later(min(left_s, self.stuck_after_s), self._check_turn)
             return True
         if isinstance(request, Admit):
             if all(queue.key != request.key for queue in self._admissions):
                 self._admissions += (self._enter(request.key, request.limit, now),)
             if loop.wait_queues[request.key].admits(self):
                 return False
-        self._request, self._timer = request, loop.call_later(left_s + LATE_S, self._failed, None)
+        self._request, self._timer = request, loop.call_later(left_s + TIMEOUT_SLACK_S, self._failed, None)
         if not isinstance(request, Admit):
             requests: Sequence[StoreRequest] = request.requests if isinstance(request, Together) else (request,)
             self._pending = [PendingRequest(self, each, now + left_s) for each in requests]
@@ -276,7 +276,7 @@ class Task(Awaited, Generic[T]):
             self._end(self.timeout_result, None)
             return
         loop = self._loop
-        recently = max(self._began, loop.clock() - min(SERVING_S, self.timeout_s / 2))
+        recently = max(self._began, loop.clock() - min(RECENT_RESPONSE_S, self.timeout_s / 2))
         if cause is not None and cause.answered:
             answered, reason, hint = True, cause.detail, cause.hint or "try again"
         elif answered := loop.serving_since(recently):
@@ -285,7 +285,7 @@ class Task(Awaited, Generic[T]):
         else:
             reason = loop.error() or (TIMED_OUT if cause is None else cause.detail)
             hint = "check that the store is running and reachable"
-        detail = f"{self._about}: {loop.target.shown}: {reason}"
+        detail = f"{self._description}: {loop.target.shown}: {reason}"
         error = (
             Indeterminate(detail, f"the operation may have been applied; {hint}")
             if self._in_doubt()
@@ -365,11 +365,11 @@ class Task(Awaited, Generic[T]):
         assert queue is not None
         if self._check_queued_edit(self._queued_edit()):
             return
-        wait_s = min(queue.moved_at + max(self.patience_s, 2 * self._loop.sender.round_trip_s), self.until) - now
+        wait_s = min(queue.moved_at + max(self.stuck_after_s, 2 * self._loop.sender.round_trip_s), self.until) - now
         if not self.urgent and any(task.urgent for task in itertools.islice(queue.tasks, 2)):
             # Do not overtake a renewal. It would be combined into this task's swap, which cannot use the reserved
             # connection.
-            wait_s = min(self.patience_s, self.until - now)
+            wait_s = min(self.stuck_after_s, self.until - now)
         if wait_s > 0 and not queue.admits(self):
             self._timer = self._loop.call_later(wait_s + 0.001, self._check_turn)
         elif now >= self.until:
@@ -420,7 +420,7 @@ class Task(Awaited, Generic[T]):
         if self.ended is not None:
             self.ended(error)
         if error is not None and self.waiter is None and not isinstance(error, CoordinationError):
-            logger.error("client.broke in=%s", self._about, exc_info=error)
+            logger.error("client.broke in=%s", self._description, exc_info=error)
         if self.undo is not None:
             self._value = value
             if isinstance(self.waiter, TaskWaiter):

@@ -53,7 +53,7 @@ class StoreWitness(LoopListener):
         self._loop = loop = holding.loop
         self._id = loop.entropy(16)
         self._threads = ThreadPool("tenure-witness", 1)
-        self._neighbours: ProcessMonitor | None = None
+        self._process_monitor: ProcessMonitor | None = None
         holding.client, holding.on_first_use = self._id.hex(), self._register
         loop.post(self._start_monitoring)
 
@@ -75,22 +75,22 @@ class StoreWitness(LoopListener):
             self._loop.post(done, error)
 
     def stopping(self) -> None:
-        if self._neighbours is not None:
+        if self._process_monitor is not None:
             if not self._holding.unreleased:
                 # With no leases to release, unregistering saves the other processes a scan when this one exits.
-                self._neighbours.unregister(self._id)
-            self._neighbours.close()
+                self._process_monitor.unregister(self._id)
+            self._process_monitor.close()
         self._threads.close(0.0)
 
     def _start_monitoring(self) -> None:
         if not self._loop.stopped:
             # A witness can only release leases in its own store, so processes are grouped by store and namespace.
             place = hashlib.sha256(self._loop.target.location.encode(errors="replace")).hexdigest()[:32]
-            self._neighbours = ProcessMonitor(self, f"tenure-{place}", self._died)
+            self._process_monitor = ProcessMonitor(self, f"tenure-{place}", self._died)
 
     def _register(self) -> None:
-        if self._neighbours is not None:
-            self._neighbours.register(self._id)
+        if self._process_monitor is not None:
+            self._process_monitor.register(self._id)
 
     def _died(self, clients: list[bytes]) -> None:
         holding = self._holding

@@ -124,11 +124,11 @@ class CandidateMixin(ElectorBase):
         self._claim_timeout = claim_timeout
         wait_s = arguments.duration_ms(self.options.wait_time, "wait_time", 0, arguments.WAIT_MAX_MS) / 1000
         # Shared with the copies that ``for_tenant`` creates.
-        self._each_candidacies = PerProcess(functools.partial(_Candidacies, wait_s))
+        self._candidacies_per_process = PerProcess(functools.partial(_Candidacies, wait_s))
 
     @property
     def _candidacies(self) -> _Candidacies:
-        return self._each_candidacies.get()
+        return self._candidacies_per_process.get()
 
     @property
     def _candidate(self) -> CandidateInfo:
@@ -201,18 +201,18 @@ class StrategicLeaderElector(CandidateMixin, LeaderElector):
             Unavailable: the candidate was not registered.
             Indeterminate: the request timed out, and the candidate may have been registered.
         """
-        self._stand(self._full_name(name), keep=True)
+        self._ensure_candidate(self._full_name(name), keep=True)
 
     def elect(self, name: str) -> ElectionResult:
         """Return which candidate the strategy would currently elect for ``name``. See ``Coordinator.elect``."""
         return self._coordinator.elect(self._full_name(name), self._strategy)
 
-    def _stand(self, full_name: str, *, keep: bool = False) -> None:
+    def _ensure_candidate(self, full_name: str, *, keep: bool = False) -> None:
         if not self._candidacies.use(full_name, keep=keep):
             self._candidacies.add(full_name, self._coordinator.keep_candidate(full_name, self._candidate, self._ttl))
 
     def _attempt(self, full_name: str) -> Callable[[str], Lease | None]:
-        self._stand(full_name)
+        self._ensure_candidate(full_name)
         return functools.partial(self._coordinator.acquire_elected, **self._request())
 
     def __enter__(self) -> StrategicLeaderElector:
@@ -238,18 +238,18 @@ class AsyncStrategicLeaderElector(CandidateMixin, AsyncLeaderElector):
 
     async def stand(self, name: str) -> None:
         """Register as a candidate for ``name`` without running anything. See ``StrategicLeaderElector.stand``."""
-        await self._stand(self._full_name(name), keep=True)
+        await self._ensure_candidate(self._full_name(name), keep=True)
 
     async def elect(self, name: str) -> ElectionResult:
         """Return which candidate the strategy would currently elect for ``name``. See ``Coordinator.elect``."""
         return await self._aio.elect(self._full_name(name), self._strategy)
 
-    async def _stand(self, full_name: str, *, keep: bool = False) -> None:
+    async def _ensure_candidate(self, full_name: str, *, keep: bool = False) -> None:
         if not self._candidacies.use(full_name, keep=keep):
             self._candidacies.add(full_name, await self._aio.keep_candidate(full_name, self._candidate, self._ttl))
 
     async def _acquire(self, full_name: str) -> AsyncLease | None:
-        await self._stand(full_name)
+        await self._ensure_candidate(full_name)
         return await self._aio.acquire_elected(full_name, **self._request())
 
     async def __aenter__(self) -> AsyncStrategicLeaderElector:

@@ -125,6 +125,11 @@ class JobDriver:
             stack.callback(setattr, backend, "skips_rate_limits", backend.skips_rate_limits)
             backend.skips_rate_limits = True
             if any(isinstance(job, AsyncJob) for job in given):
+                if asyncio._get_running_loop() is not None:
+                    raise UsageError(
+                        "JobDriver cannot run an asyncio job inside a running event loop",
+                        "make the test a regular def, because the driver has its own loop",
+                    )
                 self._loop = stack.enter_context(contextlib.closing(asyncio.new_event_loop()))
             self._jobs = [self._copy(job, crash, flag(raise_errors, "raise_errors")) for job in given]
             self._client, self._workers = Client(self._jobs[0]), [InlineWorker(job) for job in self._jobs]

@@ -183,7 +183,7 @@ class _Application:
     ) -> Callable[[Callable[[Request], Awaitable[Response]]], Callable[[Request], Awaitable[Response]]]:
         def guard(handler: Callable[[Request], Awaitable[Response]]) -> Callable[[Request], Awaitable[Response]]:
             async def guarded(request: Request) -> Response:
-                if _from_another_site(request):
+                if _is_cross_site(request):
                     raise HTTPException(403, "cross-site requests are not allowed")
                 user = self._user(request)
                 if user is None or (least == "admin" and not user.admin):
@@ -363,7 +363,7 @@ class _Application:
         return _json({"leader": status and status.leader})
 
 
-def _from_another_site(request: Request) -> bool:
+def _is_cross_site(request: Request) -> bool:
     """Return whether the request is cross-site, other than a link that the user followed.
 
     This is checked here because the host application's CORS settings might let other sites read responses and send

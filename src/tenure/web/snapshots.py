@@ -21,7 +21,7 @@ MIN_AGE_S: Final = 0.5
 # On a store, a snapshot is cached for at least this many poll intervals.
 POLLS: Final = 2
 # Spend at most this fraction of the time on reading leases or jobs, by caching slow reads for longer.
-SHARE: Final = 0.1
+TIME_FRACTION_MAX: Final = 0.1
 # The upper limit for how long a snapshot is cached.
 MAX_AGE_S: Final = 30.0
 # If reading the jobs is too slow for a Prometheus scrape, the previous snapshot is served up to this age.
@@ -42,10 +42,10 @@ class _Cache(Generic[T]):
         self._share = share
         self._reading: asyncio.Task[T] | None = None
         self.last: T | None = None
-        self._good_until = self._taken_at = self._expired_at = float("-inf")
+        self._valid_until = self._taken_at = self._expired_at = float("-inf")
 
     async def get(self, *, fresh: bool = False) -> T:
-        if (last := self.last) is not None and not fresh and self._clock() < self._good_until:
+        if (last := self.last) is not None and not fresh and self._clock() < self._valid_until:
             return last
         reading = self._reading
         # Under WSGI, each request has its own event loop, so a task from another loop cannot be awaited.
@@ -57,7 +57,7 @@ class _Cache(Generic[T]):
 
     def expire(self) -> None:
         """Invalidate the cache, including the result of a read that is already in flight."""
-        self._good_until = self._expired_at = self._clock()
+        self._valid_until = self._expired_at = self._clock()
 
     def age_s(self) -> float:
         return self._clock() - self._taken_at
@@ -72,7 +72,7 @@ class _Cache(Generic[T]):
         self._taken_at = self._clock()
         if began >= self._expired_at:
             least = max(MIN_AGE_S, POLLS * self._coordinator.promises.poll_interval)
-            self._good_until = self._taken_at + max(least, min(MAX_AGE_S, (self._taken_at - began) / self._share))
+            self._valid_until = self._taken_at + max(least, min(MAX_AGE_S, (self._taken_at - began) / self._share))
         return taken
 
 
@@ -91,15 +91,18 @@ class Snapshots:
         self.storage = JobStorage(coordinator)
         self._status = _Cache(coordinator, lambda: coordinator.status(timeout=TIMEOUT_S), 1.0)
         self.ready = _Cache(coordinator, lambda: coordinator.ready(timeout=2 * TIMEOUT_S), 1.0)
-        self.jobs = _Cache(coordinator, self._read_jobs, SHARE)
-        self.leases = _Cache(coordinator, self._list, SHARE)
-        self.holders = _Cache(coordinator, lambda: read_holders(coordinator, names), SHARE)
+        self.jobs = _Cache(coordinator, self._read_jobs, TIME_FRACTION_MAX)
+        self.leases = _Cache(coordinator, self._list, TIME_FRACTION_MAX)
+        self.holders = _Cache(coordinator, lambda: read_holders(coordinator, names), TIME_FRACTION_MAX)
         self._failures: tuple[str, _Cache[list[RunFailure]]] | None = None
 
     def failures(self, name: str) -> _Cache[list[RunFailure]]:
         """Return the cache of a job's failures. To limit memory, only the last requested job is kept."""
         if (kept := self._failures) is None or kept[0] != name:
-            kept = self._failures = name, _Cache(self._coordinator, lambda: read_failures(self.storage, name), SHARE)
+            kept = self._failures = (
+                name,
+                _Cache(self._coordinator, lambda: read_failures(self.storage, name), TIME_FRACTION_MAX),
+            )
         return kept[1]
 
     async def status(self, *, fresh: bool = False) -> ClusterStatus | None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import tenure
 from tenure.core.errors import CoordinationError, UsageError
-from tenure.jobs.health import LATE_S, Problem
+from tenure.jobs.health import OVERDUE_S, Problem
 from tenure.jobs.status import RunState
 from tenure.jobs.storage import JobStorage, is_queued
 from tenure.jobs.times import ms_of, run_id
@@ -32,7 +32,7 @@ FINISH_S = 90.0
 # Runs that share a resource execute sequentially, so each one extends the deadline by its maximum duration.
 TURN_S = 3.0
 # A job with pending work that has been inactive for this long must be reported by ``problems()``.
-STUCK_S = LATE_S + 2 * LEASE_S + 8.0
+STUCK_S = OVERDUE_S + 2 * LEASE_S + 8.0
 POLL_S = 4.7
 NOT_STORED = "its result could not be stored"
 

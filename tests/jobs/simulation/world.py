@@ -24,7 +24,7 @@ from unittest import mock
 
 import tenure
 from tenure.core.backend import Backend
-from tenure.jobs.attempt.invocation import SPARE_BYTES
+from tenure.jobs.attempt.invocation import RESERVED_BYTES
 from tests.jobs.simulation import clients
 from tests.jobs.simulation.backends import GRACE_S, LATE_MAX_S, Network, SimulatedNode, SimulatedStore
 from tests.jobs.simulation.observer import NOT_STORED, Observer, Run
@@ -52,10 +52,14 @@ REDUCED_LIMITS = {
     "sweep.DETAILS_KEPT": 2,
     "sweep.HISTORY_LENGTH": 3,
     "attempt.loops.PAUSE_AFTER_MISSES": (2, 4),
-    "attempt.loops.RECORD_VALUE_MAX_BYTES": SPARE_BYTES + 3 * LARGE_BYTES,
+    "attempt.loops.RECORD_VALUE_MAX_BYTES": RESERVED_BYTES + 3 * LARGE_BYTES,
     "attempt.loops.YIELD_AFTER_S": 2.0,
 }
-REDUCED_DELAY_LIMITS = {"storage.job_storage.SOON_S": 4.0, "sweep.SOON_S": 4.0, "worker.dispatcher.PROMOTE_S": 2.5}
+REDUCED_DELAY_LIMITS = {
+    "storage.job_storage.DUE_SOON_S": 4.0,
+    "sweep.DUE_SOON_S": 4.0,
+    "worker.dispatcher.PROMOTE_S": 2.5,
+}
 
 Program = Callable[["World", tenure.aio.Coordinator], Awaitable[None]]
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from tenure._options import open_coordinator, read_tls
-from tenure.cli.findings import CLOCKS_APART_MAX_S, Finding
+from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding
 from tenure.cluster.client.rows import records_share
 from tenure.cluster.protocol.limits import (
     CLIENTS_INPUT_MAX_BYTES,
@@ -17,7 +17,7 @@ from tenure.cluster.protocol.limits import (
     CONNECTIONS_MAX,
 )
 from tenure.core.runtime.address import Address
-from tenure.jobs.storage.job_storage import FULL_AT
+from tenure.jobs.storage.job_storage import FULL_THRESHOLD
 
 if TYPE_CHECKING:
     from tenure.core.values import LeaseInfo
@@ -29,11 +29,11 @@ LEASE_TIMEOUTS_MIN: Final = 5
 # Warn when a lease without automatic renewal has used up this fraction of its lease time.
 USED_MAX: Final = 0.8
 # Warn before record storage is so full that new runs are rejected.
-RECORDS_USED_MAX: Final = FULL_AT - 0.1
+RECORDS_USED_MAX: Final = FULL_THRESHOLD - 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class Facts:
+class GroupState:
     """The data that the checks examine.
 
     Attributes:
@@ -48,11 +48,11 @@ class Facts:
 
 
 def examine(args: argparse.Namespace) -> list[Finding]:
-    facts = _gather(args)
-    return [finding for check in CHECKS for finding in check(facts)]
+    state = _gather(args)
+    return [finding for check in CHECKS for finding in check(state)]
 
 
-def _gather(args: argparse.Namespace) -> Facts:
+def _gather(args: argparse.Namespace) -> GroupState:
     from tenure.cluster.client.admin.node_status import query_nodes
 
     with open_coordinator(args) as coordinator:
@@ -60,18 +60,18 @@ def _gather(args: argparse.Namespace) -> Facts:
         leases = list(coordinator.leases()) if status.has_quorum else []
     addresses = [str(member["node_id"]) for member in status.members]
     nodes = query_nodes(addresses, secret=args.secret_file, tls=read_tls(args), timeout_s=args.timeout)
-    return Facts(addresses, nodes, leases)
+    return GroupState(addresses, nodes, leases)
 
 
-def _missing(facts: Facts) -> Iterator[Finding]:
-    for address in facts.members:
-        if address not in facts.nodes:
+def _missing(state: GroupState) -> Iterator[Finding]:
+    for address in state.members:
+        if address not in state.nodes:
             yield Finding(
                 "error",
                 f"node {address} is not responding",
                 "start it, or if it is permanently lost, run: tenure members remove " + address,
             )
-    if not any(node["has_quorum"] for node in facts.nodes.values()):
+    if not any(node["has_quorum"] for node in state.nodes.values()):
         yield Finding(
             "error",
             "the Raft group has no quorum, so it cannot grant leases",
@@ -79,8 +79,8 @@ def _missing(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _number_of_members(facts: Facts) -> Iterator[Finding]:
-    count = len(facts.members)
+def _number_of_members(state: GroupState) -> Iterator[Finding]:
+    count = len(state.members)
     if count == 1:
         yield Finding(
             "notice", "the Raft group has only one member, so there is no failover if it dies", "run three nodes"
@@ -90,18 +90,18 @@ def _number_of_members(facts: Facts) -> Iterator[Finding]:
         yield Finding("warning", text, "tenure members add HOST:PORT, or tenure members remove HOST:PORT")
 
 
-def _machines(facts: Facts) -> Iterator[Finding]:
+def _machines(state: GroupState) -> Iterator[Finding]:
     by_machine = defaultdict(list)
-    for address, node in facts.nodes.items():
+    for address, node in state.nodes.items():
         by_machine[node["machine"] or address].append(address)
     for addresses in by_machine.values():
         if len(addresses) > 1:
-            text = f"{' and '.join(addresses)} run on the same machine, so they can fail together"
+            text = f"{', '.join(addresses[:-1])} and {addresses[-1]} run on the same machine, so they can fail together"
             yield Finding("warning", text, "run each node on a separate machine")
 
 
-def _disks(facts: Facts) -> Iterator[Finding]:
-    for address, node in facts.nodes.items():
+def _disks(state: GroupState) -> Iterator[Finding]:
+    for address, node in state.nodes.items():
         sync_ms = 1000 * node["sync_s"] / max(1, node["syncs"])
         if sync_ms > node["election_min_ms"] / 3:
             text = (
@@ -113,9 +113,9 @@ def _disks(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def _clocks(facts: Facts) -> Iterator[Finding]:
-    clocks = sorted((node["clock_ahead_s"], address) for address, node in facts.nodes.items())
-    if clocks and clocks[-1][0] - clocks[0][0] > CLOCKS_APART_MAX_S:
+def _clocks(state: GroupState) -> Iterator[Finding]:
+    clocks = sorted((node["clock_ahead_s"], address) for address, node in state.nodes.items())
+    if clocks and clocks[-1][0] - clocks[0][0] > CLOCK_SKEW_MAX_S:
         apart = f"the clock of {clocks[-1][1]} is {clocks[-1][0] - clocks[0][0]:.1f} s ahead of {clocks[0][1]}"
         yield Finding(
             "warning",
@@ -124,8 +124,8 @@ def _clocks(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _limits(facts: Facts) -> Iterator[Finding]:
-    for address, node in facts.nodes.items():
+def _limits(state: GroupState) -> Iterator[Finding]:
+    for address, node in state.nodes.items():
         if 0 < node["descriptors_max"] < CONNECTIONS_MAX:
             text = (
                 f"node {address} is limited to {node['descriptors_max']} file descriptors, but accepts up to "
@@ -144,17 +144,17 @@ def _limits(facts: Facts) -> Iterator[Finding]:
             yield Finding("warning", text, "give its machine or container more memory")
 
 
-def _records(facts: Facts) -> Iterator[Finding]:
-    used = max(map(records_share, facts.nodes.values()), default=0)
+def _records(state: GroupState) -> Iterator[Finding]:
+    used = max(map(records_share, state.nodes.values()), default=0)
     if used > RECORDS_USED_MAX:
-        text = f"records use {used:.0%} of the available space, and new runs are rejected above {FULL_AT:.0%}"
+        text = f"records use {used:.0%} of the available space, and new runs are rejected above {FULL_THRESHOLD:.0%}"
         yield Finding(
             "warning", text, "set a shorter retention= on your jobs, or delete records that you no longer need"
         )
 
 
-def _exposed(facts: Facts) -> Iterator[Finding]:
-    for address, node in facts.nodes.items():
+def _exposed(state: GroupState) -> Iterator[Finding]:
+    for address, node in state.nodes.items():
         if not node["tls"] and not Address.parse(address).is_loopback:
             text = (
                 f"node {address} is exposed to the network without TLS, so an attacker on that network can read and "
@@ -163,9 +163,9 @@ def _exposed(facts: Facts) -> Iterator[Finding]:
             yield Finding("warning", text, "start every node with --tls-cert, --tls-key and --tls-ca")
 
 
-def _short_leases(facts: Facts) -> Iterator[Finding]:
-    timeout_s = max((node["election_min_ms"] for node in facts.nodes.values()), default=0) * 2 / 1000
-    short = [lease for lease in facts.leases if lease.lease_time < LEASE_TIMEOUTS_MIN * timeout_s]
+def _short_leases(state: GroupState) -> Iterator[Finding]:
+    timeout_s = max((node["election_min_ms"] for node in state.nodes.values()), default=0) * 2 / 1000
+    short = [lease for lease in state.leases if lease.lease_time < LEASE_TIMEOUTS_MIN * timeout_s]
     if short:
         text = (
             f"{_names(short)}: the lease time is shorter than {LEASE_TIMEOUTS_MIN * timeout_s:g} s, so the lease can "
@@ -174,9 +174,9 @@ def _short_leases(facts: Facts) -> Iterator[Finding]:
         yield Finding("warning", text, f"use a lease_time of {LEASE_TIMEOUTS_MIN * timeout_s:g} s or more")
 
 
-def _nearly_expired(facts: Facts) -> Iterator[Finding]:
+def _nearly_expired(state: GroupState) -> Iterator[Finding]:
     late = [
-        lease for lease in facts.leases if not lease.session and lease.expires_in < (1 - USED_MAX) * lease.lease_time
+        lease for lease in state.leases if not lease.session and lease.expires_in < (1 - USED_MAX) * lease.lease_time
     ]
     if late:
         text = (
@@ -186,9 +186,9 @@ def _nearly_expired(facts: Facts) -> Iterator[Finding]:
         yield Finding("warning", text, "use auto_extend=True, or a longer lease_time")
 
 
-def _mixed_versions(facts: Facts) -> Iterator[Finding]:
+def _mixed_versions(state: GroupState) -> Iterator[Finding]:
     versions = defaultdict(set)
-    for lease in facts.leases:
+    for lease in state.leases:
         if lease.worker_version is not None:
             versions[lease.name].add(lease.worker_version)
     for name, found in versions.items():
@@ -205,7 +205,7 @@ def _names(leases: Sequence[LeaseInfo]) -> str:
     return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")
 
 
-CHECKS: Final[tuple[Callable[[Facts], Iterator[Finding]], ...]] = (
+CHECKS: Final[tuple[Callable[[GroupState], Iterator[Finding]], ...]] = (
     _missing,
     _number_of_members,
     _machines,

@@ -10,10 +10,10 @@ from tenure._options import JSON, Option, Parser
 from tenure.cli.group.snapshot import GROUP, describe_new_group, directory_of, disk_env, emit_new_group, members_of
 from tenure.cli.output import emit, emit_json
 from tenure.cluster.platform.files import (
-    BEFORE,
-    BESIDE,
+    BEFORE_RECOVERY_SUFFIX,
+    RECOVERED_SUFFIX,
+    check_renamable,
     refuse_interrupted_recovery,
-    refuse_unmovable,
     replace,
     resolved_path,
 )
@@ -81,7 +81,7 @@ def execute(args: argparse.Namespace) -> int:
             state = new_group_state(survivor.backup, members, round(args.longest_lease * 1000))
             if args.yes:
                 _save(args, survivor)
-                recovery.write_directory(env, directory + BESIDE, state)
+                recovery.write_directory(env, directory + RECOVERED_SUFFIX, state)
                 replace(directory)
         finally:
             disk.close()
@@ -96,7 +96,7 @@ def _check(args: argparse.Namespace, directory: str, members: list[str]) -> None
         raise UsageError(
             f"data directory {directory!r} does not exist", "pass the surviving node's directory with --data-dir"
         )
-    for taken in (directory + BEFORE, directory + BESIDE):
+    for taken in (directory + BEFORE_RECOVERY_SUFFIX, directory + RECOVERED_SUFFIX):
         if os.path.exists(taken):
             raise UsageError(
                 f"{taken!r} already exists from an earlier recovery", "move or delete it if you no longer need it"
@@ -109,7 +109,7 @@ def _check(args: argparse.Namespace, directory: str, members: list[str]) -> None
     if args.save and os.path.exists(args.save):
         raise UsageError(f"{args.save} already exists", "pass a different file to --save")
     if args.yes:
-        refuse_unmovable(directory)
+        check_renamable(directory)
 
 
 def _save(args: argparse.Namespace, survivor: Survivor) -> None:
@@ -143,7 +143,7 @@ def _report(args: argparse.Namespace, survivor: Survivor, state: NewGroupState, 
     )
     emit_new_group(report)
     if args.yes:
-        emit(f"old directory   {directory + BEFORE}\n")
+        emit(f"old directory   {directory + BEFORE_RECOVERY_SUFFIX}\n")
         if args.save:
             # Every node must use the same --longest-lease, because the new cluster id is derived from it.
             longest = f" --longest-lease {args.longest_lease}" if args.longest_lease else ""

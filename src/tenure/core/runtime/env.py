@@ -19,7 +19,7 @@ from typing import Any, Protocol
 from tenure.core.errors import UsageError
 
 # The longest delay that is left to the event loop's own timers, which do not advance while the machine is suspended.
-TIMER_TRUSTED_S = 60.0
+LOOP_TIMER_MAX_S = 60.0
 
 boot_clock: Callable[[], float] = functools.partial(
     time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -142,7 +142,7 @@ class _LongTimer:
         self._timer = None
         left_s = self._due - self._env.clock()
         if left_s > 0:
-            pause_s = self._env.random.uniform(TIMER_TRUSTED_S / 2, TIMER_TRUSTED_S)
+            pause_s = self._env.random.uniform(LOOP_TIMER_MAX_S / 2, LOOP_TIMER_MAX_S)
             self._timer = self._env.call_later(min(left_s, pause_s), self._check)
         else:
             self._fn()
@@ -170,7 +170,7 @@ class LoopEnv:
         return self._random
 
     def call_later(self, delay_s: float, fn: Callable[..., object], *args: Any) -> Timer:
-        if delay_s <= TIMER_TRUSTED_S:
+        if delay_s <= LOOP_TIMER_MAX_S:
             return self._loop.call_later(delay_s, fn, *args)
         return _LongTimer(self, delay_s, lambda: fn(*args))
 

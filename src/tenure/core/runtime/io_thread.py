@@ -30,7 +30,7 @@ class _IoThreadState(threading.local):
     is_io_thread = False
 
 
-_here: Final = _IoThreadState()
+_thread_state: Final = _IoThreadState()
 
 
 class IoThread(Generic[E_co]):
@@ -62,7 +62,7 @@ class IoThread(Generic[E_co]):
         return self._thread.is_alive()
 
     def _run(self) -> None:
-        _here.is_io_thread = True
+        _thread_state.is_io_thread = True
         logs.log_in_background()
         asyncio.set_event_loop(self._loop)
         resolvers: list[threading.Thread] = []
@@ -172,7 +172,7 @@ def forget_exit(hook: ExitHook) -> None:
 
 def on_io_thread() -> bool:
     """Return whether this is any client's I/O thread. Code there, such as ``lost.on_set`` callbacks, must not block."""
-    return _here.is_io_thread
+    return _thread_state.is_io_thread
 
 
 def _run_exit_hooks() -> None:

@@ -20,19 +20,19 @@ logger = logging.getLogger(__name__)
 
 QUEUED_MAX: Final = 10_000
 EXIT_S: Final = 1.5
-_OURS: Final = frozenset(("cluster", "tenure", "pysyncobj", "asyncio"))
+_OWN_LOGGERS: Final = frozenset(("cluster", "tenure", "pysyncobj", "asyncio"))
 
 
 class _LoggingThreadState(threading.local):
     must_not_block = False
 
 
-_here = _LoggingThreadState()
+_thread_state = _LoggingThreadState()
 
 
 def log_in_background() -> None:
     """Hand the calling thread's log records to the logging thread from now on, so that handlers cannot block it."""
-    _here.must_not_block = True
+    _thread_state.must_not_block = True
     patch_loggers()
 
 
@@ -41,7 +41,7 @@ def patch_loggers() -> None:
     for name, found in list(logging.root.manager.loggerDict.items()):
         if (
             isinstance(found, logging.Logger)
-            and name.partition(".")[0] in _OURS
+            and name.partition(".")[0] in _OWN_LOGGERS
             and _divert_record not in found.filters
         ):
             # This filter goes first, because the application's filters may block too, and would otherwise see each
@@ -55,7 +55,7 @@ def _enabled(found: logging.Logger) -> Callable[[int], bool]:
     plain = found.isEnabledFor
 
     def enabled(level: int) -> bool:
-        if not _here.must_not_block:
+        if not _thread_state.must_not_block:
             return plain(level)
         return not found.disabled and found.manager.disable < level >= found.getEffectiveLevel()
 
@@ -64,7 +64,9 @@ def _enabled(found: logging.Logger) -> Callable[[int], bool]:
 
 def _divert_record(record: logging.LogRecord) -> bool:
     """A logging filter that diverts the record to the logging thread if the current thread must not block."""
-    return not _here.must_not_block or not _threads.get().submit(lambda: logging.getLogger(record.name).handle(record))
+    return not _thread_state.must_not_block or not _threads.get().submit(
+        lambda: logging.getLogger(record.name).handle(record)
+    )
 
 
 class BackgroundThread:
@@ -79,7 +81,7 @@ class BackgroundThread:
 
     def __init__(self, name: str, max_queued: int, report: Callable[[int], object]) -> None:
         self._name = name
-        self._most = max_queued
+        self._max_queued = max_queued
         self._report = report
         self._calls: queue.SimpleQueue[Callable[[], object] | threading.Event] = queue.SimpleQueue()
         self._starting = threading.RLock()
@@ -88,7 +90,7 @@ class BackgroundThread:
 
     def submit(self, call: Callable[[], object]) -> bool:
         """Queue a call, or drop it if the queue is full. Returns False if the thread could not be started."""
-        if self._calls.qsize() >= self._most:
+        if self._calls.qsize() >= self._max_queued:
             self._dropped += 1
             return True
         dropped, self._dropped = self._dropped, 0

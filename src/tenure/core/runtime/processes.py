@@ -42,7 +42,7 @@ _MESSAGE: Final = struct.Struct(">16sQ")
 _CREDENTIALS: Final = struct.Struct("iII")
 _BACKLOG: Final = 1024
 # How long a dying process may take to exit after its sockets have closed.
-_DYING_S: Final = 1.0
+_EXIT_WAIT_S: Final = 1.0
 _RETRY_S: Final = 0.05
 _RETRY_MAX_S: Final = 60.0
 _BACKOFF_FACTOR: Final = 1.25
@@ -124,7 +124,7 @@ class Origin(NamedTuple):
     ancestors: frozenset[int]
     process: int
 
-    def came_after(self, process: int, started: int) -> bool:
+    def started_after(self, process: int, started: int) -> bool:
         """Return whether this process started after the given one, which therefore cannot be its descendant.
 
         If both started in the same clock tick, process ids decide the order, unless they have wrapped around.
@@ -171,10 +171,10 @@ def find_running_descendant(mark: int, origin: Origin) -> int | None:
         for process in sorted(unknown):
             try:
                 parent, started = _parent_and_start(process)
-                young = not origin.came_after(process, started)
+                young = not origin.started_after(process, started)
                 if (
                     young
-                    and _may_descend(process, mark, adopted=parent in origin.ancestors)
+                    and _may_be_descendant(process, mark, adopted=parent in origin.ancestors)
                     and not _has_ended(process)
                 ):
                     return process
@@ -187,7 +187,7 @@ def find_running_descendant(mark: int, origin: Origin) -> int | None:
     raise TimeoutError("new processes are starting faster than they can be checked")
 
 
-def _may_descend(process: int, mark: int, *, adopted: bool) -> bool:
+def _may_be_descendant(process: int, mark: int, *, adopted: bool) -> bool:
     part = next(part for part in reversed(_PARTS) if mark >> part & ((1 << _PART_BITS) - 1))
     found = _mark_of(process)
     if found >> part == mark >> part:
@@ -392,7 +392,7 @@ class ProcessMonitor:
         """Handle a closed connection: the peer is dying, has closed its client, or has rejected this process."""
         self._loop.remove_reader(peer.connection.fileno())
         peer.connection.close()
-        self._env.call_later(_DYING_S, self._forget, peer)
+        self._env.call_later(_EXIT_WAIT_S, self._forget, peer)
         if peer.accepted:
             self._connect()
         elif self._listener is None:

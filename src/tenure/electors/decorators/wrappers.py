@@ -142,12 +142,14 @@ def _plain(guard: _DecoratedFunction, function: Function) -> Function:
         mark = guard.without(name, outage)
         if mark is None:
             return guard.skipped()
-        return _unled(guard, mark, outage, functools.partial(function, *args, **kwargs))
+        return _call_without_lease(guard, mark, outage, functools.partial(function, *args, **kwargs))
 
     return call
 
 
-def _unled(guard: _DecoratedFunction, mark: NoLease, outage: CoordinationError, action: functools.partial[Any]) -> Any:
+def _call_without_lease(
+    guard: _DecoratedFunction, mark: NoLease, outage: CoordinationError, action: functools.partial[Any]
+) -> Any:
     context.push(mark)
     try:
         with guard.unled(mark):

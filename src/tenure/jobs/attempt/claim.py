@@ -164,7 +164,9 @@ class Claim:
             # A split-off item needs a higher fencing token than its parent loop, even on stores that count versions
             # separately for each key.
             run.token += 1
-        await self.storage.apply(run, states.claimed(run, self.owner, node_id, job.version, counts), self._lasts)
+        await self.storage.apply(
+            run, states.claimed(run, self.owner, node_id, job.version, counts), self._is_lease_valid
+        )
         self._claimed_at = run.revision
         self.lease_state.token = max(run.revision, run.token)
         run.token = run.token if keeps_name else self.lease_state.token
@@ -173,7 +175,7 @@ class Claim:
     def token(self) -> int:
         return self.lease_state.token
 
-    def _lasts(self) -> bool:
+    def _is_lease_valid(self) -> bool:
         return not self.lease_state.over()
 
     def check(self) -> None:
@@ -192,7 +194,7 @@ class Claim:
                 with self._write():
                     with self.guard:
                         changes, snapshot = self._changes, copy.copy(self.run)
-                    await self.storage.save(snapshot, self._lasts)
+                    await self.storage.save(snapshot, self._is_lease_valid)
                 self.run.revision, self.run.updated, self._saved = snapshot.revision, snapshot.updated, changes
 
     async def end(self, transition: Transition, cause: BaseException | None = None) -> None:
@@ -234,7 +236,7 @@ class Claim:
         if self.run.id in control.cancelling:
             self._note_cancelled()
             raise EndAttempt(states.cancelled())
-        return control.holds_back(self.job.version, self.run.bypassed_pause)
+        return control.blocks_run(self.job.version, self.run.bypassed_pause)
 
     def _note_cancelled(self) -> None:
         self.cancelled = True
@@ -260,7 +262,7 @@ class Claim:
         ownership check after acquiring it detects the takeover.
         """
         with self._acquiring:
-            if self._run_lease is None and self._lasts():
+            if self._run_lease is None and self._is_lease_valid():
                 storage, lease_time = JobStorage(self.storage.coordinator.blocking), self.job.lease_time
                 lease = without_loop(storage.acquire(self.lease_state.shown, lease_time, 2 * lease_time))
                 try:
@@ -270,7 +272,7 @@ class Claim:
                 finally:
                     if lease is not None:
                         lease._release_soon()
-            return self._run_lease if self._lasts() else None
+            return self._run_lease if self._is_lease_valid() else None
 
     async def is_current(self, storage: JobStorage) -> bool:
         """Read the run from the backend and return whether this claim still owns it."""
@@ -279,7 +281,7 @@ class Claim:
             self.withdraw(LossReason.NOT_HELD)
         if found is not None and (found.instance, found.state) == (self.run.instance, "cancelled"):
             self._note_cancelled()
-        return self._lasts()
+        return self._is_lease_valid()
 
     async def verify(self, *, blocking: bool) -> None:
         await verify_lease(self.worker_lease, blocking=blocking)

@@ -30,7 +30,7 @@ from tenure.jobs.records import StoredRun, Work, describe, traceback_of
 from tenure.observe.jobs import CallKind
 
 # Space reserved in a run's record for step intents, an error message, a traceback and the list of failed attempts.
-SPARE_BYTES: Final = 12_288
+RESERVED_BYTES: Final = 12_288
 
 Body = Callable[["Invocation"], Awaitable[EndAttempt | None]]
 """Calls user code. Returns None on success or the reason why the attempt ended early, and may raise ClaimLost."""

@@ -19,7 +19,7 @@ from tenure.core.limits import RECORD_VALUE_MAX_BYTES
 from tenure.jobs import states
 from tenure.jobs.attempt.calls import job_function, next_page
 from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
-from tenure.jobs.attempt.invocation import SPARE_BYTES, Invocation
+from tenure.jobs.attempt.invocation import RESERVED_BYTES, Invocation
 from tenure.jobs.attempt.supervisor import AttemptSupervisor
 from tenure.jobs.codec import size_of
 from tenure.jobs.records import Work, describe
@@ -51,7 +51,7 @@ class _Pace:
     """
 
     def __init__(self, rate: float | None, width: int, now: float, *, slowly: bool) -> None:
-        self._gap_s, self._most = 0.0 if rate is None else 1 / rate, width
+        self._gap_s, self._max_width = 0.0 if rate is None else 1 / rate, width
         self.next_at = now
         self.width = 1.0 if slowly else float(width)
 
@@ -59,7 +59,7 @@ class _Pace:
         self.next_at = max(self.next_at, now - RATE_SLACK_S) + self._gap_s
 
     def succeeded(self) -> None:
-        self.width = min(self._most, self.width + 1 / self.width)
+        self.width = min(self._max_width, self.width + 1 / self.width)
 
     def refused(self, until: float) -> None:
         self.next_at, self.width = max(self.next_at, until), max(1.0, self.width / 2)
@@ -69,7 +69,7 @@ class _RecordSpace:
     """Tracks how many bytes concurrent items use in the run's record. Callers must hold ``Claim.guard``."""
 
     def __init__(self, used: int) -> None:
-        self._limit = RECORD_VALUE_MAX_BYTES - SPARE_BYTES - used
+        self._limit = RECORD_VALUE_MAX_BYTES - RESERVED_BYTES - used
         self._sizes: dict[Item | None, int] = {}
         self._largest = 0
 
@@ -109,7 +109,7 @@ class Loop:
         self._lost, self._last_error = lost, run.error or states.WORKER_LOST
         self._leftovers = deque(work for work in run.work if work.item is not None)
         self._first = bool(self._leftovers)
-        self._alone: Invocation | None = None
+        self._exclusive_item: Invocation | None = None
         self._fetching: Invocation | None = None
         self._page: deque[Any] = deque()
         self._no_more_pages = False
@@ -163,7 +163,7 @@ class Loop:
         """Start as many items as currently allowed, and return the seconds to wait before trying again."""
         while self._has_capacity() and (self._leftovers or self._page or not self._no_more_pages):
             if not self._first:
-                await self._stop_if_asked()
+                await self._stop_if_requested()
             if not self._leftovers and not self._page:
                 await self._fetch_page()
             elif (wait_s := self._pace.next_at - self._clock()) > 0:
@@ -179,12 +179,12 @@ class Loop:
     def _has_capacity(self) -> bool:
         if not (running := self._supervisor.running):
             return True
-        if self._alone in running or self._fetching is not None or len(running) + 1 > self._pace.width:
+        if self._exclusive_item in running or self._fetching is not None or len(running) + 1 > self._pace.width:
             return False
         with self._claim.guard:
             return not self._space.is_full()
 
-    async def _stop_if_asked(self) -> None:
+    async def _stop_if_requested(self) -> None:
         run, job = self._run, self._job
         if job.stopping.is_set() or job.abandoned.is_full or await self._claim.is_paused():
             raise EndAttempt(states.handed_back(run))
@@ -211,8 +211,8 @@ class Loop:
             raise EndAttempt(states.handed_back(run, behind=self._storage.now()))
         # Waiting for one slow item blocks all others, so the time allowed per item grows only slowly. An item that
         # hangs always exceeds it, and the loop then continues.
-        patience_s = max(YIELD_AFTER_S, (now - self._yielding_since) / 2)
-        return all(each.age() < patience_s for each in running)
+        max_age_s = max(YIELD_AFTER_S, (now - self._yielding_since) / 2)
+        return all(each.age() < max_age_s for each in running)
 
     async def _fetch_page(self) -> None:
         run = self._run
@@ -233,7 +233,7 @@ class Loop:
             lost = self._last_error if work.attempts >= self._job.retry.max_attempts else None
             with self._claim.guard:
                 work = work if lost else states.item_resumes(self._run, work)
-        self._alone = self._start(work, lost=lost, save_first=not first)
+        self._exclusive_item = self._start(work, lost=lost, save_first=not first)
 
     def _begin(self, item: Item) -> None:
         concurrent = self._supervisor.width > 1

@@ -6,6 +6,7 @@ A call with an unknown outcome is repeated only when that is known to be safe.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import math
 import sys
@@ -20,7 +21,7 @@ from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
 from tenure.jobs import states
 from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
-from tenure.jobs.attempt.invocation import SPARE_BYTES, Invocation, add_frames
+from tenure.jobs.attempt.invocation import RESERVED_BYTES, Invocation, add_frames
 from tenure.jobs.attempt.placeholder import MissingResult, refuse_if_captured
 from tenure.jobs.codec import encode
 from tenure.jobs.definition import REMOVED, Definition, NeverRan, seconds
@@ -42,8 +43,8 @@ STEPS_MAX: Final = 100
 STEP_NAME_MAX: Final = 100
 INTENTS_KEPT: Final = 3
 # How long a worker keeps trying to report a step's outcome, as a multiple of the job's ``lease_time``.
-REPORT_LEASES: Final = 60
-LOOKUP_AGAIN_MIN_S: Final = 1.0
+REPORT_TIMEOUT_FACTOR: Final = 60
+LOOKUP_RETRY_MIN_S: Final = 1.0
 # Never change this UUID, because it would change the idempotency keys of unfinished runs.
 _KEY_SPACE: Final = uuid.UUID("8f0b6c1e52a7493db1c4e07a9d35f268")
 
@@ -85,6 +86,13 @@ async def apply_resolutions(invocation: Invocation, default: Resolution | None =
         step.new_keys += 1
         step.key = key_of(run, name, step.new_keys)
     return settled and default is not None
+
+
+def _takes_key(function: object) -> bool:
+    """Catch a forgotten ``key`` parameter before the call, because its TypeError would leave the step in doubt."""
+    if inspect.isfunction(function):
+        return bool(function.__code__.co_argcount or function.__code__.co_flags & inspect.CO_VARARGS)
+    return callable(function)
 
 
 class StepRequest(NamedTuple):
@@ -174,7 +182,7 @@ class Steps:
         if name in self._reached:
             raise rejection(f"step {name!r} was reached twice: each step needs its own name")
         self._reached.add(name)
-        if not callable(do) or not (lookup is None or callable(lookup)):
+        if not _takes_key(do) or not (lookup is None or _takes_key(lookup)):
             raise rejection(
                 f"step {name!r}: do and lookup must be functions that take the key, such as lambda key: charge(key)"
             )
@@ -258,7 +266,10 @@ class Steps:
                     f"step {name!r} is new, but another version of the job completed step {other!r}, which this "
                     "version has not reached: if you renamed the step, restore its old name"
                 )
-        if len(work.steps) >= STEPS_MAX or len(encode(run)) + RESULT_MAX_BYTES + SPARE_BYTES > RECORD_VALUE_MAX_BYTES:
+        if (
+            len(work.steps) >= STEPS_MAX
+            or len(encode(run)) + RESULT_MAX_BYTES + RESERVED_BYTES > RECORD_VALUE_MAX_BYTES
+        ):
             raise invocation.rejection(
                 f"the run's record has no room for step {name!r}: use each= for many items, or return smaller results"
             )
@@ -308,7 +319,7 @@ class Steps:
             # A falsy value such as False or [] is ambiguous: it could mean "not found" or be the step's result.
             gave = "finds nothing" if found is None else f"returned {found!r}: return None for 'not found'"
             retry = invocation.job.retry
-            again = now + max(LOOKUP_AGAIN_MIN_S, retry.first, min(now - noticed, retry.longest))
+            again = now + max(LOOKUP_RETRY_MIN_S, retry.first, min(now - noticed, retry.longest))
             raise EndAttempt(states.doubted(run, f"{why}, and its lookup {gave}", again))
         elif now < noticed + options.repeat_after:
             raise EndAttempt(states.postponed(run, f"{why}: waiting for repeat_after", noticed + options.repeat_after))
@@ -472,7 +483,7 @@ class _Call:
 
     async def _retrying(self, outcome: Resolution | None, write: Callable[[], Awaitable[None]]) -> None:
         job, storage, call = self._invocation.job, self._storage, self._duplicate
-        until = storage.monotonic() + REPORT_LEASES * job.lease_time
+        until = storage.monotonic() + REPORT_TIMEOUT_FACTOR * job.lease_time
         with self._invocation.shield():
             while True:
                 try:

@@ -1,6 +1,6 @@
 """The storage layer of jobs, which performs all of their backend reads and writes. See ``keys.py`` for the layout."""
 
-from tenure.jobs.storage.job_storage import PENDING_S, SOON_S, JobStorage, UnreadableRecords
+from tenure.jobs.storage.job_storage import DUE_SOON_S, PENDING_S, JobStorage, UnreadableRecords
 from tenure.jobs.storage.keys import (
     ID_MAX_CHARACTERS,
     NOTIFY,
@@ -15,10 +15,10 @@ from tenure.jobs.storage.keys import (
 from tenure.jobs.storage.messages import Message, Ready
 
 __all__ = [
+    "DUE_SOON_S",
     "ID_MAX_CHARACTERS",
     "NOTIFY",
     "PENDING_S",
-    "SOON_S",
     "JobStorage",
     "Message",
     "Ready",

@@ -33,9 +33,9 @@ RetryPredicate = Callable[[], bool]
 """A callback that returns whether a failed write should still be retried."""
 
 # Clock skew between this machine and the server is ignored up to this many seconds.
-SKEW_IGNORED_S: Final = 2.0
+SKEW_TOLERANCE_S: Final = 2.0
 # The interval at which a pending acquisition checks whether the lease is still needed.
-WANTED_S: Final = 0.2
+STILL_NEEDED_CHECK_S: Final = 0.2
 PARALLEL_REQUESTS: Final = 16
 RETRY_PAUSES_S: Final = (0.0, 0.05, 0.1, 0.2, 0.5, *[1.0] * 10)
 
@@ -59,7 +59,7 @@ class BackendAccess:
         """Return this machine's wall-clock time and the server's, as Unix timestamps."""
         backend = self.backend
         wall, server = backend.loop.wall(), backend.server_wall()
-        return wall, wall if server is None or abs(server - wall) <= SKEW_IGNORED_S else server
+        return wall, wall if server is None or abs(server - wall) <= SKEW_TOLERANCE_S else server
 
     def now(self) -> float:
         """Return the server's time, which is the same for all workers."""
@@ -116,7 +116,7 @@ class BackendAccess:
         held: list[AnyLease] = []
         try:
             for group in [names] if together else [[name] for name in names]:
-                if not (leases := await self._wait_in_line(group, lease_time, wait_time, wanted)):
+                if not (leases := await self._wait_in_queue(group, lease_time, wait_time, wanted)):
                     break
                 held += leases
         finally:
@@ -124,7 +124,7 @@ class BackendAccess:
                 each._release_soon()
         return held if len(held) == len(names) else None
 
-    async def _wait_in_line(
+    async def _wait_in_queue(
         self, names: Sequence[str], lease_time: float, wait_time: float, wanted: Callable[[], Awaitable[bool]]
     ) -> list[AnyLease]:
         backend, timeout_s = self.coordinator._open("acquire", None)
@@ -137,13 +137,13 @@ class BackendAccess:
             if self.blocks:
                 backend.check_blocking()
                 backend.loop.start(call, thread := ThreadWaiter())
-                while not thread.wait_for(WANTED_S) and await wanted() and backend.alive():
+                while not thread.wait_for(STILL_NEEDED_CHECK_S) and await wanted() and backend.alive():
                     pass
                 leases = [Lease(backend, each) for each in (thread.take() if thread.done else None) or ()]
             else:
                 backend.loop.start(call, task := TaskWaiter())
                 try:
-                    while not (await asyncio.wait({task.future}, timeout=WANTED_S))[0] and await wanted():
+                    while not (await asyncio.wait({task.future}, timeout=STILL_NEEDED_CHECK_S))[0] and await wanted():
                         pass
                     leases = [AsyncLease(backend, each) for each in (task.future.done() and task.future.result()) or ()]
                 finally:

@@ -41,14 +41,14 @@ from tenure.jobs.storage.keys import NOTIFY, EntryKey, name_slot, slot
 from tenure.jobs.storage.messages import Message, ready_message
 
 # Runs that are due within this many seconds are in the queue. Runs due later are listed under ``job/later/``.
-SOON_S: Final = 120.0
+DUE_SOON_S: Final = 120.0
 # A queue entry whose run was never written is deleted after ``PENDING_S``. A writer that needed longer than
 # ``SLOW_WRITER_S`` rewrites its entry, in case it was deleted.
 PENDING_S: Final = 120.0
 SLOW_WRITER_S: Final = 30.0
 ORPHANS_KEPT: Final = 10_000
 # On a backend with limited capacity, new runs are rejected above this usage, so that existing runs can finish.
-FULL_AT: Final = 0.7
+FULL_THRESHOLD: Final = 0.7
 CAPACITY_CHECK_S: Final = 5.0
 CAPACITY_CHECK_BYTES: Final = 256 * 1024
 NOTIFY_KEYS: Final = 64
@@ -209,10 +209,10 @@ class JobStorage(BackendAccess):
         stale = (
             now - shared.capacity_checked_at >= CAPACITY_CHECK_S or shared.written_since_check >= CAPACITY_CHECK_BYTES
         )
-        if stale or shared.capacity_used > FULL_AT:
+        if stale or shared.capacity_used > FULL_THRESHOLD:
             shared.capacity_used = await self.capacity_used()
             shared.capacity_checked_at, shared.written_since_check = now, 0
-        if shared.capacity_used > FULL_AT:
+        if shared.capacity_used > FULL_THRESHOLD:
             raise Unavailable(
                 f"the run was not submitted, because {shared.capacity_used:.0%} of the Raft group's storage is used",
                 "the rest is reserved so that open runs can finish; submit again when the backlog has shrunk",
@@ -230,7 +230,7 @@ class JobStorage(BackendAccess):
         if due is None:
             run.entry = f"{keys.PARKED}{run.job}/{name}"
         else:
-            run.entry = f"{keys.QUEUE}{run.job}/{name}" if due <= now + SOON_S else f"{keys.LATER}{name}/{run.job}"
+            run.entry = f"{keys.QUEUE}{run.job}/{name}" if due <= now + DUE_SOON_S else f"{keys.LATER}{name}/{run.job}"
         run.updated = round(now, 3)
         await self.write_entry(run, persist)
         try:
@@ -316,7 +316,7 @@ class JobStorage(BackendAccess):
     def later(self) -> AsyncIterator[tuple[list[Entry], bool]]:
         return self._entries(keys.LATER)
 
-    def is_beyond(self, entry: str, time: float) -> bool:
+    def is_due_after(self, entry: str, time: float) -> bool:
         """Return whether this entry and all that follow it in a listing are due after ``time``."""
         parts = EntryKey.of(entry)
         return self.backend.lists_in_order and parts is not None and parts.time > time

@@ -96,7 +96,7 @@ def database_of(connection: Any, *, blocks: bool) -> Database:
         database = _DRIVERS[min(packages & _DRIVERS.keys())](connection)
     else:
         raise UsageError(
-            f"connection= does not accept a {type(connection).__name__}",
+            f"connection= does not accept an object of type {type(connection).__name__}",
             "pass a psycopg, asyncpg, sqlite3, aiosqlite, PyMySQL or Django connection, "
             "or a SQLAlchemy Connection or Session",
         )

@@ -33,13 +33,13 @@ from tenure.jobs.worker.served import ServedJob, log_retry
 
 log = logging.getLogger(__name__)
 
-# The queue's poll interval while notifications work. Without them, it is ``POLL_SHARE * promises.poll_interval``.
+# The queue's poll interval while notifications work. Without them, it is ``POLL_FRACTION * promises.poll_interval``.
 POLL_S: Final = 5.0
-POLL_SHARE: Final = 0.2
+POLL_FRACTION: Final = 0.2
 POLL_MIN_S: Final = 0.05
 ROSTER_S: Final = 20.0
 RETRY_S: Final = 1.0
-# How often delayed runs are moved into the queue. It must be well below ``SOON_S`` so that they start on time.
+# How often delayed runs are moved into the queue. It must be well below ``DUE_SOON_S`` so that they start on time.
 PROMOTE_S: Final = 50.0
 # A run that is still executing after this long gets its owner recorded in its queue entry.
 MARK_AFTER_S: Final = 1.0
@@ -51,7 +51,7 @@ JOBS_PER_UNNOTIFIED_POLL: Final = 20
 BURST_S: Final = 0.25
 # Delays after which the first three workers read the outbox when notified. The others wait for their next poll.
 OUTBOX_STAGGER_S: Final = (0.0, 0.5, 1.0)
-SKEW_WARNED_S: Final = 30.0
+SKEW_WARNING_S: Final = 30.0
 
 _dispatchers: Final[WeakKeyDictionary[Backend, dict[float, JobDispatcher]]] = WeakKeyDictionary()
 
@@ -187,7 +187,7 @@ class JobDispatcher:
         task.add_done_callback(self._tasks.pop)
         return task
 
-    def done_with(self, job: str, run_slot: str) -> None:
+    def finish_executing(self, job: str, run_slot: str) -> None:
         for callback in self.executing.pop((job, run_slot), (None, []))[1]:
             callback()
         if self._abandoned:
@@ -203,7 +203,7 @@ class JobDispatcher:
         if not claim.settled:
             self._abandoned.append(claim)
         if self._claims.pop(claim)[1]:
-            self.done_with(claim.run.job, claim.slot)
+            self.finish_executing(claim.run.job, claim.slot)
         self._soon("history", HISTORY_S)
 
     # Notifications.
@@ -344,7 +344,7 @@ class JobDispatcher:
         session = self.worker or await self._new_session()
         self._check_clocks()
         notified = self._is_notified
-        poll_s = POLL_S if notified else max(POLL_MIN_S, POLL_SHARE * self.backend.promises.poll_interval)
+        poll_s = POLL_S if notified else max(POLL_MIN_S, POLL_FRACTION * self.backend.promises.poll_interval)
         # While notifications work, the controls are read on every second poll, so executors can use the cached copy.
         session.controls_age_s = 3 * poll_s if notified else poll_s
         await self.storage.refresh_controls((1.5 if notified else 0.9) * poll_s)
@@ -360,7 +360,7 @@ class JobDispatcher:
             served.follow(self.storage.control(served.job.name))
         await self._clear_abandoned()
         await self._run_if_due("queue", poll_s, self._poll)
-        await self._run_if_due("outbox", math.inf, self._start_moving)
+        await self._run_if_due("outbox", math.inf, self._start_outbox_mover)
         await self._run_if_due("mark", math.inf, self._mark_claims)
         await self._run_if_due("history", math.inf, self._record_history)
         await self._run_if_due("promote", PROMOTE_S, self._start_promoting)
@@ -412,7 +412,7 @@ class JobDispatcher:
 
     def _check_clocks(self) -> None:
         wall, server = self.storage.clocks()
-        if (skewed := abs(wall - server) > SKEW_WARNED_S) and not self._skewed:
+        if (skewed := abs(wall - server) > SKEW_WARNING_S) and not self._skewed:
             log.warning(
                 "job.clock_skew ahead_s=%.0f hint=this machine's clock differs from the server's", wall - server
             )
@@ -473,7 +473,7 @@ class JobDispatcher:
     async def _poll(self) -> None:
         """Read the first page of the combined queue, which is usually all of it, and list jobs separately if needed."""
         storage = self.storage
-        await self._start_moving()
+        await self._start_outbox_mover()
         began, wanting = storage.now(), [served for served in self._served if served.wants_runs]
         by_job: defaultdict[str, list[Entry]] = defaultdict(list)
         # The page has all entries of the jobs whose names sort before this value.
@@ -511,7 +511,7 @@ class JobDispatcher:
                 try:
                     await self._clear(claim)
                 finally:
-                    self.done_with(*key)
+                    self.finish_executing(*key)
             else:
                 # The claim ended with its lease. Scan again, because this worker skipped the run while executing it.
                 self._workers_changed({claim.run.job: set()})
@@ -545,26 +545,30 @@ class JobDispatcher:
         for name in sorted({served.job.name for served in self._served}):
             await self._guarded(self.storage.record_history(name), name)
 
-    async def _start_moving(self) -> None:
+    async def _start_outbox_mover(self) -> None:
         if self.backend.outbox is not None:
             self._mover.wanted = True
             self._keep_running("outbox", True, self._mover.drain)
 
     async def _start_promoting(self) -> None:
         self._keep_running("promote", True, lambda: sweep.promote(self.storage))
-        if self.backend.limits_records and await self.storage.capacity_used() > sweep.CROWDED_AT:
+        if self.backend.limits_records and await self.storage.capacity_used() > sweep.EARLY_SWEEP_THRESHOLD:
             for served in self._served:
                 served.attempts = sweep.ARCHIVE_AFTER_ATTEMPTS
 
     def _start_sweep(self) -> None:
         now = self.storage.earliest()
-        due = [each for each in self._served if each.sweep_at <= now or sweep.is_crowded(self.storage, each.attempts)]
+        due = [
+            each
+            for each in self._served
+            if each.sweep_at <= now or sweep.needs_early_sweep(self.storage, each.attempts)
+        ]
         if due and not ("sweep" in self._background and not self._background["sweep"][1].done()):
             served = min(due, key=lambda each: each.sweep_at)
             self._keep_running("sweep", served, lambda: self._sweep(served))
 
     async def _sweep(self, served: ServedJob) -> None:
-        crowded, served.attempts = sweep.is_crowded(self.storage, served.attempts), 0
+        crowded, served.attempts = sweep.needs_early_sweep(self.storage, served.attempts), 0
         served.sweep_at = self.storage.earliest() + min(sweep.interval(served.job), sweep.RETRY_S)
         await sweep.sweep_if_due(served.job, self.storage, early=crowded)
         served.sweep_at = await sweep.next_sweep_at(served.job, self.storage)

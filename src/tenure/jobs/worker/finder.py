@@ -17,16 +17,16 @@ from tenure.jobs.storage import Ready
 # The second worker in a run's ranking may steal it after this delay, the third after twice the delay, and so on.
 STEAL_AFTER_S: Final = 0.1
 # Lower-ranked workers wait for their next poll, so that the cost of a run does not grow with the number of workers.
-STEALERS: Final = 4
-# A listing stops after finding ``ENOUGH_OWN`` runs for this worker, or ``ENOUGH`` runs in total.
-ENOUGH_OWN: Final = 200
-ENOUGH: Final = 2000
-OWN_MAX: Final = 10_000
+STEALING_WORKERS_MAX: Final = 4
+# A listing stops after finding ``LISTING_OWN_RUNS_MAX`` runs for this worker, or ``LISTING_RUNS_MAX`` runs in total.
+LISTING_OWN_RUNS_MAX: Final = 200
+LISTING_RUNS_MAX: Final = 2000
+OWN_RUNS_MAX: Final = 10_000
 # If the oldest run in another worker's share stays queued for this long, this worker takes over the whole share.
 STALLED_S: Final = 2.0
 # How long an entry is ignored after this worker has handled it, because a listing in progress may still include it.
 SETTLED_S: Final = 1.0
-OWNED_S: Final = 600.0
+OWNER_KEPT_S: Final = 600.0
 
 Rank = Callable[[Ready], int | None]
 """Returns this worker's rank for a run, where 0 is the preferred worker, or None if it must not claim the run."""
@@ -47,7 +47,7 @@ class Listing:
 
     @property
     def has_enough(self) -> bool:
-        return len(self.own) >= ENOUGH_OWN or len(self.own) + len(self.others) >= ENOUGH
+        return len(self.own) >= LISTING_OWN_RUNS_MAX or len(self.own) + len(self.others) >= LISTING_RUNS_MAX
 
 
 class Finder:
@@ -82,7 +82,7 @@ class Finder:
 
     def notified(self, run: Ready, now: float) -> None:
         rank = self._rank(run)
-        if rank == 0 and len(self._own) < OWN_MAX and (self._complete or run.due > now):
+        if rank == 0 and len(self._own) < OWN_RUNS_MAX and (self._complete or run.due > now):
             self._add(run, now, now)
         elif rank is not None:
             # Older runs have not been listed yet, or the run is assigned to another worker.
@@ -99,7 +99,7 @@ class Finder:
 
     def _list_after(self, run: Ready, ready_since: float, rank: int) -> None:
         # Other workers' retries are left to the next poll, because an outage of an external service produces many.
-        if rank <= (0 if run.due else STEALERS):
+        if rank <= (0 if run.due else STEALING_WORKERS_MAX):
             self.list_at = min(self.list_at, ready_since + rank * STEAL_AFTER_S)
 
     def take(self, now: float) -> Ready | None:
@@ -136,7 +136,7 @@ class Finder:
     def begin_listing(self, now: float) -> Listing:
         self.list_at, self.listed_at = math.inf, now
         self._ignored = {
-            key: each for key, each in self._ignored.items() if now < each.until + (OWNED_S if each.owner else 0.0)
+            key: each for key, each in self._ignored.items() if now < each.until + (OWNER_KEPT_S if each.owner else 0.0)
         }
         return Listing(now)
 
@@ -162,7 +162,7 @@ class Finder:
         for run, added in kept:
             self._add(run, added, now)
         for rank, run, ready_since in listing.others:
-            if rank not in stalled and ready_since + min(rank, STEALERS) * STEAL_AFTER_S <= now:
+            if rank not in stalled and ready_since + min(rank, STEALING_WORKERS_MAX) * STEAL_AFTER_S <= now:
                 self._others.append(run)
             elif rank not in stalled:
                 self._list_after(run, ready_since, rank)

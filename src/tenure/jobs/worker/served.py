@@ -64,7 +64,7 @@ class Host(Protocol):
         """The current worker, or None while the dispatcher has no lease."""
 
     def spawn(self, work: Coroutine[Any, Any, object]) -> object: ...
-    def done_with(self, job: str, run_slot: str) -> None: ...
+    def finish_executing(self, job: str, run_slot: str) -> None: ...
     def idle(self, served: ServedJob) -> None:
         """Called when a job has finished an attempt or a check of its schedule."""
 
@@ -111,7 +111,7 @@ class ServedJob:
 
     def _rank(self, run: Ready) -> int | None:
         job = self.job
-        if run.version > job.version or self._control.holds_back(job.version, run.bypassed_pause):
+        if run.version > job.version or self._control.blocks_run(job.version, run.bypassed_pause):
             return None
         # Runs that share resources are mutually exclusive, so assign them all to one worker, which keeps them in order.
         spread_by = job.name if job.resources else run.entry
@@ -160,11 +160,11 @@ class ServedJob:
     def stop(self) -> None:
         """Notify the dispatcher that ``job.stopping`` has been set. Thread-safe."""
 
-        def tell() -> None:
+        def mark_gone() -> None:
             if not self.gone.done():
                 self.host.idle(self)
 
-        self._post(tell)
+        self._post(mark_gone)
 
     def stop_timer(self) -> None:
         if self._timer is not None:
@@ -204,7 +204,7 @@ class ServedJob:
             self.host.executing[self.job.name, run.slot] = (run.entry, [])
             self._execute(
                 lambda: work_on(self.job, worker, run.slot, run.entry, announced=run.announced),
-                lambda found: self._worked(run, found),
+                lambda found: self._on_run_finished(run, found),
             )
         elif ticks:
             self._tick_at, self._tick_began, since_ms = math.inf, now, self._waiting_since_ms
@@ -244,7 +244,7 @@ class ServedJob:
         self.busy += 1
         self.runner.spawn(guarded, lambda: post(finish, None))
 
-    def _worked(self, run: Ready, outcome: Disposition | None) -> None:
+    def _on_run_finished(self, run: Ready, outcome: Disposition | None) -> None:
         now = self.host.storage.now()
         if outcome is None or outcome.kind == "blocked":
             # A job with shared resources retries after the minimum delay, so that it rejoins their wait queue quickly.
@@ -260,10 +260,10 @@ class ServedJob:
             self._pause_s = 0.0
             self.attempts += outcome.kind == "attempted"
             self.finder.considered(run, now, attempted=outcome.kind == "attempted", owner=outcome.owner)
-        self.host.done_with(self.job.name, run.slot)
+        self.host.finish_executing(self.job.name, run.slot)
 
     def _pause(self, last_s: float) -> None:
-        self._pause_s = _longer(last_s)
+        self._pause_s = _next_backoff(last_s)
         self._resume_at = self.host.storage.monotonic() + self._pause_s
 
     def _ticked(self, result: Tick | None) -> None:
@@ -276,7 +276,7 @@ class ServedJob:
         if result is None or result.outcome.kind in ("attempted", "blocked"):
             self._waiting_since_ms = ms_of(now)
         if result is None or (not result.again_at and result.outcome.kind in ("blocked", "not_now")):
-            self._tick_pause_s = _longer(0.0 if self._tick_blocked and self.job.queues else self._tick_pause_s)
+            self._tick_pause_s = _next_backoff(0.0 if self._tick_blocked and self.job.queues else self._tick_pause_s)
             at = min(now + self._tick_pause_s, plan.after(ms_of(now)) / 1000)
         elif at := result.again_at:
             self._tick_pause_s = 0.0
@@ -307,7 +307,7 @@ class ServedJob:
                     if not last and listing.has_enough:
                         complete = False
                         break
-                    if entries and storage.is_beyond(entries[-1].key, listing.began + LOOK_AHEAD_S):
+                    if entries and storage.is_due_after(entries[-1].key, listing.began + LOOK_AHEAD_S):
                         break
             finder.end_listing(listing, storage.now(), complete=complete)
         except CoordinationError as error:
@@ -318,7 +318,7 @@ class ServedJob:
         self.dispatch()
 
 
-def _longer(pause_s: float) -> float:
+def _next_backoff(pause_s: float) -> float:
     return min(PAUSE_MAX_S, max(PAUSE_MIN_S, 2 * pause_s))
 
 

@@ -27,7 +27,7 @@ _IGNORED: Final = (
     "single_connection_client",
     "timeout",
 )
-_NO_ANSWER: Final = (OSError, redis.RedisError)
+_CONNECTION_ERRORS: Final = (OSError, redis.RedisError)
 
 Address = tuple[str, int]
 
@@ -141,7 +141,7 @@ class RedisServers:
         """Open a temporary connection to ``address``. Raise ``Unavailable`` if that fails."""
         try:
             connection = self._dial(address, timeout, **options)
-        except _NO_ANSWER as error:
+        except _CONNECTION_ERRORS as error:
             raise Unavailable(str(error)) from None
         try:
             yield connection
@@ -180,7 +180,7 @@ class RedisServers:
         """Yield the view of each Sentinel that responds, then the last known view in case all are down."""
         seeds = self._seeds
         for seed in seeds:
-            with contextlib.suppress(Unavailable, *_NO_ANSWER):
+            with contextlib.suppress(Unavailable, *_CONNECTION_ERRORS):
                 yield self._query_sentinel(seed, min(1.0, time_left(deadline) / (len(seeds) + 1)))
             self._skip(seed)
         if self._last_known is not None:
@@ -203,7 +203,10 @@ class RedisServers:
 
     def _was_promoted(self, replica: Address, replid: bytes, timeout: float) -> bool:
         """Return whether ``replica`` is reachable and has replaced the primary with this replication id."""
-        with contextlib.suppress(Unavailable, AuthenticationError, *_NO_ANSWER), self.visit(replica, timeout) as other:
+        with (
+            contextlib.suppress(Unavailable, AuthenticationError, *_CONNECTION_ERRORS),
+            self.visit(replica, timeout) as other,
+        ):
             info = execute(other, timeout, b"INFO", b"replication")
             return b"role:master" in info and b"master_replid2:" + replid in info
         return False

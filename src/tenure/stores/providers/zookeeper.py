@@ -31,7 +31,7 @@ with extra("zookeeper"):
 PAGE: Final = 100
 ID_BYTES: Final = 16
 # kazoo logs the password at DEBUG level, so it gets a disabled logger outside the application's logger hierarchy.
-_SILENT: Final = logging.Logger("kazoo", logging.CRITICAL + 1)
+_DISABLED_LOGGER: Final = logging.Logger("kazoo", logging.CRITICAL + 1)
 
 
 def _disconnect(client: Any) -> None:
@@ -76,7 +76,9 @@ class ZookeeperStore(Store):
         self._connections: Connections[Any] = Connections(self._connect, _disconnect)
 
     def _connect(self, timeout: float) -> Any:
-        client = KazooClient(**self._arguments, logger=_SILENT, connection_retry={"max_tries": -1, "max_delay": 1.0})
+        client = KazooClient(
+            **self._arguments, logger=_DISABLED_LOGGER, connection_retry={"max_tries": -1, "max_delay": 1.0}
+        )
         if not client.start_async().wait(timeout):
             _disconnect(client)
             raise Unavailable("timed out opening a ZooKeeper session; if you use TLS, check the certificates")

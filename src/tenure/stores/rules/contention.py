@@ -18,9 +18,9 @@ TICK_S: Final = 0.25
 # A document counts as busy after this many consecutive writes that are less than ``GAP_S`` apart.
 BUSY_STREAK: Final = 8
 GAP_S: Final = 0.3
-# A client requests priority once this many swaps in a row have failed and it has been trying for ``PATIENCE_S``.
-LOSSES: Final = 3
-PATIENCE_S: Final = 0.15
+# A client requests priority once this many swaps in a row have failed and it has been trying for ``PRIORITY_AFTER_S``.
+FAILED_SWAPS_MIN: Final = 3
+PRIORITY_AFTER_S: Final = 0.15
 # The pause must cover three round trips: a swap that is already in flight, the client's next rejected swap, and its
 # successful one.
 PAUSE_ROUND_TRIPS: Final = 3
@@ -35,7 +35,7 @@ class Race:
     Attributes:
         pause_max_s: how long this client can still afford to pause for others.
         round_trip_s: how long its last rejected swap took.
-        asked_until: when its priority request expires.
+        priority_until: when its priority request expires.
         request: the last known state of the priority document.
         checked: whether it has already checked for other clients' priority requests.
     """
@@ -44,7 +44,7 @@ class Race:
     losses: int = 0
     since: float = 0.0
     round_trip_s: float = 0.0
-    asked_until: float = 0.0
+    priority_until: float = 0.0
     request: Seen = _ABSENT
     checked: bool = False
 
@@ -55,8 +55,8 @@ class Race:
         self.round_trip_s = now - sent
 
     def starving(self, now: float) -> bool:
-        return self.losses >= LOSSES and now - self.since >= PATIENCE_S
+        return self.losses >= FAILED_SWAPS_MIN and now - self.since >= PRIORITY_AFTER_S
 
     @property
-    def needs_s(self) -> float:
+    def pause_needed_s(self) -> float:
         return min(PAUSE_MAX_S, PAUSE_ROUND_TRIPS * self.round_trip_s)

@@ -25,7 +25,7 @@ NUMBERS_PER_S: Final = 1 << 21
 # A safety margin: both wall clocks must be this far past the end of an interval before it counts as expired.
 SLACK_S: Final = 1.0
 # The store's clock is read again if the last reading is older than this.
-READING_S: Final = 60.0
+CLOCK_READING_MAX_AGE_S: Final = 60.0
 CACHED_MAX: Final = 512
 STAMPS_MAX: Final = 50_000
 UNANSWERED_KEPT: Final = 16
@@ -179,11 +179,11 @@ class Documents:
         self._waiting: dict[str, dict[_Edit, None]] = {}
         # For each key, the versions that were expected by swaps whose outcome is still unknown.
         self._unanswered: OrderedDict[str, deque[object]] = OrderedDict()
-        self._over_at: OrderedDict[str, float] = OrderedDict()
+        self._expiry_by_stamp: OrderedDict[str, float] = OrderedDict()
         # For each key, the last tick in which this process checked for a priority request, and when its pause ends.
         self._checked: OrderedDict[str, tuple[float, float]] = OrderedDict()
-        # The store's clock lies between ``clock() + _least`` and ``clock() + _most``.
-        self._least = self._most = 0.0
+        # The store's clock lies between ``clock() + _offset_min`` and ``clock() + _offset_max``.
+        self._offset_min = self._offset_max = 0.0
         self._read_at = float("-inf")
         self._likely: float | None = None
 
@@ -191,7 +191,7 @@ class Documents:
 
     def store_time(self) -> float:
         """Return a lower bound for the current time on the store's clock."""
-        return self.clock() + self._least
+        return self.clock() + self._offset_min
 
     def likely_store_time(self) -> float | None:
         """Return the best estimate of the store's clock, or None if it has not been read yet.
@@ -218,7 +218,7 @@ class Documents:
     def stamp(self, seconds: float) -> Stamp:
         """Return an interval that starts now."""
         now = self.clock()
-        by_store = now + self._most + (now - self._read_at) * CLOCK_DRIFT + seconds
+        by_store = now + self._offset_max + (now - self._read_at) * CLOCK_DRIFT + seconds
         return Stamp(
             self.new_id(), round(seconds, 4), math.ceil(by_store * 1000 + 0.01) / 1000, round(self.wall() + seconds, 3)
         )
@@ -230,16 +230,18 @@ class Documents:
         clock and the local wall clock are past its end. A single wrong clock can therefore only delay the expiry.
         """
         now = self.clock()
-        if stamp.id in self._over_at:
-            self._over_at.move_to_end(stamp.id)
+        if stamp.id in self._expiry_by_stamp:
+            self._expiry_by_stamp.move_to_end(stamp.id)
         else:
             by_store = stamp.store - self.store_time() + (now - self._read_at) * CLOCK_DRIFT
-            self._over_at[stamp.id] = now + min(stamp.seconds, self.by_clocks(by_store, stamp.wall - self.wall()))
-            if len(self._over_at) > STAMPS_MAX:
-                self._over_at.popitem(last=False)
-        return self._over_at[stamp.id] - now
+            self._expiry_by_stamp[stamp.id] = now + min(
+                stamp.seconds, self.remaining_by_clocks(by_store, stamp.wall - self.wall())
+            )
+            if len(self._expiry_by_stamp) > STAMPS_MAX:
+                self._expiry_by_stamp.popitem(last=False)
+        return self._expiry_by_stamp[stamp.id] - now
 
-    def by_clocks(self, by_store: float, by_wall: float) -> float:
+    def remaining_by_clocks(self, by_store: float, by_wall: float) -> float:
         return max(by_store, by_wall) + SLACK_S if self._trust_clocks else float("inf")
 
     def approximate_time(self) -> float:
@@ -261,10 +263,10 @@ class Documents:
         if seen.now is not None and sent >= self._read_at:
             # Date the reading from when the request was sent. The process may have been paused since then, and treating
             # a stale reading as fresh would produce tokens that are too low.
-            self._least, self._most = seen.now - self.clock(), seen.now + self._clock_step - sent
+            self._offset_min, self._offset_max = seen.now - self.clock(), seen.now + self._clock_step - sent
             self._read_at = sent
             before = self.wall() - self.clock() if self._likely is None else self._likely
-            self._likely = min(max(before, self._least), self._most)
+            self._likely = min(max(before, self._offset_min), self._offset_max)
         self.write_log.answered(sent, self.epoch, seen.epoch)
         if seen.epoch != self.epoch:
             self.epoch_changes += 1
@@ -323,7 +325,7 @@ class Documents:
         )
 
     def scan(self, prefix: str, cursor: object | None) -> Rule[tuple[dict[str, Seen], object | None]]:
-        if self.reading_age() > READING_S:
+        if self.reading_age() > CLOCK_READING_MAX_AGE_S:
             yield from self.read(ROOT)
         sent = self.clock()
         page: tuple[dict[str, Seen], object | None] = yield Scan(prefix, cursor)
@@ -374,7 +376,7 @@ class Documents:
         before = cached if isinstance(cached, kind) else None
         race, fresh = Race(min([each.pause_max_s for each in edits])), False
         while edits := [each for each in edits if each.combiner is own_edit and not each.done]:
-            if self.reading_age() > READING_S:
+            if self.reading_age() > CLOCK_READING_MAX_AGE_S:
                 seen, before, fresh = (yield from self.read(key)), None, True
                 continue
             began = self.clock()
@@ -465,19 +467,19 @@ class Documents:
     def compete(self, swap: Swap, race: Race) -> Rule[tuple[bool, Seen]]:
         """Send a swap, together with a priority request if this client's swaps keep being rejected."""
         sent = self.clock()
-        if sent < race.asked_until or not race.starving(sent):
+        if sent < race.priority_until or not race.starving(sent):
             answer = yield from self.swap(swap)
         else:
-            key, lasts_s = PRIORITY + swap.key, TICK_S + race.needs_s
-            body = PriorityBody(until=round(self.approximate_time() + lasts_s, 3), pause=round(race.needs_s, 4))
+            key, lasts_s = PRIORITY + swap.key, TICK_S + race.pause_needed_s
+            body = PriorityBody(until=round(self.approximate_time() + lasts_s, 3), pause=round(race.pause_needed_s, 4))
             request = self.write(key, Draft(body, race.request, durable=False))
             answer, (asked, race.request) = yield from self.swap_all([swap, request])
             if not asked:
                 # Another client may already have requested a similar pause, which serves this client too.
                 other = decode(PriorityBody, key, race.request.value)
                 lasts_s = other.until - self.approximate_time()
-                asked = 0 < lasts_s <= TICK_S + PAUSE_MAX_S and other.pause >= race.needs_s / 2
-            race.asked_until = sent + lasts_s if asked else 0.0
+                asked = 0 < lasts_s <= TICK_S + PAUSE_MAX_S and other.pause >= race.pause_needed_s / 2
+            race.priority_until = sent + lasts_s if asked else 0.0
         if not answer[0]:
             race.lost(sent, self.clock())
         return answer

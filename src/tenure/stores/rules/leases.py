@@ -83,7 +83,7 @@ class Hold:
     provisional: bool = False
 
 
-def _rivals(body: NameBody, mine: StoredHolder) -> list[StoredHolder]:
+def _conflicting_holders(body: NameBody, mine: StoredHolder) -> list[StoredHolder]:
     return [each for each in body.holders if each.slot == mine.slot or 1 in (each.max_leaders, mine.max_leaders)]
 
 
@@ -212,7 +212,7 @@ class LeaseRules:
                     and now < hold.deadline
                     and not was_revoked(body, token)
                 )
-            self._drop_older_rivals(body, mine)
+            self._drop_older_conflicting_holders(body, mine)
             if hold.writes or mine.writes:
                 mine = mine._replace(writes=tuple(hold.writes))
             keep_s = hold.granted_at + min_s - now
@@ -243,7 +243,7 @@ class LeaseRules:
         This removes the keys of finished writes from the entry, so the next write to those records must add them again.
         """
         hold.written = {}
-        self._drop_older_rivals(body, mine)
+        self._drop_older_conflicting_holders(body, mine)
         return update(body, mine._replace(used=True, writes=tuple(hold.writes)))
 
     def _reinstate(self, hold: Hold, draft: Draft[NameBody]) -> StoredHolder | None:
@@ -255,7 +255,7 @@ class LeaseRules:
         body, mine = draft.body, hold.entry
         if draft.seen.epoch in (hold.epoch, body.epoch) or was_revoked(body, mine.token):
             return None
-        if any(other.token > mine.token and other.used for other in _rivals(body, mine)):
+        if any(other.token > mine.token and other.used for other in _conflicting_holders(body, mine)):
             # A newer holder is active, so the store must also have lost the revocation of this lease. Unused grants are
             # ignored here, because they were written during the grace period and will be withdrawn.
             return None
@@ -263,12 +263,12 @@ class LeaseRules:
         body.token = max(body.token, mine.token)
         return mine
 
-    def _drop_older_rivals(self, body: NameBody, mine: StoredHolder) -> None:
+    def _drop_older_conflicting_holders(self, body: NameBody, mine: StoredHolder) -> None:
         """Remove older holders that conflict with this lease.
 
         Their leases ended before this one was granted, so they can only have reappeared because the store lost writes.
         """
-        for other in _rivals(body, mine):
+        for other in _conflicting_holders(body, mine):
             if other.token < mine.token:
                 self.names.drop(body, other)
 

@@ -33,7 +33,7 @@ EVENTS_KEPT: Final = 16
 GROWTH_MAX_BYTES: Final = 160 * 1024
 NOTES_MAX_BYTES: Final = 172 * 1024
 # The pending writes of former holders are invalidated in batches of this size, saving progress after each batch.
-SETTLED_AT_A_TIME: Final = 32
+SETTLE_BATCH_SIZE: Final = 32
 
 T = TypeVar("T")
 Counter = Literal["started", "completed", "failed"]
@@ -180,7 +180,7 @@ class Names:
         """
         pending = body.unsettled
         while pending:
-            writes = pending[:SETTLED_AT_A_TIME]
+            writes = pending[:SETTLE_BATCH_SIZE]
             yield from self.invalidate(writes)
 
             def settled(draft: Draft[NameBody], writes: tuple[Unsettled, ...] = writes) -> None:

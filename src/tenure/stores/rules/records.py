@@ -22,7 +22,7 @@ from tenure.core.errors import Indeterminate, fenced_error, version_error
 from tenure.core.values import Record
 from tenure.stores.rules.bodies import RecordBody, Unsettled, copy, decode
 from tenure.stores.rules.contention import Race
-from tenure.stores.rules.documents import READING_S, Documents, Draft
+from tenure.stores.rules.documents import CLOCK_READING_MAX_AGE_S, Documents, Draft
 from tenure.stores.rules.leases import Hold, LastWrite, LeaseRules
 from tenure.stores.rules.names import RECORDS
 from tenure.stores.rules.record_cache import Cached
@@ -173,7 +173,7 @@ class RecordWrite:
     def _assumed(self, documents: Documents) -> Cached | None:
         """Return the presumed state of the record, so that a write without a lease can skip the initial read."""
         cached = documents.records.take(RECORDS + self.key)
-        if self.sent_on is not None or documents.reading_age() > READING_S:
+        if self.sent_on is not None or documents.reading_age() > CLOCK_READING_MAX_AGE_S:
             return None
         if cached is None or self.expected_version not in (None, _version_of(cached.body)):
             cached = Cached(Seen(None, None, None), RecordBody()) if self.expected_version == 0 else None

@@ -17,7 +17,7 @@ from tenure.stores.store import Swap
 IDLE_S: Final = 600.0
 SWEPT: Final = "swept"
 # This batch size keeps up with thousands of new names per second without delaying other calls.
-DELETED_AT_A_TIME: Final = 32
+DELETE_BATCH_SIZE: Final = 32
 _KINDS: Final[dict[str, type[Body]]] = {NAMES: NameBody, RECORDS: RecordBody, PRIORITY: PriorityBody}
 
 
@@ -59,8 +59,8 @@ class Sweep:
                     draft = Draft(decode(kind, key, seen.value), seen, durable=False)
                     if (yield from self._is_unused(key, draft.body)):
                         unused.append((key, draft))
-            for start in range(0, len(unused), DELETED_AT_A_TIME):
-                yield from self._delete(dict(unused[start : start + DELETED_AT_A_TIME]))
+            for start in range(0, len(unused), DELETE_BATCH_SIZE):
+                yield from self._delete(dict(unused[start : start + DELETE_BATCH_SIZE]))
 
     def _is_unused(self, key: str, body: Body) -> Rule[bool]:
         if not _idle(self._documents, body):

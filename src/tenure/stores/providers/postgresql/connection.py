@@ -26,7 +26,7 @@ CANCEL_TIMEOUT_S: Final = 1.0
 # The server function that emits a warning when a commit's wait for the synchronous standby is cancelled.
 _STANDBY_WAIT: Final = b"SyncRepWaitForLSN"
 _CANCEL_ATTEMPTS: Final = 2
-_CANCEL_ANSWER_S: Final = 0.1
+_CANCEL_RESPONSE_S: Final = 0.1
 # Older libpq versions can leave part of a large TLS record in a buffer that ``poll`` cannot see, so wake up regularly.
 _POLL_MS: Final = 20
 # URL parameters that are specific to Prisma, Supabase or asyncpg, and are ignored.
@@ -169,11 +169,11 @@ class PostgresConnection:
         with contextlib.suppress(psycopg.Error, OSError, RuntimeError):
             for _ in range(_CANCEL_ATTEMPTS):
                 self._request_cancel()
-                if self._answers_within(_CANCEL_ANSWER_S):
+                if self._responds_within(_CANCEL_RESPONSE_S):
                     return self._pq.transaction_status == TransactionStatus.IDLE
         return False
 
-    def _answers_within(self, seconds: float) -> bool:
+    def _responds_within(self, seconds: float) -> bool:
         deadline = time.monotonic() + seconds
         with contextlib.suppress(TimeoutError):
             self._last_result(lambda: time.monotonic() > deadline, cancelled=True)

@@ -12,10 +12,10 @@ from tenure.core.backend import TIMEOUT_S, Loss
 from tenure.core.errors import Unavailable
 from tenure.core.runtime.call_loop import Call
 
-READING_S: Final = 60.0
+REFRESH_INTERVAL_S: Final = 60.0
 
 
-class GroupFacts(LinkListener):
+class GroupInfoCache(LinkListener):
     """Caches the wall clock offset and the restores that the Raft leader last reported.
 
     Attributes:
@@ -39,14 +39,14 @@ class GroupFacts(LinkListener):
         dispatcher, offset = self._dispatcher, self._wall_offset
         now = dispatcher.clock()
         if now >= self._refresh_at and not dispatcher.closing and not dispatcher.forked:
-            self._refresh_at = now + READING_S
+            self._refresh_at = now + REFRESH_INTERVAL_S
             dispatcher.start(self.fetch(TIMEOUT_S), None)
         return None if offset is None else now + offset
 
     def fetch(self, timeout_s: float) -> Call[tuple[Loss, ...]]:
         """Return a call that queries the Raft leader. Its result is that of ``Backend.losses``."""
         read = functools.partial(self._read, self._dispatcher.clock())
-        return _FactsRequest(self._dispatcher, Operation("losses", MEMBERS.frame, read), timeout_s)
+        return _GroupInfoRequest(self._dispatcher, Operation("losses", MEMBERS.frame, read), timeout_s)
 
     def _read(self, sent: float, reply: Reply) -> tuple[Loss, ...]:
         status, now = dict(reply[1]), self._dispatcher.clock()
@@ -55,7 +55,7 @@ class GroupFacts(LinkListener):
             # estimate only as far as needed to fit that interval.
             wall = status["wall_ms"] / 1000
             before = self._dispatcher.wall() - now if self._wall_offset is None else self._wall_offset
-            self._wall_offset, self._refresh_at = min(max(before, wall - now), wall - sent), now + READING_S
+            self._wall_offset, self._refresh_at = min(max(before, wall - now), wall - sent), now + REFRESH_INTERVAL_S
         rows = status.get("restores", ())
         losses = tuple(Loss(since / 1000, until / 1000, int(first)) for since, until, first in rows)
         if not all(loss.until for loss in losses):
@@ -64,7 +64,7 @@ class GroupFacts(LinkListener):
         return losses
 
 
-class _FactsRequest(OperationRequest):
+class _GroupInfoRequest(OperationRequest):
     def on_reply(self, reply: Reply, base: float) -> None:
         try:
             super().on_reply(reply, base)
