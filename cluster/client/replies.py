@@ -130,17 +130,18 @@ def timed_out(
             if undone
             else "try again; it is safe to repeat the same call"
         )
-        text = f"{about}: no reply within {timeout_s:g} s, so the operation may or may not have been applied{why}"
+        waited_s = round(timeout_s, 3)
+        text = f"{about}: no reply within {waited_s:g} s, so the operation may or may not have been applied{why}"
         error = Indeterminate(text, hint)
         return _answered(error) if failure_info.reached else error
     if failure_info.kind is not None:
         return failure_info.kind(f"{about}: the nodes refused the connection{why}", _REFUSED_HINT)
     if failure_info.reached:
         hint = _REACHED_HINTS.get(failure_info.reached, "send fewer concurrent requests, or try again later")
-        text = f"{about}: rejected for {timeout_s:g} s because the limit {failure_info.reached} is reached"
+        text = f"{about}: rejected for {round(timeout_s, 3):g} s because the limit {failure_info.reached} is reached"
         return _answered(Unavailable(text, f"the operation was not applied; {hint}"))
     return Unavailable(
-        f"{about}: no Raft leader with a majority responded within {timeout_s:g} s{why}",
+        f"{about}: no Raft leader with a majority responded within {round(timeout_s, 3):g} s{why}",
         "the operation was not applied; check that a majority of the nodes is running and reachable "
         "(all nodes, when the group starts for the first time)",
     )
@@ -170,6 +171,6 @@ def unreachable(endpoints: Sequence[str], timeout_s: float, failure_info: Failur
     if failure_info.kind is not None:
         return failure_info.kind(f"no node accepted this client ({failure_info.text})", _REFUSED_HINT)
     return Unavailable(
-        f"no node could be reached within {timeout_s:g} s ({failure_info.text or ', '.join(endpoints)})",
+        f"no node could be reached within {round(timeout_s, 3):g} s ({failure_info.text or ', '.join(endpoints)})",
         "check the addresses, and that the nodes are running",
     )

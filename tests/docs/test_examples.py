@@ -30,12 +30,13 @@ def test_every_example_is_run_here() -> None:
     assert {"electors", "fencing", "security"} <= elsewhere
 
 
-def test_second_process_takes_over_with_a_higher_token(tmp_path: Path) -> None:
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGINT], ids=["kill", "ctrl-c"])
+def test_second_process_takes_over_with_a_higher_token(tmp_path: Path, how: signal.Signals) -> None:
     with Reader(tmp_path) as reader:
         reader.save("leader.py", EXAMPLES["election"])
         *programs, _ = [reader.start(line) for line in typed("README.md", "python leader.py").splitlines()]
         first = the_one_of(programs, "leading with")
-        first.end(signal.SIGKILL)
+        first.end(how)
         second = the_one_of([each for each in programs if each is not first], "leading with")
         old, new = (int(re.findall(r"fencing token (\d+)", each.printed())[0]) for each in (first, second))
         assert old < new

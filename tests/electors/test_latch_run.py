@@ -252,3 +252,17 @@ def test_lease_is_released_if_work_thread_cannot_start(monkeypatch: pytest.Monke
             latch.run("poller", lambda: None)
         closer.cancel()
         assert coordinator.state("poller").status == "free"
+
+
+def test_close_warns_while_it_waits_for_the_work(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("tenure.electors.latch.SLOW_CLOSE_S", 0.0)
+    latch = tenure.LeaderLatch(tenure_local)
+
+    def work() -> None:
+        latch.close()
+        eventually(lambda: "latch.close_waits name=poller" in caplog.text, 10.0)
+
+    latch.run("poller", work)
+    assert "latch.close_waits name=poller" in caplog.text

@@ -193,7 +193,7 @@ def test_connection_in_a_transaction_is_refused(shop: Shop, fake: FakeCoordinato
 @kinds("sqlite")
 @pytest.mark.parametrize(
     ("options", "message"),
-    [({"connection": "postgresql://"}, "does not accept a str"), ({"key_ttl": 60}, "remove key_ttl")],
+    [({"connection": "postgresql://"}, "does not accept an object of type str"), ({"key_ttl": 60}, "remove key_ttl")],
 )
 def test_bad_arguments_fail_the_run(shop: Shop, fake: FakeCoordinator, options: dict[str, Any], message: str) -> None:
     job = shop.job(fake, lambda run, db: shop.step(run, pytest.fail, **{"connection": db, **options}))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextvars
 import inspect
 import logging
@@ -31,6 +32,8 @@ from tenure.electors.options import ElectionOptions
 from tenure.observe.listeners import ElectionListener
 
 log = logging.getLogger(__name__)
+
+SLOW_CLOSE_S = 5.0
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -249,7 +252,12 @@ class LeaderLatch(BlockingState):
             background().run(self._end(self._inner))
 
     async def _end(self, inner: AsyncLeaderLatch) -> None:
-        await inner.close()
+        lease = inner._callback_lease
+        warning = asyncio.get_running_loop().call_later(SLOW_CLOSE_S, _warn_about_slow_close, lease)
+        try:
+            await inner.close()
+        finally:
+            warning.cancel()
         background().closers.pop(self, None)
 
     def __enter__(self) -> LeaderLatch:
@@ -283,6 +291,15 @@ class LeaderLatch(BlockingState):
                 self._calling = 0
 
         await run_in_pool(background().latches, call)
+
+
+def _warn_about_slow_close(lease: AsyncLease | None) -> None:
+    if lease is not None:
+        log.warning(
+            "latch.close_waits name=%s hint=the lease is kept until your function or callback returns; "
+            "check latch.is_leader in it, because closing the latch does not set lease.lost",
+            lease.name,
+        )
 
 
 def _outcome(work: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future[T]:

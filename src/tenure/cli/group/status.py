@@ -66,4 +66,6 @@ def execute(args: argparse.Namespace) -> int:
             ],
         )
     )
+    if status.leader and status.leader != status.node_id:
+        emit("\nOnly the Raft leader knows each member's lag. To see it, run: tenure members list\n")
     return found

@@ -55,6 +55,8 @@ class Address:
                 f"{what} {text!r} looks like more than one address",
                 "if a list is allowed here, separate the addresses with commas; " + _FORMS,
             )
+        if "://" in text:
+            raise UsageError(f"{what} must be an address, got a URL", _FORMS)
         if text.startswith("["):
             host, bracket, rest = text[1:].partition("]")
             if not bracket or not rest.startswith(":"):
