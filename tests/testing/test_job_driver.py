@@ -228,7 +228,7 @@ def test_asyncio_job_in_an_async_test_is_rejected(tenure_local: tenure.Coordinat
     async def test() -> None:
         JobDriver(tenure.aio.job(tenure_local, "job")(lambda run: asyncio.sleep(0)))
 
-    with pytest.raises(tenure.UsageError, match="regular def"):
+    with pytest.raises(tenure.UsageError, match="with def instead of async def"):
         asyncio.run(test())
 
 

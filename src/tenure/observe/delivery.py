@@ -38,18 +38,20 @@ class DeliveryQueue(Generic[T]):
     garbage collected. Pending entries hold a reference to the queue, so it is only collected once it is empty.
 
     Args:
-        shown: the prefix for the queue's log events.
-        take: called with each batch of entries, oldest first. It must not raise.
-        end: called once after the last entry. It must not raise.
+        log_prefix: the prefix for the queue's log events.
+        deliver: called with each batch of entries, oldest first. It must not raise.
+        on_close: called once after the last entry. It must not raise.
 
     Attributes:
         dropped: the number of entries lost because the queue was full or its thread could not be started.
     """
 
-    def __init__(self, shown: str, take: Callable[[list[T]], object], end: Callable[[], object] = lambda: None) -> None:
+    def __init__(
+        self, log_prefix: str, deliver: Callable[[list[T]], object], on_close: Callable[[], object] = lambda: None
+    ) -> None:
         self.dropped = 0
-        self._shown = shown
-        self._feeds = PerProcess(functools.partial(_Feed, shown, take, end))
+        self._log_prefix = log_prefix
+        self._feeds = PerProcess(functools.partial(_Feed, log_prefix, deliver, on_close))
 
     def put(self, entry: T) -> None:
         try:
@@ -61,7 +63,7 @@ class DeliveryQueue(Generic[T]):
             if self.dropped == 0:
                 log.warning(
                     "%s.full queued=%d hint=the consumer is too slow, so new entries are dropped",
-                    self._shown,
+                    self._log_prefix,
                     QUEUED_MAX,
                 )
             self.dropped += 1
@@ -91,11 +93,11 @@ class DeliveryQueue(Generic[T]):
 class _Feed:
     """The per-process part of a ``DeliveryQueue``: its pending entries and its thread."""
 
-    def __init__(self, shown: str, take: Callable[[list[Any]], object], end: Callable[[], object]) -> None:
+    def __init__(self, log_prefix: str, deliver: Callable[[list[Any]], object], on_close: Callable[[], object]) -> None:
         self.entries: queue.SimpleQueue[tuple[object, Any] | threading.Event | _Stop] = queue.SimpleQueue()
         self.done = threading.Event()
         self.thread = threading.Thread(
-            target=_serve, args=(self.entries, take, end, self.done), name=f"tenure-{shown}", daemon=True
+            target=_serve, args=(self.entries, deliver, on_close, self.done), name=f"tenure-{log_prefix}", daemon=True
         )
         self.thread.start()
         weakref.finalize(self, self.entries.put, _Stop()).atexit = False
@@ -103,8 +105,8 @@ class _Feed:
 
 def _serve(
     queue_: queue.SimpleQueue[Any],
-    take: Callable[[list[Any]], object],
-    end: Callable[[], object],
+    deliver: Callable[[list[Any]], object],
+    on_close: Callable[[], object],
     done: threading.Event,
 ) -> None:
     # This is a function rather than a method so that the thread does not keep its ``DeliveryQueue`` alive.
@@ -122,29 +124,29 @@ def _serve(
                 break
             batch.append(entry)
             entry = None
-        take([what for _, what in batch])
+        deliver([item for _, item in batch])
         # Drop the references to the delivered entries before blocking, so that they can be garbage collected.
         del batch
         if entry is None:
             entry = queue_.get()
-    end()
+    on_close()
     done.set()
 
 
 # Each listener and history sink has one queue, shared by all electors, so that it is never called concurrently.
 _shared: weakref.WeakValueDictionary[int, DeliveryQueue[Any]] = weakref.WeakValueDictionary()
-_guards: Final = PerProcess(threading.Lock)
+_shared_lock: Final = PerProcess(threading.Lock)
 
 
-def queue_of(consumer: object, made: DeliveryQueue[Any] | None = None) -> DeliveryQueue[Any]:
+def queue_of(consumer: object, default: DeliveryQueue[Any] | None = None) -> DeliveryQueue[Any]:
     """Return the queue for a listener or sink, and register it for ``flush_all``.
 
-    If there is none yet, ``made`` is used. The default is a queue of callables, which must not raise.
+    If there is none yet, use ``default``, or else create a queue of callables, which must not raise.
     """
-    with _guards.get():
+    with _shared_lock.get():
         # The queue holds a reference to ``consumer``, so its ``id`` cannot be reused while the entry exists.
         return _shared.setdefault(
-            id(consumer), made or DeliveryQueue("listener", functools.partial(_call_all, consumer))
+            id(consumer), default or DeliveryQueue("listener", functools.partial(_call_all, consumer))
         )
 
 

@@ -192,12 +192,12 @@ def takeovers(runs: Iterable[RunRecord]) -> list[Takeover]:
 
     Runs are ordered by lease name, slot and fencing token, so the result does not depend on any clock.
     """
-    led = sorted(
+    with_lease = sorted(
         (run for run in runs if run.token is not None), key=lambda run: (run.name, run.slot or 0, run.token or 0)
     )
     return [
         Takeover(before, after)
-        for before, after in itertools.pairwise(led)
+        for before, after in itertools.pairwise(with_lease)
         if (before.name, before.slot) == (after.name, after.slot) and before.node_id != after.node_id
     ]
 
@@ -213,11 +213,11 @@ def overlaps(runs: Iterable[RunRecord]) -> list[Overlap]:
 
 def _overlapping(runs: list[RunRecord]) -> Iterator[Overlap]:
     for _, group in itertools.groupby((run for run in runs if run.status != "skipped"), key=lambda run: run.name):
-        open_: list[RunRecord] = []
+        active: list[RunRecord] = []
         for run in group:
-            open_ = [other for other in open_ if other.ended_at is not None and other.ended_at > run.began_at]
-            for other in open_:
+            active = [other for other in active if other.ended_at is not None and other.ended_at > run.began_at]
+            for other in active:
                 # A run without a lease has no slot, so it overlaps with every slot.
                 if other.slot is None or run.slot is None or other.slot == run.slot:
                     yield Overlap(other, run)
-            open_.append(run)
+            active.append(run)

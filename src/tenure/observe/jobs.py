@@ -36,7 +36,8 @@ CallKind = Literal["attempt", "step", "each", "on_error"]
 CallOutcome = Literal["done", "failed", "timeout", "in_doubt", "postponed", "cancelled", "interrupted"]
 
 LOG_FIELDS: Final = ("tenure_job", "tenure_run_id", "tenure_item", "tenure_attempt", "tenure_step")
-# Marks log records for failures that observers were also notified of, so that integrations can avoid duplicates.
+# This field marks log records about failures that were also reported to observers, so that an integration such as
+# Sentry does not report them twice.
 FAILURE_FIELD: Final = "tenure_failure"
 _TRACEPARENT: Final = re.compile(r"[0-9a-f]{2}-[0-9a-f]{32}-[0-9a-f]{16}-[0-9a-f]{2}")
 
@@ -160,7 +161,7 @@ class GuardedObserver:
 
 
 _observers: Final[list[GuardedObserver]] = []
-_changing: Final = PerProcess(threading.Lock)
+_observers_lock: Final = PerProcess(threading.Lock)
 current_call: Final[ContextVar[JobCall | None]] = ContextVar("tenure_job_call", default=None)
 
 
@@ -181,14 +182,14 @@ def add_job_observer(observer: JobObserver) -> None:
                 f"{type(observer).__name__}.{method} is a coroutine function, but observers are called synchronously",
                 "define it with def instead of async def",
             )
-    with _changing.get():
+    with _observers_lock.get():
         if all(each.observer is not observer for each in _observers):
             _observers.append(GuardedObserver(observer))
 
 
 def remove_job_observer(observer: JobObserver) -> None:
-    """Unregister an observer. It is still notified when calls that are already in progress end."""
-    with _changing.get():
+    """Unregister an observer. Calls that are already in progress still notify it when they end."""
+    with _observers_lock.get():
         _observers[:] = [each for each in _observers if each.observer is not observer]
 
 

@@ -30,8 +30,10 @@ class ElectionEvent:
         detail: diagnostics for a lost lease, such as the last renewal and the connection state.
         run_id: 32 hexadecimal digits that are the same in all events of a run.
         outcome: see ``ElectionListener.on_ended``. Empty until the action has ended.
-        began_at, at: when the wait for the lease ended, and when this event happened, as Unix timestamps.
-        waited, held: the seconds spent waiting for the lease, and the seconds from then until this event.
+        began_at: when the wait for the lease ended, as a Unix timestamp.
+        at: when this event happened, as a Unix timestamp.
+        waited: the seconds spent waiting for the lease.
+        held: the seconds from the end of that wait until this event.
         warnings: the number of warnings that the lease was about to expire. 0 until the action has ended.
     """
 
@@ -78,9 +80,9 @@ class ElectionListener:
     def on_skipped(self, event: ElectionEvent) -> None:
         """Called when the lease was not acquired, so the action did not run.
 
-        ``reason`` is ``"held"`` if another process holds the lease, or ``"not_elected"`` for a strategic elector. It is
-        ``"unavailable"`` if a decorator with ``failure_mode="skip"`` skipped the action because of the outage in
-        ``error``.
+        ``reason`` is ``"held"`` if another process holds the lease, or ``"not_elected"`` if a strategic elector did not
+        choose this process. It is ``"unavailable"`` if the backend was unreachable and a decorator with
+        ``failure_mode="skip"`` skipped the action. In that case, ``error`` is the exception.
         """
 
     def on_action_failed(self, event: ElectionEvent) -> None:
@@ -111,7 +113,10 @@ class ElectionListener:
         """
 
     def on_listener_failed(self, event: ElectionEvent) -> None:
-        """Called when a listener of the same elector raises ``error``. ``reason`` is the failing method's name."""
+        """Called when any listener of the same elector raises an exception.
+
+        ``error`` is the exception, and ``reason`` is the name of the method that raised it.
+        """
 
 
 METHODS: Final = tuple(name for name in vars(ElectionListener) if name.startswith("on_"))

@@ -26,7 +26,7 @@ COUNTERS: Final[dict[str, tuple[tuple[str, ...], str]]] = {
     ),
     "lost": (("name", "reason"), "Leases that were lost, by LossReason."),
     "action_errors": (("name",), "Exceptions raised by elector actions and by latch work functions and callbacks."),
-    "nearly_over": (("name",), "Warnings that a running action had used 80 % of a lease without auto_extend."),
+    "nearly_over": (("name",), "Warnings that an action without auto_extend had used 80% of its lease time."),
     "unled": (("name",), "Runs executed without a lease because failure_mode is run_anyway."),
     "listener_errors": (("name",), "Exceptions raised by listeners."),
     "job_attempts": (
@@ -190,20 +190,20 @@ class MemoryMetrics(Metrics):
 
         Raises UsageError for an unknown metric or label.
         """
-        _known(metric, labels, COUNTERS)
+        _validate(metric, labels, COUNTERS)
         wanted = labels.items()
         with self._guard:
-            return sum(n for (kind, has), n in self._counts.items() if kind == metric and wanted <= has)
+            return sum(n for (kind, series), n in self._counts.items() if kind == metric and wanted <= series)
 
     def observed(self, metric: str, **labels: str) -> Observed:
         """Return a summary of a histogram over all series with these labels.
 
         Raises UsageError for an unknown metric or label.
         """
-        _known(metric, labels, HISTOGRAMS)
+        _validate(metric, labels, HISTOGRAMS)
         wanted = labels.items()
         with self._guard:
-            found = [value for (kind, has), value in self._values.items() if kind == metric and wanted <= has]
+            found = [value for (kind, series), value in self._values.items() if kind == metric and wanted <= series]
         return Observed(
             sum(value.count for value in found),
             sum(value.total for value in found),
@@ -211,7 +211,7 @@ class MemoryMetrics(Metrics):
         )
 
 
-def _known(metric: str, labels: Iterable[str], kinds: Mapping[str, tuple[tuple[str, ...], str]]) -> None:
+def _validate(metric: str, labels: Iterable[str], kinds: Mapping[str, tuple[tuple[str, ...], str]]) -> None:
     if metric not in kinds:
         raise UsageError(f"{metric!r} is not a metric", f"use one of: {', '.join(kinds)}")
     for label in labels:
@@ -220,7 +220,8 @@ def _known(metric: str, labels: Iterable[str], kinds: Mapping[str, tuple[tuple[s
 
 
 Names = Literal["omit", "hash", "all"]
-# The label value for names that are not reported individually. Lease names cannot contain spaces, so it is unambiguous.
+# The label value for lease names that are not reported individually. It cannot collide with a real name, because names
+# cannot contain spaces.
 OTHER: Final = "(other names)"
 
 
@@ -242,7 +243,7 @@ class LabelPolicy:
             )
 
     def known(self) -> Collection[str]:
-        """Return one lease name for each ``name`` label value that is known in advance."""
+        """Return the lease names whose time series can be initialized in advance, one for each label value."""
         if isinstance(self._names, frozenset):
             return [*self._names, OTHER]
         return [OTHER] if self._names == "omit" else []

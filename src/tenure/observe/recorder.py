@@ -109,7 +109,7 @@ class History(ElectionListener):
         self._dropped = 0
         self._closed = False
         self._sinks = [_Sink(sink) for sink in sinks]
-        self._queues = [queue_of(sink, DeliveryQueue("history", sink.take, sink.end)) for sink in self._sinks]
+        self._queues = [queue_of(sink, DeliveryQueue("history", sink.deliver, sink.on_close)) for sink in self._sinks]
 
     @property
     def dropped(self) -> int:
@@ -184,10 +184,10 @@ class _Sink:
         self.failed = 0
         self._sink = sink
 
-    def take(self, batch: list[RunRecord]) -> None:
+    def deliver(self, batch: list[RunRecord]) -> None:
         self._call(len(batch), self._sink.write, batch)
 
-    def end(self) -> None:
+    def on_close(self) -> None:
         self._call(0, self._sink.close)
 
     def _call(self, count: int, call: Any, *args: Any) -> None:
@@ -209,5 +209,5 @@ def _record(event: ElectionEvent, status: Status) -> RunRecord:
 def _message_of(error: BaseException) -> str:
     try:
         return str(error)[:MESSAGE_MAX]
-    except Exception as wrong:
-        return f"str() of the exception raised {type(wrong).__qualname__}"
+    except Exception as str_error:
+        return f"str() of the exception raised {type(str_error).__qualname__}"

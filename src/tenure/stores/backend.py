@@ -1,4 +1,7 @@
-"""The ``Backend`` implementation for stores. Each operation runs a generator from ``rules`` as a ``Task``."""
+"""The ``Backend`` implementation for stores such as PostgreSQL and Redis.
+
+Each operation is a generator from the ``rules`` package, and is run by a ``Task``.
+"""
 
 from __future__ import annotations
 
@@ -62,11 +65,12 @@ class StoreBackend(Backend):
     """Provides leases and records on a store for one process. It connects on first use.
 
     Args:
-        known: the store's guarantees from an earlier connection. Without them, ``promises`` makes conservative
-            assumptions until the store has responded.
-        witness: whether this process and the others on the same machine release each other's leases when one of them
-            dies.
-        loop: an existing loop to run on, as in the simulation. By default the backend starts its own I/O thread.
+        known: the store's guarantees from an earlier connection. Without them, the ``promises`` property makes
+            conservative assumptions until the store has responded.
+        witness: if True, this process monitors the other tenure processes on the same machine, and releases the leases
+            of any that die. They do the same for this process.
+        loop: an existing event loop to run on, which the simulation tests use. By default the backend starts its own
+            I/O thread.
     """
 
     loop: StoreLoop
@@ -184,7 +188,8 @@ class StoreBackend(Backend):
         loop, subscription = self.loop, object()
         loop.subscribers[subscription] = on_message
         if loop.promises is None:
-            # The listener only starts once the store's first response has shown that it supports notifications.
+            # Send a request now, because the notification listener only starts after the store's first response has
+            # shown that it supports notifications.
             self._holding.spawn("connect", lambda _: self.documents.read(ROOT)).background = True
         loop.listen()
         return lambda: loop.subscribers.pop(subscription, None)
@@ -229,15 +234,15 @@ class StoreBackend(Backend):
     def register_candidate(
         self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float
     ) -> Call[bool]:
-        asked = (name.decode(), candidates.described(info), ttl_ms / 1000, self.documents.new_id(), only_if_absent)
+        args = (name.decode(), candidates.described(info), ttl_ms / 1000, self.documents.new_id(), only_if_absent)
         return self.task(
-            f"register a candidate for {asked[0]!r}", lambda _: candidates.register(self._rules, *asked), timeout_s
+            f"register a candidate for {args[0]!r}", lambda _: candidates.register(self._rules, *args), timeout_s
         )
 
     def unregister_candidate(self, name: bytes, node_id: bytes, timeout_s: float) -> Call[None]:
-        asked = (name.decode(), node_id.decode("utf-8", "replace"))
+        args = (name.decode(), node_id.decode("utf-8", "replace"))
         return self.task(
-            f"unregister a candidate for {asked[0]!r}", lambda _: candidates.unregister(self._rules, *asked), timeout_s
+            f"unregister a candidate for {args[0]!r}", lambda _: candidates.unregister(self._rules, *args), timeout_s
         )
 
     def keep_candidate(self, name: bytes, info: CandidateInfo, ttl_ms: int, timeout_s: float) -> Call[Candidacy]:

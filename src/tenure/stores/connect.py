@@ -88,9 +88,10 @@ def remove(target: Target, timeout_s: float) -> None:
 
 
 def _set_up_marker(target: Target) -> bool:
-    """Set up the marker that lets other local processes detect this one's death. Return False if unsupported.
+    """Set up the marker that lets other processes on this machine detect when this process dies.
 
-    Child processes that are started afterwards inherit the marker.
+    Child processes that are started afterwards inherit the marker. Return False if the platform or the store does not
+    support this.
     """
     if not (target.provider.between_processes and can_monitor()):
         return False

@@ -10,7 +10,7 @@ from typing import Final, Generic, TypeVar
 
 from tenure.core.errors import CoordinationError, Unavailable
 
-# The errors with which PostgreSQL, PgBouncer, Redis and MySQL turn down a new connection. They do not count as an
+# The error messages with which PostgreSQL, PgBouncer, Redis and MySQL refuse a new connection. They do not count as an
 # outage, because the server still serves its existing clients.
 _CONNECTION_REFUSED: Final = re.compile(
     "too many (connections|clients)|remaining connection slots|not permitted to log in|no more connections allowed"

@@ -118,26 +118,26 @@ class StoreElection:
         self._claim: Task[Grants] | None = None
 
     def steps(self) -> Steps[Grants]:
-        kept, overtaken, refused = self._key in self._registrations.kept, 0, None
+        kept, retries, last_rejected = self._key in self._registrations.kept, 0, None
         pause_s = 0.0
         while True:
             polled: tuple[Candidates, float] = yield self._poll(pause_s)
             view, held_s = polled
-            place = (
+            position = (
                 None
                 if held_s or all(info.node_id != self._node for info in view)
                 else place_in(self._strategy, view, self._node)
             )
-            if place is not None:
-                veto = functools.partial(candidates.veto, self._holding.rules, view, place * self._claim_s)
+            if position is not None:
+                veto = functools.partial(candidates.veto, self._holding.rules, view, position * self._claim_s)
                 self._claim = self._holding.acquire(self._spec, self._timeout_s, veto)
                 self._claim.until += max(0.0, self._until - self._loop.clock())
                 leases: Grants = yield self._claim
                 if leases is not None:
                     return leases
                 if (
-                    refused != (refused := (view.revision, len(view)))
-                    and (overtaken := overtaken + 1) <= IMMEDIATE_RETRIES_MAX
+                    last_rejected != (last_rejected := (view.revision, len(view)))
+                    and (retries := retries + 1) <= IMMEDIATE_RETRIES_MAX
                 ):
                     # The candidates may have changed since the last poll, so poll again immediately.
                     pause_s = 0.0

@@ -28,24 +28,27 @@ from tenure.stores.tasks import Task
 logger = logging.getLogger(__name__)
 
 POLL_MIN_S: Final = 0.02
-# Half of the time that the first waiter is given to take a free slot (``waiters.TURN_S``).
+# The longest interval between polls. It is half of ``waiters.TURN_S``, so that the first waiter notices a free slot
+# before its reservation expires.
 POLL_MAX_S: Final = 1.0
 # Waiters poll at this interval even if the store sends notifications, because a notification can be lost and the waiter
 # ahead in the queue may have died.
 NOTIFIED_POLL_S: Final = 2.0
-# There is no notification when a fenced transaction ends, so waiters poll for that at this interval.
+# The store sends no notification when a fenced transaction ends, so a waiter that is blocked by one polls at this
+# interval.
 FENCED_POLL_S: Final = 0.2
 # A process starts listening for revocations once it has held a lease for this long.
 LISTEN_AFTER_S: Final = 0.25
 RENEWAL_TIMEOUT_MIN_S: Final = 0.5
-# The longest that a renewal may queue behind another call, as a fraction of the lease time.
+# The maximum time that a renewal waits behind another call, as a fraction of the lease time.
 RENEWAL_WAIT_FRACTION: Final = 0.1
 # If acquiring a lease took longer than this fraction of the renewal interval, the lease is renewed immediately.
 LATE_GRANT_FRACTION: Final = 0.25
-# The maximum lease time for the names that ``acquire_all`` holds while it waits for the next one. It is short so that a
-# process killed during the wait does not block those names for long.
+# The maximum lease time for the leases that ``acquire_all`` already holds while it waits for the next one. It is short
+# so that a process killed during the wait does not block those leases for long.
 PROVISIONAL_MS: Final = 10_000
-# ``store.crowded`` is logged if renewals keep a name's document busy for more than this fraction of the time.
+# The ``store.crowded`` warning is logged if renewals keep a lease's document busy for more than this fraction of the
+# time.
 CROWDED_FRACTION: Final = 0.3
 _REFUSAL_REASONS: Final = {
     "queue": "the first waiter in the queue has not claimed it yet",
@@ -54,7 +57,10 @@ _REFUSAL_REASONS: Final = {
 
 
 class DefaultTimeout(float):
-    """Marks a timeout as the default instead of an explicit argument. Such a timeout is extended by a grace period."""
+    """A timeout that is the default value, rather than one that the application passed explicitly.
+
+    A default timeout is extended while the store is in its grace period, whereas an explicit one is not.
+    """
 
 
 class StoreLease(LeaseState):
@@ -78,7 +84,7 @@ def _make_urgent(task: Task[Any], lease: StoreLease) -> None:
 
 
 def _provisional(spec: AcquireSpec) -> AcquireSpec:
-    """Return the options with which ``acquire_all`` holds a name while it waits for another one."""
+    """Return the short-lived options that ``acquire_all`` uses for its leases while it waits for another one."""
     return spec._replace(lease_ms=min(spec.lease_ms, PROVISIONAL_MS), min_ms=0, auto_extend=True, free_early=True)
 
 
@@ -86,7 +92,8 @@ class Holding:
     """Acquires, renews and releases the leases of one process.
 
     Attributes:
-        client: the id by which other local processes identify this one if it dies, or empty if that is disabled.
+        client: this process's id, which other processes on the machine use to release its leases if it dies. It is
+            empty if that feature is disabled.
         on_first_use: a callback that runs before the first acquisition.
         unreleased: the number of acquisitions that may still have a holder or waiter entry in the store.
     """
@@ -106,9 +113,10 @@ class Holding:
         loop.changed = self._changed
 
     def spawn(self, about: str, rule: Callable[[Task[Any]], Rule[Any]], until: float = 0.0) -> Task[Any]:
-        """Run a rule without waiting for its result.
+        """Run an operation in a new task, without waiting for its result.
 
-        It starts on the next loop iteration, and is retried until ``until`` or the default timeout, whichever is later.
+        The task starts on the next loop iteration, and is retried until the time ``until`` or the default timeout,
+        whichever is later.
         """
         task = Task(self.loop, about, rule, self.timeout_s)
         task.until = max(task.until, until)
@@ -123,7 +131,7 @@ class Holding:
     ) -> Task[Grants]:
         """Acquire either all of the names in ``spec`` or none of them."""
         wait_until = self.loop.clock() + spec.wait_ms / 1000
-        # These lists live outside the rule because the rule is restarted when a response is lost.
+        # These lists are created outside the generator, because it is restarted when a response is lost.
         requests: list[Acquisition] = []
         holds: list[Hold] = []
 
@@ -156,8 +164,8 @@ class Holding:
         the end, which also verifies that no lease was revoked in the meantime.
         """
         ordered, spec = sorted(requests, key=lambda request: request.name), requests[0].spec
-        # If ``holds`` is not empty at this point, the rule was restarted after an error.
-        yield from self._keep(holds, spec)
+        # If ``holds`` is not empty at this point, the operation was restarted after an error.
+        yield from self._renew_provisional(holds, spec)
         while True:
             yield from self._withdraw_all(ordered[len(holds) + 1 :])
             if len(holds) == len(ordered):
@@ -186,10 +194,10 @@ class Holding:
             if request.tokens or request.queued:
                 yield from self.grants.withdraw(request)
 
-    def _keep(self, holds: list[Hold], spec: AcquireSpec) -> Rule[float]:
-        """Switch the names that ``acquire_all`` holds to provisional leases, and renew those that are due.
+    def _renew_provisional(self, holds: list[Hold], spec: AcquireSpec) -> Rule[float]:
+        """Shorten the leases that ``acquire_all`` already holds, and renew those that are due for renewal.
 
-        Return the time of the next renewal. The deadline of a lost lease is set to 0.
+        Return the time of the next renewal. If a lease has been lost, its deadline is set to 0.
         """
         due, spec = float("inf"), _provisional(spec)
         for hold in holds:
@@ -207,7 +215,8 @@ class Holding:
         """Restore the requested options on the provisional leases. The deadline of a lost lease is set to 0."""
         for hold in holds:
             if hold.provisional and not self._any_lost(holds):
-                # Clear the flag before writing, so that ``_keep`` reverts the write if its response is lost.
+                # Clear the flag before writing, so that ``_renew_provisional`` reverts the write if its response is
+                # lost.
                 hold.provisional = False
                 if (yield from self.rules.change_options(hold, spec, self.client)):
                     hold.deadline = 0.0
@@ -215,45 +224,50 @@ class Holding:
     def _wait(
         self, task: Task[Grants], request: Acquisition, holds: list[Hold], wait_until: float
     ) -> Rule[Hold | None]:
-        """Wait for one name while renewing ``holds``. Return None if the wait times out or one of ``holds`` is lost."""
+        """Wait for one lease while renewing those in ``holds``.
+
+        Return None if the wait times out, or if a lease in ``holds`` is lost.
+        """
         loop, poll_s, turn, about = self.loop, POLL_MIN_S, "", f"acquire {request.name!r}"
         task.listen(NAMES + request.name, request.id)
         while True:
             waits = loop.clock() < wait_until
-            got = yield from self.grants.attempt(request, waits)
-            if isinstance(got, Hold):
-                return got
-            if not waits and got.why == "held":
+            result = yield from self.grants.attempt(request, waits)
+            if isinstance(result, Hold):
+                return result
+            if not waits and result.why == "held":
                 return None
-            renew_at = yield from self._keep(holds, request.spec)
+            renew_at = yield from self._renew_provisional(holds, request.spec)
             if self._any_lost(holds):
                 return None
-            if got.why == "again":
+            if result.why == "again":
                 continue
-            if got.why == "grace":
-                yield from self.wait_for_grace(task, about, got.seconds)
+            if result.why == "grace":
+                yield from self.wait_for_grace(task, about, result.seconds)
                 continue
-            if got.why == "fenced":
+            if result.why == "fenced":
                 poll_s = min(poll_s, FENCED_POLL_S)
             if waits:
                 loop.listen()
-                notified = loop.listening and got.why != "fenced"
+                notified = loop.listening and result.why != "fenced"
                 pause_s = min(NOTIFIED_POLL_S if notified else poll_s, wait_until - loop.clock())
-            elif (got.why == "queue" and turn in ("", got.turn)) or (got.why == "fenced" and not request.spec.wait_ms):
-                # The lease is free, so keep trying: a dead waiter or a transaction that is about to finish must not
-                # make the client skip its work.
-                turn, pause_s = got.turn, min(poll_s, (task.until - loop.clock()) / 2)
+            elif (result.why == "queue" and turn in ("", result.turn)) or (
+                result.why == "fenced" and not request.spec.wait_ms
+            ):
+                # The lease is free, so keep trying. Otherwise the client would skip its work merely because of a dead
+                # waiter, or a transaction that is about to finish.
+                turn, pause_s = result.turn, min(poll_s, (task.until - loop.clock()) / 2)
                 if pause_s < POLL_MIN_S:
-                    raise refused(f"{about}: the lease is free, but {_REFUSAL_REASONS[got.why]}", "try again")
+                    raise refused(f"{about}: the lease is free, but {_REFUSAL_REASONS[result.why]}", "try again")
             else:
                 return None
             poll_s = min(POLL_MAX_S, poll_s * loop.random.uniform(1.2, 1.8))
-            yield Sleep(max(0.001, min(pause_s, got.seconds, renew_at - loop.clock())))
+            yield Sleep(max(0.001, min(pause_s, result.seconds, renew_at - loop.clock())))
 
     def wait_for_grace(self, task: Task[Any], about: str, grace_s: float) -> Rule[None]:
         """Sleep through part of the grace period. Raise ``Unavailable`` if an explicit timeout is about to expire."""
         loop, epoch = self.loop, self.rules.grace.root.epoch
-        hint = "the store may have lost leases that are still in use, so tenure waits for their holders"
+        hint = "the store may have lost leases that are still in use, so tenure waits before granting new ones"
         if self.rules.grace.root.cause is None:
             hint = (
                 "the store is new or may have lost data. "
@@ -338,7 +352,7 @@ class Holding:
         lease.prolong(hold.deadline)
 
     def _confirm(self, lease: StoreLease, rule: Rule[LossReason | None]) -> Rule[bool]:
-        """Run a rule that checks a lease, update the local state, and return whether the lease is still held."""
+        """Check a lease with ``rule``, update the local state, and return whether the lease is still held."""
         if lease.released_by_holder or lease.can_forget():
             return False
         reason = yield from rule
@@ -416,10 +430,10 @@ class Holding:
 
         def rule(task: Task[bool]) -> Rule[bool]:
             self.held.remove(lease)
-            lasted = yield from self.rules.release(lease.hold, outcome, lease.min_s)
+            was_held = yield from self.rules.release(lease.hold, outcome, lease.min_s)
             self.unreleased -= lease.counted
             lease.counted = False
-            return lasted
+            return was_held
 
         def ended(error: BaseException | None) -> None:
             if getattr(error, "retryable", False) and self.loop.clock() < lease.hold.end:
@@ -435,9 +449,9 @@ class Holding:
         def rule(task: Task[int]) -> Rule[int]:
             done = yield from self.rules.revoke(name, slot, token, force, revocation)
             if force:
-                # A holder that keeps writing the same record does not check its lease each time, so invalidate its
-                # pending writes now. If that times out, the revocation still counts, and the next acquisition finishes
-                # the cleanup.
+                # A holder that repeatedly writes the same record does not check its lease each time, so invalidate its
+                # pending writes now. If that times out, the revocation still takes effect, and the next acquisition
+                # finishes the cleanup.
                 task.timeout_result = done.value
                 yield from self.rules.names.settle(name, done.body)
             return done.value
@@ -448,7 +462,7 @@ class Holding:
 
     def write(self, write: Write, timeout_s: float) -> Task[Any]:
         hold = None if write.lease is None else hold_of(write.lease, self.held)
-        writing = RecordWrite(
+        record_write = RecordWrite(
             write.key.decode(),
             write.value,
             hold,
@@ -461,11 +475,13 @@ class Holding:
         def ended(error: BaseException | None) -> None:
             if error is None and write.message and not self.loop.receives_remote_messages():
                 self.loop.publish(write.message)
-            if not writing.end() and hold is not None and not self.loop.stopped:
-                cleanup = self.spawn(f"settle {writing.about}", lambda _: writing.invalidate(self.rules), float("inf"))
+            if not record_write.end() and hold is not None and not self.loop.stopped:
+                cleanup = self.spawn(
+                    f"settle {record_write.about}", lambda _: record_write.invalidate(self.rules), float("inf")
+                )
                 cleanup.background = True
                 cleanup.wanted = lambda: self.rules.may_write(hold)
 
-        task: Task[Any] = Task(self.loop, writing.about, lambda _: writing.run(self.rules), timeout_s)
+        task: Task[Any] = Task(self.loop, record_write.about, lambda _: record_write.run(self.rules), timeout_s)
         task.ended = ended
         return task

@@ -40,8 +40,8 @@ _SECRET_PARAMETER: Final = re.compile(
 )
 _BEFORE_PASSWORD: Final = r"([a-zA-Z0-9+_]+:/{1,2}[^:/]*:)"
 _PASSWORD: Final = re.compile(_BEFORE_PASSWORD + "(.*)(?=@)", re.DOTALL)
-# A message may have truncated the URL before its "@". The lookahead excludes "redis://host:6379: reason", which
-# contains no password.
+# An error message may quote a URL that was truncated before its "@". The lookahead excludes text such as
+# "redis://host:6379: reason", which contains no password.
 _QUOTED_PASSWORD: Final = re.compile(_BEFORE_PASSWORD + r"""(?! |[^\s@]*: ).*(?=@|['"]…)""", re.DOTALL)
 _HOST: Final = r"(?:\[[^]]*\]|[^:,/?#@]*)(?::\d*)?"
 _AT_ONLY_IN_PARAMETERS: Final = re.compile(rf"[^/]*//(?:[^/?#]*@)?{_HOST}(?:,{_HOST})*(?:/[^?@]*)?\?[^@=]*=")
@@ -96,8 +96,8 @@ class Target:
         """Return ``text`` with the URL's secrets replaced by ``***``."""
         password = found[2] if (found := _PASSWORD.match(self.url)) else ""
         secrets = {password, *(value for _, value in _SECRET_PARAMETER.findall(self.url))}
-        # A client library may split a secret at delimiters, and then quote a piece as a parameter or a lower-case host
-        # name.
+        # A client library may split a secret at delimiters, and then quote part of it as a parameter or as a lower-case
+        # host name, so redact the parts too.
         pieces = {piece for secret in secrets for piece in re.split("[@/?#:&=,]", secret) if len(piece) > 2} - secrets
         secrets |= {*pieces, *map(str.lower, pieces)}
         secrets |= {*map(unquote, secrets), *map(unquote_plus, secrets)}
@@ -138,30 +138,32 @@ def find(url: str, namespace: str | None = None) -> Target:
     """
     base, _, query = _with_encoded_password(url.strip()).partition("?")
     scheme = base.partition(":")[0].lower()
-    own: dict[str, str] = {}
-    others = []
+    tenure_params: dict[str, str] = {}
+    adapter_params = []
     for parameter in filter(None, query.split("&")):
         name, _, value = parameter.partition("=")
         if name in ("namespace", "grace", "clocks", "max_connections"):
-            own[name] = unquote(value)
+            tenure_params[name] = unquote(value)
         else:
-            others.append(parameter)
-    if namespace is not None and own.get("namespace", namespace) != namespace:
+            adapter_params.append(parameter)
+    if namespace is not None and tenure_params.get("namespace", namespace) != namespace:
         raise UsageError(
             "the namespace in the URL differs from the namespace= argument", "set the namespace in only one place"
         )
-    namespace = own.get("namespace", NAMESPACE) if namespace is None else namespace
+    namespace = tenure_params.get("namespace", NAMESPACE) if namespace is None else namespace
     if not isinstance(namespace, str) or not re.fullmatch(r"[a-z0-9][a-z0-9_-]{0,39}", namespace):
         raise UsageError(
             "invalid namespace", "use 1 to 40 characters from a-z 0-9 _ -, starting with a letter or digit"
         )
-    if own.get("clocks", "both") not in ("both", "none"):
+    if tenure_params.get("clocks", "both") not in ("both", "none"):
         raise UsageError("invalid value for the URL parameter clocks", "use clocks=both or clocks=none")
-    rest = scheme + base[len(scheme) :] + ("?" + "&".join(others) if others else "")
+    rest = scheme + base[len(scheme) :] + ("?" + "&".join(adapter_params) if adapter_params else "")
     # An "@" in the query string suggests a password that is not percent-encoded, so only the scheme is safe to show.
     shown = f"{scheme}:" if "@" in query else f"{scheme}://{base.rpartition('@')[2]}" if "@" in base else base
-    grace_s, limit = _grace_s(own.get("grace")), _max_connections(own.get("max_connections"))
-    return Target(rest, mask_urls(shown), _provider(scheme), namespace, grace_s, own.get("clocks") != "none", limit)
+    grace_s, limit = _grace_s(tenure_params.get("grace")), _max_connections(tenure_params.get("max_connections"))
+    return Target(
+        rest, mask_urls(shown), _provider(scheme), namespace, grace_s, tenure_params.get("clocks") != "none", limit
+    )
 
 
 def _with_encoded_password(url: str) -> str:

@@ -1,4 +1,4 @@
-"""Records a store's crashes and failovers as soon as they are detected, and keeps ``promises`` up to date."""
+"""Records a store's crashes and failovers as soon as they are detected, and refreshes its reported guarantees."""
 
 from __future__ import annotations
 
@@ -53,10 +53,10 @@ class Monitor:
             task.background, task.ended = True, ended
 
     def _record_epoch(self, task: Task[Any]) -> Rule[None]:
-        """Record a new epoch in the root document.
+        """Record a new epoch, which follows a crash or failover, in the root document.
 
-        Doing this right away timestamps the event on stores that cannot report its time, and starts the grace period
-        before any process needs a lease.
+        This is done immediately so that the grace period starts before any process needs a lease. It also gives the
+        event a timestamp on stores that cannot report when it happened.
         """
         grace = self._holding.rules.grace
         yield from grace.left()

@@ -1,6 +1,6 @@
 """The event loop that connects one process to a store.
 
-Rules run on the I/O thread, while the adapter's blocking calls run in a small thread pool.
+The lease and record logic runs on the I/O thread, while the adapter's blocking calls run in a small thread pool.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ TICK_INTERVAL_S: Final = 0.02
 # little time. The exception is a call that was in flight for longer than ``HUNG_S``.
 DEADLINE_MARGIN_S: Final = 0.005
 HUNG_S: Final = 1.0
-# Notifications need a third connection, besides those for ordinary calls and renewals. With fewer, waiters poll.
+# Listening for notifications needs a third connection, in addition to those for ordinary calls and renewals. If
+# ``max_connections`` is lower than this, waiters poll instead.
 CONNECTIONS_TO_LISTEN: Final = 3
 TIMED_OUT: Final = "timed out waiting for a response"
 
@@ -68,7 +69,7 @@ class StoreLoop(CallLoop):
 
     Attributes:
         promises: the guarantees that the store last reported, or None until it is open.
-        lines: the ``WaitQueue`` for each key that tasks are waiting for.
+        wait_queues: the ``WaitQueue`` for each key that tasks are waiting for.
         waiting: the callbacks that wake waiters on a notification, by key and waiter id.
         listening: whether this process is currently receiving notifications from the store.
         subscribers: the callbacks registered with ``Backend.subscribe``.
@@ -96,7 +97,7 @@ class StoreLoop(CallLoop):
         self._listener: threading.Thread | None = None
         self._error = ""
         self._failures = 0
-        self._beat_due = False
+        self._catch_up_scheduled = False
 
     @property
     def live(self) -> int:
@@ -109,16 +110,16 @@ class StoreLoop(CallLoop):
         return self._error
 
     def schedule_catch_up(self) -> None:
-        """Schedule the setup of timers for new leases. Call this on the I/O thread.
+        """Schedule the creation of timers for newly acquired leases. Call this on the I/O thread.
 
-        The setup is delayed briefly because most leases are released before they need a timer.
+        This is delayed briefly because most leases are released before they need a timer.
         """
-        if not self._beat_due:
-            self._beat_due = True
-            self.call_later(TICK_INTERVAL_S, self._beat)
+        if not self._catch_up_scheduled:
+            self._catch_up_scheduled = True
+            self.call_later(TICK_INTERVAL_S, self._run_catch_up)
 
-    def _beat(self) -> None:
-        self._beat_due = False
+    def _run_catch_up(self) -> None:
+        self._catch_up_scheduled = False
         self.catch_up()
 
     def serving_since(self, moment: float) -> bool:

@@ -19,7 +19,8 @@ from tenure.stores.rules.requests import StoreRequest
 from tenure.stores.store import BATCH_MAX_REQUESTS, Read, Swap
 
 BATCH_MAX_BYTES: Final = 1 << 20
-# Additional connections are used once the first has been continuously busy for this many seconds and round trips.
+# Additional connections are used once the first one has been continuously busy for at least ``BUSY_S`` seconds and at
+# least ``BUSY_ROUND_TRIPS`` round trips.
 BUSY_S: Final = 0.25
 BUSY_ROUND_TRIPS: Final = 6
 # A second connection helps if the first one hangs. If the second one hangs too, more would only add load to a store
@@ -73,8 +74,8 @@ class Sender:
     """Schedules one process's requests onto the available connections. It runs on the I/O thread.
 
     Args:
-        carry: a function that sends a batch to the store in one call. It must always call ``finished`` afterwards, even
-            on failure.
+        dispatch: a function that sends a batch to the store in one call. It must always call ``finished`` afterwards,
+            even on failure.
         trim: a function that closes the connections that are no longer needed.
 
     Attributes:
@@ -100,12 +101,12 @@ class Sender:
         self._in_flight: set[PendingRequest] = set()
         self._busy_since = 0.0
         self._answered_at = self.round_trip_s = 0.0
-        self._held = False
+        self._paused = False
         self._timer: tuple[float, Timer] | None = None
         self._parallel_at: float | None = None
 
     def add(self, *batch: PendingRequest) -> None:
-        if not (self._in_flight or self._held):
+        if not (self._in_flight or self._paused):
             self._busy_since = self._loop.clock()
         owner = batch[0].owner
         queue = self._urgent if owner.urgent else self._ordinary
@@ -123,17 +124,17 @@ class Sender:
             self._answered_at = now
             # The estimate falls quickly but rises slowly, so that one slow call is not mistaken for network latency.
             self.round_trip_s = min(now - batch[0].sent_at, self.round_trip_s * 1.5 + 0.005)
-        self._held = True
+        self._paused = True
         try:
             for pending, answer in zip(batch, answers, strict=True):
                 if not pending.dropped:
                     pending.owner.delivered(pending, answer)
         finally:
-            self._held = False
+            self._paused = False
         self._pump()
 
     def _pump(self) -> None:
-        if self._held:
+        if self._paused:
             return
         for queue in (self._urgent, self._ordinary):
             while queue:

@@ -1,4 +1,4 @@
-"""Drives a rule generator: performs the requests that it yields, and restarts it when a request fails."""
+"""Runs the generator for a store operation: performs the requests that it yields, and restarts it if one fails."""
 
 from __future__ import annotations
 
@@ -77,12 +77,12 @@ class Task(Awaited, Generic[T]):
 
     Attributes:
         until: the deadline of the call. The rule may extend it.
-        unsure: whether a swap was sent without a response being received.
+        outcome_unknown: whether a swap was sent but no response was received.
         wanted: a callback that returns whether a failed rule should still be retried.
         ended: a callback that receives the error, or None, when the task finishes. It runs before the result is
             delivered.
         undo: a callback that reverts a result which could not be delivered.
-        instead: the value to return if the call times out. If it is None, the call raises an error.
+        timeout_result: the value to return if the call times out. If it is None, the call raises an error.
         background: if True, closing the coordinator does not wait for this task.
         urgent: if True, the task goes ahead of other queued tasks, and may use the reserved connection.
         retrying: whether the last swap was rejected, which moves the task's requests toward the front of the queue.
@@ -152,7 +152,7 @@ class Task(Awaited, Generic[T]):
     def on_stopped(self) -> None:
         self.finish(None, closing_error(self._description, applied_unknown=self._in_doubt()))
 
-    # Methods used by the rule and the loop.
+    # Methods that are called by the generator and by the event loop.
 
     def listen(self, key: str, waiter: str) -> None:
         """Make notifications for ``waiter`` on ``key`` interrupt this task's current or next sleep."""
@@ -216,7 +216,7 @@ class Task(Awaited, Generic[T]):
                 return
 
     def _submit(self, request: Request) -> bool:
-        """Start a request, and return whether the rule has to wait for it."""
+        """Start a request, and return whether the generator has to wait for it."""
         loop = self._loop
         if self._turn is not None and not _keeps_turn(request, self._turn.key):
             self._leave_turn()
@@ -367,8 +367,8 @@ class Task(Awaited, Generic[T]):
             return
         wait_s = min(queue.moved_at + max(self.stuck_after_s, 2 * self._loop.sender.round_trip_s), self.until) - now
         if not self.urgent and any(task.urgent for task in itertools.islice(queue.tasks, 2)):
-            # Do not overtake a renewal. It would be combined into this task's swap, which cannot use the reserved
-            # connection.
+            # Do not overtake a renewal. The renewal would then be combined into this task's swap, which cannot use the
+            # connection that is reserved for renewals.
             wait_s = min(self.stuck_after_s, self.until - now)
         if wait_s > 0 and not queue.admits(self):
             self._timer = self._loop.call_later(wait_s + 0.001, self._check_turn)

@@ -27,9 +27,9 @@ WAITING_LISTED: Final = 5
 
 
 class Position(int):
-    """A watch cursor: the highest event number seen overall, with the highest number for each name attached.
+    """A watch cursor. Its value is the highest event number seen, and ``names`` holds the highest for each lease.
 
-    Events are only ordered within a name, so a plain integer is not enough to resume a watch without a gap.
+    Events are only ordered within one lease name, so a plain integer is not enough to resume a watch without a gap.
     """
 
     names: dict[str, int]
@@ -42,7 +42,7 @@ def _utc(seconds: float) -> datetime:
 
 
 class Views:
-    """The rules for queries and watches."""
+    """Implements the read-only queries and the watches."""
 
     def __init__(self, rules: LeaseRules) -> None:
         self._rules = rules
@@ -56,13 +56,16 @@ class Views:
         return body
 
     def _page(self, kind: type[B], prefix: str, cursor: object | None) -> Rule[tuple[dict[str, B], object | None]]:
-        """Return one page of documents by name or key. Unreadable documents are logged once and skipped."""
-        folder = NAMES if kind is NameBody else RECORDS
-        found, cursor = yield from self._documents.scan(folder + prefix, cursor)
+        """Return one page of documents, keyed by lease name or record key.
+
+        Unreadable documents are logged once and skipped.
+        """
+        key_prefix = NAMES if kind is NameBody else RECORDS
+        found, cursor = yield from self._documents.scan(key_prefix + prefix, cursor)
         bodies = {}
         for key, seen in found.items():
             try:
-                body = bodies[key.removeprefix(folder)] = decode(kind, key, seen.value)
+                body = bodies[key.removeprefix(key_prefix)] = decode(kind, key, seen.value)
                 if isinstance(body, RecordBody):
                     self._documents.records.remember(key, seen, body)
             except ProtocolError as error:
@@ -100,10 +103,10 @@ class Views:
             LeaderInfo(each.node_id, each.token, each.slot, _utc(wall - each.age), each.expires_in)
             for each in self._infos(name, body)
         )
-        most = min((each.max_leaders for each in body.holders), default=None)
+        limit = min((each.max_leaders for each in body.holders), default=None)
         waiting = tuple(each.node for each in body.waiters)
-        free = None if most is None else max(0, most - len(body.holders))
-        return LeaderGroupState(name, name, most, len(leaders), free, leaders, len(waiting), waiting)
+        free = None if limit is None else max(0, limit - len(body.holders))
+        return LeaderGroupState(name, name, limit, len(leaders), free, leaders, len(waiting), waiting)
 
     def leases(self, prefix: str, task: Task[Any]) -> Rule[tuple[list[LeaseInfo], None]]:
         bodies = yield from self._all(task, NameBody, prefix)
@@ -148,9 +151,9 @@ class Views:
 
     # Watches.
 
-    def _position(self, bodies: dict[str, NameBody], least: int) -> Position:
+    def _position(self, bodies: dict[str, NameBody], minimum: int) -> Position:
         names = {name: body.newest_event for name, body in bodies.items() if body.events}
-        position = Position(max([least, *names.values()]))
+        position = Position(max([minimum, *names.values()]))
         position.names, position.epoch, position.taken_at = names, self._documents.epoch, self._documents.clock()
         return position
 
@@ -196,9 +199,9 @@ class Views:
         task.until = float("inf")
         yield Sleep(pause_s)
         bodies = yield from self._all(task, RecordBody, prefix)
-        there = {key: body for key, body in bodies.items() if body.value is not None}
-        changed = [(key, record_in(body)) for key, body in there.items() if known.get(key) != body.version]
-        return [*changed, *((key, None) for key in known if key not in there)]
+        existing = {key: body for key, body in bodies.items() if body.value is not None}
+        changed = [(key, record_in(body)) for key, body in existing.items() if known.get(key) != body.version]
+        return [*changed, *((key, None) for key in known if key not in existing)]
 
 
 class StoreRecordFeed:

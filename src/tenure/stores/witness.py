@@ -23,7 +23,7 @@ from tenure.stores.rules.requests import Rule
 
 logger = logging.getLogger(__name__)
 
-# How long a witness keeps trying to reach the store. After that, the leases are left to expire.
+# How long to keep retrying the release of a dead process's leases. After that, they are left to expire.
 REPORT_S: Final = 60.0
 
 
@@ -77,16 +77,17 @@ class StoreWitness(LoopListener):
     def stopping(self) -> None:
         if self._process_monitor is not None:
             if not self._holding.unreleased:
-                # With no leases to release, unregistering saves the other processes a scan when this one exits.
+                # This process holds no leases, so unregister it. Otherwise the other processes would scan the store for
+                # its leases when it exits.
                 self._process_monitor.unregister(self._id)
             self._process_monitor.close()
         self._threads.close(0.0)
 
     def _start_monitoring(self) -> None:
         if not self._loop.stopped:
-            # A witness can only release leases in its own store, so processes are grouped by store and namespace.
-            place = hashlib.sha256(self._loop.target.location.encode(errors="replace")).hexdigest()[:32]
-            self._process_monitor = ProcessMonitor(self, f"tenure-{place}", self._died)
+            # A process can only release leases in its own store, so group the processes by store and namespace.
+            group_id = hashlib.sha256(self._loop.target.location.encode(errors="replace")).hexdigest()[:32]
+            self._process_monitor = ProcessMonitor(self, f"tenure-{group_id}", self._died)
 
     def _register(self) -> None:
         if self._process_monitor is not None:

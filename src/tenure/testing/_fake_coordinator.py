@@ -20,7 +20,7 @@ from tenure.core.runtime.io_thread import IoThread
 from tenure.core.runtime.shutdown import Shutdown
 from tenure.testing._manual_clock import ManualClock, ManualEnv
 
-# Enough event loop iterations for a request to reach the lease table and return.
+# The number of event loop iterations that is enough for a request to reach the in-memory node and be answered.
 TURNS: Final = 50
 
 
@@ -159,8 +159,8 @@ class FakeCoordinator(Coordinator):
         for lease in taken:
             session = lease.session
             held.lose(lease, LossReason.EXPIRED)
-            giving_up = AbandonRequest(dispatcher, lease.acq_id, [lease.name], lease.lease_ms, session)
-            dispatcher.submit_background(giving_up, dispatcher.expiry(lease.lease_ms))
+            abandon = AbandonRequest(dispatcher, lease.acq_id, [lease.name], lease.lease_ms, session)
+            dispatcher.submit_background(abandon, dispatcher.expiry(lease.lease_ms))
         return len(taken)
 
     @contextlib.contextmanager
@@ -168,7 +168,10 @@ class FakeCoordinator(Coordinator):
         """Make the backend unreachable during a ``with`` block.
 
         Calls raise ``Unavailable`` after their timeout, and leases are not renewed. If blocks overlap, the outage lasts
-        until the last one exits. Raises UsageError if the coordinator is closed, or on its I/O thread.
+        until the last one exits.
+
+        Raises:
+            UsageError: the coordinator is closed, or the method was called on its I/O thread.
         """
         self._check("outage")
         self._io.run(self._connector.block())

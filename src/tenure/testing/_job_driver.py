@@ -26,7 +26,7 @@ from tenure.jobs.worker.inline import InlineWorker
 from tenure.testing._fake_coordinator import FakeCoordinator
 
 T = TypeVar("T")
-PLACES: Final = ("before", "after", "end")
+CRASH_POINTS: Final = ("before", "after", "end")
 
 
 class _Crashed(BaseException):
@@ -49,7 +49,7 @@ class Crash:
     def __init__(
         self, when: Literal["before", "after", "end"] | None = None, step: str | None = None, *, skip: int = 0
     ) -> None:
-        if when is not None and when not in PLACES:
+        if when is not None and when not in CRASH_POINTS:
             raise UsageError(f"when={when!r} is not valid", 'pass "before", "after" or "end"')
         self._when, self._step, self._left = when, step, skip
         self.happened: str | None = None
@@ -66,9 +66,10 @@ class Crash:
 
 
 def every_crash() -> Iterator[Crash]:
-    """Yield a ``Crash`` for every point at which your test's runs could crash, and finally one that never occurs.
+    """Yield a ``Crash`` for every point at which a worker could crash during your test.
 
-    Pass each of them to a new ``JobDriver``.
+    Pass each one to a new ``JobDriver``. The last ``Crash`` never occurs, so the final iteration tests the case without
+    a crash.
     """
     for skip in itertools.count():
         yield (crash := Crash(skip=skip))
@@ -79,10 +80,10 @@ def every_crash() -> Iterator[Crash]:
 class JobDriver:
     """Runs one or more jobs under your test's control, without a server. Use it as a context manager.
 
-    The driver runs a copy of each job on a ``FakeCoordinator``, which is the jobs' own coordinator if that is already a
-    fake one. During the ``with`` block, the application's coordinator is redirected to it, so runs that your code
-    submits arrive in the driver. A coordinator on which one of these jobs has been started is not redirected, because
-    its workers still need it.
+    The driver runs a copy of each job on a ``FakeCoordinator``. If the jobs already use a ``FakeCoordinator``, the
+    driver reuses it. During the ``with`` block, the application's coordinator is redirected to the fake one, so the
+    driver receives the runs that your code submits. A coordinator is not redirected if one of these jobs has already
+    been started on it, because that job's workers still need it.
 
     A blocking job runs in the test's thread, unless it has a ``timeout``. An asyncio job runs on the driver's own event
     loop, so call the driver from a synchronous test. Loops process one item at a time, and ``item_rate`` and
@@ -128,7 +129,7 @@ class JobDriver:
                 if asyncio._get_running_loop() is not None:
                     raise UsageError(
                         "JobDriver cannot run an asyncio job inside a running event loop",
-                        "make the test a regular def, because the driver has its own loop",
+                        "define the test with def instead of async def, because the driver has its own event loop",
                     )
                 self._loop = stack.enter_context(contextlib.closing(asyncio.new_event_loop()))
             self._jobs = [self._copy(job, crash, flag(raise_errors, "raise_errors")) for job in given]

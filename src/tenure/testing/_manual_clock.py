@@ -23,7 +23,7 @@ START_S: Final = 1000.0
 # If the loop is still busy after this many iterations without time passing, stop waiting for it to become idle.
 TURNS_MAX: Final = 100_000
 QUIET_TURNS: Final = 4
-# Cancelled timers are only purged once there are more timers than this.
+# Cancelled timers are only purged when the total number of timers exceeds this.
 PURGE_MIN_TIMERS: Final = 100
 
 
@@ -39,9 +39,9 @@ class ManualClock:
 
     def __init__(self) -> None:
         self._now = START_S
-        self._moving = threading.Lock()
+        self._lock = threading.Lock()
         # The id of the thread that is currently advancing the clock, or 0.
-        self._mover = 0
+        self._advancing_thread = 0
         self._envs: WeakSet[ManualEnv] = WeakSet()
 
     def now(self) -> float:
@@ -62,14 +62,14 @@ class ManualClock:
                 ``lost.on_set`` callback) or from a signal handler that interrupted ``advance``.
         """
         length_s = arguments.duration_ms(seconds, "seconds", 0, WAIT_MAX_S * 1000) / 1000
-        if self._mover == threading.get_ident():
+        if self._advancing_thread == threading.get_ident():
             raise UsageError("this thread is already advancing the clock", "call advance from the test itself")
-        with self._moving:
-            self._mover = threading.get_ident()
+        with self._lock:
+            self._advancing_thread = threading.get_ident()
             try:
                 self._advance(length_s)
             finally:
-                self._mover = 0
+                self._advancing_thread = 0
 
     def _advance(self, length_s: float) -> None:
         envs = list(self._envs)
@@ -109,7 +109,10 @@ class _Timer:
 
 
 class ManualEnv(RealEnv):
-    """An ``Env`` on a real event loop, whose time and timers come from a ``ManualClock`` until ``thaw`` is called."""
+    """An ``Env`` that runs on a real event loop, but takes its time and timers from a ``ManualClock``.
+
+    Calling ``thaw`` switches it to real time.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, clock: ManualClock) -> None:
         super().__init__(loop)
@@ -119,7 +122,7 @@ class ManualEnv(RealEnv):
         self._numbers = itertools.count()
         # One entry per pending callback. A deque serves as a thread-safe counter.
         self._pending: deque[None] = deque()
-        self._ended = False
+        self._uses_real_time = False
         self._thread = 0
         self.io: IoThread[RealEnv] | None = None
         self._ahead_s = 0.0
@@ -130,10 +133,10 @@ class ManualEnv(RealEnv):
         clock.add(self)
 
     def _time(self) -> float:
-        return boot_clock() + self._ahead_s if self._ended else self._manual.now()
+        return boot_clock() + self._ahead_s if self._uses_real_time else self._manual.now()
 
     def call_later(self, delay_s: float, fn: Callable[..., object], *args: object) -> Timer:
-        if self._ended:
+        if self._uses_real_time:
             return super().call_later(delay_s, fn, *args)
         timer = _Timer(self.clock() + delay_s, fn, args)
         heapq.heappush(self._timers, (timer.due, next(self._numbers), timer))
@@ -169,7 +172,7 @@ class ManualEnv(RealEnv):
 
     def settle(self) -> float:
         """Block until the loop has run everything that is due, and return the next timer's due time or infinity."""
-        if self.io is None or not self.io.alive or self._ended:
+        if self.io is None or not self.io.alive or self._uses_real_time:
             return float("inf")
         return self.io.run(self._settled())
 
@@ -181,8 +184,8 @@ class ManualEnv(RealEnv):
                 heapq.heappop(self._timers)[2].fire()
                 quiet = 0
             await asyncio.sleep(0)
-            # Tasks cannot be counted, since they may be waiting for anything. Instead, require a few idle iterations,
-            # which gives a runnable task time to schedule a callback.
+            # Pending asyncio tasks cannot be counted like callbacks, because they may be waiting for anything. Instead,
+            # require a few idle iterations, which gives a runnable task time to schedule a callback.
             quiet = 0 if self._pending else quiet + 1
             if quiet >= QUIET_TURNS:
                 break
@@ -192,11 +195,11 @@ class ManualEnv(RealEnv):
 
     def thaw(self) -> None:
         """Switch to real time, so that the coordinator can close without help from the test. Call this on the loop."""
-        if self._ended:
+        if self._uses_real_time:
             return
         self._manual.remove(self)
         self._ahead_s = self.clock() - boot_clock()
-        self._ended = True
+        self._uses_real_time = True
         timers, self._timers = self._timers, []
         for due, _, timer in sorted(timers, key=lambda entry: entry[:2]):
             super().call_later(max(0.0, due - self.clock()), timer.fire)

@@ -39,12 +39,12 @@ class NodeProcess(ChildProcess):
     def command(self) -> list[str]:
         others = [peer for peer in self.peers if peer != self.address]
         members = ["--peers", ",".join(others)] if others else ["--single"]
-        shown = ["--advertise", self.address] if self.listen != self.address else []
-        return ["node", "--listen", self.listen, *shown, *members, "--data-dir", str(self.data_dir), *self.options]
+        advertise = ["--advertise", self.address] if self.listen != self.address else []
+        return ["node", "--listen", self.listen, *advertise, *members, "--data-dir", str(self.data_dir), *self.options]
 
     def start(self) -> None:
         """Start the node. Raises AssertionError if it is already running."""
-        assert not self.alive, f"node {self.address} is running already"
+        assert not self.alive, f"node {self.address} is already running"
         self.arguments = self.command()
         super().start()
         _running.add(self)

@@ -103,11 +103,11 @@ class StoreContract:
         with self.opened(store_url) as store:
             old = _put(store, "n/a")
             _put(store, "n/a", old)
-            there = store.read("n/a", TIMEOUT_S)
+            current = store.read("n/a", TIMEOUT_S)
             for version, new in ((None, _document()), (old, _document()), (old, None)):
                 swapped, seen = store.swap("n/a", version, new, TIMEOUT_S)
-                assert (swapped, seen[:2], seen.epoch) == (False, there[:2], there.epoch)
-            assert store.read("n/a", TIMEOUT_S)[:2] == there[:2]
+                assert (swapped, seen[:2], seen.epoch) == (False, current[:2], current.epoch)
+            assert store.read("n/a", TIMEOUT_S)[:2] == current[:2]
 
     def test_version_of_deleted_key_is_never_accepted_again(self, store_url: str) -> None:
         with self.opened(store_url) as store:

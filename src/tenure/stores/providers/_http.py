@@ -56,16 +56,16 @@ class HttpServers:
     def __init__(self, urls: Sequence[str], make_pool: Callable[[], urllib3.PoolManager]) -> None:
         self._urls = urls
         self._pools = Connections(lambda _: make_pool(), urllib3.PoolManager.clear)
-        self._at = 0
+        self._current = 0
 
     def request(self, method: str, path: str, body: object, headers: Mapping[str, str], timeout: float) -> Reply:
         """Send a request. Raise ``Unavailable`` if a connection could not be opened."""
-        at, failed = self._at, True
+        index, failed = self._current, True
         try:
             with self._pools.lend(timeout) as pool:
                 response = pool.urlopen(
                     method,
-                    self._urls[at] + path,
+                    self._urls[index] + path,
                     body=None if body is None else json.dumps(body).encode(),
                     headers={"Content-Type": "application/json", "User-Agent": "tenure", **headers},
                     timeout=urllib3.Timeout(total=timeout_per_host(timeout, len(self._urls))),
@@ -75,10 +75,10 @@ class HttpServers:
                 if failed := response.status >= 500:
                     pool.clear()
         except urllib3.exceptions.ConnectTimeoutError as error:
-            raise Unavailable(f"cannot connect to {self._urls[at]}: {error.__cause__ or 'timed out'}") from None
+            raise Unavailable(f"cannot connect to {self._urls[index]}: {error.__cause__ or 'timed out'}") from None
         finally:
             if failed:
-                self._at = (at + 1) % len(self._urls)
+                self._current = (index + 1) % len(self._urls)
         text = response.data.decode(errors="replace")
         found = json.loads(text) if text.startswith(("{", "[")) else {"message": text}
         return Reply(response.status, found, response.headers.get("Date", ""))
@@ -93,7 +93,11 @@ class HttpServers:
 def servers(
     hosts: str, port: int, tls: bool, authority: str | None, certificate: str | None, key: str | None
 ) -> HttpServers:
-    """Create a client for a comma-separated list of ``HOST[:PORT]``. The last three arguments are file paths."""
+    """Create a client for a comma-separated list of ``HOST[:PORT]``.
+
+    ``authority``, ``certificate`` and ``key`` are the paths of the CA certificate, the client certificate and the
+    client's private key.
+    """
     if not tls and (authority or certificate or key):
         raise UsageError("the URL specifies a certificate but does not enable TLS", "add +https to the URL scheme")
     addresses = [urllib3.util.parse_url(f"//{host}") for host in hosts.split(",")]

@@ -63,7 +63,10 @@ def address_of(connection: Any) -> Address:
 
 
 def time_left(deadline: float) -> float:
-    """Return the seconds until ``deadline``, or raise ``Unavailable`` if it has passed. Call this before sending."""
+    """Return the seconds until ``deadline``, or raise ``Unavailable`` if it has passed.
+
+    Call this only before sending a command, because ``Unavailable`` means that nothing was applied.
+    """
     left = deadline - time.monotonic()
     if left <= 0:
         raise Unavailable("timed out while locating the Redis primary")
@@ -177,7 +180,10 @@ class RedisServers:
         raise Unavailable(f"a failover of the service {self.service!r} is in progress")
 
     def _views(self, deadline: float) -> Iterator[_SentinelService]:
-        """Yield the view of each Sentinel that responds, then the last known view in case all are down."""
+        """Yield the service's state as reported by each Sentinel that responds.
+
+        The last known state is yielded at the end, as a fallback for when all Sentinels are down.
+        """
         seeds = self._seeds
         for seed in seeds:
             with contextlib.suppress(Unavailable, *_CONNECTION_ERRORS):

@@ -25,7 +25,10 @@ class Parts(NamedTuple):
         return "Parts(…)"
 
     def tls(self, variant: str) -> bool:
-        """Return whether the scheme ends in ``+variant``. Other suffixes raise, so a typo cannot disable TLS."""
+        """Return whether the URL scheme enables TLS by ending in ``+variant``.
+
+        Any other suffix raises ``UsageError``, so that a typo cannot silently disable TLS.
+        """
         if self.variant not in ("", variant):
             raise UsageError(f"unknown URL scheme suffix +{self.variant}", f"use +{variant} to enable TLS")
         return bool(self.variant)

@@ -63,7 +63,7 @@ class ConsulStore(Store):
         """Return the Consul key, without slashes because Consul would treat ``//`` and ``..`` as URL syntax."""
         return self._prefix + key.replace("/", "~")
 
-    def _request(self, method: str, path: str, body: object, timeout: float, also: int) -> Reply:
+    def _request(self, method: str, path: str, body: object, timeout: float, allowed_status: int) -> Reply:
         reply = self._servers.request(method, f"/v1/{path}{self._query}", body, self._headers, timeout)
         if reply.status == 403 and self._token_has_worked and "ACL not found" in str(reply):
             raise Unavailable(f"{reply}: the server has just started, or the token was deleted")
@@ -71,13 +71,13 @@ class ConsulStore(Store):
             raise AuthenticationError(
                 str(reply), f"set ?token= or CONSUL_HTTP_TOKEN to a token that has this policy:\n{self.setup()}"
             )
-        if reply.status not in (200, also):
+        if reply.status not in (200, allowed_status):
             raise OSError(str(reply))
         self._token_has_worked = True
         return reply
 
     def _get(self, key: str, flags: str, timeout: float) -> tuple[list[Any], float]:
-        reply = self._request("GET", f"kv/{quote(self._key(key))}?{flags}", None, timeout, also=404)
+        reply = self._request("GET", f"kv/{quote(self._key(key))}?{flags}", None, timeout, allowed_status=404)
         return reply.body if reply.status == 200 else [], reply.now
 
     def read(self, key: str, timeout: float) -> Seen:
@@ -85,14 +85,16 @@ class ConsulStore(Store):
         return _seen(entries[0], now) if entries else Seen(None, None, now)
 
     def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
-        at = {"Key": self._key(key), "Index": version or 0}
+        target = {"Key": self._key(key), "Index": version or 0}
         # ``delete-cas`` is not used because it reports success for a key that does not exist.
         steps = (
             [{"Verb": "check-index"}, {"Verb": "delete"}]
             if new is None
             else [{"Verb": "cas", "Value": encoded(new.value)}]
         )
-        reply = self._request("PUT", "txn?", [{"KV": {**at, **step}} for step in steps], timeout, also=409)
+        reply = self._request(
+            "PUT", "txn?", [{"KV": {**target, **step}} for step in steps], timeout, allowed_status=409
+        )
         if reply.status == 409:
             return False, self.read(key, timeout)
         return True, Seen(None, None, reply.now) if new is None else Seen(

@@ -95,15 +95,21 @@ class EtcdStore(Store):
         return _seen(reply.body.get("kvs", []), reply.now)
 
     def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
-        at = {"key": self._key(key)}
+        target = {"key": self._key(key)}
         compare = (
             {"target": "VALUE", "value": encoded(version)}
             if isinstance(version, bytes)
             else {"target": "CREATE", "create_revision": "0"}
         )
-        write = {"request_delete_range": at} if new is None else {"request_put": {**at, "value": encoded(new.value)}}
+        write = (
+            {"request_delete_range": target}
+            if new is None
+            else {"request_put": {**target, "value": encoded(new.value)}}
+        )
         reply = self._request(
-            "txn", {"compare": [{**at, **compare}], "success": [write], "failure": [{"request_range": at}]}, timeout
+            "txn",
+            {"compare": [{**target, **compare}], "success": [write], "failure": [{"request_range": target}]},
+            timeout,
         )
         if not reply.body.get("succeeded"):
             return False, _seen(reply.body["responses"][0]["response_range"].get("kvs", []), reply.now)

@@ -140,7 +140,7 @@ class KubernetesStore(Store):
         return f"tenure-{_slug(key) or 'key'}-{hashlib.sha256(f'{self.namespace}/{key}'.encode()).hexdigest()[:24]}"
 
     def _labels(self, key: str) -> dict[str, str]:
-        """Return the labels that are shared by all keys that start with ``key``."""
+        """Return the Kubernetes labels for a key. For a key prefix, these are the labels that all its keys share."""
         kind, slash, _ = key.partition("/")
         return {"tenure/namespace": _slug(self.namespace), **({"tenure/kind": _slug(kind)} if slash else {})}
 

@@ -35,10 +35,10 @@ class MongodbStore(Store):
         self._url = url
         self._client: Any = None
         self._documents: Any = None
-        self._newest: Any = None
+        self._linearizable: Any = None
 
     @contextlib.contextmanager
-    def _within(self, timeout: float) -> Iterator[None]:
+    def _with_timeout(self, timeout: float) -> Iterator[None]:
         try:
             with pymongo.timeout(timeout):
                 yield
@@ -71,7 +71,7 @@ class MongodbStore(Store):
                 raise UsageError(
                     f"invalid MongoDB URL: {error}", "check it against MongoDB's connection string format"
                 ) from None
-        with self._within(timeout):
+        with self._with_timeout(timeout):
             hello = self._client.admin.command("hello")
         # A standalone server supports only the default read concern.
         replicated = "setName" in hello or hello.get("msg") == "isdbgrid"
@@ -81,19 +81,21 @@ class MongodbStore(Store):
             write_concern=pymongo.WriteConcern("majority", j=True),
             read_concern=ReadConcern("majority" if replicated else None),
         )
-        self._newest = self._documents.with_options(read_concern=ReadConcern("linearizable" if replicated else None))
+        self._linearizable = self._documents.with_options(
+            read_concern=ReadConcern("linearizable" if replicated else None)
+        )
         self.read("root", timeout)
         return Promises("mongodb", poll_interval=1.0)
 
     def read(self, key: str, timeout: float) -> Seen:
-        with self._within(timeout):
-            found = self._newest.find_one({"_id": f"{self.namespace}/{key}"})
+        with self._with_timeout(timeout):
+            found = self._linearizable.find_one({"_id": f"{self.namespace}/{key}"})
             now = self._client.admin.command("hello")["localTime"].timestamp()
         return Seen(None, None, now) if found is None else Seen(found["value"].encode(), found["version"], now)
 
     def swap(self, key: str, version: object | None, new: Document | None, timeout: float) -> tuple[bool, Seen]:
         old = {"_id": f"{self.namespace}/{key}", "version": version}
-        with self._within(timeout), contextlib.suppress(DuplicateKeyError):
+        with self._with_timeout(timeout), contextlib.suppress(DuplicateKeyError):
             if new is None:
                 if self._documents.delete_one(old).deleted_count:
                     return True, Seen(None, None, None)
@@ -110,7 +112,7 @@ class MongodbStore(Store):
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
         start = f"{self.namespace}/"
         between = {"$gte": start + prefix, "$gt": f"{start}{cursor or ''}", "$lt": f"{start}{prefix}~"}
-        with self._within(timeout):
+        with self._with_timeout(timeout):
             page = list(self._documents.find({"_id": between}, sort=[("_id", 1)], limit=PAGE))
         found = {each["_id"].removeprefix(start): Seen(each["value"].encode(), each["version"], None) for each in page}
         return found, max(found) if len(found) == PAGE else None

@@ -122,7 +122,7 @@ class MysqlStore(Store):
             settings = dict(cursor.fetchall())
         warnings = []
         if settings["innodb_flush_log_at_trx_commit"] in ("0", "2"):
-            warnings.append("A crash of the server can lose leases unnoticed. Set innodb_flush_log_at_trx_commit=1.")
+            warnings.append("A server crash can silently lose leases. Set innodb_flush_log_at_trx_commit=1.")
         if settings.get("wsrep_on") == "ON":
             warnings.append("This is a Galera cluster. Send all of tenure's connections to one node.")
         return Promises("mysql", poll_interval=1.0, loss="noticed", records="may_lose_writes", warnings=tuple(warnings))
@@ -139,8 +139,8 @@ class MysqlStore(Store):
             cursor.execute(_READ, {"namespace": self.namespace, "key": key})
             value, version, microseconds, epoch, same_server, read_only = cursor.fetchone()
             if read_only not in (0, "OFF"):
-                # This cannot be ``Unavailable``, because a swap may have been applied just before this read. Raising
-                # also closes the connections to the former primary.
+                # Do not raise ``Unavailable``, which means "not applied", because a swap may have succeeded just before
+                # this read. The exception also closes the pooled connections to the former primary.
                 raise ConnectionError("the server is read-only and may be a replica; use the URL of the primary")
             if same_server:
                 return Seen(value, None if version is None else version.decode(), microseconds / 1e6, epoch.decode())

@@ -191,7 +191,7 @@ class RedisStore(Store):
         return epoch.decode(), int(seconds) + int(microseconds) / 1e6, parts
 
     def _call(self, timeout: float, command: Callable[[Any, float], Any]) -> Any:
-        """Run a command on the primary. It is retried only after a reply that proves that it was not executed."""
+        """Run a command on the primary. Retry only if the reply proves that the command was not executed."""
         deadline = time.monotonic() + timeout
         for _ in range(MAX_REDIRECTIONS):
             try:

@@ -28,7 +28,7 @@ _READERS_BLOCK: Final = "Queries on the other tables in this file block lease re
 _ROW: Final = "namespace = :namespace AND key = :key"
 
 # A connection that is open during a fork breaks SQLite's locking in the child. Each call therefore opens its own
-# connection, and a fork waits until it is closed.
+# connection, and this lock delays any fork until that connection is closed.
 _in_use: Final = threading.Lock()
 os.register_at_fork(before=_in_use.acquire, after_in_parent=_in_use.release, after_in_child=_in_use.release)
 

@@ -86,14 +86,17 @@ class StoredWaiter(NamedTuple):
 
 
 class Unsettled(NamedTuple):
-    """A record write by a former holder that may still be in flight."""
+    """A record write that a former lease holder started, and that may still be in flight."""
 
     key: str
     token: int
 
 
 class FormerHolder(NamedTuple):
-    """An ended lease that may still have fenced transactions open. They may be aborted once ``stamp`` has expired."""
+    """A lease that has ended, but whose holder may still have fenced transactions open.
+
+    tenure may abort those transactions once the interval ``stamp`` has expired.
+    """
 
     token: int
     slot: int
@@ -241,12 +244,12 @@ class RootBody(Body):
         period: the grace period of the current epoch.
         cause: the kind of event that ended the previous epoch, or None if no previous epoch is known.
         began: the time of that event. Tokens and versions generated after this time belong to the current epoch.
-        suspect_since: writes between this time and ``began`` may have been lost. It is 0 if the store cannot tell.
+        suspect_since: writes between this time and ``began`` may have been lost. It is 0 if the time is unknown.
         database, timeline: see ``EpochInfo``.
         created: when the namespace was first used.
         durability: the durability that the store last reported in this epoch.
-        incidents: the events whose grace period has not ended yet.
-        losses: the earlier events that may have lost writes.
+        incidents: the crashes, failovers and restores whose grace period has not ended yet.
+        losses: the earlier events in which the store may have lost writes.
     """
 
     epoch: str = ""
@@ -265,7 +268,10 @@ class RootBody(Body):
 
 @dataclass(slots=True)
 class PriorityBody(Body):
-    """Asks the writers of another document to pause for ``pause`` seconds in each tick, up to the time ``until``."""
+    """A request that the writers of a busy document pause briefly, so that a slower client can write it.
+
+    They pause for ``pause`` seconds in each tick, up to the time ``until``. See ``contention.py``.
+    """
 
     until: float = 0.0
     pause: float = 0.0

@@ -1,4 +1,4 @@
-"""The rules for the candidates of a strategic election, which are stored in the document of the lease name."""
+"""Registers and lists the candidates of a strategic election, which are stored in the lease's document."""
 
 from __future__ import annotations
 
@@ -84,7 +84,11 @@ def view(rules: LeaseRules, name: str, body: NameBody) -> Candidates:
 
 
 def veto(rules: LeaseRules, seen: Candidates, delay_s: float, draft: Draft[NameBody]) -> Refusal | None:
-    """Reject a claim if the candidates changed after the strategy ran, or a higher-ranked one may still claim."""
+    """Decide whether to reject a candidate's attempt to acquire the lease.
+
+    The attempt is rejected if the candidates have changed since the strategy ranked them, or if a higher-ranked
+    candidate still has time to claim the lease.
+    """
     body = draft.body
     if (body.revision, len(body.candidates)) != (seen.revision, len(seen)):
         return Refusal("held")

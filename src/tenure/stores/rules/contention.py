@@ -21,8 +21,8 @@ GAP_S: Final = 0.3
 # A client requests priority once this many swaps in a row have failed and it has been trying for ``PRIORITY_AFTER_S``.
 FAILED_SWAPS_MIN: Final = 3
 PRIORITY_AFTER_S: Final = 0.15
-# The pause must cover three round trips: a swap that is already in flight, the client's next rejected swap, and its
-# successful one.
+# The pause must last for three round trips: one for a swap that is already in flight, one for the slow client's next
+# swap, which is rejected, and one for its successful retry.
 PAUSE_ROUND_TRIPS: Final = 3
 PAUSE_MAX_S: Final = 1.0
 _ABSENT: Final = Seen(None, None, None)
@@ -33,11 +33,11 @@ class Race:
     """Tracks one client's attempts to update a contended document. Times come from the monotonic clock.
 
     Attributes:
-        pause_max_s: how long this client can still afford to pause for others.
-        round_trip_s: how long its last rejected swap took.
-        priority_until: when its priority request expires.
-        request: the last known state of the priority document.
-        checked: whether it has already checked for other clients' priority requests.
+        pause_max_s: the maximum number of seconds that this client may still pause to let other clients write.
+        round_trip_s: how long this client's last rejected swap took.
+        priority_until: when this client's priority request expires.
+        request: the last known state of the document that holds priority requests.
+        checked: whether this client has already checked for priority requests from other clients.
     """
 
     pause_max_s: float = PAUSE_MAX_S

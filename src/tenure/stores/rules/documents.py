@@ -22,7 +22,8 @@ ROOT: Final = "root"
 # The notification payload that wakes all waiters and holders of a name.
 WAKE_ALL: Final = "*"
 NUMBERS_PER_S: Final = 1 << 21
-# A safety margin: both wall clocks must be this far past the end of an interval before it counts as expired.
+# A safety margin: the store's clock and the local clock must both be this many seconds past the end of an interval
+# before it counts as expired.
 SLACK_S: Final = 1.0
 # The store's clock is read again if the last reading is older than this.
 CLOCK_READING_MAX_AGE_S: Final = 60.0
@@ -99,10 +100,10 @@ class Changed(Generic[B, T]):
 
 
 class _Edit(QueuedEdit):
-    """An edit that is waiting to be applied to a document, and eventually its result or error.
+    """An edit that is waiting to be applied to a document. It also holds the result or error once it has finished.
 
     Attributes:
-        carrier: the edit whose task has included this one in its swap.
+        combiner: if a task has included this edit in a combined swap, that task's own edit.
     """
 
     combiner: _Edit | None = None
@@ -129,7 +130,7 @@ class _Outcome(NamedTuple):
 
 
 def _apply(edits: list[_Edit], body: B, seen: Seen) -> tuple[Draft[B], list[_Outcome]]:
-    """Apply the edits in order. ``force`` is set on the combined draft if it needs to be written."""
+    """Apply the edits in order. The returned draft has ``force`` set if it needs to be written."""
     combined, outcomes = Draft(body, seen, durable=False), []
     for edit in edits:
         draft = Draft(copy(combined.body), seen)
@@ -177,15 +178,16 @@ class Documents:
         self.records = RecordCache(enabled=not reuses_versions)
         self._cache: OrderedDict[str, tuple[Seen, Body]] = OrderedDict()
         self._waiting: dict[str, dict[_Edit, None]] = {}
-        # For each key, the versions that were expected by swaps whose outcome is still unknown.
+        # For each key, the expected versions of the swaps that have not received a response.
         self._unanswered: OrderedDict[str, deque[object]] = OrderedDict()
         self._expiry_by_stamp: OrderedDict[str, float] = OrderedDict()
-        # For each key, the last tick in which this process checked for a priority request, and when its pause ends.
+        # For each key, the last tick in which this process checked for a priority request, and the time at which the
+        # requested pause ends.
         self._checked: OrderedDict[str, tuple[float, float]] = OrderedDict()
         # The store's clock lies between ``clock() + _offset_min`` and ``clock() + _offset_max``.
         self._offset_min = self._offset_max = 0.0
         self._read_at = float("-inf")
-        self._likely: float | None = None
+        self._estimated_offset: float | None = None
 
     # Time.
 
@@ -196,9 +198,9 @@ class Documents:
     def likely_store_time(self) -> float | None:
         """Return the best estimate of the store's clock, or None if it has not been read yet.
 
-        Unlike ``store_time``, this estimate is not pulled back by a delayed response.
+        Unlike ``store_time``, this estimate does not move backward when a response is delayed.
         """
-        return None if self._likely is None else self.clock() + self._likely
+        return None if self._estimated_offset is None else self.clock() + self._estimated_offset
 
     def reading_age(self) -> float:
         """Return the seconds since the store's clock was last read, or infinity if it has not been read yet."""
@@ -261,12 +263,12 @@ class Documents:
 
     def _observe(self, seen: Seen, sent: float) -> None:
         if seen.now is not None and sent >= self._read_at:
-            # Date the reading from when the request was sent. The process may have been paused since then, and treating
-            # a stale reading as fresh would produce tokens that are too low.
+            # Treat the clock reading as being as old as the request. The process may have been paused since it sent the
+            # request, and treating a stale reading as fresh would produce fencing tokens that are too low.
             self._offset_min, self._offset_max = seen.now - self.clock(), seen.now + self._clock_step - sent
             self._read_at = sent
-            before = self.wall() - self.clock() if self._likely is None else self._likely
-            self._likely = min(max(before, self._offset_min), self._offset_max)
+            before = self.wall() - self.clock() if self._estimated_offset is None else self._estimated_offset
+            self._estimated_offset = min(max(before, self._offset_min), self._offset_max)
         self.write_log.answered(sent, self.epoch, seen.epoch)
         if seen.epoch != self.epoch:
             self.epoch_changes += 1
@@ -411,8 +413,8 @@ class Documents:
                 _remember(self._cache, key, entry)
             late = []
             if draft.force and not done and not own_edit.done:
-                # If this task was overtaken, it queues up again instead of competing with another task in the same
-                # process.
+                # If another task in this process has taken over the key, queue up again instead of competing with that
+                # task.
                 yield Turn(key)
                 # Include the edits that have arrived since, so that a renewal does not have to wait for these retries.
                 # The last response predates those edits, so it cannot confirm their results.
@@ -445,7 +447,7 @@ class Documents:
     def pause_for_priority(self, key: str, body: Body, race: Race) -> Rule[bool]:
         """Pause before writing a busy document if another client has requested priority.
 
-        Return whether this method paused or made a request, in which case the document may have changed.
+        Return True if this method slept or contacted the store, because the document may have changed in the meantime.
         """
         if body.streak < BUSY_STREAK or race.pause_max_s <= 0 or not self._just_written(body):
             return False
@@ -470,16 +472,18 @@ class Documents:
         if sent < race.priority_until or not race.starving(sent):
             answer = yield from self.swap(swap)
         else:
-            key, lasts_s = PRIORITY + swap.key, TICK_S + race.pause_needed_s
-            body = PriorityBody(until=round(self.approximate_time() + lasts_s, 3), pause=round(race.pause_needed_s, 4))
+            key, duration_s = PRIORITY + swap.key, TICK_S + race.pause_needed_s
+            body = PriorityBody(
+                until=round(self.approximate_time() + duration_s, 3), pause=round(race.pause_needed_s, 4)
+            )
             request = self.write(key, Draft(body, race.request, durable=False))
-            answer, (asked, race.request) = yield from self.swap_all([swap, request])
-            if not asked:
+            answer, (requested, race.request) = yield from self.swap_all([swap, request])
+            if not requested:
                 # Another client may already have requested a similar pause, which serves this client too.
                 other = decode(PriorityBody, key, race.request.value)
-                lasts_s = other.until - self.approximate_time()
-                asked = 0 < lasts_s <= TICK_S + PAUSE_MAX_S and other.pause >= race.pause_needed_s / 2
-            race.priority_until = sent + lasts_s if asked else 0.0
+                duration_s = other.until - self.approximate_time()
+                requested = 0 < duration_s <= TICK_S + PAUSE_MAX_S and other.pause >= race.pause_needed_s / 2
+            race.priority_until = sent + duration_s if requested else 0.0
         if not answer[0]:
             race.lost(sent, self.clock())
         return answer

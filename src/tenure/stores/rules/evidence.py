@@ -28,10 +28,10 @@ class Confirmed(NamedTuple):
 
 @dataclass(slots=True)
 class Evidence:
-    """A process's last durable writes in an epoch that has ended.
+    """A process's last durable writes before a crash or failover, used to check whether the store lost any.
 
     Attributes:
-        outage_at: the monotonic time of the first request that received no response in that epoch.
+        outage_at: when the outage began, which is the monotonic time of the first request that received no response.
         found: the state of the written keys after the event, or None until they have been read.
     """
 

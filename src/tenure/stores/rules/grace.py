@@ -22,8 +22,9 @@ from tenure.stores.rules.requests import DescribeEpoch, Rule, Turn
 from tenure.stores.store import FIRST_EPOCH, Durability, EpochInfo
 
 _Needs = Literal["description"] | Evidence | None
-"""The data to fetch before an edit of the root document can finish: the epoch's details, or the keys in an
-``Evidence``.
+"""The data that must be fetched before an edit of the root document can finish.
+
+``"description"`` requests the epoch's details, and an ``Evidence`` requests the current state of its keys.
 """
 
 
@@ -55,7 +56,7 @@ class Grace:
         self.cleared: str | None = None
         self._durability = durability
         self._recorded_durability: Durability | None = None
-        # The value of ``Documents.epoch_changes`` for which the list of losses is complete, and that list.
+        # The known data losses, and the value of ``Documents.epoch_changes`` at which that list was complete.
         self._known: tuple[int, tuple[Loss, ...]] = (-1, ())
 
     def trust_s(self, epoch: str) -> float:
@@ -63,7 +64,10 @@ class Grace:
         return self.grace_s if epoch and self.grace_s else float("inf")
 
     def left(self) -> Rule[float]:
-        """Return the seconds left in the grace period. If this is 0, leases can be granted in the epoch ``cleared``."""
+        """Return the seconds left in the grace period.
+
+        A result of 0 means that leases can be granted in the epoch ``self.cleared``.
+        """
         documents = self._documents
         if documents.epoch is None:
             yield from documents.read(ROOT)
@@ -102,7 +106,7 @@ class Grace:
         if left_s := (yield from self.left()):
             raise refused(
                 f"the store is new or may have lost writes, and its grace period lasts another {left_s:.1f} s",
-                "retry after the grace period",
+                "jobs resume automatically after that",
             )
         self._known = (self._documents.epoch_changes, self._known[1])
         return self._known[1]
@@ -125,7 +129,8 @@ class Grace:
     def _must_record(self, durability: Durability) -> bool:
         """Return whether to write ``durability`` to the root document.
 
-        Settings can differ between database roles, so a process with no durability always overwrites the value.
+        Settings can differ between database roles, so a process whose writes are not durable always overwrites the
+        value.
         """
         return durability != self._recorded_durability or durability == "none"
 
@@ -155,8 +160,8 @@ class Grace:
                 return "description"
             self._begin_epoch(root, info, durability)
         root.grace = self.grace_s
-        # A cached root document may be from the previous epoch, whose durability must remain as it was before the
-        # event.
+        # A cached root document may be from the previous epoch. Do not change its durability in that case, because the
+        # old value is needed to decide whether writes were lost.
         if draft.seen.epoch == documents.epoch and self._must_record(durability):
             root.durability = durability
         losses.report_emptied(root, self.root.created)

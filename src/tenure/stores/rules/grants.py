@@ -1,4 +1,4 @@
-"""The rules for acquiring a lease. A grant is a single compare-and-swap on the name's document."""
+"""Acquires leases. Granting a lease takes a single compare-and-swap on the lease's document."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tenure.stores.rules.leases import Hold, LeaseRules
 from tenure.stores.rules.names import GROWTH_MAX_BYTES, NAMES, check_room, holder, update
 from tenure.stores.rules.requests import EndTransactions, Rule
 
-# A grant that takes longer than this to be confirmed is withdrawn. While its swap was delayed, the document may have
-# been created, used and deleted again, so its token could be too low.
+# A grant is withdrawn if the store takes longer than this to confirm it. During such a delay, the document may have
+# been created, used and deleted again, so the grant's fencing token could be too low.
 CONFIRM_S: Final = 60.0
 # A waiter polls this long after the holder's renewal is due, but leaves at least ``POLL_GAP_S`` between polls.
 RENEWAL_LAG_S: Final = 0.03
@@ -40,14 +40,16 @@ class Refusal(NamedTuple):
 
 @dataclass(slots=True)
 class Acquisition:
-    """The state of a request for one name, which is kept across attempts.
+    """The state of a request for one lease, which is kept across attempts.
 
     Attributes:
-        client: the id by which other local processes identify this one if it dies, or empty.
+        client: this process's id, which other processes on the machine use to release its leases if it dies. It is
+            empty if that feature is disabled.
         veto: a callback that can reject the grant even though a slot is free.
-        tokens: the tokens that earlier attempts may have written, each with the time and epoch in which it was chosen.
+        tokens: the fencing tokens that earlier attempts may have written, each with the time and epoch in which it was
+            chosen.
         queued: whether an attempt may have added this request to the queue of waiters.
-        slots: the free slots that the last attempt found. It tried the first of them.
+        slots: the free slots that the last attempt found. That attempt tried to acquire the first one.
         blocked: the slots that were found to be blocked by a fenced transaction.
     """
 
@@ -237,7 +239,8 @@ class GrantRules:
             # This attempt shows that the first waiter is alive, so cancel its deadline.
             body.turn = None
         if body.holders and len(body.holders) >= min(request.spec.max_leaders, *(e.max_leaders for e in body.holders)):
-            # Waiters further back can poll less often, because they only take over if the first one has died.
+            # Waiters further back in the queue can poll less often, because they only take over if the first waiter has
+            # died.
             return Refusal("held", self.next_poll_s(body, POLL_GAP_S * (1 if first else 1 + 2 * len(body.holders))))
         if first or not body.waiters:
             return None
@@ -245,7 +248,7 @@ class GrantRules:
             waiters.start_next_turn(self._documents, draft)
         if body.turn is not None and (left_s := self._documents.left(body.turn)) > 0:
             return Refusal("queue", left_s, body.turn.id)
-        # The first waiter missed its turn. Waiters send no heartbeats, so others may be dead too. Clear the queue, and
-        # let the live ones rejoin.
+        # The first waiter did not claim the free slot in time, so it is presumed dead. Waiters send no heartbeats, so
+        # others may be dead too. Clear the queue, and let the live ones rejoin.
         body.waiters, body.turn, draft.wake = (), None, WAKE_ALL
         return None

@@ -1,4 +1,4 @@
-"""The rules for renewing, releasing and revoking leases. Each is a single compare-and-swap on the name's document."""
+"""Renews, releases and revokes leases. Each operation is a single compare-and-swap on the lease's document."""
 
 from __future__ import annotations
 
@@ -34,12 +34,15 @@ CONFIRM_EVERY_S: Final = 10.0
 LAZY_RELEASE_S: Final = 60.0
 # After a forced revocation, the holder's fenced transactions have this long to finish.
 REVOKED_TRANSACTION_S: Final = 2.0
-# The fraction of a lease's remaining time for which its renewal may pause to let other clients write.
+# A renewal may pause to let other clients write, but for no more than this fraction of the lease's remaining time.
 RENEWAL_PAUSE: Final = 0.25
 
 
 class LastWrite(NamedTuple):
-    """A record as the holder last wrote it, and the time at which its key was added to the holder's lease entry."""
+    """The result of a holder's last write to a record.
+
+    ``noted_at`` is the time at which the record's key was added to the holder's lease entry.
+    """
 
     seen: Seen
     body: RecordBody
@@ -100,7 +103,9 @@ class LeaseRules:
         return local_deadline(done.began, int(min(end - done.began, self.grace.trust_s(done.epoch)) * 1000))
 
     def renew_every_s(self, spec: AcquireSpec, epoch: str) -> float:
-        """Return the seconds between renewals or, for a lease without ``auto_extend``, between validity checks."""
+        """Return the seconds between renewals. For a lease without ``auto_extend``, this is the interval between
+        validity checks.
+        """
         trust_s = self.grace.trust_s(epoch)
         return min(CONFIRM_EVERY_S, (min(spec.lease_ms / 1000, trust_s) if spec.auto_extend else trust_s) * RENEW_AT)
 
@@ -169,8 +174,8 @@ class LeaseRules:
                 return False
             if len(hold.writes) > len(mine.writes):
                 check_room(draft, NOTES_MAX_BYTES)
-            # Write even if the entry already lists these keys, because an earlier update without them may still be in
-            # flight.
+            # Write even if the entry already lists these keys, because an earlier update that omits them may still be
+            # in flight.
             draft.force = True
             self._rewrite(hold, draft.body, mine)
             return True
@@ -216,15 +221,15 @@ class LeaseRules:
             if hold.writes or mine.writes:
                 mine = mine._replace(writes=tuple(hold.writes))
             keep_s = hold.granted_at + min_s - now
-            keeps = keep_s > 0 and outcome is not Outcome.NOT_STARTED
+            keeps_slot = keep_s > 0 and outcome is not Outcome.NOT_STARTED
             self._end(
                 draft,
-                mine._replace(used=True) if keeps else mine,
+                mine._replace(used=True) if keeps_slot else mine,
                 outcome,
-                self.documents.stamp(keep_s) if keeps else None,
+                self.documents.stamp(keep_s) if keeps_slot else None,
             )
             hold.release_event = hold.release_event or body.newest_event
-            draft.durable = keeps or hold.end - now >= LAZY_RELEASE_S
+            draft.durable = keeps_slot or hold.end - now >= LAZY_RELEASE_S
             return True
 
         return (yield from self.names.change(hold.name, edit)).value
@@ -280,7 +285,11 @@ class LeaseRules:
         keep: Stamp | None,
         abort_after: Stamp | None = None,
     ) -> None:
-        """End a lease. ``keep`` is its remaining ``min_lease_time``. See ``Names.drop`` for ``abort_after``."""
+        """End a lease.
+
+        ``keep`` is the rest of the lease's ``min_lease_time``, during which its slot stays occupied. See ``Names.drop``
+        for ``abort_after``.
+        """
         body = draft.body
         if keep is not None and not entry.revoked:
             self.names.end_but_keep_slot(body, entry, keep, abort_after)
@@ -315,8 +324,8 @@ class LeaseRules:
             for entry in found:
                 self.names.add_event(body, "revoked", entry, "forced" if force else "marked")
                 if force:
-                    soon = self.documents.left(entry.stamp) < REVOKED_TRANSACTION_S
-                    self.names.drop(body, entry, None if soon else self.documents.stamp(REVOKED_TRANSACTION_S))
+                    expires_soon = self.documents.left(entry.stamp) < REVOKED_TRANSACTION_S
+                    self.names.drop(body, entry, None if expires_soon else self.documents.stamp(REVOKED_TRANSACTION_S))
                 else:
                     update(body, entry._replace(revoked=True))
             if found:

@@ -1,8 +1,8 @@
 """Decides whether a crash, failover or restore may have lost acknowledged writes.
 
 During the grace period, the event is stored in the root document as an ``Incident``, and the processes that survived it
-report whether their last writes still exist. When the period ends, the incident becomes a ``Loss`` unless it is trusted
-by then. These functions only edit the root document, and perform no I/O.
+report whether their last writes still exist. When the period ends, the incident is recorded as a ``Loss``, unless all
+writes are believed to have survived. These functions only edit the root document, and perform no I/O.
 """
 
 from __future__ import annotations
@@ -17,10 +17,11 @@ from tenure.stores.rules.evidence import Confirmed, Evidence
 from tenure.stores.rules.names import RECORDS
 from tenure.stores.store import Durability, EpochInfo, Seen
 
-# Crash recovery can only be told apart from a restored disk snapshot by the age of the newest write. A restart within
-# this many seconds of that write is assumed to be crash recovery.
+# The age of the newest write is the only way to distinguish crash recovery from a restored disk snapshot. A restart
+# within this many seconds of that write is assumed to be crash recovery.
 RECOVERY_S: Final = 3600.0
-# A write counts as recent within this time: the longest interval between renewals, plus a margin for late timers.
+# A write counts as recent if it was made at most this many seconds before the outage. The value is the longest interval
+# between renewals, plus a margin for late timers.
 RECENT_S: Final = 12.0
 INCIDENTS_KEPT: Final = 8
 # A tolerance for stores that round their timestamps.
@@ -36,15 +37,16 @@ def open_incident(root: RootBody, info: EpochInfo, now: float, durability: Durab
     # If the store does not report its newest write, the root document is the newest write known to have survived.
     since = min(until, info.last_write or root.at)
     loss = Loss(since, until, int(until * NUMBERS_PER_S) + 1, root.cause == "copy")
-    incident = Incident(info.epoch, root.epoch, loss, _first_trust(root, info, until, durability), info.examined_to)
+    incident = Incident(info.epoch, root.epoch, loss, _initial_trust(root, info, until, durability), info.examined_to)
     if len(root.incidents) >= INCIDENTS_KEPT:
         _close(root, root.incidents[0])
     root.incidents = (*root.incidents[1 - INCIDENTS_KEPT :], incident)
 
 
-def _first_trust(root: RootBody, info: EpochInfo, until: float, durability: Durability) -> Trust:
+def _initial_trust(root: RootBody, info: EpochInfo, until: float, durability: Durability) -> Trust:
     if root.cause is None:
-        # An emptied store looks like a new one, unless a surviving process reports otherwise.
+        # A store whose data was deleted is indistinguishable from a new one, so assume that it is new unless a
+        # surviving process reports otherwise.
         return "trusted" if info.last_write is None else "lost"
     if info.last_write is None:
         return "lost"
@@ -66,7 +68,10 @@ def _close(root: RootBody, incident: Incident) -> None:
 
 
 def report_emptied(root: RootBody, created: float) -> None:
-    """Record a loss if the root document that this process knew, created at time ``created``, has been replaced."""
+    """Record a data loss if the root document has been deleted and recreated since this process last saw it.
+
+    ``created`` is the creation time of the root document that this process saw.
+    """
     for incident in root.incidents:
         if created not in (0.0, root.created) and not incident.previous:
             # All data was lost, so the loss extends back to the creation of the old root document.

@@ -1,4 +1,4 @@
-"""Shared helpers for editing the document of a lease name. ``NameBody`` defines its contents."""
+"""Shared helpers for editing the document that is stored for each lease name. ``NameBody`` defines its contents."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ from tenure.stores.store import Seen
 NAMES: Final = "n/"
 RECORDS: Final = "r/"
 EVENTS_KEPT: Final = 16
-# New holders and candidates are rejected once a document exceeds the first size, and new waiters and record writes once
-# it exceeds the second. The remaining space is reserved for edits that must never fail: renewals, releases, revocations
-# and expiries.
+# Once a document exceeds ``GROWTH_MAX_BYTES``, new holders and candidates are rejected. Once it exceeds
+# ``NOTES_MAX_BYTES``, so are new waiters and record writes. The remaining space is reserved for edits that must never
+# fail: renewals, releases, revocations and expirations.
 GROWTH_MAX_BYTES: Final = 160 * 1024
 NOTES_MAX_BYTES: Final = 172 * 1024
 # The pending writes of former holders are invalidated in batches of this size, saving progress after each batch.
@@ -150,7 +150,7 @@ class Names:
     def revise(self, body: NameBody) -> None:
         body.revision = self._documents.number_after(body.revision)
 
-    # Rules, which make requests to the store.
+    # Operations that make requests to the store.
 
     def change(
         self, name: str, edit: Callable[[Draft[NameBody]], T], pause_max_s: float = PAUSE_MAX_S
@@ -217,8 +217,8 @@ def _readable(found: dict[str, Seen]) -> dict[str, Draft[RecordBody]]:
 def _written_by_others(key: str, record: RecordBody, writes: tuple[Unsettled, ...]) -> bool:
     """Return whether a current holder has just written the record, which also invalidates any delayed writes.
 
-    A write by the former holder does not count, because its next write would expect that version without checking the
-    lease.
+    A write by the former holder does not count, because that holder could follow it with another write without checking
+    its lease again.
     """
     return record.token is not None and Unsettled(key.removeprefix(RECORDS), record.token) not in writes
 

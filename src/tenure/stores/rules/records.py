@@ -30,10 +30,10 @@ from tenure.stores.rules.requests import Admit, Rule
 from tenure.stores.store import Seen, Swap
 
 RECENT_KEPT: Final = 8
-# For this long, repeated writes to a record skip the lease check. After that, the writer checks its lease again.
+# For this many seconds after a lease check, repeated writes to the same record skip the check.
 NOTE_S: Final = 1.0
-# The maximum number of writes in flight under one lease. It limits the cleanup that a dead holder leaves to the next
-# one.
+# The maximum number of writes in flight under one lease. This limits how many writes the next holder has to invalidate
+# if this holder dies.
 WRITES_MAX: Final = 32
 
 
@@ -61,7 +61,7 @@ class RecordWrite:
     """The state of one record write, which is kept across retries. The first fields match those of ``Write``.
 
     Attributes:
-        sent_on: the document and record version that were expected by a swap whose outcome is unknown.
+        sent_on: if a swap was sent and its outcome is unknown, the document and the record version that it expected.
         noted: whether this write is counted in ``Hold.writes``.
     """
 
@@ -85,7 +85,7 @@ class RecordWrite:
         yield Admit(f"write {key}", 1)
         if hold is not None:
             yield Admit(f"lease {hold.entry.id}", WRITES_MAX)
-        last = self._assumed(documents) if hold is None else self._last_write(rules, hold)
+        last = self._presumed_state(documents) if hold is None else self._last_write(rules, hold)
         if last is not None and (yield from documents.pause_for_priority(key, last.body, race)):
             last = None
         seen = last.seen if last else (yield from documents.read(key))
@@ -114,7 +114,7 @@ class RecordWrite:
             if self.value is None and not found:
                 return False
             self.sent_on, repeated = (seen, body.version), self.sent_on is not None
-            new = self._written(body, documents.number_after(max(body.version, hold.entry.token if hold else 0)))
+            new = self._new_body(body, documents.number_after(max(body.version, hold.entry.token if hold else 0)))
             swapped, seen = yield from self._swap(documents, Draft(new, seen, self.message), race)
             if swapped or not repeated:
                 self.sent_on = None
@@ -148,14 +148,17 @@ class RecordWrite:
         return not self.noted
 
     def invalidate(self, rules: LeaseRules) -> Rule[None]:
-        """Invalidate the swap whose outcome is unknown, so that such keys do not accumulate in a long-lived lease."""
+        """Make sure that an unacknowledged swap can no longer be applied, and stop tracking it.
+
+        Otherwise the keys of such writes would accumulate in the entry of a long-lived lease.
+        """
         assert self.hold is not None
         yield from rules.names.invalidate((Unsettled(self.key, self.hold.entry.token),))
         self.sent_on = None
         self.end()
 
     def _applied_version(self, seen: Seen, body: RecordBody) -> int:
-        """Return the version that an earlier swap wrote if it was applied without a response, or else 0."""
+        """Return the version written by an earlier swap whose response was lost, or 0 if it was not applied."""
         if self.sent_on is None or self.sent_on[0].version == seen.version:
             return 0
         recent, before = body.recent, self.sent_on[1]
@@ -170,7 +173,7 @@ class RecordWrite:
             "read the record before retrying",
         )
 
-    def _assumed(self, documents: Documents) -> Cached | None:
+    def _presumed_state(self, documents: Documents) -> Cached | None:
         """Return the presumed state of the record, so that a write without a lease can skip the initial read."""
         cached = documents.records.take(RECORDS + self.key)
         if self.sent_on is not None or documents.reading_age() > CLOCK_READING_MAX_AGE_S:
@@ -183,9 +186,9 @@ class RecordWrite:
         """Pop this record from ``Hold.written``, and return it if the write can skip the read and the lease check."""
         if self.noted or (last := hold.written.pop(self.key, None)) is None:
             return None
-        fits = self.expected_version in (None, last.body.version)
+        version_matches = self.expected_version in (None, last.body.version)
         recent = rules.documents.clock() < last.noted_at + NOTE_S
-        return last if fits and recent and rules.may_write(hold) else None
+        return last if version_matches and recent and rules.may_write(hold) else None
 
     def _count(self, hold: Hold) -> None:
         if not self.noted:
@@ -202,7 +205,7 @@ class RecordWrite:
             )
         raise fenced_error(self.about, bound, hold.name, hold.entry.token)
 
-    def _written(self, before: RecordBody, version: int) -> RecordBody:
+    def _new_body(self, before: RecordBody, version: int) -> RecordBody:
         body = copy(before)
         body.version = version
         body.recent = dict([*before.recent.items(), (self.id, version)][-RECENT_KEPT:])

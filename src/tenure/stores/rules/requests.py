@@ -1,4 +1,4 @@
-"""The requests that a rule can yield to the task that runs it."""
+"""The requests that a rule (a generator that implements a store operation) can yield to the task that runs it."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Together(NamedTuple):
 
 
 class QueuedEdit:
-    """An edit that another task may write on behalf of the task that is waiting in the queue for the same key.
+    """An edit whose task is queued for a key. Another task may include the edit in its own swap of that key.
 
     Attributes:
         done: whether the edit is finished, so that the waiting task can leave the queue.

@@ -1,4 +1,4 @@
-"""Deletes documents that have been unused for ten minutes: free names, deleted records and priority requests."""
+"""Deletes the documents of free leases, deleted records and priority requests after ten minutes without use."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ from tenure.stores.store import Swap
 
 IDLE_S: Final = 600.0
 SWEPT: Final = "swept"
-# This batch size keeps up with thousands of new names per second without delaying other calls.
+# This batch size is large enough to keep up with thousands of new lease names per second, and small enough not to delay
+# other calls.
 DELETE_BATCH_SIZE: Final = 32
 _KINDS: Final[dict[str, type[Body]]] = {NAMES: NameBody, RECORDS: RecordBody, PRIORITY: PriorityBody}
 
@@ -30,7 +31,7 @@ def _idle(documents: Documents, body: Body) -> bool:
 
 
 class Sweep:
-    """One cleanup pass over all documents. If the rule is restarted after an error, it resumes where it left off."""
+    """One cleanup pass over all documents. If it is restarted after an error, it resumes where it left off."""
 
     def __init__(self, rules: LeaseRules) -> None:
         self._rules = rules

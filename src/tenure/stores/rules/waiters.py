@@ -12,8 +12,8 @@ from tenure.stores.rules.names import NOTES_MAX_BYTES, has_room
 WAITERS_MAX: Final = 100
 # The time that the first waiter has to take a free slot before it is presumed dead.
 TURN_S: Final = 2.0
-# The time is shorter after a lease expires, because waiters know in advance when that will happen, and because the
-# first waiter has often died together with the holder.
+# The first waiter gets less time after a lease expires, because waiters know in advance when that will happen, and
+# because the first waiter has often died together with the holder.
 TURN_AFTER_EXPIRY_S: Final = 0.25
 
 
@@ -41,7 +41,10 @@ def wake_first(draft: Draft[NameBody]) -> None:
 
 
 def start_next_turn(documents: Documents, draft: Draft[NameBody]) -> None:
-    """If a slot is free, start the first waiter's turn. Candidates are not queued, so all of them are notified."""
+    """If a slot is free, reserve it for the first waiter and notify that waiter.
+
+    The candidates of a strategic election are not queued, so all of them are notified.
+    """
     body = draft.body
     if body.holders and len(body.holders) >= min(each.max_leaders for each in body.holders):
         return

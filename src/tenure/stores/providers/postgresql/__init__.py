@@ -151,8 +151,8 @@ class PostgresStore(Store):
         read_at = time.monotonic()
         deadline = read_at + timeout
         limit = PAGE if cursor else FIRST_PAGE
-        asked = (self.namespace, prefix, str(cursor or ""), str(limit))
-        while (rows := self._run(_SCAN, deadline, *asked)) and not rows[0][3]:
+        args = (self.namespace, prefix, str(cursor or ""), str(limit))
+        while (rows := self._run(_SCAN, deadline, *args)) and not rows[0][3]:
             self._run(epoch.ESTABLISH, deadline)
         found = {key.decode(): Seen(value, version.decode(), None, at.decode()) for key, value, version, at in rows}
         if unconfirmed := self._unconfirmed.possibly_visible((key, seen.version) for key, seen in found.items()):

@@ -14,7 +14,10 @@ from tenure.stores.store import FIRST_EPOCH
 
 
 def _optional(variable: str, query: str) -> str:
-    """Return PL/pgSQL that leaves ``variable`` null if the server hides a function or view that ``query`` uses."""
+    """Return PL/pgSQL that assigns the result of ``query`` to ``variable``, ignoring any error.
+
+    The variable stays null if the server denies access to a function or view that the query uses.
+    """
     return f"BEGIN {variable} := ({query}); EXCEPTION WHEN OTHERS THEN END;"
 
 

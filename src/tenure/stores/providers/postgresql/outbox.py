@@ -36,8 +36,8 @@ class PostgresOutbox:
         self._namespace, self._run = namespace, run
 
     def insertion(self, job: str, value: str, message: str) -> tuple[str, ...]:
-        # The payload uses the key prefix for records, because listeners forward only those notifications to job
-        # workers.
+        # The notification payload starts with the key prefix for records, because the listener forwards only
+        # notifications about records to job workers.
         return _INSERT, self._namespace, job, value, f"tenure_{self._namespace}", f"{RECORDS} {message}"
 
     def identity(self, timeout: float) -> str:

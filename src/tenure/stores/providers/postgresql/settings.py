@@ -34,7 +34,8 @@ _ASYNCHRONOUS: Final = (
     "List a standby in synchronous_standby_names if jobs must never run twice"
 )
 _NOT_AWAITED: Final = (
-    "A failover can lose writes, because commits do not wait for the standby's disk. Set synchronous_commit to on"
+    "A failover can lose writes, because commits do not wait for the standby to flush them. "
+    "Set synchronous_commit to on"
 )
 
 

@@ -64,6 +64,6 @@ class Unconfirmed:
         """
         with self._lock:
             old = [each for key in self._by_key.values() for each in key if each.sent < read_at - _FORGET_AFTER_S]
-        # Keep writes that were sent after the read. They may expect a newer version than it saw, so they can still be
-        # applied.
+        # Keep tracking the writes that were sent after the read. They may expect a newer version than the read
+        # returned, so they can still be applied later.
         self.remove(old + [write for write in visible if write.sent < read_at])
