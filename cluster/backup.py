@@ -43,9 +43,9 @@ class Backup:
     """The contents of a backup file.
 
     Attributes:
-        backup_id: 16 random bytes.
-        made_ms: the state includes every write made before this time, in milliseconds since the Unix epoch, according
-            to the wall clock of ``node_id``.
+        backup_id: 16 random bytes that identify the backup.
+        made_ms: when the backup was made, in milliseconds since the Unix epoch on the source node's clock. The state
+            includes every earlier write.
         node_id: the node that the state was taken from.
         index: the index of the last log entry included in the state.
         term: the Raft term in which the backup was made.
@@ -92,7 +92,7 @@ def decode(data: bytes, name: str) -> Backup:
         raise BackupDamaged(f"{name} is not a backup: {what}", "pass a file that was written by 'snapshot save'")
     _, version, _, head_bytes, state_bytes = _FRONT.unpack_from(data)
     if version != VERSION:
-        raise _newer(f"{name} has backup format {version}, but this release reads format {VERSION}")
+        raise _newer_release_error(f"{name} has backup format {version}, but this release reads format {VERSION}")
     expected = _FRONT.size + head_bytes + state_bytes + _DIGEST_BYTES
     if len(data) != expected:
         raise BackupDamaged(f"{name} is damaged: it has {len(data)} bytes, expected {expected}", _USE_ANOTHER_HINT)
@@ -139,11 +139,13 @@ def load(state: bytes, name: str) -> LeaseTable:
             f"{name}: its state cannot be loaded: {error}", "if a newer release wrote this backup, use that release"
         ) from None
     if table.level > FORMAT_LEVEL:
-        raise _newer(f"{name} has format level {table.level}, but this release supports up to level {FORMAT_LEVEL}")
+        raise _newer_release_error(
+            f"{name} has format level {table.level}, but this release supports up to level {FORMAT_LEVEL}"
+        )
     return table
 
 
-def _newer(text: str) -> UsageError:
+def _newer_release_error(text: str) -> UsageError:
     return UsageError(text, "use the release that wrote the backup, or a newer one")
 
 

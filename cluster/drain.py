@@ -3,9 +3,10 @@
 When all processes of an embedded group are stopped together, the idle ones finish first. If they stopped their nodes
 and broke the quorum, the busy ones could neither save the results of their work nor release their leases.
 
-A closing node announces itself by holding a client connection to each peer, with a client id that the peer can derive.
-It relies on a peer to keep running only after that peer has accepted the announcement. If two nodes close at the same
-moment, at least one of them therefore knows about the other, so they cannot both rely on each other for the quorum.
+A node announces that it is closing by opening a client connection to each peer, with a client id that the peer
+recognizes. It counts a peer toward the remaining quorum only after that peer has accepted the connection. If two nodes
+close at the same moment, at least one of them therefore knows about the other, so they cannot both assume that the
+other will keep running.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from tenure.core.errors import CoordinationError
 logger = logging.getLogger(__name__)
 
 DRAIN_TIMEOUT_S: Final = 20.0
-# Keep running this long after the last lease is released, because a worker still writes its history then.
+# How long to keep running after the last lease is released, because its worker may still be writing history.
 IDLE_S: Final = 0.5
 RETRY_S: Final = 0.2
 
@@ -34,12 +35,12 @@ def _announcement_id(hello: Hello) -> bytes:
 
 
 class NodeDrain:
-    """Implements ``shutdown.Drain`` for an embedded node. Use it on the node's event loop.
+    """Decides when a closing embedded node may stop (see ``shutdown.Drain``). Use it on the node's event loop.
 
     Args:
-        node: returns the node that this process runs, if any.
-        stop: stops the node.
-        shared: each node serves several processes, so a closing node does not imply that all of them have finished.
+        node: a function that returns the node running in this process, if any.
+        stop: a function that stops the node.
+        shared: whether each node serves several processes. If so, a peer that is closing may still have busy clients.
     """
 
     def __init__(
@@ -123,7 +124,10 @@ class NodeDrain:
             await asyncio.sleep(RETRY_S)
 
     def close(self) -> None:
-        """Stop the node, and only then end the announcements, so that no peer counts on this node for its quorum."""
+        """Stop the node before closing the connections that announce its shutdown.
+
+        Otherwise a peer could count on this node for its quorum again.
+        """
         try:
             self._stop()
         finally:

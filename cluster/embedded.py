@@ -201,7 +201,7 @@ def _start(config: NodeConfig, node_id: str | None, ready_timeout_s: float, drai
             io.env.call_soon(node.close)
 
     try:
-        node = io.run(IoService(io, lambda: Node.start(io.env, config, fatal), _end).begin())
+        node = io.run(IoService(io, lambda: Node.start(io.env, config, fatal), _stop_node).begin())
         if ready_timeout_s:
             io.run(node.ready(ready_timeout_s))
         connector = NodeConnector(node, config)
@@ -221,7 +221,7 @@ async def run_node(config: NodeConfig, stop: asyncio.Event, ready: Callable[[], 
     Raises:
         UsageError, CoordinationError: the node could not start, or had to stop.
     """
-    watches = can_monitor()
+    monitors_processes = can_monitor()
     env = RealEnv(asyncio.get_running_loop())
     node = await Node.start(env, config, lambda why: stop.set())
     # This client only reports dead processes on this machine, and does not connect until it has one to report.
@@ -234,7 +234,7 @@ async def run_node(config: NodeConfig, stop: asyncio.Event, ready: Callable[[], 
         stopping = asyncio.ensure_future(stop.wait())
         await asyncio.wait({waiting, stopping}, return_when=asyncio.FIRST_COMPLETED)
         if waiting.done() and not waiting.cancelled() and waiting.exception() is None and not stop.is_set():
-            if watches:
+            if monitors_processes:
                 witness.linked(node.server.table.cluster_id)
             ready()
         await stopping
@@ -248,7 +248,7 @@ async def run_node(config: NodeConfig, stop: asyncio.Event, ready: Callable[[], 
         raise node.failure
 
 
-async def _end(node: Node) -> None:
+async def _stop_node(node: Node) -> None:
     node.close()
     await node.net.wait_closed()
 
@@ -300,7 +300,7 @@ class LocalLog:
             "last_index": self._index,
             "commit_index": self._index,
             "applied_index": self._index,
-            "abreast": True,
+            "caught_up": True,
         }
 
     def node_ended(self, boot_key: bytes) -> None:

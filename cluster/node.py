@@ -84,7 +84,9 @@ class NodeConfig:
                     f"{first} and {address} are the same node", "use only one of the two forms, on every node"
                 )
         if self.single and others:
-            raise UsageError("single and peers cannot be used together", "remove either --single or --peers")
+            raise UsageError(
+                "the options 'single' and 'peers' cannot be used together", "remove either --single or --peers"
+            )
         if len(self.peers) > PEERS_MAX:
             raise UsageError(
                 f"got {len(self.peers)} peers, but the limit is {PEERS_MAX}", "a Raft group of 3 or 5 nodes is enough"
@@ -100,7 +102,9 @@ class NodeConfig:
         if self.durability not in DURABILITIES:
             raise UsageError(f"unknown durability {self.durability!r}", "choose fsync or process")
         if self.ephemeral and self.data_dir is not None:
-            raise UsageError("ephemeral and a data directory cannot be used together", "remove one of the two options")
+            raise UsageError(
+                "the option 'ephemeral' and a data directory cannot be used together", "remove one of the two options"
+            )
         if not 0 < self.heartbeat_s * 3 < self.election_min_s < self.election_max_s:
             raise UsageError(
                 f"election timeout {self.election_min_s}-{self.election_max_s} s is not valid for a heartbeat of "
@@ -307,7 +311,7 @@ class Node:
     def has_caught_up(self) -> bool:
         """Return whether this node is a member of its group and has caught up with the log since it started."""
         status = self.raft.status()
-        return bool(status["member"] and status["abreast"])
+        return bool(status["member"] and status["caught_up"])
 
     def _measure_disk(self) -> None:
         self._disk_free = self._storage.snapshots.free_bytes()

@@ -1,7 +1,7 @@
 """Creates the data directories of a new Raft group from a backup, or from the data of a surviving node.
 
-Like any new group, it forms once all its nodes are running. Its cluster id is derived from the state, so only nodes
-with identical state can form it.
+Like any new group, the restored group forms once all its nodes are running. Its cluster id is derived from the state,
+so only nodes with identical state can form it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def write_directory(env: Env, directory: str, new: NewGroupState) -> None:
     data = encode_snapshot(new.index, new.term, new.members, new.state)[:]
     if len(data) > SNAPSHOT_MAX_BYTES:
         raise UsageError(
-            f"the state has {len(data)} bytes, more than SNAPSHOT_MAX_BYTES",
+            f"the state has {len(data)} bytes, but the limit is {SNAPSHOT_MAX_BYTES} (SNAPSHOT_MAX_BYTES)",
             "a state this large cannot be sent to other nodes; use a smaller backup",
         )
     state = PersistentState(
@@ -67,10 +67,10 @@ def survey(env: Env, disk: Disk, directory: str, node_id: str) -> Survivor:
         StorageDamaged: a file is damaged.
         CoordinationError: the disk failed, or the log was written by a newer release.
     """
-    remains = read_directory(disk, directory)
-    table, members, covered = _begin_state(remains, directory)
-    last, last_term = covered, remains.snapshot[1] if remains.snapshot else 0
-    for command, index, term in remains.entries:
+    node_data = read_directory(disk, directory)
+    table, members, covered = _initial_state(node_data, directory)
+    last, last_term = covered, node_data.snapshot[1] if node_data.snapshot else 0
+    for command, index, term in node_data.entries:
         if index > covered:
             if is_member_list(command):
                 members = _read_members(index, command, directory)
@@ -80,16 +80,16 @@ def survey(env: Env, disk: Disk, directory: str, node_id: str) -> Survivor:
     # Date the backup by its last write, because the node may have been stopped or partitioned long before this
     # recovery.
     made_ms = min(int(env.wall() * 1000), restores.last_write_ms(table))
-    backup = Backup(env.entropy(ID_BYTES), made_ms, node_id, last, remains.state.term, members, table.snapshot())
+    backup = Backup(env.entropy(ID_BYTES), made_ms, node_id, last, node_data.state.term, members, table.snapshot())
     return Survivor(backup, last_term, covered)
 
 
-def _begin_state(remains: StoppedNodeData, directory: str) -> tuple[LeaseTable, tuple[str, ...], int]:
+def _initial_state(node_data: StoppedNodeData, directory: str) -> tuple[LeaseTable, tuple[str, ...], int]:
     """Return the snapshot's state, the members, and the snapshot's index."""
-    table, members = LeaseTable(), tuple(sorted(remains.state.formed))
-    if remains.snapshot is None:
+    table, members = LeaseTable(), tuple(sorted(node_data.state.formed))
+    if node_data.snapshot is None:
         return table, members, 0
-    index, _, data = remains.snapshot
+    index, _, data = node_data.snapshot
     try:
         content = decode_snapshot(data)
         table.restore(content.state)

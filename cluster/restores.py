@@ -1,8 +1,8 @@
 """Maintains the record that lists each time a Raft group's state was restored from a backup.
 
-A restore adds an open entry, whose end time is not known because the new group has not formed yet. The group's first
-leader closes the entry before it serves any client. That write gets the first version that the new group issues, which
-becomes the entry's ``first_version``.
+Each entry describes a period whose writes may have been lost. A restore adds an open entry, which has no end time
+because the new group has not formed yet. The group's first leader sets the end time before it serves any client. That
+is the new group's first write, so its version becomes the entry's ``first_version``.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from tenure.core.backend import Loss, with_loss
 KEY: Final = b"tenure/restores"
 _VALUE_BYTES: Final = 1280
 FORMATION_MAX_S: Final = 5
-"""The most seconds of cluster time that may have passed when the first leader starts to form the group.
+"""The maximum cluster time, in seconds, that may pass before the first leader starts to form the group.
 
-Forming then takes one more commit.
+Forming the group then takes one more commit.
 """
 
 
@@ -79,7 +79,7 @@ def last_write_ms(table: LeaseTable) -> int:
     found = read(table)
     if found.open:
         return int(found.losses[-1].since * 1000)
-    formed_wall_ms = int(found.losses[-1].until * 1000) if found.losses else wall_clock.begun_ms(table.next_token)
+    formed_wall_ms = int(found.losses[-1].until * 1000) if found.losses else wall_clock.formed_at_ms(table.next_token)
     return max(0, formed_wall_ms + table.time_ms - found.formed_ms - 2 * FORMATION_MAX_S * 1000)
 
 

@@ -45,17 +45,18 @@ LOCK_RETRY_S: Final = 0.1
 LOCK_FILE_CHECK_S: Final = 0.25
 # How long to keep trying to start the node after getting the lock. The data directory may still be in use by an exiting
 # process, or by a node whose lock file was deleted.
-START_RETRY_FOR_S: Final = 2.0
+START_TIMEOUT_S: Final = 2.0
 RETRY_S: Final = 0.05
-AFTER_FAILURE_S: Final = 2.0
-AFTER_FAILURE_MAX_S: Final = 30.0
+FAILURE_BACKOFF_S: Final = 2.0
+FAILURE_BACKOFF_MAX_S: Final = 30.0
 STATUS_TIMEOUT_S: Final = 1.0
 
 
 class SharedNode:
-    """Runs the machine's node while this process holds the lock, and connects the client to it wherever it runs.
+    """Runs the machine's shared node while this process holds the lock, and connects the client to that node.
 
-    This implements the client's ``Connector``, and is used on the I/O thread's event loop.
+    The node may be running in another process. This class implements the client's ``Connector``, and is used on the I/O
+    thread's event loop.
     """
 
     def __init__(self, env: Env, config: NodeConfig, socket: Address, drain_s: float) -> None:
@@ -71,7 +72,7 @@ class SharedNode:
         self._witness: Witness | None = None
         self._lock: LockedFile | None = None
         self._blocked_since: float | None = None
-        self._after_failure_s = AFTER_FAILURE_S
+        self._backoff_s = FAILURE_BACKOFF_S
         self._settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._running = env.spawn(self._run(), "tenure-shared-node")
 
@@ -83,7 +84,7 @@ class SharedNode:
         return await self._sockets.open(env, str(self._socket), hello)
 
     def register_with(self, witness: Witness | None) -> None:
-        """Register the node with ``witness`` whenever this process runs it, so that others can report its death."""
+        """Register the node for death detection whenever this process runs it, so that a crash is reported."""
         self._witness = witness
         if witness is not None and self._node is not None:
             witness.register(self._node.net.boot_key)
@@ -164,7 +165,7 @@ class SharedNode:
         except CoordinationError:
             now = self._env.clock()
             self._blocked_since = self._blocked_since or now
-            if now - self._blocked_since < START_RETRY_FOR_S:
+            if now - self._blocked_since < START_TIMEOUT_S:
                 return RETRY_S
             self._blocked_since = None
             raise
@@ -181,13 +182,14 @@ class SharedNode:
             node.close()
         self._node, self._failure = None, node.failure
         await node.net.wait_closed()
-        # The node failed. Back off so that another process can take over, with a reset delay if it ran for a long time.
-        if self._env.clock() - started > AFTER_FAILURE_MAX_S:
-            self._after_failure_s = AFTER_FAILURE_S
+        # The node failed, so back off to let another process take over. Reset the backoff if the node ran for a long
+        # time.
+        if self._env.clock() - started > FAILURE_BACKOFF_MAX_S:
+            self._backoff_s = FAILURE_BACKOFF_S
         return self._back_off()
 
     def _back_off(self) -> float:
-        pause_s, self._after_failure_s = self._after_failure_s, min(2 * self._after_failure_s, AFTER_FAILURE_MAX_S)
+        pause_s, self._backoff_s = self._backoff_s, min(2 * self._backoff_s, FAILURE_BACKOFF_MAX_S)
         return pause_s
 
     def _take_lock(self) -> bool:
@@ -312,11 +314,11 @@ def _open_backend(
 ) -> RaftBackend:
     io = IoThread("tenure-node", RealEnv)
 
-    async def take() -> SharedNode:
+    async def create_shared_node() -> SharedNode:
         return SharedNode(io.env, config, socket, drain_s)
 
     try:
-        shared = io.run(IoService(io, take, _end).begin())
+        shared = io.run(IoService(io, create_shared_node, _stop_shared_node).begin())
         io.run(shared.settle())
         client = RaftBackend(shared, timeout=timeout, node_id=node_id, io=io, at_close=shared.drain.close)
         client.shutdown.drain = shared.drain
@@ -333,6 +335,6 @@ def _open_backend(
         raise
 
 
-async def _end(shared: SharedNode) -> None:
+async def _stop_shared_node(shared: SharedNode) -> None:
     shared.close()
     await shared.wait_closed()

@@ -1,8 +1,8 @@
 """Acquires leases: retries the request until it completes or times out, and undoes it if the caller gives up.
 
-An acquisition uses the same id for all its retries, so a repeated request gets the same lease. When the caller gives
-up, the request lives on as an orphan until it is certain to hold no lease: it waits for any reply in flight, leaves the
-wait queue, and abandons any lease that may have been granted.
+An acquisition uses the same id for all its retries, so a repeated request gets the same lease. If the caller gives up,
+the request becomes an orphan and cleans up in the background: it leaves the wait queue, waits for any reply in flight,
+and releases any lease that may have been granted.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ from tenure.core.errors import CoordinationError, LossReason, closing_error
 from tenure.core.lease_state import LeaseSession, LeaseState, local_deadline
 from tenure.core.runtime.waiters import TaskWaiter
 
-# A lease's deadline is counted from the last frame that the Raft leader had read when it granted the lease, which may
-# be a ping sent a second earlier. If this uses up more than the following fraction of the lease time, the client
-# fetches the actual deadline before it returns the lease.
+# The client measures a lease's deadline from when it sent the last message that the Raft leader received before the
+# grant. That message may be a ping from a second earlier, which makes the lease look shorter than it is. If the
+# difference exceeds this fraction of the lease time, the client first fetches the actual deadline.
 STALE_FRACTION: Final = 0.2
 CONFIRMATIONS_MAX: Final = 3
 CONFIRM_TIMEOUT_MIN_S: Final = 1.0
@@ -102,11 +102,12 @@ class AcquireRequest(Request):
         return self._dispatcher.ask(self, self._set_limit())
 
     def settles(self, reply: Reply) -> bool:
-        # Treat a grant as unknown until the caller has the lease, so that an interrupt releases it.
+        # Mark a granted request as "outcome unknown" until the caller has the lease, so that the lease is released if
+        # the caller is interrupted.
         self.unknown = reply[0] == Status.OK
         expected = self.unknown or (reply[0] == Status.HELD and not self.spec.wait_ms)
-        # A closing client checks for lease holders only once, so a grant that arrives later must go through the I/O
-        # thread.
+        # A closing client checks only once which leases it still holds. A grant that arrives after that check must be
+        # handled by the I/O thread.
         return expected and not self._dispatcher.closing
 
     def taken_over(self) -> None:
@@ -117,9 +118,9 @@ class AcquireRequest(Request):
             self.session.add_waiter(self)
 
     def _continue_on_io_thread(self, step: Callable[[], None]) -> None:
-        """Run ``step`` on the I/O thread, after a grant that cannot be returned to the caller yet.
+        """Run ``step`` on the I/O thread to finish a grant that cannot be returned to the caller yet.
 
-        The calling thread may have read the grant itself, so the I/O thread first takes over the request.
+        The calling thread may have read the reply itself, so the I/O thread first takes over the request.
         """
         self.taken_over()
         if self.phase is Phase.WAITING:
@@ -177,8 +178,8 @@ class AcquireRequest(Request):
                 self._previous = previous_lease(reply)
             self._granted(replies.grants(reply, len(self.spec.names), many=self._many), base)
         elif self.phase is Phase.ORPHAN:
-            # A rejection proves only that one of the names is not held, and a cancelled wait proves nothing about
-            # earlier attempts.
+            # These replies do not prove that nothing is held. Rejecting several names shows only that one of them is
+            # not held, and a cancelled wait says nothing about earlier attempts.
             if self.unknown and (self._many or status in (Status.CANCELLED, Status.SESSION_ENDED, Status.BAD_REQUEST)):
                 self._abandon()
         elif status == Status.SESSION_ENDED and self.session is not None:
@@ -208,7 +209,7 @@ class AcquireRequest(Request):
     def on_deadline(self, unknown: bool) -> float | None:
         if self.phase is Phase.ORPHAN:
             if unknown:
-                # The reply may still be a grant, but it will no longer be read.
+                # The request may still be granted, but its reply will no longer be read.
                 self._abandon()
             return None
         failure_info = self._dispatcher.failure_of(self)
@@ -346,7 +347,7 @@ class AcquireRequest(Request):
             dispatcher.submit(CheckRequest(lease, self._confirmed), until)
 
     def _missed_recheck(self) -> bool:
-        """Return whether the session rechecked its leases after a revocation, without including these new ones."""
+        """Return whether a revocation made the session recheck its leases before the new ones were attached."""
         return self.session is not None and self.session.revoked != self._revoked
 
     def _confirmed(self, lease: LeaseState, status: str, deadline: float) -> None:
@@ -391,8 +392,8 @@ class AcquireRequest(Request):
         if self.session is None or not (self.session.ended or self._missed_recheck()):
             self._deliver(self._leases)
             return
-        # The session ended, or started to recheck its leases while the calling thread was attaching this one. The
-        # recheck may have missed the lease, so the grant cannot be trusted.
+        # While the calling thread was attaching the leases, the session ended or started to recheck its leases. That
+        # check may have missed the new ones, so the grant cannot be trusted.
         for lease in self._leases:
             lease.mark_released()
             self._held.remove(lease)

@@ -142,13 +142,13 @@ class RaftBackend(Backend):
 
         Args:
             cluster_id: the cluster id, if it is already known. Otherwise detection starts with the first connection.
-            boot_key: the boot key of the node that runs in this process, if there is one.
+            boot_key: if a node runs in this process, the key that identifies this start of the node.
         """
         if boot_key:
             self.witness.register(boot_key)
         if can_monitor():
-            # Mark this process even if no other process is watching yet, because child processes that it starts in the
-            # meantime must inherit the mark.
+            # Create the marker that other processes monitor, even if none is watching yet, because child processes that
+            # are started in the meantime must inherit it.
             own_mark()
             self.witness.register(self._id)
             self.dispatcher.listeners = (*self.dispatcher.listeners, self.witness)
@@ -246,8 +246,8 @@ class RaftBackend(Backend):
     def register_candidate(
         self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float
     ) -> Call[bool]:
-        # Do not use ``new_id`` here: its ids contain this client's private key prefix, and every client can read this
-        # value.
+        # Do not use ``new_id`` here, because its ids start with part of this client's secret id, and every client can
+        # read this value.
         unique = (self.dispatcher.entropy(ID_BYTES),) if only_if_absent else ()
         return self.request(register(name, encoded(info, *unique), ttl_ms, only_if_absent=only_if_absent), timeout_s)
 

@@ -16,10 +16,10 @@ REFRESH_INTERVAL_S: Final = 60.0
 
 
 class GroupInfoCache(LinkListener):
-    """Caches the wall clock offset and the restores that the Raft leader last reported.
+    """Caches the Raft leader's wall clock offset and its list of restores from backups.
 
     Attributes:
-        losses: see ``Backend.known_losses``.
+        losses: the periods whose writes may have been lost in a restore, or None if not fetched yet.
     """
 
     def __init__(self, dispatcher: Dispatcher) -> None:
@@ -29,8 +29,8 @@ class GroupInfoCache(LinkListener):
         self._refresh_at = float("-inf")
 
     def linked(self, cluster_id: bytes) -> None:
-        # Any new connection may lead to a restored group. The cluster id cannot rule that out, because a restored group
-        # has none until it has formed.
+        # Clear the cache, because the group may have been restored since the last connection. Comparing cluster ids
+        # would not detect that, because a restored group has no id until it has formed.
         self.losses = None
         self._refresh_at = float("-inf")
 
@@ -44,7 +44,7 @@ class GroupInfoCache(LinkListener):
         return None if offset is None else now + offset
 
     def fetch(self, timeout_s: float) -> Call[tuple[Loss, ...]]:
-        """Return a call that queries the Raft leader. Its result is that of ``Backend.losses``."""
+        """Return a call that asks the Raft leader for the periods whose writes may have been lost."""
         read = functools.partial(self._read, self._dispatcher.clock())
         return _GroupInfoRequest(self._dispatcher, Operation("losses", MEMBERS.frame, read), timeout_s)
 

@@ -79,11 +79,11 @@ class HistoryListing:
         now = datetime.fromtimestamp(self._wall(), timezone.utc)
         for row in rows:
             if row.live:
-                self._periods[row.token] = _present(row, now, self._granted.get(row.token))
+                self._periods[row.token] = _current_period(row, now, self._granted.get(row.token))
         return [self._periods[token] for token in sorted(self._periods, reverse=True)]
 
 
-def _present(row: Row, now: datetime, grant: LeaseEvent | None) -> LeasePeriod:
+def _current_period(row: Row, now: datetime, grant: LeaseEvent | None) -> LeasePeriod:
     revoked = bool(row.flags & RowFlag.REVOKED)
     return LeasePeriod(
         row.name,

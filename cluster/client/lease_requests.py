@@ -1,4 +1,4 @@
-"""Requests that check, extend, release or abandon a lease. Some have a caller; others run in the background."""
+"""Requests that check, extend, release or abandon a lease, either for a waiting caller or in the background."""
 
 from __future__ import annotations
 
@@ -170,7 +170,7 @@ class ExtendRequest(CallerRequest):
     def ask(self) -> bool:
         lease = self._lease
         timeout_s = min(self._timeout_s, lease.remaining())
-        # Only the I/O thread updates ``longest_ms``, so leave a longer lease time to that thread.
+        # Only the I/O thread may update ``longest_ms``, so it handles any request for a longer lease time.
         if timeout_s < DIRECT_TIMEOUT_MIN_S or self._lease_ms > lease.longest_ms:
             return False
         return self._dispatcher.ask(self, self._dispatcher.clock() + timeout_s)
@@ -188,7 +188,7 @@ class ExtendRequest(CallerRequest):
             self._dispatcher.submit(self, min(self._dispatcher.clock() + self._timeout_s, lease.deadline()))
 
     def give_up(self) -> None:
-        """Let the request continue after an interrupt, so that its reply still moves the deadline."""
+        """Let the request continue after an interrupt, so that its reply still updates the lease's deadline."""
 
     def operation(self, now: float) -> Sequence[Any]:
         lease = self._lease
@@ -284,8 +284,8 @@ class ReleaseRequest(CallerRequest):
         if status not in (Status.OK, Status.NOT_HELD):
             self.finish(None, replies.refusal(reply, self.about))
             return
-        # After a lost reply, NOT_HELD may mean that our earlier attempt succeeded. Before the local deadline, only a
-        # forced revocation could have ended the lease otherwise.
+        # If an earlier reply was lost, NOT_HELD may mean that the earlier attempt released the lease. Assume so if the
+        # lease has not reached its deadline, because the only other cause would be a forced revocation.
         ours = status == Status.OK or (self.unknown and self._dispatcher.clock() < self._until)
         if logger.isEnabledFor(logging.INFO):
             logger.info("lease.released name=%s token=%d ours=%s", lease.shown, lease.token, ours)

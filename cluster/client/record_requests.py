@@ -22,8 +22,8 @@ from tenure.core.values import Record
 class WriteRequest(OperationRequest):
     """Writes or deletes one record.
 
-    A retry also sends ``known``, the highest token or version that this client had seen before the write. The cluster
-    uses it to tell whether it still remembers the first attempt.
+    A retry also sends the highest token or version that this client had seen before the write. The cluster remembers
+    only recent writes, and uses this number to check that the first attempt would still be among them.
     """
 
     def __init__(self, dispatcher: Dispatcher, operation: Operation[Any], timeout_s: float) -> None:

@@ -16,7 +16,7 @@ from tenure.core.limits import FIRST_PAGE
 from tenure.core.values import Record
 from tenure.core.watch import RecordItem
 
-_GONE: Final = 2
+_DELETION_ROW_LENGTH: Final = 2
 
 
 def _item(key: bytes, version: int, token: int, value: bytes) -> tuple[str, Record]:
@@ -29,7 +29,7 @@ class RecordPage:
     """One page of a record listing, parsed from a reply. Raises ValueError if the reply is malformed."""
 
     def __init__(self, reply: Reply) -> None:
-        _, _, rows, self.following, self.epoch = reply
+        _, _, rows, self.next_cursor, self.epoch = reply
         self.known = replies.number(reply, 1)
         self.items = [_item(key, version, token, value) for key, _, version, token, value in rows]
 
@@ -48,7 +48,7 @@ class RecordListing:
         self._epoch = 0
         self.known = 0
         self.keys: set[str] = set()
-        self._last_given = ""
+        self._last_returned_key = ""
 
     @property
     def done(self) -> bool:
@@ -65,14 +65,14 @@ class RecordListing:
                 return []
             self._epoch, self.known = page.epoch, page.known
             self.keys.clear()
-        self._after = page.following
+        self._after = page.next_cursor
         self.keys.update(key for key, _ in page.items)
         return page.items
 
     def take_new(self, page: RecordPage) -> list[tuple[str, Record]]:
-        """Like ``take``, but skip the keys that were already passed before the listing restarted."""
-        if found := [item for item in self.take(page) if item[0] > self._last_given]:
-            self._last_given = found[-1][0]
+        """Like ``take``, but skip the keys that were already returned before the listing restarted."""
+        if found := [item for item in self.take(page) if item[0] > self._last_returned_key]:
+            self._last_returned_key = found[-1][0]
         return found
 
 
@@ -140,7 +140,7 @@ class RecordFeed:
 def _changes(reply: Reply) -> tuple[int, int, list[RecordItem]]:
     """Parse a RECORD_WATCH reply into the first version, the last version and the changes between them."""
     items: list[RecordItem] = [
-        (row[1].decode("ascii"), None) if len(row) == _GONE else _item(row[1], row[0], row[2], row[3])
+        (row[1].decode("ascii"), None) if len(row) == _DELETION_ROW_LENGTH else _item(row[1], row[0], row[2], row[3])
         for row in reply[3]
     ]
     return replies.number(reply, 1), replies.number(reply, 2), items

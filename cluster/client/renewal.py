@@ -7,10 +7,10 @@ Each renewal reply includes the number of revoked leases in the session. If that
 deadline moves forward. If it has changed, the client first checks every lease individually, and the new deadline
 applies only to those that are still held.
 
-A blocking caller's thread may add its own acquisition and lease to an open session, or remove them, without a lock. It
-makes the change first and then tests whether the session has ended or started a check. The I/O thread does these two
-steps in the opposite order, so at least one thread sees the other's change. Everything else, including the timers, runs
-on the I/O thread.
+Sessions run on the I/O thread, with one exception: a thread that makes a blocking call may add or remove its own
+acquisition and lease without a lock. That thread makes its change first, and then tests whether the session has ended
+or started a check. The I/O thread updates the session first and then reads its leases, so at least one of the threads
+sees the other's change.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class OpenSessionRequest(Request):
         self._session.refused([int(Status.INVALID), 0])
 
     def on_deadline(self, unknown: bool) -> float | None:
-        return self._session.late()
+        return self._session.on_open_timeout()
 
 
 class RenewSessionRequest(Request):
@@ -101,7 +101,7 @@ class RenewSessionRequest(Request):
 
 
 class Session:
-    """A session that keeps this client's leases of one lease time alive.
+    """A session that renews all of this client's leases that have the same lease time.
 
     Attributes:
         id: the id assigned by the cluster, or 0 until the session is open.
@@ -125,8 +125,8 @@ class Session:
         self.waiting: set[SessionUser] = set()
         self.pending_acquisitions: set[SessionUser] = set()
         self.ended = False
-        # Expired leases that the holder has not released, mapped to the time at which each would have expired in the
-        # cluster without the session.
+        # Leases that expired locally but that their holder has not released. Each maps to the time at which the cluster
+        # would expire it if the session were not being renewed.
         self._lost: dict[LeaseState, float] = {}
         self.renewed_at = 0.0
         self.revoked = 0
@@ -165,7 +165,7 @@ class Session:
             self._dispatcher.extend(self._open, acquisition.limit)
 
     def admits(self, acquisition: SessionUser) -> bool:
-        """Join from a calling thread. Returns False unless the session is open and has not expired."""
+        """Add an acquisition from outside the I/O thread. Returns False if the session is not open or has expired."""
         self.pending_acquisitions.add(acquisition)
         if self._dispatcher.clock() < self.deadline and not self.ended:
             return True
@@ -194,17 +194,17 @@ class Session:
         for acquisition in joining:
             acquisition.fail(replies.refusal(reply, acquisition.about))
 
-    def late(self) -> float | None:
+    def on_open_timeout(self) -> float | None:
         """Fail the acquisitions that timed out while waiting for the session to open.
 
         Returns the next deadline, or None if no acquisition is still waiting.
         """
         now = self._dispatcher.clock()
-        late = [acquisition for acquisition in self._joining if acquisition.limit <= now]
+        timed_out = [acquisition for acquisition in self._joining if acquisition.limit <= now]
         self._joining = [acquisition for acquisition in self._joining if acquisition.limit > now]
-        for acquisition in late:
+        for acquisition in timed_out:
             if self._open is not None:
-                # Report the limit that blocked the session as the reason why the acquisition failed.
+                # If a server limit prevented the session from opening, report it as the cause of the failure.
                 acquisition.reached = self._open.reached
             acquisition.on_deadline(acquisition.unknown)
         if self._joining:
@@ -259,8 +259,8 @@ class Session:
     def pause_if_idle(self) -> None:
         """Stop renewing the session if nothing uses it.
 
-        A calling thread defers this to the I/O thread's next periodic timer. Waking the I/O thread now would force the
-        caller's next request off the fast path.
+        When called from another thread, this is deferred to the I/O thread's next periodic timer. Waking the I/O thread
+        now would prevent the caller from sending its next request directly, which is faster.
         """
         if not self._dispatcher.on_thread:
             self._dispatcher.schedule_catch_up()
@@ -353,7 +353,8 @@ class Session:
 
     def _recheck(self, deadline: float, revoked: int) -> None:
         if self._checks:
-            # A check is already running. It stores the older count, so the next renewal will trigger another check.
+            # A check is already running. It will record the old revocation count, so the next renewal will trigger
+            # another check.
             return
         self._next_deadline, self.revoked, self._all_checked = deadline, revoked, True
         leases = list(self.leases)
@@ -436,8 +437,8 @@ class Sessions(LinkListener):
         if session is None or session.expired:
             for idle in self.all():
                 if idle.expired:
-                    # The cluster may still have this session, but opening a new one costs no more than being rejected
-                    # on the old one.
+                    # The session may still exist in the cluster, but opening a new one is no more expensive than trying
+                    # the old one and being rejected.
                     idle.end(LossReason.SESSION_ENDED)
             session = self._by_lease_ms[lease_ms] = Session(self, lease_ms)
         session.join(acquisition)

@@ -18,8 +18,8 @@ RETRYABLE = frozenset(
 _REFUSED_HINT = (
     "check the secret (secret= or --secret-file) and the addresses, and that both sides run compatible releases"
 )
-# Hints for the Raft leader's limits that sending fewer concurrent requests would not fix.
-_REACHED_HINTS = {
+# Specific hints for server limits where the default advice, to send fewer concurrent requests, would not help.
+_LIMIT_HINTS = {
     "SESSIONS_PER_CONNECTION_MAX": (
         "use fewer distinct lease times with auto_extend, because each one keeps a session open until it expires"
     ),
@@ -80,7 +80,7 @@ def number(reply: Reply, at: int) -> int:
 
 
 def _answered(error: CoordinationError) -> CoordinationError:
-    """Mark an error as a reply from the Raft group, to distinguish it from an outage with the same exception type."""
+    """Mark an error as returned by the Raft group, so that it is not mistaken for an outage."""
     error.answered = True
     return error
 
@@ -137,8 +137,11 @@ def timed_out(
     if failure_info.kind is not None:
         return failure_info.kind(f"{about}: the nodes refused the connection{why}", _REFUSED_HINT)
     if failure_info.reached:
-        hint = _REACHED_HINTS.get(failure_info.reached, "send fewer concurrent requests, or try again later")
-        text = f"{about}: rejected for {round(timeout_s, 3):g} s because the limit {failure_info.reached} is reached"
+        hint = _LIMIT_HINTS.get(failure_info.reached, "send fewer concurrent requests, or try again later")
+        text = (
+            f"{about}: the request was rejected for {round(timeout_s, 3):g} s "
+            f"because the limit {failure_info.reached} is reached"
+        )
         return _answered(Unavailable(text, f"the operation was not applied; {hint}"))
     return Unavailable(
         f"{about}: no Raft leader with a majority responded within {round(timeout_s, 3):g} s{why}",

@@ -82,10 +82,10 @@ def lease_rows(found: Any) -> list[Row]:
 
 
 def _waiting(reply: list[Any]) -> tuple[str, ...]:
-    return _shown(reply[4] if len(reply) > 4 else ())
+    return _decode_node_ids(reply[4] if len(reply) > 4 else ())
 
 
-def _shown(node_ids: Sequence[bytes]) -> tuple[str, ...]:
+def _decode_node_ids(node_ids: Sequence[bytes]) -> tuple[str, ...]:
     return tuple(node_id.decode("utf-8", "replace") for node_id in node_ids)
 
 
@@ -111,7 +111,7 @@ class LeasePage(NamedTuple):
 
 
 def lease_page(reply: list[Any]) -> LeasePage:
-    waiting = {name.decode("ascii"): (count, _shown(node_ids)) for name, count, node_ids in reply[4]}
+    waiting = {name.decode("ascii"): (count, _decode_node_ids(node_ids)) for name, count, node_ids in reply[4]}
     return LeasePage(lease_rows(reply[2]), bool(reply[3]), waiting)
 
 

@@ -17,9 +17,10 @@ from tenure.cluster.client.watch_events import read_page
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.errors import closing_error
 
-# A watch never times out. Every request needs a deadline, so the watch extends its own by this much each time.
-ROUND_S: Final = 3600.0
-CANCEL_S: Final = 1.0
+# A watch never times out, but every request needs a deadline. The deadline is extended by this many seconds whenever it
+# is reached.
+DEADLINE_EXTENSION_S: Final = 3600.0
+CANCEL_TIMEOUT_S: Final = 1.0
 
 
 class WatchRequest(Request):
@@ -48,7 +49,7 @@ class WatchRequest(Request):
             self.on_stopped()
             return
         dispatcher.open_calls[self] = None
-        dispatcher.submit(self, dispatcher.clock() + ROUND_S)
+        dispatcher.submit(self, dispatcher.clock() + DEADLINE_EXTENSION_S)
 
     def operation(self, now: float) -> Sequence[Any]:
         return self._frame
@@ -60,7 +61,7 @@ class WatchRequest(Request):
             self.finish(None, replies.refusal(reply, "watch"))
 
     def on_deadline(self, unknown: bool) -> float | None:
-        return self._dispatcher.clock() + ROUND_S
+        return self._dispatcher.clock() + DEADLINE_EXTENSION_S
 
     def on_malformed(self) -> None:
         self.finish(None, replies.malformed("watch"))
@@ -73,7 +74,7 @@ class WatchRequest(Request):
         dispatcher, sent = self._dispatcher, self.state is RequestState.SENT
         dispatcher.withdraw(self)
         if sent and not dispatcher.closing:
-            dispatcher.submit_background(CancelRequest(self._id), dispatcher.clock() + CANCEL_S)
+            dispatcher.submit_background(CancelRequest(self._id), dispatcher.clock() + CANCEL_TIMEOUT_S)
         self.finish(None)
 
     def close(self) -> None:

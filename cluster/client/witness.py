@@ -22,9 +22,9 @@ from tenure.core.runtime.processes import ProcessMonitor
 
 logger = logging.getLogger(__name__)
 
-# Stop retrying a report after this long without a Raft leader. The leases then expire normally.
+# How long to retry reporting a dead client if there is no Raft leader. After that, its leases expire normally.
 REPORT_S: Final = 60.0
-# The first retry delay while a new group has elected a leader but has no cluster id yet.
+# The initial delay between requests for the cluster id, which a new group lacks just after its first election.
 FORMATION_RETRY_S: Final = 0.01
 REPLY_TIMEOUT_S: Final = 5.0
 

@@ -34,7 +34,7 @@ def is_numeric(host: str) -> bool:
     return True
 
 
-def _end_unwanted(task: asyncio.Task[Any]) -> None:
+def _close_late_connection(task: asyncio.Task[Any]) -> None:
     """Close a connection that was established after its attempt had been cancelled."""
     if not task.cancelled() and task.exception() is None:
         task.result()[0].abort()
@@ -116,15 +116,15 @@ class RealEnv(LoopEnv):
         This avoids ``wait_for``, which on Python 3.10 and 3.11 swallows a cancellation that coincides with the result.
         """
         task = self._loop.create_task(opening)
-        wanted = False
+        completed = False
         try:
             await asyncio.wait({task}, timeout=limit_s)
-            wanted = task.done()
+            completed = task.done()
         finally:
-            if not wanted:
+            if not completed:
                 task.cancel()
-                task.add_done_callback(_end_unwanted)
-        if not wanted:
+                task.add_done_callback(_close_late_connection)
+        if not completed:
             raise TimeoutError("no response")
         return task.result()
 

@@ -200,9 +200,9 @@ def resolved_path(directory: str) -> str:
 
 
 def refuse_interrupted_recovery(directory: str) -> None:
-    """Raise CoordinationError if the directory has no node data but a recovery left a sibling directory.
+    """Raise CoordinationError if the directory has no node data, but a recovery left a directory next to it.
 
-    A node that started there with an empty state could grant leases that are still held.
+    Starting with an empty state would be unsafe, because the node could grant leases that are still held.
     """
     path = resolved_path(directory)
     beside = [each for each in (path + BEFORE_RECOVERY_SUFFIX, path + RECOVERED_SUFFIX) if os.path.isdir(each)]
@@ -221,8 +221,8 @@ def _has_node_data(path: str) -> bool:
 
 def _interrupted(path: str, beside: list[str]) -> CoordinationError:
     if len(beside) > 1:
-        # A recovery never starts if either directory exists, so having both means that it stopped between its two
-        # renames.
+        # A recovery never starts if either of these directories exists. If both exist, it was interrupted between its
+        # two renames.
         return CoordinationError(
             f"{os.path.join(path, META)!r} is missing, but {path + BEFORE_RECOVERY_SUFFIX!r} exists: "
             "an earlier recovery was interrupted",

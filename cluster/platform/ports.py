@@ -110,9 +110,9 @@ class Hello:
         incarnation: 16 random bytes that identify a peer's data directory or a client's process.
         cluster_id: 16 bytes, or empty while it is unknown.
         info: for peers, ``{"blank": bool, "joined": bool, "formed": {node id: incarnation}, "peers": [node id, …],
-            "member_since": [int, int], "wall_ms": int, "silence_ms": int, "group_level": int}``. The peer refuses to
-            vote for ``silence_ms`` after its last message from a leader.
-        level: the highest format level that this side can read.
+            "member_since": [int, int], "wall_ms": int, "silence_ms": int, "group_level": int}``. ``silence_ms`` is how
+            long the peer refuses to vote after its last message from a leader.
+        level: the highest data format version that this side can read.
     """
 
     role: str
@@ -129,7 +129,7 @@ class Hello:
 
 
 def boot_of(boot_key: bytes) -> bytes:
-    """Return the public hash of a node's boot key.
+    """Return the public hash of a node's boot key, which identifies one start of the node.
 
     Only processes on the same machine learn the key itself, so only they can report that the node has died.
     """
@@ -140,7 +140,8 @@ def boot_of(boot_key: bytes) -> bytes:
 class Welcome:
     """The last handshake message, which a node sends to a client that it accepts.
 
-    ``epoch`` is 0 unless the node is the Raft leader. ``leader`` is the leader's address, or empty if it is unknown.
+    ``epoch`` identifies the node's current period as Raft leader, and is 0 on other nodes. ``leader`` is the leader's
+    address, or empty if it is unknown.
     """
 
     node_id: str
@@ -190,7 +191,7 @@ class PeerNetwork(Protocol):
     on_disconnected: Callable[[str], None]
 
     def send(self, peer: str, payload: bytes) -> bool:
-        """Send a payload. Returns False if the peer is not connected, or was disconnected for a full buffer."""
+        """Send a payload. Returns False if the peer is not connected, or was dropped because its buffer was full."""
 
     def send_encoded(self, peer: str, frame: bytes) -> bool:
         """Send a frame that already has its length prefix, so that it can be encoded once for all peers."""
@@ -302,10 +303,10 @@ class ReplicatedLog(Protocol):
         """
 
     def status(self) -> dict[str, Any]:
-        """Return the term, role, leader, members, ``commit_index``, ``applied_index``, ``has_quorum`` and ``abreast``.
+        """Return the node's Raft status: its term, role, leader, members, log indexes and quorum state.
 
-        Each member includes its match index and lag. ``abreast`` is true once this node has, at some point since it
-        started, applied all committed entries, or all the entries it has if there is no majority.
+        Each member includes its match index and lag. ``caught_up`` becomes true once this node has applied all
+        committed entries, and then stays true. Without a majority, applying the entries that the node has is enough.
         """
 
     def close(self) -> None: ...

@@ -32,7 +32,8 @@ RESERVED_DESCRIPTORS: Final = 32
 KEEPALIVE_IDLE_S: Final = 15
 KEEPALIVE_INTERVAL_S: Final = 5
 KEEPALIVE_PROBES: Final = 3
-# Apply the keepalive timeout to unacknowledged data too, which suppresses keepalive probes. Linux only.
+# Time out unacknowledged data as quickly as an idle connection, because TCP sends no keepalive probes while data is
+# unacknowledged. Linux only.
 UNACKNOWLEDGED_MAX_MS: Final = 1000 * (KEEPALIVE_IDLE_S + KEEPALIVE_INTERVAL_S * KEEPALIVE_PROBES)
 
 logger = logging.getLogger(__name__)
@@ -71,7 +72,7 @@ def allow_descriptors(wanted: int) -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
-def _keep_reserve(any_descriptor: int) -> None:
+def _check_descriptor_reserve(any_descriptor: int) -> None:
     """Raise OSError if only the reserved file descriptors are left.
 
     The system always assigns the lowest free descriptor, so the number of a new one shows how many are in use.
@@ -142,8 +143,8 @@ def _open_socket(family: int, where: Any, backlog: int) -> socket.socket:
 
 def _open_unix(path: str, backlog: int) -> socket.socket:
     with contextlib.suppress(FileNotFoundError):
-        # The caller has checked that no process is listening here. A file that is not a socket is left alone, so bind
-        # fails.
+        # Remove a stale socket file; the caller has checked that no process is listening on it. Any other kind of file
+        # is left in place, which makes bind() fail.
         if stat.S_ISSOCK(os.stat(path).st_mode):
             os.unlink(path)
     return _open_socket(socket.AF_UNIX, path, backlog)
@@ -170,7 +171,7 @@ class SocketListener:
         self._retries: dict[socket.socket, asyncio.TimerHandle] = {}
         self._retry_s = ACCEPT_RETRY_S
         self._level = logging.WARNING
-        self._arrivals: set[asyncio.Task[None]] = set()
+        self._accept_tasks: set[asyncio.Task[None]] = set()
         # Use an absolute path, because the program may change its working directory.
         self._path = os.path.abspath(address.path)
         self._inode: tuple[int, int] | None = None
@@ -205,15 +206,15 @@ class SocketListener:
     def _accept(self, listening: socket.socket) -> None:
         for _ in range(ACCEPTS_PER_TURN):
             try:
-                _keep_reserve(listening.fileno())
+                _check_descriptor_reserve(listening.fileno())
                 accepted, _ = listening.accept()
             except (BlockingIOError, InterruptedError):
                 break
             except ConnectionAbortedError:
                 continue  # This client has disconnected, but others may be waiting.
             except OSError as error:
-                # If a connection was closed, its descriptor is free in the next loop iteration, which calls this method
-                # again.
+                # If a connection was closed to make room, its descriptor becomes free in the next loop iteration, when
+                # this method is called again.
                 if self._make_room is None or not self._make_room():
                     self._pause(listening, error)
                 return
@@ -222,8 +223,8 @@ class SocketListener:
             set_options(accepted)
             # The loop keeps only a weak reference to a task.
             task = self._loop.create_task(self._receive(accepted))
-            self._arrivals.add(task)
-            task.add_done_callback(self._arrivals.discard)
+            self._accept_tasks.add(task)
+            task.add_done_callback(self._accept_tasks.discard)
         if self._retries.pop(listening, None) is not None:
             logger.log(self._level, "listener.back address=%s", self.address)
 
@@ -244,9 +245,9 @@ class SocketListener:
         else:
             self._retry_s = ACCEPT_RETRY_S
             # Warn at most once per LOG_INTERVAL_S, so that repeated brief shortages do not flood the log.
-            news = self._loop.time() - self._logged_at >= LOG_INTERVAL_S
-            self._level = logging.WARNING if news else logging.DEBUG
-            self._logged_at = self._loop.time() if news else self._logged_at
+            should_warn = self._loop.time() - self._logged_at >= LOG_INTERVAL_S
+            self._level = logging.WARNING if should_warn else logging.DEBUG
+            self._logged_at = self._loop.time() if should_warn else self._logged_at
             logger.log(
                 self._level, "listener.paused address=%s retry_s=%g reason=%s", self.address, ACCEPT_RETRY_S, error
             )

@@ -1,7 +1,7 @@
 """Converts between wall-clock time and fencing tokens.
 
 A Raft group derives its first token from the wall clock, so that tokens keep increasing even if the group is recreated
-(invariant I2). This limits the times at which a group can be formed.
+(invariant I2). A group can therefore be formed only if the clock is within a supported range.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ def is_plausible(wall_ms: int) -> bool:
     return 0 <= wall_ms <= WALL_MAX_MS
 
 
-def begun_ms(token: int) -> int:
+def formed_at_ms(token: int) -> int:
     """Estimate when the group that issued ``token`` was formed or restored, in milliseconds since the Unix epoch.
 
     The result uses the group's own clock and has a resolution of one second. It is one second too late for every two

@@ -7,8 +7,8 @@ from typing import Final
 
 # The version of the handshake and framing. Two sides with different versions cannot connect.
 PROTOCOL_VERSION: Final = 2
-# The format level versions the data that is stored and replicated. A release reads every level up to its own, and a new
-# Raft group starts at the first level.
+# The format level is the version of the stored and replicated data. A release can read every level up to its own, and a
+# new Raft group starts at the first level.
 FIRST_FORMAT_LEVEL: Final = 1
 FORMAT_LEVEL: Final = 1
 FORMAT_LEVEL_MAX: Final = 255
@@ -47,20 +47,20 @@ HANDSHAKE_MAX_BYTES: Final = 12 << 10
 HANDSHAKE_TIMEOUT_S: Final = 5.0
 # The limit on data received during the TLS handshake, which consists mostly of certificate chains.
 TLS_HANDSHAKE_MAX_BYTES: Final = 32 << 10
-# Totals across all clients of a node: unread replies (output), and incomplete or queued requests (input).
+# Buffer limits for all clients of a node combined. Output is unread replies; input is incomplete or queued requests.
 CLIENTS_OUTPUT_MAX_BYTES: Final = 64 << 20
 CLIENTS_INPUT_MAX_BYTES: Final = 48 << 20
 CONNECTIONS_MAX: Final = 10_000
 UNAUTHENTICATED_MAX: Final = 1_000
 REQUESTS_QUEUED_MAX: Final = 262_144
 WAITERS_MAX: Final = 100_000
-# How many waiters are identified in the state of one name, and for each name in a listing.
+# The maximum number of waiters whose node ids are returned: for a single lease name, and per name in a listing.
 WAITERS_SHOWN_MAX: Final = 100
 WAITERS_LISTED_MAX: Final = 5
 WAITERS_MAX_BYTES: Final = 64 << 20
-# The total size of acquisitions that will be rejected, but whose reply must wait for earlier operations.
+# The maximum total size of rejected acquisitions whose replies are queued behind earlier operations.
 REFUSALS_QUEUED_MAX_BYTES: Final = 16 << 20
-# The number of lease lookups that queued ACQUIRE_ALL operations may require. They take each node about 30 ms.
+# The maximum number of lease lookups for all queued ACQUIRE_ALL operations. This many take a node about 30 ms.
 SET_LOOKS_QUEUED_MAX: Final = 1 << 20
 # If this many sessions expire together, each node needs about 80 ms to remove them in one batch.
 SESSIONS_SERVED_MAX: Final = 100_000
@@ -74,14 +74,14 @@ LEASES_PAGE_MAX: Final = 1_000
 PAGES_QUEUED_MAX: Final = 1_000
 # Kept small, so that a lease renewal waits behind at most four batches of record writes.
 RECORD_WRITES_QUEUED_MAX_BYTES: Final = 4 << 20
-# A page of records ends with the value that reaches this size.
+# A page of records is complete once its values reach this total size.
 RECORDS_PAGE_MAX_BYTES: Final = 1 << 20
 RECORD_CHANGES_KEPT: Final = 1 << 16
 RECORD_REPLIES_UNSENT_MAX_BYTES: Final = 4 << 20
 CANDIDATE_REPLIES_UNSENT_MAX_BYTES: Final = 4 << 20
 BACKUPS_MAX: Final = 1
 BACKUP_PIECE_BYTES: Final = 1 << 20
-# The memory, including overhead, in which a node keeps recent events for watchers.
+# The memory limit, including overhead, for the recent events that a node keeps for watchers.
 EVENTS_KEPT_MAX_BYTES: Final = 8 << 20
 EVENTS_PAGE_MAX: Final = 500
 WATCHERS_MAX: Final = 10_000

@@ -30,7 +30,7 @@ from tenure.core.values import Outcome
 UINT_MAX: Final = (1 << 64) - 1
 ID_BYTES: Final = 16
 BOOT_KEY_PREFIX: Final = b"raftnode"
-"""The prefix of a node's boot key, which distinguishes it from a client id."""
+"""The prefix that distinguishes a boot key, which identifies one start of a node, from a client id."""
 
 
 class Field(NamedTuple):

@@ -1,4 +1,4 @@
-"""Runs blocking disk operations in the disk thread of ``env``."""
+"""Runs blocking disk operations in a background thread."""
 
 from __future__ import annotations
 
@@ -62,12 +62,12 @@ class DiskThread:
 
         Returns False if the disk has stalled. The caller must then leave the files open.
         """
-        waited = self._running.acquire(timeout=STOP_WAIT_S)
+        idle = self._running.acquire(timeout=STOP_WAIT_S)
         self._stopped = True
-        if waited:
+        if idle:
             self._running.release()
         thread = self._sync_thread
-        if thread is not None and not thread.stop(STOP_WAIT_S if waited else 0.0):
+        if thread is not None and not thread.stop(STOP_WAIT_S if idle else 0.0):
             return False
         self._sync_thread = None
-        return waited
+        return idle

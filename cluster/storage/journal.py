@@ -272,10 +272,10 @@ class Journal(JournalFields):
     # Durability.
 
     def flush(self) -> None:
-        """With durability "process", write all buffered records to the kernel, so that they survive ``kill -9``.
+        """Write all buffered records to the kernel, so that they survive ``kill -9``.
 
-        This does nothing with durability "fsync", or while the next segment file is being created. Check
-        ``durable_index`` afterward, and call ``sync`` if it is behind.
+        This applies only to durability "process". It does nothing with durability "fsync", or while the next segment
+        file is being created. Check ``durable_index`` afterward, and call ``sync`` if it is behind.
 
         Raises:
             OSError: the write failed, so the entries must not be acknowledged. ``on_error`` is called as well.
@@ -291,8 +291,9 @@ class Journal(JournalFields):
         self._log.sync(done)
 
     def onOneSecondTimer(self) -> None:
-        """Sync all records and mark the durable ones with a seal, so that corruption is not mistaken for a
-        torn write.
+        """Sync all records, and append a SEAL record that marks the synced ones as durable.
+
+        Without that marker, later corruption of those records could be mistaken for a torn write.
         """
         self._log.seal()
         self._log.sync(_nothing)

@@ -31,7 +31,7 @@ ENTRY: Final = _peer.ENTRY  # A log entry, with the command as its data.
 CUT: Final = 2  # Deletes the entry at this index and all later ones.
 HEAD: Final = 3  # Deletes all entries before this index.
 RESET: Final = 4  # Replaces the whole log with the entries in its data. Using one record makes this atomic.
-SEAL: Final = 5  # Only records a ``settled`` position.
+SEAL: Final = 5  # Has no data, and only marks the records before its ``settled`` position as durable.
 _KINDS: Final = frozenset((ENTRY, CUT, HEAD, RESET, SEAL))
 
 _HEADER = struct.Struct("<8sHHQQQQQ4sI")

@@ -44,14 +44,13 @@ class Meta:
     Attributes:
         term: the current Raft term.
         voted_for: the id of the node that this node voted for in that term, or None.
-        incarnation: 16 random bytes, generated when a node first starts with this directory. Empty in a restored
-            directory until then.
+        incarnation: 16 random bytes that identify this data directory. They are generated when a node first starts with
+            it, so a newly restored directory has none.
         cluster_id: 16 bytes, or empty if not known yet.
-        formed: the incarnation of each node that formed the group, by node id.
+        formed: the incarnation of each founding member of the group, by node id.
         joined: whether this node has formed a group or caught up with one.
         no_vote_through: the node must not vote in this term or any earlier one.
-        member_since: the index of the applied entry that added this node, or of its admission entry. 0 if there is
-            none.
+        member_since: the index of the applied log entry that made this node a member, or 0 if there is none.
         on_error: called with the error when ``save`` fails, before ``save`` raises it.
     """
 

@@ -58,12 +58,12 @@ def begin_directory(env: Env, directory: str, state: PersistentState, snapshot: 
                 raise UsageError(
                     text, "Use an empty or new directory, because the files in this one may still be needed"
                 )
-            _fill(env, disk, state, snapshot)
+            _write_files(env, disk, state, snapshot)
     finally:
         disk.close()
 
 
-def _fill(env: Env, disk: Disk, state: PersistentState, snapshot: Snapshot) -> None:
+def _write_files(env: Env, disk: Disk, state: PersistentState, snapshot: Snapshot) -> None:
     index, term, _ = snapshot
     for _ in snapshot_files.slices(disk, snapshot):
         pass

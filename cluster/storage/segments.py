@@ -164,8 +164,9 @@ class SegmentLog(SegmentLogFields):
     # Appending.
 
     def append(self, kind: int, index: int, term: int, data: bytes) -> int:
-        """Buffer one record and return its position. After an I/O error, the position advances but nothing
-        is buffered.
+        """Buffer one record and return its position.
+
+        After an I/O error, the position still advances but nothing is buffered.
         """
         segment = self._segments[-1]
         size = r.RECORD_BYTES + len(data)
@@ -185,9 +186,10 @@ class SegmentLog(SegmentLogFields):
         return position
 
     def flush(self) -> None:
-        """Write the buffered records, unless ``synced`` is set or the disk thread must create their file first.
+        """Write the buffered records to the kernel.
 
-        Raises OSError if the write fails. None of the records is then settled, and ``on_error`` is called as well.
+        Does nothing with durability "fsync", or if their segment file does not exist yet. Raises OSError if the write
+        fails. None of the records is then durable, and ``on_error`` is called as well.
         """
         if self._synced:
             return
@@ -205,8 +207,9 @@ class SegmentLog(SegmentLogFields):
         self._drop(self._keep_from)
 
     def sync(self, done: Callable[[], None]) -> None:
-        """Call ``done`` once all records so far are settled, possibly immediately, but never after an error
-        or close.
+        """Call ``done`` once all records so far are durable, which may be immediately.
+
+        ``done`` is never called after an error or after ``close``.
         """
         if self.failed is not None:
             return
@@ -224,12 +227,12 @@ class SegmentLog(SegmentLogFields):
                 self._start_group()
 
     def seal(self) -> None:
-        """Append a SEAL record if all records are settled and no later record says so yet."""
+        """Append a SEAL record if all records are durable but nothing in the journal marks them as durable yet."""
         if self._proven < self._last_content_end <= self.settled:
             self.append(r.SEAL, 0, 0, b"")
 
     def drop_before(self, position: int) -> None:
-        """Remove the segments that end at or before ``position``, as soon as all records so far are settled."""
+        """Remove the segments that end at or before ``position``, as soon as all records so far are durable."""
         self._keep_from = position
 
     def close(self) -> None:
@@ -291,8 +294,8 @@ class SegmentLog(SegmentLogFields):
 
         self._work.submit(work, partial(done, entries))
 
-    # Writing. ``_make``, ``_create`` and ``_remove`` run in the disk thread. So does ``_write``, if it is followed by a
-    # sync or has to create the file.
+    # Writing. ``_make``, ``_create`` and ``_remove`` run in the disk thread. ``_write`` also runs there when it is
+    # followed by a sync or has to create the file.
 
     def _write(self, writes: Sequence[_Write]) -> None:
         for segment, offset, records in writes:
@@ -365,7 +368,7 @@ class SegmentLog(SegmentLogFields):
 
     def _begin(self, capacity: int) -> _OpenSegment:
         number = self._segments[-1].header.number + 1 if self._segments else 1
-        # The mark has no zero bytes, so that it never matches unwritten space.
+        # The record marker has no zero bytes, so that it never matches unwritten space.
         mark = bytes(byte or 0xFF for byte in self._env.entropy(4))
         seed = int.from_bytes(self._env.entropy(4), "little")
         header = Header(number, self.end, self.next_index, self.settled, capacity, mark, seed)
@@ -417,7 +420,7 @@ class SegmentLog(SegmentLogFields):
         self.settled = self.end
 
     def _drop(self, keep_from: int) -> None:
-        """Remove the segments that end at or before ``keep_from``. The records that supersede them must be settled."""
+        """Remove the segments that end at or before ``keep_from``. The records that supersede them must be durable."""
         count = 0
         while count + 1 < len(self._segments) and self._segments[count].end <= keep_from:
             count += 1

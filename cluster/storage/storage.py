@@ -43,7 +43,7 @@ class Storage:
 
     @property
     def empty(self) -> bool:
-        """Whether this node has never been part of a Raft group: it has no term, snapshot or entry with a term."""
+        """Whether this node has never been part of a Raft group, so it has no term, snapshot or real log entry."""
         journal = self.journal
         return not self.meta.term and not self.snapshots.index and not (len(journal) and journal[-1][2])
 
@@ -134,7 +134,10 @@ def _explain(error: OSError, directory: str, file: str = "") -> CoordinationErro
             f"data directory {directory!r} is not a directory", "Pass a directory, or a path where one can be created"
         )
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
-        hint = "Make the user that runs this node the owner of the directory (mode 0700) and its files, or use another"
+        hint = (
+            "Make sure that the user running this node owns the directory (mode 0700) and its files, "
+            "or use another directory"
+        )
         return UsageError(f"data directory {directory!r} cannot be used: {reason}", hint)
     return CoordinationError(
         f"data directory {directory!r} cannot be used: {reason}", "Check the disk, then start the node again"
@@ -246,7 +249,8 @@ def check_files(found: DirectoryFiles) -> None:
     state, log, snapshot = found.state, found.log, found.snapshot
     first_segment = found.segments[0].name if found.segments else segment_files.segment_name(1)
     if state is None:
-        # A node writes its meta file before any snapshot or record, so either it was lost or a restore was interrupted.
+        # A node writes its meta file before any snapshot or record. If those exist without it, the meta file was lost
+        # or a restore was interrupted.
         if snapshot or found.half_written or (log and log.records):
             text = "the file with this node's term and vote is missing, or a restore into this directory did not finish"
             raise StorageDamaged(meta_file.NAME, 0, text)

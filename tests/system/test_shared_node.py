@@ -296,7 +296,7 @@ def test_backoff_grows_while_the_takeover_fails(site: Site, monkeypatch: pytest.
         tried.append(boot_clock())
         raise OSError(errno.EMFILE, "Too many open files")
 
-    monkeypatch.setattr(shared_node, "AFTER_FAILURE_S", 0.01)
+    monkeypatch.setattr(shared_node, "FAILURE_BACKOFF_S", 0.01)
     with site.joined(), site.joined():
         monkeypatch.setattr(shared_node, "LockedFile", failing)
         eventually(lambda: len(tried) >= 7, 10, "seven attempts")
