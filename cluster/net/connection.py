@@ -33,7 +33,7 @@ class Receiver:
 
     Attributes:
         id: a number that is unique within this process.
-        hello: the hello of the side that opened the connection. It is the same at both ends.
+        hello: the first handshake message, sent by the side that opened the connection. It is the same at both ends.
         reason: why the connection was closed, or None while it is open. No data is delivered once it is set.
     """
 
@@ -72,7 +72,7 @@ class Receiver:
 
     @property
     def on_closed(self) -> Callable[[str], None]:
-        return self._on_closed or self._remember_end
+        return self._on_closed or self._store_close_reason
 
     @on_closed.setter
     def on_closed(self, callback: Callable[[str], None]) -> None:
@@ -80,7 +80,7 @@ class Receiver:
         if self._end is not None:
             self._call_soon(callback, self._end)
 
-    def _remember_end(self, reason: str) -> None:
+    def _store_close_reason(self, reason: str) -> None:
         self._end = reason
 
 
@@ -124,10 +124,12 @@ class SocketConnection(ClientTraffic, Receiver, Stream):
 
 
 class SharedConnection(Receiver):
-    """A client connection whose socket calling threads can use directly. See ``SharedSocket.ask``.
+    """A client connection that lets application threads use its socket directly, bypassing the event loop.
+
+    See ``SharedSocket.ask``.
 
     Raises:
-        OSError: this system does not support sharing the socket. ``plain`` remains usable.
+        OSError: this system does not support sharing the socket. The original connection, ``plain``, remains usable.
     """
 
     def __init__(self, env: Env, hello: Hello, plain: SocketConnection) -> None:
@@ -210,7 +212,7 @@ class SharedConnection(Receiver):
 
 
 def shared(env: Env, hello: Hello, plain: SocketConnection) -> Connection:
-    """Return a connection that calling threads can use directly, or ``plain`` if TLS or the system prevents that."""
+    """Convert ``plain`` to a ``SharedConnection``. Return it unchanged if it uses TLS or cannot be shared."""
     try:
         return (
             plain if plain.transport.is_closing() or plain.plain_socket is None else SharedConnection(env, hello, plain)
@@ -236,7 +238,7 @@ class _MemoryEnd(Receiver):
             return
         other = self.other
         if not other._inbox:
-            self._call_soon(other._empty_inbox)
+            self._call_soon(other._drain_inbox)
         other._inbox.append(data)
         other._inbox_bytes += len(data)
         if other._inbox_bytes > OUTPUT_BUFFER_MAX_BYTES:
@@ -246,7 +248,7 @@ class _MemoryEnd(Receiver):
     def unsent(self) -> int:
         return self.other._inbox_bytes
 
-    def _empty_inbox(self) -> None:
+    def _drain_inbox(self) -> None:
         data = b"".join(self._inbox)
         self._inbox.clear()
         self._inbox_bytes = 0
@@ -302,7 +304,7 @@ async def open_client(
         if rest:
             connection.data_received(rest)
         if outcome.done():
-            connection.close("the caller gave up")
+            connection.close("the connection attempt was cancelled")
         else:
             outcome.set_result(connection)
 
@@ -312,11 +314,11 @@ async def open_client(
 
     pending = HandshakeStream(env, handshake, done, failed, tls=session_to(address, tls))
     deadline = env.clock() + timeout_s
-    late = f"no handshake with {address} within {timeout_s:g} s"
+    timeout_message = f"the handshake with {address} did not complete within {timeout_s:g} s"
 
     def expire() -> None:
         if not outcome.done():
-            outcome.set_exception(TimeoutError(late))
+            outcome.set_exception(TimeoutError(timeout_message))
 
     try:
         await env.dial(address, lambda: pending.protocol, timeout_s)
@@ -328,7 +330,7 @@ async def open_client(
     except BaseException as error:
         _give_up(pending, outcome)
         if isinstance(error, asyncio.TimeoutError):
-            raise TimeoutError(late) from None
+            raise TimeoutError(timeout_message) from None
         if isinstance(error, UnicodeError):
             raise OSError(f"{address}: the host name cannot be resolved: {error}") from None
         raise
@@ -349,7 +351,7 @@ def _failure(address: Address, pending: HandshakeStream, refused: Refused | None
 
 def _give_up(pending: HandshakeStream, outcome: asyncio.Future[SocketConnection]) -> None:
     """Close the connection, even if the handshake has just succeeded."""
-    pending.close("the caller gave up", abort=True)
+    pending.close("the connection attempt was cancelled", abort=True)
     if outcome.done() and not outcome.cancelled() and outcome.exception() is None:
-        outcome.result().close("the caller gave up", abort=True)
+        outcome.result().close("the connection attempt was cancelled", abort=True)
     outcome.cancel()

@@ -96,16 +96,16 @@ class Dialer:
         try:
             await self._env.dial(self.address, lambda: pending.protocol, DIAL_TIMEOUT_S)
         except asyncio.TimeoutError:
-            self._unreachable(pending, f"no connection within {DIAL_TIMEOUT_S:g} s")
+            self._unreachable(pending, f"the connection timed out after {DIAL_TIMEOUT_S:g} s")
         except (OSError, ValueError) as error:
             # The resolver raises ValueError for a host name that it cannot encode.
             self._unreachable(pending, str(error))
         else:
             if pending is self._pending:
                 self._task = None
-                self._timer = self._env.call_later(HANDSHAKE_TIMEOUT_S, self._too_slow, pending)
+                self._timer = self._env.call_later(HANDSHAKE_TIMEOUT_S, self._on_handshake_timeout, pending)
 
-    def _too_slow(self, pending: HandshakeStream) -> None:
+    def _on_handshake_timeout(self, pending: HandshakeStream) -> None:
         self._timer = None
         pending.close(f"no handshake within {HANDSHAKE_TIMEOUT_S:g} s")
 

@@ -83,7 +83,7 @@ _CODES: Final[Mapping[str, tuple[type[CoordinationError], str]]] = {
 
 
 class Refused(Exception):
-    """A rejected handshake. This module raises it, and an ``accept`` callback returns it.
+    """A rejected handshake. It is raised in this module, and returned by ``accept`` callbacks.
 
     ``error_message`` is the encoded error message to send to the other side, or None if nothing should be sent.
     """
@@ -187,7 +187,7 @@ def _check_own(own: Hello, fields: list[Any], nonce: bytes) -> None:
         )
 
 
-def _differ(dialer: Hello, acceptor_id: str) -> str:
+def _secret_mismatch_message(dialer: Hello, acceptor_id: str) -> str:
     return f"{dialer.node_id} and node {acceptor_id} have different secrets for the role {dialer.role}"
 
 
@@ -268,8 +268,8 @@ class DialerHandshake:
             raise Refused("protocol", f"the challenge has no valid {fault}")
         self._check_proof(node_id, proof, shared := transcript(self._fields, message, self.channel))
         if self._hello.role != "peer":
-            # Peers check the cluster id only after authenticating, because the other node may need to find out that it
-            # has formed a separate group.
+            # Between peers, the cluster id is checked later, after authentication. This lets the other node detect that
+            # it has accidentally formed a separate Raft group.
             _check_cluster(self._hello.cluster_id, cluster_id)
         if self._expect is not None and node_id != self._expect:
             raise Refused("identity", f"the node at {self._expect} identifies itself as {node_id}")
@@ -286,7 +286,7 @@ class DialerHandshake:
                 "acceptor-lacks-secret", f"{self._hello.node_id} requires a secret, and node {node_id} has none"
             )
         if not hmac.compare_digest(proof, prove(self._secret, _ACCEPTOR_LABEL, shared)):
-            raise Refused("secret", _differ(self._hello, node_id))
+            raise Refused("secret", _secret_mismatch_message(self._hello, node_id))
 
     def _welcome_received(self, other: Hello, message: list[Any]) -> None:
         if (
@@ -329,7 +329,7 @@ class AcceptorHandshake:
         self._welcome = welcome
         self._shared = b""
         self._info = b""
-        self._awaits_commit = False
+        self._waiting_for_commit = False
         self.other: Hello | None = None
         self.sent_last_message = False
         self.done = False
@@ -340,7 +340,7 @@ class AcceptorHandshake:
 
     def receive(self, payload: bytes) -> bytes | None:
         """Process a payload from the dialer, and return the payload to send, if any. Raises Refused."""
-        if self._awaits_commit:
+        if self._waiting_for_commit:
             self._commit_received(payload)
             return None
         if self.other is None:
@@ -351,7 +351,7 @@ class AcceptorHandshake:
         if message[0] != MAGIC or len(message) < 2:
             raise Refused("protocol", "the connecting side does not use the tenure protocol")
         if message[1] != PROTOCOL_VERSION:
-            # The message includes the remedy, because another release logs only this text and not our hint.
+            # Put the remedy in the message itself, because the other side's release may not have a hint for this error.
             raise Refused(
                 "version",
                 f"protocol version {str(message[1])[:20]!r} was offered, but node {self._own.node_id} uses version "
@@ -373,7 +373,7 @@ class AcceptorHandshake:
             )
         self._secret = self._secrets.of_role(role)
         self.other = Hello(role, node_id, incarnation, cluster_id, level=level)
-        # Keep ``info`` encoded until the peer has authenticated, because decoded it can take sixty times as much
+        # Keep ``info`` encoded until the peer has authenticated, because the decoded form can use sixty times as much
         # memory. A client's ``info`` is not used.
         self._info = pack(info if role == "peer" else {})
         self._shared = transcript(message, self._fields, self.channel)
@@ -391,7 +391,7 @@ class AcceptorHandshake:
         if self._secret is not None and not mac:
             raise Refused("dialer-lacks-secret", f"node {self._own.node_id} has a secret, and {other.node_id} has none")
         if not hmac.compare_digest(mac, prove(self._secret, _DIALER_LABEL, self._shared)):
-            raise Refused("secret", _differ(other, self._own.node_id))
+            raise Refused("secret", _secret_mismatch_message(other, self._own.node_id))
         self.other = other = replace(other, info=unpack(self._info))
         self._check_certificate(other)
         _check_levels(self._own, other)
@@ -400,9 +400,9 @@ class AcceptorHandshake:
             raise refused
         _check_cluster(self._own.cluster_id, other.cluster_id)
         welcome = self._welcome(other)
-        self._awaits_commit = other.role == "peer" and other.node_id < self._own.node_id
+        self._waiting_for_commit = other.role == "peer" and other.node_id < self._own.node_id
         self.sent_last_message = True
-        self.done = not self._awaits_commit
+        self.done = not self._waiting_for_commit
         return pack([0, welcome.epoch, welcome.leader])
 
     def _check_certificate(self, other: Hello) -> None:

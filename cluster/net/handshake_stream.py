@@ -35,13 +35,15 @@ class HandshakeStream(Stream):
       must take over the socket.
     - ``on_failed(pending, refused)``: the connection closed. If neither side rejected the other, ``refused`` is None
       and ``reason`` has the cause.
-    - ``on_claim(pending)``: the other side has sent its identity, but has not authenticated yet.
+
+    Before that, ``on_claim(pending)`` is called when the other side has sent its identity but has not authenticated
+    yet.
 
     Attributes:
         protocol: the asyncio protocol of the socket, which is this stream or a TLS layer around it.
-        number: a sequence number that is assigned when this side sends its nonce, and 0 before that. The process that
-            responds to the nonce was alive at a later time, so a restarted peer never gets a lower number than its
-            predecessor.
+        number: a sequence number that orders handshakes. It is 0 until this side sends its nonce. Only a live process
+            can respond to the nonce, so a handshake with a restarted peer always has a higher number than any that its
+            previous process completed.
     """
 
     def __init__(
@@ -101,11 +103,11 @@ class HandshakeStream(Stream):
         self.heard_at = self.env.clock()
         self._received += data
         try:
-            self._take_frames()
+            self._process_frames()
         except Refused as refused:
             self.refuse(refused)
 
-    def _take_frames(self) -> None:
+    def _process_frames(self) -> None:
         while len(self._received) >= _PREFIX:
             size = int.from_bytes(self._received[:_PREFIX], "big")
             if size >> 16 == _TLS_HELLO and self.handshake.channel is None:
@@ -158,17 +160,17 @@ class TlsLayer(asyncio.Protocol):
         self._session = session
         self._inner = inner
         self._raw: Any = None
-        self._kept: list[bytes] = []
+        self._queued_writes: list[bytes] = []
         self._budget = TLS_HANDSHAKE_MAX_BYTES
         self._plain = False
-        self._over = False
+        self._finished = False
 
     # The protocol interface, called by the socket's transport.
 
     def connection_made(self, transport: Any) -> None:
         self._raw = transport
         self._inner.connection_made(self)
-        if self._over:
+        if self._finished:
             return  # The attempt was cancelled while connecting.
         try:
             self._session.begin()
@@ -177,7 +179,7 @@ class TlsLayer(asyncio.Protocol):
         self._flush()
 
     def data_received(self, data: bytes) -> None:
-        if self._over:
+        if self._finished:
             return
         session, was_done = self._session, self._session.done
         if not was_done:
@@ -194,25 +196,25 @@ class TlsLayer(asyncio.Protocol):
             return
         if session.done and not was_done:
             self._inner.secured(session)
-            for kept in self._kept:
-                session.send(kept)
-            self._kept.clear()
+            for queued in self._queued_writes:
+                session.send(queued)
+            self._queued_writes.clear()
         self._flush()
         if clear:
             self._inner.data_received(clear)
 
     def _failed(self, failure: TlsFailure) -> None:
-        self._over = True
+        self._finished = True
         # A dialer never falls back to plaintext, because a man-in-the-middle could have stripped TLS.
         self._plain = failure.plain and not self._session.dials
-        self._kept.clear()
+        self._queued_writes.clear()
         self._inner.insecure(str(failure), plain=failure.plain)
 
     def eof_received(self) -> None:
         """Do nothing, so that the transport closes itself."""
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._over = True
+        self._finished = True
         self._inner.connection_lost(exc)
 
     def pause_writing(self) -> None:
@@ -226,13 +228,13 @@ class TlsLayer(asyncio.Protocol):
     def write(self, data: bytes) -> None:
         if self._plain:
             self._raw.write(data)
-        elif self._over:
+        elif self._finished:
             return
         elif self._session.done:
             self._session.send(data)
             self._flush()
         else:
-            self._kept.append(data)
+            self._queued_writes.append(data)
 
     def _flush(self) -> None:
         data = self._session.outgoing()
@@ -247,7 +249,7 @@ class TlsLayer(asyncio.Protocol):
 
     def get_write_buffer_size(self) -> int:
         size: int = self._raw.get_write_buffer_size()
-        return size + sum(map(len, self._kept))
+        return size + sum(map(len, self._queued_writes))
 
     def get_extra_info(self, name: str) -> None:
         """Return None to hide the socket, so that no write can bypass TLS."""
@@ -257,12 +259,12 @@ class TlsLayer(asyncio.Protocol):
         return closing
 
     def close(self) -> None:
-        if not self._over:
-            self._over = True
+        if not self._finished:
+            self._finished = True
             self._session.end()
             self._flush()
         self._raw.close()
 
     def abort(self) -> None:
-        self._over = True
+        self._finished = True
         self._raw.abort()

@@ -22,10 +22,11 @@ class BufferOwner(Protocol):
 
 
 class MemoryBudget:
-    """Closes the connections with the largest buffers when the total exceeds the limit, until a quarter is free.
+    """A memory limit shared by several connections.
 
-    The recorded sizes may be too high, because owners do not report when their buffers drain. The budget therefore
-    measures all of them again before it closes any.
+    When the total exceeds the limit, the connections with the largest buffers are closed until usage drops to 75% of
+    it. The recorded sizes may be too high, because connections do not report when their buffers drain, so all buffers
+    are measured again before any connection is closed.
     """
 
     def __init__(self, limit: int, what: str) -> None:

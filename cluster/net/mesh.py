@@ -70,11 +70,12 @@ class PeerStream(PeerTraffic, Stream):
 
 
 def check_duplicate_connection(own_id: str, other: Hello, live: PeerStream | None, now: float) -> Refused | None:
-    """Return the reason to reject a second connection from a peer that is connected as ``live``, or None.
+    """Decide whether to reject a new connection from a peer. Return the reason, or None to accept it.
 
-    A different process with the same node id is rejected while the first one still responds, because otherwise the two
-    would keep disconnecting each other. If the same process connects again, it has probably lost its connection, so it
-    is accepted unless both sides have just dialed simultaneously.
+    ``live`` is the existing connection to that peer, if any. A different process with the same node id is rejected
+    while the first one still responds, because otherwise the two would keep disconnecting each other. If the same
+    process connects again, it has probably lost its connection, so it is accepted unless both sides have just dialed
+    simultaneously.
     """
     if live is None or live.reason is not None:
         return None
@@ -204,7 +205,7 @@ class Mesh(FrameSink):
 
         def failed(pending: HandshakeStream, refused: Refused | None) -> None:
             dialer.failed(pending, refused)
-            # A removal stops this node permanently, so believe it only if the peer has authenticated.
+            # Being removed stops this node permanently, so only accept that from a peer that has authenticated.
             if refused is not None and refused.code == "removed" and handshake.other is not None:
                 self.on_removed(dialer.peer, refused.text)
 
@@ -246,12 +247,12 @@ class Mesh(FrameSink):
         link.dialer.rest(reached=True)
         link.claims.pop(pending, None)
         for claim in [claim for claim in link.claims if claim.number < pending.number]:
-            claim.refuse(Refused("redundant", "another connection of this peer is used"))
+            claim.refuse(Refused("redundant", "a newer connection to this peer is already in use"))
         if link.stream is not None:
             self._disconnect(link, link.stream, "replaced by a newer connection")
         link.stream = self._live[peer] = stream
         if dialed:
-            # If the peer has the higher id, this frame signals our choice. Otherwise it is an ordinary ping.
+            # If the peer has the higher id, this frame tells it to use this connection. Otherwise it is just a ping.
             stream.write(PING)
         logger.info(
             "peer.connected peer=%s by=%s incarnation=%s", peer, "us" if dialed else "them", other.incarnation.hex()
@@ -278,7 +279,7 @@ class Mesh(FrameSink):
 
     def _ping(self) -> None:
         now = self._env.clock()
-        # If this timer is late, this process was paused and has not read its sockets yet, so do not blame the peers.
+        # If this timer is late, this process was paused and has not read its sockets yet, so do not time out any peer.
         on_time = now - self._next_ping < PING_INTERVAL_S / 2
         self._next_ping = now + PING_INTERVAL_S
         self._pinger = self._env.call_later(PING_INTERVAL_S, self._ping)

@@ -50,8 +50,8 @@ class NodeNetwork(Mesh):
             node_id: the address at which other nodes reach this node.
             listen: one or more addresses on which to accept peers and clients.
             secrets: the secret of each role. If there are none, anyone may connect.
-            hello: returns this node's current hello.
-            welcome: returns the welcome for a client.
+            hello: returns the handshake message that identifies this node.
+            welcome: returns the final handshake message to send to a client.
             accept: called for each authenticated connection. It returns an error code and message to reject the
                 connection, or None to accept it. It may add a peer.
             tls: the credentials that encrypt all connections except those over Unix sockets.
@@ -96,9 +96,9 @@ class NodeNetwork(Mesh):
             )
         try:
             for address in self._listen:
-                arrival = functools.partial(self._arrival, address)
+                protocol_factory = functools.partial(self._on_incoming_connection, address)
                 self._listeners.append(
-                    await open_listener(self._env, address, arrival, self._pending_handshakes.make_room)
+                    await open_listener(self._env, address, protocol_factory, self._pending_handshakes.make_room)
                 )
         except BaseException:
             self.close()
@@ -126,12 +126,12 @@ class NodeNetwork(Mesh):
             self.own_hello(), self._secrets, self._env.entropy(NONCE_BYTES), self._check_connection, self._welcome
         )
 
-    def _arrival(self, at: Address) -> asyncio.Protocol:
+    def _on_incoming_connection(self, at: Address) -> asyncio.Protocol:
         session = None if self._tls is None or at.is_unix else self._tls.accepting()
         pending = HandshakeStream(
             self._env,
             self._handshake(),
-            self._arrived,
+            self._on_handshake_done,
             self._handshake_failed,
             self.claimed,
             self._open_sockets,
@@ -150,7 +150,7 @@ class NodeNetwork(Mesh):
             return Refused("busy", f"node {self.node_id} has reached its limit of {CONNECTIONS_MAX} connections")
         return None
 
-    def _arrived(self, pending: HandshakeStream, rest: bytes) -> None:
+    def _on_handshake_done(self, pending: HandshakeStream, rest: bytes) -> None:
         self._pending_handshakes.leave(pending)
         other = pending.other
         assert other is not None

@@ -1,4 +1,4 @@
-"""The base class for socket connections. It bounds the output buffer, and reports the close exactly once."""
+"""The base class for socket connections. It limits the output buffer, and calls its close callback exactly once."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ CLOSE_TIMEOUT_S: Final = 3.0
 
 
 class OpenSockets:
-    """Tracks the sockets that are still open, because they must be closed before the event loop is."""
+    """Tracks the open sockets, so that shutdown can wait for them before closing the event loop."""
 
     def __init__(self) -> None:
         self._transports: set[object] = set()

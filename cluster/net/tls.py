@@ -92,13 +92,13 @@ def _no_password() -> str:
 def _readable(what: str, path: str) -> None:
     try:
         with open(path, "rb") as file:
-            marked = file.read(3) == codecs.BOM_UTF8
+            has_bom = file.read(3) == codecs.BOM_UTF8
     except (OSError, ValueError, TypeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "not a path"
         raise UsageError(
             f"tls {what} {path!r}: {reason}", f"pass the path of a PEM file that this user can read (--tls-{what})"
         ) from None
-    if marked:
+    if has_bom:
         # OpenSSL would silently skip the first certificate.
         raise UsageError(f"tls {what} {path!r} begins with a byte order mark", "save it as plain UTF-8 text")
 
@@ -111,7 +111,7 @@ class Credentials:
         if not isinstance(files, Tls):
             raise UsageError(
                 f"tls must be a tenure.cluster.Tls, not {type(files).__name__}",
-                'for example tenure.cluster.Tls(cert="a.pem", key="a.key", ca="ca.pem")',
+                'for example, tenure.cluster.Tls(cert="a.pem", key="a.key", ca="ca.pem")',
             )
         self._dialing = _context(files, ssl.PROTOCOL_TLS_CLIENT)
         self._dialing.hostname_checks_common_name = False
@@ -272,8 +272,8 @@ def _describe_reason(error: ssl.SSLError) -> str:
         return f"the other side's certificate was rejected: {error.verify_message.rstrip('.')}"
     reason = _readable_reason(error.reason or "the other side closed during the TLS handshake")
     if "alert" in reason:
-        said = reason.partition("alert ")[2] or reason
-        return f"the other side rejected this side's certificate or TLS settings: {said}"
+        alert = reason.partition("alert ")[2] or reason
+        return f"the other side rejected this side's certificate or TLS settings: {alert}"
     if reason == "peer did not return a certificate":
         return "the other side has no certificate"
     return reason

@@ -278,10 +278,10 @@ def test_guard_falls_back_to_process_group_when_proc_is_hidden(
     monkeypatch.setattr(guard_program, "running", lambda session: told)
     monkeypatch.setattr(guard_program, "proc_hides_processes", lambda: told is not None)
     with subprocess.Popen(["sleep", "100"], start_new_session=True) as process:
-        assert guard_program.anything_runs(process.pid)
+        assert guard_program.session_is_alive(process.pid)
         guard_program.signal_all(process.pid, signal.SIGKILL)
         assert process.wait(10) == -signal.SIGKILL
-    assert not guard_program.anything_runs(process.pid)
+    assert not guard_program.session_is_alive(process.pid)
 
 
 def test_stopped_command_is_terminated(guarded: Make) -> None:

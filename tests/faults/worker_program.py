@@ -15,7 +15,7 @@ from pathlib import Path
 
 import tenure
 import tenure.types
-from tenure.cli.child_process import end_with_parent
+from tenure.cli.child_process import exit_with_parent
 from tests.faults.support_event_log import EventLog
 from tests.faults.support_store import StoreClient
 
@@ -143,7 +143,7 @@ def _connect(endpoints: str) -> tenure.Coordinator:
 
 def main() -> None:
     args = _arguments()
-    end_with_parent()
+    exit_with_parent()
     event_log = EventLog(args.event_log)
     with _connect(args.connect) as coordinator:
         worker = Worker(args, coordinator, event_log)

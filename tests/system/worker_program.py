@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 import tenure
-from tenure.cli.child_process import end_with_parent
+from tenure.cli.child_process import exit_with_parent
 from tests.system.support_run_log import RunLog
 
 
@@ -42,7 +42,7 @@ def main() -> int:
     args = _arguments()
     stopped = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: stopped.set())
-    end_with_parent()
+    exit_with_parent()
     log = RunLog(args.log)
     options = tenure.ElectionOptions(wait_time=args.wait_s, lease_time=args.lease_s, auto_extend=True)
 

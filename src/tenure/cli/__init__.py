@@ -1,1 +1,1 @@
-"""The command line. Each command is a module in this package, or in ``group`` if it needs a Raft group."""
+"""The command-line interface. Each command is a module here, or in the ``group`` subpackage if it needs Raft."""

@@ -130,7 +130,7 @@ def _histogram(stages: list[Stage]) -> list[tuple[str, ...]]:
 
 
 async def _measure(args: argparse.Namespace) -> tuple[float, list[Stage]]:
-    """Run the benchmark. Return the Raft log entries per second caused by other clients, and the stages."""
+    """Run the benchmark. Return the background load from other clients (log entries per second), and the stages."""
     async with await open_coordinator_async(args) as coordinator:
         raft, others = coordinator.promises.raft_group, 0.0
         if raft:
@@ -178,8 +178,8 @@ async def _call(coordinator: AsyncCoordinator, stage: Stage, name: str, until: f
         granted = clock()
         assert lease is not None, "the name is random, so no other client can hold it"
         async with lease:
-            freeing = clock()
+            release_started = clock()
         stage.acquire_s.append(granted - began)
-        stage.release_s.append(clock() - freeing)
+        stage.release_s.append(clock() - release_started)
         if stage.rate:
             await asyncio.sleep(max(0.0, began + 1 / stage.rate - clock()))

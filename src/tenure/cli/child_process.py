@@ -23,7 +23,7 @@ EXIT_PARENT_GONE = 99
 class ChildProcess:
     """A restartable process that runs ``python -m MODULE ARGUMENTS`` with the parent's copy of ``tenure``.
 
-    The module must call ``end_with_parent``.
+    The module must call ``exit_with_parent``.
 
     Attributes:
         log_path: the file that collects the output of the process, across restarts.
@@ -118,12 +118,12 @@ class ChildProcess:
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
 
-def end_with_parent() -> None:
+def exit_with_parent() -> None:
     """Start a thread that exits this process as soon as its standard input is closed."""
-    threading.Thread(target=_wait_for_end, name="tenure-parent", daemon=True).start()
+    threading.Thread(target=_exit_on_eof, name="tenure-parent", daemon=True).start()
 
 
-def _wait_for_end() -> None:
+def _exit_on_eof() -> None:
     while os.read(0, 64):
         continue
     os._exit(EXIT_PARENT_GONE)
@@ -147,5 +147,5 @@ def free_ports(count: int) -> list[int]:
 if __name__ == "__main__":
     from tenure.cli.entry import main
 
-    end_with_parent()
+    exit_with_parent()
     sys.exit(main(prog="tenure"))

@@ -73,7 +73,7 @@ def _check_store(url: str, timeout_s: float) -> Iterator[Finding]:
         text, _, remedy = warning.partition(". ")
         yield Finding("warning", text, remedy)
     if grants_in_s:
-        remedy = "wait" if root.cause else "wait, or run tenure init if the store is new"
+        remedy = "wait until it ends" + ("" if root.cause else ", or run tenure init if the store is new")
         yield Finding(
             "warning", f"the store is in its grace period and grants no leases for another {grants_in_s:.0f} s", remedy
         )

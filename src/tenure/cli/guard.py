@@ -1,14 +1,14 @@
-"""The guard process, which sits between ``tenure lock`` and its command and stops the command before the lease expires.
+"""The guard process, which runs the command for ``tenure lock`` and stops it before the lease expires.
 
-The guard is a separate program, so that the command is stopped even if ``lock`` is paused or killed. It only depends on
-the lease's deadline and on the control pipe, which closes when ``lock`` exits. It must not import any other tenure
-module, because it runs without site-packages on its path.
+The guard is a separate program, so that the command is stopped even if ``tenure lock`` is paused or killed. It only
+depends on the lease's deadline and on the control pipe, which closes when ``tenure lock`` exits. It must not import any
+other tenure module, because it runs without site-packages on its path.
 
-The guard terminates the command's entire session, which includes the process groups that ``timeout`` or a shell's ``set
--m`` create. Only Linux can list the members of a session, so on other systems the guard terminates just the command's
-process group.
+The guard terminates the command's entire session, which includes the process groups that ``timeout`` or a shell's job
+control create. Only Linux can list the members of a session, so on other systems the guard terminates just the
+command's process group.
 
-``lock`` writes these lines to the control pipe:
+``tenure lock`` writes these lines to the control pipe:
 
 - ``deadline SECONDS``: set a new deadline, on the boot clock
 - ``signal N``: forward a signal to the command
@@ -40,8 +40,8 @@ import time
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
-# The timeout of select() does not count time during which the machine is suspended, so this limits how late the guard
-# reacts after a resume.
+# The longest single sleep. The timeout of select() stops counting while the machine is suspended, so a longer sleep
+# could overshoot the deadline after a resume.
 _MAX_SLEEP_S = 0.5
 _REAP_TIMEOUT_S = 2.0
 _SHORT_WAIT_S = 0.5
@@ -54,7 +54,7 @@ def clock() -> float:
 
 
 def prctl(option: int, value: int) -> bool:
-    """Call Linux's prctl() and return whether it succeeded. Without it, the guard relies on the pipe alone."""
+    """Call Linux's prctl() and return whether it succeeded. The guard also works without it."""
     if not sys.platform.startswith("linux"):
         return False
     try:
@@ -80,11 +80,11 @@ def running(session: int) -> dict[int, int] | None:
             with open(f"/proc/{process}/stat", "rb") as file:
                 # The program name is in parentheses and may contain any character, so parse from the last ")".
                 fields = file.read().rpartition(b")")[2].split()
-            group, its_session, threads = int(fields[2]), int(fields[3]), int(fields[17])
+            group, process_session, threads = int(fields[2]), int(fields[3]), int(fields[17])
         except (OSError, ValueError, IndexError):
             continue  # The process has just exited.
         # A process whose main thread has exited looks like a zombie, even if its other threads are still running.
-        if its_session == session and (fields[0] not in (b"Z", b"X") or threads > 1):
+        if process_session == session and (fields[0] not in (b"Z", b"X") or threads > 1):
             found[process] = group
     return found
 
@@ -106,7 +106,7 @@ def signal_all(session: int, *numbers: int) -> None:
                 os.killpg(group, number)
 
 
-def anything_runs(session: int) -> bool:
+def session_is_alive(session: int) -> bool:
     """Return whether any process in the session is still running."""
     members = running(session)
     if members is None or (not members and proc_hides_processes()):
@@ -126,12 +126,12 @@ class Guard:
     """Runs one command, and makes sure that it does not outlive a deadline.
 
     Args:
-        control: the read end of the pipe from ``lock``.
-        status: the write end of the pipe to ``lock``.
-        deadline: the time, in boot-clock seconds, by which all of the command's processes must have exited.
+        control: the read end of the pipe from the parent process, ``tenure lock``.
+        status: the write end of the pipe to the parent process.
+        deadline: the time, according to ``clock``, by which all of the command's processes must have exited.
         term_lead: how many seconds before the deadline SIGTERM is sent.
         kill_lead: how many seconds before the deadline SIGKILL is sent.
-        grace: the seconds between a termination request and SIGKILL, if the deadline allows that long.
+        grace: the seconds between a termination request and SIGKILL. SIGKILL comes sooner if the deadline is near.
 
     Attributes:
         code: the command's exit status as a shell would report it, or None while it is running.
@@ -167,7 +167,7 @@ class Guard:
             os.set_blocking(fd, False)
 
     def report(self, line: str) -> None:
-        """Write a line to the status pipe. Errors are ignored, because ``lock`` may have exited."""
+        """Write a line to the status pipe. Errors are ignored, because the parent process may have exited."""
         with contextlib.suppress(OSError):
             os.write(self.status, line.encode() + b"\n")
 
@@ -192,14 +192,14 @@ class Guard:
         """Start the command in a new session. Return 0 on success, an errno on failure, or ``_LATE``."""
         signal.set_wakeup_fd(self._wake_write, warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
-        # Signals that ``lock`` ignored (``nohup``) stay ignored here and in the command.
+        # Signals that the parent process ignores, as under ``nohup``, stay ignored here and in the command.
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
             if signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, self._on_stop_signal)
         self._is_subreaper = prctl(_PR_SET_CHILD_SUBREAPER, 1)
         error_read, error_write = os.pipe()
         own = os.getpid()
-        # ``lock`` may have sent a newer deadline by now.
+        # The parent process may have sent a newer deadline by now.
         self._listen(0.0)
         if self.control is None or self._is_time_to_terminate():
             return _LATE
@@ -256,20 +256,20 @@ class Guard:
             now = clock()
             if self.code is not None:
                 until = now + _REAP_TIMEOUT_S if until is None else until
-                self.outlived = self._anything_runs()
+                self.outlived = self._session_is_alive()
                 if now >= until or not self.outlived:
                     return self.code
             time.sleep(0.005)
 
     def watch(self) -> int:
-        """Supervise the command until its session is empty or ``outlived`` is set.
+        """Supervise the command until all of its processes have exited, or the guard gives up on killing them.
 
         Returns the command's exit status, which is 128 + n if it was killed by signal n.
         """
         while True:
             begun = clock()
             self._reap()
-            if self.code is not None and not self._anything_runs():
+            if self.code is not None and not self._session_is_alive():
                 # ``su -c`` runs its command in another session, which keeps running if ``su`` is killed.
                 self.outlived = self.code > 128 and self._has_children()
                 return self.code
@@ -298,7 +298,7 @@ class Guard:
     def _should_give_up(self, now: float) -> bool:
         """Report a process that cannot be killed, and return whether to stop trying.
 
-        The guard keeps trying for as long as ``lock`` can renew the lease.
+        The guard keeps trying for as long as the parent process can renew the lease.
         """
         members = running(self.pid)
         if members and not self._survivor:
@@ -337,7 +337,7 @@ class Guard:
                 self._end(signal.SIGTERM, "orphaned")
                 self.warn("the process that held the lease was killed; terminating its command")
             elif self.ending_at is not None:
-                # ``lock`` was killed while the command was already shutting down, so skip the rest of the grace period.
+                # The parent was killed while the command was shutting down, so skip the rest of the grace period.
                 self.grace = 0.0
             return
         *lines, self._pending = (self._pending + data).split(b"\n")
@@ -368,10 +368,10 @@ class Guard:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(self.pid, number)
 
-    def _anything_runs(self) -> bool:
+    def _session_is_alive(self) -> bool:
         if self._childless:
             return False
-        found = anything_runs(self.pid)
+        found = session_is_alive(self.pid)
         if not found:
             # Reap any process that has just exited and is still a zombie.
             self._reap()

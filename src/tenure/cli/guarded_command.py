@@ -61,7 +61,8 @@ class GuardedCommand:
         Args:
             argv: the command and its arguments.
             environ: variables to add to the environment.
-            deadline: in boot-clock seconds. See ``guard.Guard`` for this and the remaining arguments.
+            deadline: the ``boot_clock`` time by which the command must have exited. The remaining arguments are
+                described in ``guard.Guard``.
         """
         control_read, self._control = os.pipe()
         self._status, status_write = os.pipe()
@@ -71,8 +72,8 @@ class GuardedCommand:
         try:
             self._guard = subprocess.Popen(
                 [sys.executable, "-I", "-S", guard_program.__file__, *map(repr, numbers), *argv],
-                # Let the command inherit the descriptors passed to ``lock``, such as a shell's ``<(...)``. Descriptors
-                # that Python opened are not inheritable, so they do not leak.
+                # Let the command inherit the file descriptors that this process inherited, such as a shell's
+                # ``<(...)``. Descriptors that Python opened are not inheritable, so they do not leak.
                 close_fds=False,
                 env={**os.environ, **environ},
                 # In a new session, Ctrl-C reaches only this process, which forwards it exactly once.
@@ -133,7 +134,7 @@ class GuardedCommand:
         until = time.monotonic() + _KILL_TIMEOUT_S
         while time.monotonic() < until:
             guard_program.signal_all(self._pid, signal.SIGKILL)
-            if not guard_program.anything_runs(self._pid):
+            if not guard_program.session_is_alive(self._pid):
                 return True
             # Poll, because the kernel does not report when a session becomes empty.
             time.sleep(0.005)

@@ -99,7 +99,7 @@ def _selected(coordinator: Coordinator, args: argparse.Namespace, *flags: str) -
     given = [flag for flag in flags if getattr(args, flag)]
     if bool(args.ids) + len(given) != 1:
         choices = " or ".join(f"--{flag}" for flag in flags)
-        raise UsageError("select the runs in exactly one way", f"pass either run ids or {choices}")
+        raise UsageError("the run selection is missing or ambiguous", f"pass either run ids or {choices}")
     if args.ids:
         return [coordinator.jobs.run(args.job, id) for id in dict.fromkeys(args.ids)]
     runs = coordinator.jobs.state(args.job).open
@@ -141,7 +141,7 @@ def _apply(
 
 def resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
     if args.done == args.not_done:
-        raise UsageError("resolve needs exactly one outcome", "pass either --done or --not-done")
+        raise UsageError("exactly one of --done and --not-done is required", "pass either --done or --not-done")
     result = None if args.result is None else _from_json(args.result, "--result")
     runs = _selected(coordinator, args, "all")
     calls = {run.id: run.doubt for run in runs if run.doubt is not None and args.step in (None, run.doubt.step)}
@@ -192,6 +192,6 @@ def cancel(coordinator: Coordinator, args: argparse.Namespace) -> int:
 
     def line(run: RunState) -> str:
         unknown = run.doubt is not None or run.state == "running"
-        return f"{run.id} is cancelled" + ". 'tenure jobs show' lists any call whose outcome is unknown" * unknown
+        return f"{run.id} is cancelled" + ". Use 'tenure jobs show' to check for unfinished steps" * unknown
 
     return _apply(coordinator, args, _selected(coordinator, args, "failed", "state"), "cancelled", command, line)

@@ -48,7 +48,7 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
         "--step",
         {
             "metavar": "NAME",
-            "help": "only runs that are in doubt about this step; or the step whose missing result you supply",
+            "help": "resolve only this step; with --result, the step whose result is missing",
         },
     ),
     "--open-state": (
@@ -61,11 +61,11 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
     ),
     "[ID...]": ("ids", {"metavar": "ID", "nargs": "*", "help": "the ids of the runs"}),
     "--failed": _flag("--failed", "all failed runs of the job, instead of ids"),
-    "--suspect": _flag("--suspect", "all suspect runs of the job that are not running, instead of ids"),
+    "--suspect": _flag("--suspect", "all stopped runs whose data the store may have lost, instead of ids"),
     "--clear-suspect": _flag(
         "--clear-suspect",
-        "confirm that these runs made no calls in the period for which the store may have lost writes, so their "
-        "steps can safely run",
+        "confirm that these runs made no external calls during the period of possible data loss, so that their steps "
+        "can safely run",
     ),
     "--state": (
         "--state",
@@ -87,7 +87,7 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
     ),
     "--force": _flag("--force", "start a new run even though a loop is unfinished, which repeats its items"),
     "--copy": _flag(
-        "--copy", "the original is still in use, so hold open runs in this copy until you retry or cancel them"
+        "--copy", "the original database is still in use, so do not resume open runs here until you retry them"
     ),
 }
 
@@ -297,7 +297,7 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
         emit(f"\nStep {printable(name)} is done, but its result could not be stored. If the run needs it, supply it ")
         emit(f"with 'tenure jobs resolve JOB ID --step {printable(name)} --done --result JSON'.\n")
     if run.suspect_since is not None:
-        emit(f"\nThe store may have lost writes about this run since {moment(run.suspect_since)}. ")
+        emit(f"\nThe store may have lost updates to this run since {moment(run.suspect_since)}. ")
         emit("If you have verified that it made no calls since then, use 'tenure jobs retry --clear-suspect'.\n")
     _section("Calls whose outcome is unknown", calls and _calls_table(calls))
     if calls and run.state == "cancelled":
@@ -325,9 +325,9 @@ def _run_now(coordinator: Coordinator, args: argparse.Namespace) -> int:
     if args.json:
         return _show_job(coordinator, args)
     job = coordinator.jobs.state(args.job)
-    waits = "" if job.workers or job.kind not in ("job", "schedule") else ", but it waits until a worker is running"
+    note = "" if job.workers or job.kind not in ("job", "schedule") else ", but no worker is running yet"
     emit(
-        printable(f"a run of {job.name} was requested{waits}. 'tenure jobs show {job.name}' shows its progress.") + "\n"
+        printable(f"a run of {job.name} was requested{note}. 'tenure jobs show {job.name}' shows its progress.") + "\n"
     )
     return 0
 
@@ -413,7 +413,7 @@ ACTIONS = {
         "JOB [ID...] --failed --suspect --open-state --version --clear-suspect",
         "retry runs, or start delayed runs early",
         "Retry runs now, and reset their attempt count. Completed steps are not repeated. A run is suspect if the "
-        "store may have lost writes about it, for example after a restore. Pass --clear-suspect only after you have "
+        "store may have lost updates to it, for example after a restore. Pass --clear-suspect only after you have "
         "checked the external services that the run calls, because otherwise a call can happen twice.",
         "retry billing 2026-01-01T02:00:00Z:17",
         job_runs.retry,
@@ -436,7 +436,7 @@ ACTIONS = {
     "resume": _action(
         "JOB",
         "resume a paused job",
-        "Resume a paused job or schedule. Scheduled times that were skipped during the pause are not made up.",
+        "Resume a paused job or schedule. Runs that were skipped during the pause are not backfilled.",
         "resume billing",
         _then_show(lambda coordinator, args: coordinator.jobs.resume(args.job)),
     ),
@@ -469,7 +469,7 @@ ACTIONS = {
         "report that the data was restored or copied",
         "Tell tenure that its data was restored from a backup or copied from another system, in case it cannot "
         "detect that itself. Run this before any worker starts. Runs that are open or already due are then treated "
-        "as suspect, which means that a step that may already have made its call is only repeated if that is safe.",
+        "as suspect: if a step may already have been executed, it is only repeated when that is safe.",
         "declare-restore --since 2026-01-01T02:00:00Z",
         _declare_restore,
     ),

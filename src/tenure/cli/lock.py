@@ -120,13 +120,13 @@ def execute(args: argparse.Namespace) -> int:
     return check_executable(args.rest, f"lock {args.name}") or asyncio.run(_lock(args))
 
 
-def check_executable(command: list[str] | None, called: str) -> int:
+def check_executable(command: list[str] | None, command_prefix: str) -> int:
     """Return 0 if the program is executable. Otherwise print an error and return exit status 126 or 127.
 
     Raises UsageError if there is no command.
     """
     if not command:
-        raise UsageError("no command to run", f"put the command after --, as in: {called} … -- COMMAND")
+        raise UsageError("no command to run", f"put the command after --, as in: {command_prefix} … -- COMMAND")
     if shutil.which(command[0]) is None:
         report_problem(f"{command[0]!r} was not found or is not executable", "no lease was acquired")
         return 126 if os.path.exists(command[0]) else 127
@@ -159,7 +159,8 @@ async def _lock(args: argparse.Namespace) -> int:
 async def until_signal(work: Coroutine[Any, Any, T], signals: asyncio.Queue[int]) -> T:
     """Return the result of ``work``, or cancel it and raise ``Signalled`` if a signal arrives first.
 
-    If ``work`` completes despite the cancellation, the lease or coordinator that it returned is released or closed.
+    If ``work`` completes despite the cancellation, its result is cleaned up: a lease is released, and a coordinator is
+    closed.
     """
     task, number = asyncio.ensure_future(work), asyncio.ensure_future(next_terminating_signal(signals))
     await asyncio.wait({task, number}, return_when=asyncio.FIRST_COMPLETED)
@@ -220,8 +221,8 @@ async def run_guarded(
 
     Raises CoordinationError if one of the command's processes may still be running.
     """
-    # Use the granted time rather than the requested one, because a store that can lose writes caps each grant at its
-    # grace period.
+    # Use the lease time that was actually granted, because a store that can lose writes may grant less than was
+    # requested.
     lease_time = lease._state.granted_ms / 1000
     kill_lead = min(0.5, lease_time / 10)
     try:
@@ -231,7 +232,8 @@ async def run_guarded(
             args.rest,
             {"TENURE_NAME": lease.name, "TENURE_TOKEN": str(lease.token), "TENURE_SLOT": str(lease.slot)},
             deadline=boot_clock() + lease.remaining(),
-            # Renewal starts after a third of the lease time. This gives it at least another third to succeed.
+            # Renewal starts after a third of the lease time. Allow at least another third for it to succeed before
+            # sending SIGTERM.
             term_lead=kill_lead + min(args.grace, lease_time / 3 - kill_lead),
             kill_lead=kill_lead,
             grace=args.grace,
@@ -283,7 +285,7 @@ async def _supervise(command: GuardedCommand, lease: AsyncLease, signals: asynci
                 words = report.result()
                 report = asyncio.ensure_future(command.reports.get())
                 if not words:
-                    return _without_guard(command)
+                    return _handle_guard_exit(command)
                 if words[0] == "failed":
                     return _cannot_run(int(words[1]))
                 if words[0] == "late":
@@ -317,7 +319,7 @@ async def _supervise(command: GuardedCommand, lease: AsyncLease, signals: asynci
         number.cancel()
 
 
-def _without_guard(command: GuardedCommand) -> int:
+def _handle_guard_exit(command: GuardedCommand) -> int:
     if not command.kill_orphan():
         raise CoordinationError(
             "the guard process was killed, and the command may still be running", "the lease is kept until it expires"

@@ -213,7 +213,7 @@ def actions_of(command: str) -> dict[str, Action]:
 def _find_action(command: str, argv: list[str], prog: str) -> tuple[str, Action | None]:
     """Remove the subcommand from ``argv``, and return the full command name and its action.
 
-    The action is None if the user asked for help, which has then been printed.
+    If the user asked for help, print it and return None as the action.
     """
     actions = actions_of(command)
     if "" in actions:

@@ -93,27 +93,31 @@ async def _once(args: argparse.Namespace) -> int:
 
 
 class _CommandGate(AsyncMigrationGate):
-    """A migration gate that runs the user's command as its migration."""
+    """Runs the user's command as a one-time migration, using ``AsyncMigrationGate``."""
 
     def __init__(
-        self, nodes: AsyncCoordinator, options: ElectionOptions, args: argparse.Namespace, signals: asyncio.Queue[int]
+        self,
+        coordinator: AsyncCoordinator,
+        options: ElectionOptions,
+        args: argparse.Namespace,
+        signals: asyncio.Queue[int],
     ) -> None:
-        super().__init__(nodes, options, allow_ephemeral=args.allow_ephemeral)
+        super().__init__(coordinator, options, allow_ephemeral=args.allow_ephemeral)
         self._args = args
         self._signals = signals
         # The command's exit status, or None until it has exited.
         self._status: int | None = None
-        self._ending = asyncio.ensure_future(next_terminating_signal(signals))
+        self._signal_task = asyncio.ensure_future(next_terminating_signal(signals))
         self._notice = asyncio.ensure_future(self._report_holder())
 
     async def exit_status(self) -> int:
-        passing = asyncio.ensure_future(self._run(self._args.name, self._command, None, again=self._args.again))
-        self._ending.add_done_callback(lambda ending: ending.cancelled() or passing.cancel())
-        await asyncio.wait({passing})
+        gate_task = asyncio.ensure_future(self._run(self._args.name, self._command, None, again=self._args.again))
+        self._signal_task.add_done_callback(lambda ending: ending.cancelled() or gate_task.cancel())
+        await asyncio.wait({gate_task})
         self._notice.cancel()
         if self._status:
             return self._status
-        return 128 + self._ending.result() if passing.cancelled() else self._report(passing.result())
+        return 128 + self._signal_task.result() if gate_task.cancelled() else self._report(gate_task.result())
 
     def _report(self, outcome: MigrationOutcome) -> int:
         if isinstance(outcome, Skipped):
@@ -132,7 +136,7 @@ class _CommandGate(AsyncMigrationGate):
         )
 
     async def _command(self) -> None:
-        if not self._ending.cancel():
+        if not self._signal_task.cancel():
             raise asyncio.CancelledError
         self._notice.cancel()
         command = GuardedCommand()

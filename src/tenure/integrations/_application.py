@@ -1,4 +1,4 @@
-"""The base class of the web framework integrations: the three decorators, and starting and stopping the work."""
+"""The base class of the web framework integrations. It provides the decorators, and handles startup and shutdown."""
 
 from __future__ import annotations
 
@@ -56,8 +56,8 @@ class Application(ABC):
     Declaring them has no side effects: it does not read settings, connect or start threads.
 
     Attributes:
-        coordinator: for using leases, records and electors directly. Use ``coordinator.aio`` in coroutines. It connects
-            on first use.
+        coordinator: gives direct access to leases, records and electors. It connects on first use. In coroutines, use
+            ``coordinator.aio``.
     """
 
     def __init__(self, node_id: str | None = None) -> None:
@@ -68,7 +68,7 @@ class Application(ABC):
         self._jobs: list[Job | AsyncJob] = []
         self._leaders: dict[str, Leader] = {}
         self._excluded: frozenset[str] = frozenset()
-        self._runs = False
+        self._is_running = False
         self._in_use = PerProcess(threading.Lock)
 
     # Hooks for the frameworks to override.
@@ -88,7 +88,7 @@ class Application(ABC):
         return contextlib.nullcontext()
 
     def _around_loop(self) -> AbstractContextManager[object]:
-        """Return a context manager that wraps a whole attempt of a synchronous loop, across all of its items."""
+        """Return a context manager that wraps one attempt of a synchronous ``each=`` job, including all its items."""
         return contextlib.nullcontext()
 
     @contextlib.asynccontextmanager
@@ -108,14 +108,14 @@ class Application(ABC):
         """
 
         def decorate(function: Any) -> Any:
-            awaited, each = is_async(function), settings.each
-            if is_async(each) and not awaited:
+            job_is_async, each = is_async(function), settings.each
+            if is_async(each) and not job_is_async:
                 raise UsageError(
                     f"job {name!r} is a synchronous function, but its each= function is async",
                     "make both functions async, or neither",
                 )
             return self._add(
-                name, replace(settings, each=self._pages(each, awaited) if callable(each) else each), function
+                name, replace(settings, each=self._pages(each, job_is_async) if callable(each) else each), function
             )
 
         _check_name(name, "job")
@@ -144,13 +144,13 @@ class Application(ABC):
         kind: Any = AsyncJob if is_async(function) else Job
         if callable(settings.on_error):
             settings = replace(settings, on_error=self._error_handler(settings.on_error, is_async(function)))
-        made: Job | AsyncJob = decorator(kind, self.coordinator, name, settings)(self._wrapped(function))
-        if isinstance(made, Job):
-            definition_of(made).around_loop = self._around_loop
-        self._adapt(definition_of(made))
+        declared_job: Job | AsyncJob = decorator(kind, self.coordinator, name, settings)(self._wrapped(function))
+        if isinstance(declared_job, Job):
+            definition_of(declared_job).around_loop = self._around_loop
+        self._adapt(definition_of(declared_job))
         self._declare(name)
-        self._jobs.append(made)
-        return made
+        self._jobs.append(declared_job)
+        return declared_job
 
     def leader(self, name: str, *, lease_time: Seconds = RENEWED_LEASE_S) -> Callable[[F], F]:
         """Run a long-running function in only one process: the one that is elected leader for ``name``.
@@ -200,7 +200,7 @@ class Application(ABC):
         return ElectionOptions(lease_time=lease_time, node_id=self._node_id)
 
     def _declare(self, name: str) -> None:
-        if self._runs:
+        if self._is_running:
             raise UsageError(
                 f"{name!r} was declared after tenure started, so it would never run", "import its module earlier"
             )
@@ -223,11 +223,11 @@ class Application(ABC):
 
         return functools.wraps(function)(call_async if is_async(function) else call)
 
-    def _error_handler(self, on_error: Callable[..., object], awaited: bool) -> Any:
+    def _error_handler(self, on_error: Callable[..., object], job_is_async: bool) -> Any:
         wrapped = self._wrapped(on_error)
-        return functools.partial(asyncio.to_thread, wrapped) if awaited and not is_async(on_error) else wrapped
+        return functools.partial(asyncio.to_thread, wrapped) if job_is_async and not is_async(on_error) else wrapped
 
-    def _pages(self, each: Callable[..., Any], awaited: bool) -> Any:
+    def _pages(self, each: Callable[..., Any], job_is_async: bool) -> Any:
         if is_async(each):
             return self._wrapped(each)
 
@@ -241,13 +241,13 @@ class Application(ABC):
             found = await asyncio.to_thread(page, run, after)
             return await found if isinstance(found, Awaitable) else found
 
-        return page_async if awaited else page
+        return page_async if job_is_async else page
 
     # Starting and stopping.
 
     @contextlib.asynccontextmanager
     async def _connected(self) -> AsyncIterator[None]:
-        """Connect the coordinator for the duration of the block. It can reconnect later, as tests require."""
+        """Keep the coordinator connected during the block. It can be reconnected afterwards, which tests rely on."""
         in_use = self._in_use.get()
         if not in_use.acquire(blocking=False):
             raise UsageError("tenure is already running for this application", "start it only once")
@@ -267,19 +267,19 @@ class Application(ABC):
 
     def _disconnect(self) -> None:
         """Disconnect, so that the next use of the coordinator reloads the settings. Does nothing while running."""
-        if not self._runs:
+        if not self._is_running:
             self.coordinator.close(limit=0)
             self.coordinator._backends.reopen()
 
     @contextlib.asynccontextmanager
-    async def _working(self) -> AsyncIterator[None]:
+    async def _run_background_work(self) -> AsyncIterator[None]:
         """Run all jobs, schedules and leader functions for the duration of the block.
 
         On exit, stop starting new runs, cancel the leader functions, and wait for the runs that are in progress.
         """
         jobs: list[Any] = [job for job in self._jobs if definition_of(job).name not in self._excluded]
         leading: list[asyncio.Task[None]] = []
-        self._runs = True
+        self._is_running = True
         try:
             for job in jobs:
                 job.start()
@@ -298,7 +298,7 @@ class Application(ABC):
                 await asyncio.wait(leading)
             for job in self._jobs:
                 job._renew()
-            self._runs = False
+            self._is_running = False
 
 
 def _check_name(name: object, kind: str) -> None:

@@ -48,7 +48,7 @@ def _variables(settings: Settings) -> dict[str, str]:
 def connect_as_configured(settings: Settings, role: str = "client") -> Coordinator:
     """Create a coordinator from the settings.
 
-    This does not wait for the backend to respond, unless a user-supplied function creates the coordinator and waits.
+    This does not wait for the backend to respond. If ``CONNECT`` is a function, however, that function may block.
 
     Raises:
         UsageError: no connection is configured, or a value is invalid.
@@ -122,8 +122,7 @@ def excluded_names(declared: Sequence[str], words: Sequence[str], prog: str) -> 
 
 def run_command(settings: Settings, words: Sequence[str], prog: str) -> int:
     """Run a ``tenure`` command with the application's settings, and return its exit status."""
-    # The only dependency of an integration on the command line, loaded just for ``manage.py tenure COMMAND`` and
-    # ``flask tenure COMMAND``.
+    # Import the command-line interface lazily, because only ``manage.py tenure`` and ``flask tenure`` need it.
     from tenure.cli.main import run
 
     variables, url, namespace = _variables(settings), target_of(settings), settings.get("NAMESPACE")

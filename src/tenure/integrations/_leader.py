@@ -48,9 +48,9 @@ class Leader:
             began = clock()
             self._latch = AsyncLeaderLatch(coordinator, self._options)
             running = asyncio.create_task(self._latch.run(self._name, self._run_and_keep_leading))
-            given_up = await until_done(running)
-            if given_up is not None:
-                raise given_up
+            cancellation = await until_done(running)
+            if cancellation is not None:
+                raise cancellation
             try:
                 running.result()
                 return
@@ -90,16 +90,16 @@ def in_thread(name: str, function: Callable[[threading.Event], object]) -> Calla
         lease, stop = context.assert_leader(name), threading.Event()
         assert isinstance(lease, AsyncLease)
         errors: list[BaseException] = []
-        within = contextvars.copy_context().run(context.under_blocking_lease, lease)
+        call_context = contextvars.copy_context().run(context.under_blocking_lease, lease)
         # Set the event directly when the lease is lost, because the application may be blocking the event loop.
-        disarm = lease.lost.on_set(stop.set)
+        remove_callback = lease.lost.on_set(stop.set)
         running = asyncio.create_task(
-            run_in_pool(background().latches, functools.partial(within.run, call, stop, errors))
+            run_in_pool(background().latches, functools.partial(call_context.run, call, stop, errors))
         )
         try:
             await asyncio.wait({running})
         finally:
-            disarm()
+            remove_callback()
             stop.set()
             await until_done(running)
         running.result()

@@ -41,7 +41,7 @@ PENDING_RUNS_MAX: Final = 10_000
 
 
 class SchedulerEntry(NamedTuple):
-    """A periodic entry of a scheduler. ``run`` triggers it once, and is None if that is not possible right now."""
+    """A periodic task in Celery beat or APScheduler. ``run`` triggers it once, or is None if it cannot run now."""
 
     name: str
     times: str
@@ -54,14 +54,15 @@ Entries = Callable[[list[str]], Iterable[SchedulerEntry]]
 
 
 class SchedulerListing:
-    """Keeps the job list in sync with a scheduler's entries, while that scheduler holds the lease ``owner``.
+    """Keeps tenure's job list in sync with a scheduler's entries, for as long as that scheduler is the leader.
 
-    Most of the work happens in a background thread, so that it does not delay the scheduler. ``paused`` and ``finish``
-    block on the backend.
+    Most of the work happens in a background thread, so that it does not delay the scheduler. Only ``paused`` and
+    ``finish`` make blocking calls to the backend.
 
     Args:
-        usual: whether ``owner`` is the default lease name. If it is not, entry names are prefixed with it, so that
-            several applications can share a backend.
+        owner: the name of the scheduler's lease.
+        default_name: whether ``owner`` is the default lease name. If it is not, entry names are prefixed with it, so
+            that several applications can share a backend.
     """
 
     def __init__(
@@ -171,7 +172,7 @@ class SchedulerListing:
         control, losses = self._storage.control(name), await self._storage.losses()
         requested_ms = control.requested_ms
         cursor = replace(self._cursors[name], followed_ms=requested_ms)
-        # If the store lost writes, it may have lost the mark that this request was already handled.
+        # If the store has lost writes, this request may already have been handled even though it is not marked as such.
         suspect = any(control.revision < loss.first_version or requested_ms <= ms_of(loss.until) for loss in losses)
         if suspect:
             cursor.skipped = [*cursor.skipped, Skip(requested_ms, requested_ms, "lost_writes")][-SKIPS_KEPT:]
@@ -194,7 +195,8 @@ class SchedulerListing:
     async def _forget(self, name: str) -> None:
         """Remove an entry from the list, but keep its paused state in case the entry is added again.
 
-        A "run now" request is dropped, because it would run again once the cursor that marks it as handled is deleted.
+        Any "run now" request is dropped as well. Otherwise it would run again, because the record that marks it as
+        handled is deleted here.
         """
         self._cursors.pop(name, None)
         control = await self._storage.read(Control, name)

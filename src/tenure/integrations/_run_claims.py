@@ -25,7 +25,7 @@ class DueClaim:
         found: the job's next run time according to its job store.
         first: the next run time after skipping runs that other processes have dispatched, or None if no runs are left.
         times: the run times that this process may dispatch now.
-        before: the record's value before this claim, which is used to undo it.
+        before: the previous value of the record, which is restored if the claim is undone.
     """
 
     key: str
@@ -53,7 +53,8 @@ class RunClaims:
         """Claim the due runs of a job. Raises CoordinationError if the record may not have been written.
 
         Args:
-            added: for a job in a memory store, when this process added or changed it. None for a job in a shared store.
+            added: the time when this process added or changed the job, if it is in a ``MemoryJobStore``. None for a job
+                in a shared store.
             paused: record the runs as handled, but do not return them for dispatch.
         """
         job = copy_of(job)
@@ -115,10 +116,10 @@ class RunClaims:
             self._write(claim.key, None, lease)
 
     def sweep(self, before: float, lease: Lease) -> None:
-        """Delete the records of shared-store jobs that were last dispatched before the time ``before``.
+        """Delete the records of jobs in shared job stores that were last dispatched earlier than ``before``.
 
         This cleans up after jobs that other processes have removed. Call it only after a complete scheduling round,
-        when the job stores reflect those runs.
+        when the next run times in the job stores are up to date.
         """
         with suppress(CoordinationError):
             for key, record in self._records.list(self._shared):

@@ -21,14 +21,15 @@ from tenure.integrations._environment import check, excluded_names, run_command
 from tenure.integrations._workers import in_each_worker
 
 # How long to wait for the event loop to exit after shutdown. Abandoned calls can keep it running forever.
-LOOP_END_S: Final = 3.0
+LOOP_EXIT_TIMEOUT_S: Final = 3.0
 
 
 class _Runner:
     """Starts and stops an application's work in the current process.
 
     Attributes:
-        hangs: whether an abandoned call is still running after shutdown, in a thread that would block interpreter exit.
+        has_stuck_call: whether a call that timed out or was cancelled is still running after shutdown. Its thread would
+            keep the interpreter from exiting.
     """
 
     def __init__(self, application: Application) -> None:
@@ -56,7 +57,7 @@ class _Runner:
     async def _run(self, began: concurrent.futures.Future[None]) -> None:
         asyncio.get_running_loop().set_default_executor(DaemonExecutor("tenure to_thread"))
         try:
-            async with self._application._connected(), self._application._working():
+            async with self._application._connected(), self._application._run_background_work():
                 began.set_result(None)
                 await asyncio.wrap_future(self._stop)
         except BaseException as error:
@@ -73,7 +74,7 @@ class _Runner:
                 if not self._stop.done():
                     self._stop.set_result(None)
                 self._stopped.wait()
-                self._thread.join(LOOP_END_S)
+                self._thread.join(LOOP_EXIT_TIMEOUT_S)
                 self.has_stuck_call, self._thread = self._thread.is_alive(), None
 
 
@@ -104,7 +105,7 @@ class ThreadedApplication(Application):
         check(self._settings())
         in_each_worker(self._start)
 
-    def _starting_at_first_request(self, wsgi_application: Callable[..., object]) -> Callable[..., object]:
+    def _start_on_first_request(self, wsgi_application: Callable[..., object]) -> Callable[..., object]:
         """Wrap a WSGI application so that the work starts with its first request.
 
         This is used under a framework's management commands, most of which load the application without serving it.

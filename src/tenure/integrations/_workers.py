@@ -28,14 +28,14 @@ def in_each_worker(start: Callable[[], object]) -> None:
             )
     uwsgi: Any = sys.modules.get("uwsgi")
     if hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0:
-        _after_fork_of_uwsgi(uwsgi, start)
-    elif _in_master_of_gunicorn():
-        _after_fork_of_gunicorn(start)
+        _start_after_uwsgi_fork(uwsgi, start)
+    elif _in_gunicorn_master():
+        _start_after_gunicorn_fork(start)
     else:
         start()
 
 
-def _in_master_of_gunicorn() -> bool:
+def _in_gunicorn_master() -> bool:
     """Return whether gunicorn's master process is loading the application.
 
     With ``--preload`` that happens in ``wsgi()``. With ``--check-config`` it happens in ``run()``, and no worker is
@@ -45,12 +45,12 @@ def _in_master_of_gunicorn() -> bool:
     return in_gunicorn is not None and caller("gunicorn.arbiter", "spawn_worker") is None
 
 
-def _after_fork_of_uwsgi(uwsgi: Any, start: Callable[[], object]) -> None:
-    earlier = None
+def _start_after_uwsgi_fork(uwsgi: Any, start: Callable[[], object]) -> None:
+    previous_hook = None
 
     def forked() -> None:
-        if earlier is not None:
-            earlier()
+        if previous_hook is not None:
+            previous_hook()
         # Skip uWSGI's mules and spoolers, whose worker id is 0.
         if uwsgi.worker_id() > 0:
             start()
@@ -60,13 +60,13 @@ def _after_fork_of_uwsgi(uwsgi: Any, start: Callable[[], object]) -> None:
         from uwsgidecorators import postfork
     except Exception:
         # uwsgidecorators is not installed, or uWSGI runs without a master process.
-        earlier = getattr(uwsgi, "post_fork_hook", None)
+        previous_hook = getattr(uwsgi, "post_fork_hook", None)
         uwsgi.post_fork_hook = forked
     else:
         postfork(forked)
 
 
-def _after_fork_of_gunicorn(start: Callable[[], object]) -> None:
+def _start_after_gunicorn_fork(start: Callable[[], object]) -> None:
     master = os.getpid()
 
     def forked() -> None:
@@ -76,8 +76,8 @@ def _after_fork_of_gunicorn(start: Callable[[], object]) -> None:
         # Start from post_worker_init, because the worker has not dropped its privileges yet. The hook is set after each
         # fork because the master reloads its configuration on SIGHUP.
         config = spawning.f_locals["self"].cfg
-        earlier = config.post_worker_init
-        config.set("post_worker_init", lambda worker: (earlier(worker), start()))
+        previous_hook = config.post_worker_init
+        config.set("post_worker_init", lambda worker: (previous_hook(worker), start()))
 
     os.register_at_fork(after_in_child=forked)
 

@@ -1,7 +1,7 @@
 """APScheduler 3 integration: start the same scheduler in many processes, and each job fires in only one of them.
 
-The leader runs APScheduler's normal scheduling loop, but that loop only sees runs that have first been recorded under
-the lease. Without this, if a leader died before updating the job store, the next leader would repeat the run.
+The leader runs APScheduler's normal scheduling loop, but records each run in tenure's backend before dispatching it.
+Otherwise, if a leader died before updating the job store, the next leader would repeat the run.
 """
 
 from __future__ import annotations
@@ -97,13 +97,13 @@ class _LeaderMixin(BaseScheduler):
         )
         # The names of the periodic jobs that this process has added or seen.
         self._periodic: set[str] = set()
-        # The latch exists while the scheduler or its last jobs are running. The lock is reentrant because ``shutdown``
-        # may be called from a signal handler.
+        # The leader latch exists while the scheduler is running, and until its last jobs have finished. The lock is
+        # reentrant because ``shutdown`` may be called from a signal handler.
         self._latch: LeaderLatch | None = None
         self._latch_lock = threading.RLock()
         self._closing: LeaderLatch | None = None
         self._in_round = False
-        # Jobs that became due after this time were only delayed by tenure, so they must not count as misfires.
+        # If a job that became due after this time is late, tenure caused the delay, so it does not count as a misfire.
         self._on_time_since = 0.0
         self._stepped_down = self._error_logged_at = self._swept = -math.inf
         # When each job in a memory store was added or changed, by store alias and job id.
@@ -135,7 +135,7 @@ class _LeaderMixin(BaseScheduler):
         """Return whether the job is periodic, and if so, queue it for registration in tenure's job list."""
         if isinstance(job.trigger, DateTrigger):
             return False
-        if (name := _listed(alias, job.id)) not in self._periodic:
+        if (name := _listing_name(alias, job.id)) not in self._periodic:
             self._periodic.add(name)
             self._listing.changed()
         return True
@@ -148,11 +148,11 @@ class _LeaderMixin(BaseScheduler):
             self._added[event.jobstore, event.job_id] = _now()
 
     def _note_run(self, event: Any) -> None:
-        name, due, error = _listed(event.jobstore, event.job_id), event.scheduled_run_time, event.exception
+        name, due, error = _listing_name(event.jobstore, event.job_id), event.scheduled_run_time, event.exception
         self._listing.note(name, due, datetime.now(timezone.utc), error)
 
     def _note_removal(self, event: Any) -> None:
-        self._periodic.discard(_listed(event.jobstore, event.job_id))
+        self._periodic.discard(_listing_name(event.jobstore, event.job_id))
 
     def _entries(self, listed: list[str]) -> Iterator[SchedulerEntry]:
         for name in {*listed, *self._periodic.copy()}:
@@ -175,9 +175,9 @@ class _LeaderMixin(BaseScheduler):
             if not self.running:
                 raise UsageError("the scheduler is shut down")
             for alias, store in self._jobstores.items():
-                job_id = name.removeprefix(_listed(alias, ""))
+                job_id = name.removeprefix(_listing_name(alias, ""))
                 with suppress(LookupError):
-                    if _listed(alias, job_id) == name and (job := store.lookup_job(job_id)) is not None:
+                    if _listing_name(alias, job_id) == name and (job := store.lookup_job(job_id)) is not None:
                         return job
         return None
 
@@ -228,7 +228,7 @@ class _LeaderMixin(BaseScheduler):
             self._closing.close()
 
     def _busy(self) -> bool:
-        # A round in progress counts as busy, because an executor only counts a job after it has started it.
+        # Also count as busy during a scheduling round, because executors do not count a job until it has started.
         return self._in_round or any(
             any(executor._instances.copy().values()) for executor in self._executors.copy().values()
         )
@@ -247,7 +247,7 @@ class _LeaderMixin(BaseScheduler):
 
     def _claim(self, job: Any, alias: str, now: datetime, lease: Lease) -> DueClaim:
         added = self._added.get((alias, job.id), math.inf) if self._in_memory(alias) else None
-        paused = self._is_listed(job, alias) and self._listing.paused(_listed(alias, job.id))
+        paused = self._is_listed(job, alias) and self._listing.paused(_listing_name(alias, job.id))
         return self._claims.claim(job, alias, now, lease, added, paused=paused)
 
     def _forget(self, claim: DueClaim, lease: Lease) -> None:
@@ -275,11 +275,11 @@ class _LeaderMixin(BaseScheduler):
         elif view.failure is None:
             self._on_time_since = began
             self._sweep(began, lease)
-        if view.failure is not None and self._steps_down(view.failure, began):
+        if view.failure is not None and self._step_down_after_failure(view.failure, began):
             return 0.0
         return self._refresh if wait is None or view.postponed is not None else min(wait, self._refresh)
 
-    def _steps_down(self, failure: Exception, now: float) -> bool:
+    def _step_down_after_failure(self, failure: Exception, now: float) -> bool:
         if abs(now - self._error_logged_at) > self.jobstore_retry_interval:
             self._error_logged_at = now
             log.error("apscheduler.failed name=%s", self._leader_name, exc_info=failure)
@@ -317,7 +317,9 @@ class _View:
 
 
 class _Round(_View):
-    """A proxy of the scheduler for one round, whose job stores only return runs that this process has claimed."""
+    """A proxy for the scheduler during one scheduling round. Its job stores only return runs claimed by
+    this process.
+    """
 
     def __init__(self, scheduler: _LeaderMixin, lease: Lease, claim: Claimer) -> None:
         super().__init__(scheduler)
@@ -394,7 +396,7 @@ def _now() -> float:
     return datetime.now(timezone.utc).timestamp()
 
 
-def _listed(alias: str, job_id: str) -> str:
+def _listing_name(alias: str, job_id: str) -> str:
     """Return the name of an APScheduler job in tenure's job list."""
     return job_id if alias == "default" else f"{alias}:{job_id}"
 

@@ -65,14 +65,14 @@ class Scheduler(beat.Scheduler):
         self._coordinator: Coordinator | None = None
         self._latch: LeaderLatch | None = None
         self._listing: SchedulerListing | None = None
-        # Whether the entry that was reserved last is paused.
+        # Whether the entry most recently passed to ``reserve`` is paused.
         self._entry_paused = False
         # The fencing token of the lease under which the schedule was loaded.
         self._token = 0
         # Each entry's last run time and run count when this beat started, by entry name.
         self._initial: dict[str, tuple[datetime, int]] = {}
-        # Writes that got no response, as record key -> (fencing token, previous value). The task was not sent, so the
-        # previous value counts even if the write was applied.
+        # Maps the key of each write that got no response to (fencing token, previous value). The task was not sent in
+        # that case, so the previous value is used even if the write succeeded.
         self._unconfirmed: dict[str, tuple[int, bytes]] = {}
         self._ticking = False
         # Whether the last tick sent a task, in which case the broker check can be skipped.

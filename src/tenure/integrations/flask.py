@@ -33,14 +33,14 @@ class Tenure(ThreadedApplication):
 
     def __init__(self, app: Flask | None = None) -> None:
         super().__init__()
-        self._given: Flask | None = None
+        self._bound_app: Flask | None = None
         if app is not None:
             self.init_app(app)
 
     def init_app(self, app: Flask) -> None:
         """Bind to ``app`` and register the ``flask tenure`` command. This does not start any jobs."""
         self._disconnect()
-        self._given = app
+        self._bound_app = app
         app.extensions["tenure"] = self
 
         def command(words: tuple[str, ...]) -> None:
@@ -77,7 +77,7 @@ class Tenure(ThreadedApplication):
             self._start_in_each_worker()
             return
         app: Any = self._app
-        app.wsgi_app = self._starting_at_first_request(app.wsgi_app)
+        app.wsgi_app = self._start_on_first_request(app.wsgi_app)
 
     def dashboard(self, user: Callable[[], object]) -> Blueprint:
         """Return a blueprint that serves the dashboard behind your own authentication.
@@ -106,9 +106,9 @@ class Tenure(ThreadedApplication):
 
     @property
     def _app(self) -> Flask:
-        if self._given is None:
+        if self._bound_app is None:
             raise UsageError("the Tenure extension is not bound to an application", "call init_app(app) first")
-        return self._given
+        return self._bound_app
 
     def _settings(self) -> Settings:
         return checked(self._app.config.get("TENURE", {}))

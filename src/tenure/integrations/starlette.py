@@ -60,10 +60,10 @@ class Tenure(Application):
             )
             raise UsageError(f"target must be a string or a function, got {type(target).__name__}", hint)
         super().__init__(url)
-        self._given = {"CONNECT": target, "NAMESPACE": namespace}
+        self._connection_settings = {"CONNECT": target, "NAMESPACE": namespace}
 
     def _settings(self) -> Settings:
-        return self._given
+        return self._connection_settings
 
     @asynccontextmanager
     async def lifespan(self, app: Any = None) -> AsyncIterator[None]:
@@ -82,7 +82,7 @@ class Tenure(Application):
         async with self._connected():
             await _call_all(getattr(handlers, "on_startup", ()))
             try:
-                async with self._working():
+                async with self._run_background_work():
                     yield
             finally:
                 await _call_all(getattr(handlers, "on_shutdown", ()))
@@ -186,10 +186,10 @@ class Tenure(Application):
         return JSONResponse({"ready": ready}, 200 if ready else 503)
 
     def _check_running(self) -> None:
-        if not self._runs:
+        if not self._is_running:
             hint = (
-                "set it on the outermost application, because mounted applications do not run a lifespan. In tests, "
-                "use 'with TestClient(app)'"
+                "pass lifespan= to the outermost application, because mounted applications do not run a lifespan. In "
+                "tests, use 'with TestClient(app)'"
             )
             raise UsageError("tenure's lifespan is not running", hint)
 

@@ -113,11 +113,11 @@ def app(
     for name in names:
         arguments.name(name, "a name in metrics_names")
     web = _Application(coordinator.aio, {"viewer": viewer_password, "admin": admin_password}, insecure, names)
-    return Starlette(routes=[*web.routes(), *web.own_routes()], exception_handlers={CoordinationError: _failed})
+    return Starlette(routes=[*web.routes(), *web.standalone_routes()], exception_handlers={CoordinationError: _failed})
 
 
 def hosted_app(coordinator: Coordinator) -> Starlette:
-    """Create the application behind ``HostedDashboard``, without passwords or streaming responses."""
+    """Create the ASGI application for ``HostedDashboard``. It has no login of its own and no streaming routes."""
     web = _Application(coordinator.aio, {}, False, ())
     hosted = Starlette(routes=web.routes(), exception_handlers={CoordinationError: _failed})
     hosted.router.redirect_slashes = False
@@ -133,7 +133,7 @@ class _Application:
         self._insecure = insecure
         self._snapshots = Snapshots(coordinator, names)
 
-    def own_routes(self) -> list[Route]:
+    def standalone_routes(self) -> list[Route]:
         """Return the routes that exist only in the standalone dashboard."""
         return [
             Route("/healthz", _alive),
@@ -167,10 +167,10 @@ class _Application:
         session: HostSession | None = request.scope.get(HOST_SESSION)
         if session is not None:
             return session.user
-        scheme, _, proof = request.headers.get("authorization", "").partition(" ")
+        scheme, _, credentials = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() == "basic":
             try:
-                user, _, password = base64.b64decode(proof, validate=True).decode().partition(":")
+                user, _, password = base64.b64decode(credentials, validate=True).decode().partition(":")
             except ValueError:
                 user = password = ""
             for role, expected in self._passwords.items():
@@ -179,14 +179,14 @@ class _Application:
         return DashboardUser("viewer") if self._insecure else None
 
     def _require(
-        self, least: Role
+        self, required_role: Role
     ) -> Callable[[Callable[[Request], Awaitable[Response]]], Callable[[Request], Awaitable[Response]]]:
         def guard(handler: Callable[[Request], Awaitable[Response]]) -> Callable[[Request], Awaitable[Response]]:
             async def guarded(request: Request) -> Response:
                 if _is_cross_site(request):
                     raise HTTPException(403, "cross-site requests are not allowed")
                 user = self._user(request)
-                if user is None or (least == "admin" and not user.admin):
+                if user is None or (required_role == "admin" and not user.admin):
                     if HOST_SESSION in request.scope:
                         return _json({"error": "You are not logged in, or do not have permission for this."}, 403)
                     raise HTTPException(

@@ -17,7 +17,7 @@ TIMEOUT_S: Final = 3.0
 async def read_holders(coordinator: AsyncCoordinator, names: Sequence[str]) -> dict[str, list[Holder]]:
     """Return the current and past holders of each lease name, oldest first. Raises CoordinationError."""
     histories = await asyncio.gather(*(coordinator.lease_history(name, timeout=TIMEOUT_S) for name in names))
-    # Skip finished periods without an ``end``, for which the backend no longer has the final event.
+    # Skip past leases for which the backend no longer knows how they ended.
     return {
         name: sorted(
             (_holder(period) for period in history if period.end or not period.over),

@@ -1,6 +1,6 @@
 """View models of jobs and runs for the dashboard and the metrics.
 
-This module does no I/O, and ``tenure.jobs.health`` decides whether a job has a problem. Times are Unix timestamps.
+This module does no I/O. Problems are detected in ``tenure.jobs.health``. Times are Unix timestamps.
 """
 
 from __future__ import annotations
@@ -112,11 +112,11 @@ class JobView:
             yet.
         next_due: when the next delayed run is due.
         suspect: the number of open runs for which the store may have lost writes.
-        urgent: the first open runs, sorted in the order of ``OPEN_STATES``.
-        running: the run with the oldest running attempt.
+        urgent: the open runs that most need attention, sorted in the order of ``OPEN_STATES``.
+        running: the run whose current attempt has been running the longest.
         recent: the most recently started runs, newest first.
-        outcomes: like ``recent``, except that a finished loop with an unfinished split-off item is replaced by that
-            item's run.
+        outcomes: the runs to show in the status history. This is the same as ``recent``, except where a loop has
+            finished but one of its items is still open as a separate run. That run is shown instead of the loop.
     """
 
     status: JobStatus

@@ -1,6 +1,6 @@
 """Builds the JSON responses and Prometheus gauges that describe jobs.
 
-Except for ``selection``, their size is bounded, no matter how many runs are open.
+Responses have a bounded size, no matter how many runs are open. The only exception is ``selection``.
 """
 
 from __future__ import annotations

@@ -56,8 +56,8 @@ def _describe_external(text: str) -> str | None:
         return _external_cron(found[1].split())
     if text.startswith("cron["):
         given = dict(_APSCHEDULER_FIELD.findall(text))
-        # APScheduler numbers weekdays from Monday, so numeric weekdays are not translated. It defaults the fields that
-        # are less significant than the given ones to their minimum.
+        # APScheduler numbers weekdays from Monday, unlike cron, so numeric weekdays are not translated. Omitted fields
+        # that are smaller than the given ones default to their minimum: hour=3 implies minute=0.
         if given.keys() <= {"minute", "hour", "day", "month", "day_of_week"} and not re.search(
             r"\d", given.get("day_of_week", "")
         ):

@@ -19,20 +19,21 @@ T = TypeVar("T")
 
 MIN_AGE_S: Final = 0.5
 # On a store, a snapshot is cached for at least this many poll intervals.
-POLLS: Final = 2
+MIN_AGE_POLL_INTERVALS: Final = 2
 # Spend at most this fraction of the time on reading leases or jobs, by caching slow reads for longer.
 TIME_FRACTION_MAX: Final = 0.1
 # The upper limit for how long a snapshot is cached.
 MAX_AGE_S: Final = 30.0
 # If reading the jobs is too slow for a Prometheus scrape, the previous snapshot is served up to this age.
-SCRAPED_AGE_S: Final = 180.0
+SCRAPE_MAX_AGE_S: Final = 180.0
 TIMEOUT_S: Final = 1.0
 
 
 class _Cache(Generic[T]):
     """A cached value that is refreshed on demand.
 
-    The slower a read is, the longer its result is cached, so that reading takes about ``share`` of the time at most.
+    The slower a read is, the longer its result is cached. ``share`` is the approximate maximum fraction of time to
+    spend on reading.
     """
 
     def __init__(self, coordinator: AsyncCoordinator, read: Callable[[], Awaitable[T]], share: float) -> None:
@@ -71,8 +72,8 @@ class _Cache(Generic[T]):
             raise
         self._taken_at = self._clock()
         if began >= self._expired_at:
-            least = max(MIN_AGE_S, POLLS * self._coordinator.promises.poll_interval)
-            self._valid_until = self._taken_at + max(least, min(MAX_AGE_S, (self._taken_at - began) / self._share))
+            min_age_s = max(MIN_AGE_S, MIN_AGE_POLL_INTERVALS * self._coordinator.promises.poll_interval)
+            self._valid_until = self._taken_at + max(min_age_s, min(MAX_AGE_S, (self._taken_at - began) / self._share))
         return taken
 
 
@@ -119,7 +120,7 @@ class Snapshots:
             try:
                 return await asyncio.wait_for(self.jobs.get(), timeout_s)
             except asyncio.TimeoutError:
-                return self.jobs.last if self.jobs.age_s() < SCRAPED_AGE_S else None
+                return self.jobs.last if self.jobs.age_s() < SCRAPE_MAX_AGE_S else None
 
         try:
             found, ready = await asyncio.gather(read(), self.ready.get())

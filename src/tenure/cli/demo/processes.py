@@ -31,7 +31,7 @@ class DemoEnvironment:
 
     Attributes:
         store: the user's store with a temporary namespace, or None.
-        workers: the worker processes, by label.
+        workers: the worker processes, keyed by a label such as "worker 1".
         nodes: maps each Raft node's address to the label of its worker. Empty when a store is used.
     """
 

@@ -15,7 +15,7 @@ CHARGE_S = 0.025
 
 
 class ChargeRequest(NamedTuple):
-    """A charge request. ``at`` is its arrival time on the boot clock."""
+    """A charge request. ``at`` is the time when it arrived, according to ``boot_clock``."""
 
     customer: int
     key: str
@@ -44,11 +44,11 @@ def count(calls: list[ChargeRequest], customers: int) -> Count:
 
 
 class PaymentService(ThreadingHTTPServer):
-    """An HTTP server that accepts charges on an unused port until ``close`` is called.
+    """An HTTP server that listens on a free port and accepts charges until ``close`` is called.
 
     Args:
-        withheld: the customer whose first request is charged but never gets a response. The demo kills the worker at
-            that point, when it cannot know whether the charge succeeded.
+        withheld: the customer for whom the first response is withheld, although the charge succeeds. The demo kills the
+            worker while it is waiting for that response.
     """
 
     def __init__(self, withheld: int) -> None:

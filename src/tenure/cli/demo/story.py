@@ -68,7 +68,7 @@ def declare(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> int:
-    stage = DemoEnvironment(args.customers, args.customers * 2 // 3, args.connect, args.web)
+    environment = DemoEnvironment(args.customers, args.customers * 2 // 3, args.connect, args.web)
     if args.web:
         # Import this now, so that a missing extra is reported before any process starts.
         import tenure.web.server  # noqa: F401
@@ -76,13 +76,13 @@ def execute(args: argparse.Namespace) -> int:
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
         # Clean up when the terminal is closed, so that the demo's namespace is not left in the user's store.
         signal.signal(signal.SIGHUP, _stop)
-    with closing(stage):
-        stage.open()
-        story = DemoStory(stage, DemoReporter(quiet=args.json))
+    with closing(environment):
+        environment.open()
+        story = DemoStory(environment, DemoReporter(quiet=args.json))
         try:
             summary = story.run()
         except CoordinationError:
-            sys.stderr.write(stage.logs())
+            sys.stderr.write(environment.logs())
             raise
         if args.json:
             emit_json(summary)
@@ -128,9 +128,9 @@ class DemoReporter:
 class DemoStory:
     """Runs the steps of the demo in order, and describes each one."""
 
-    def __init__(self, stage: DemoEnvironment, reporter: DemoReporter) -> None:
-        self._stage = stage
-        self._calls = stage.service.calls
+    def __init__(self, environment: DemoEnvironment, reporter: DemoReporter) -> None:
+        self._environment = environment
+        self._calls = environment.service.calls
         self._report = reporter
         self._takeover_ms: dict[str, int] = {}
 
@@ -139,24 +139,27 @@ class DemoStory:
 
         Raises CoordinationError if a worker exits unexpectedly, or if there is no progress for 30 seconds.
         """
-        stage, say = self._stage, self._report.say
-        if stage.store:
-            say(f"Starting three workers on {stage.store.shown}, in namespace {stage.store.namespace}.", strong=True)
+        environment, say = self._environment, self._report.say
+        if environment.store:
+            say(
+                f"Starting three workers on {environment.store.shown}, in namespace {environment.store.namespace}.",
+                strong=True,
+            )
         else:
             say("Starting three workers. Each embeds a Raft node, so no server is needed.", strong=True)
             leader = self._until(self._raft_leader, "no Raft leader was elected")
             say(f"They elected {leader} as the Raft leader.")
-        if stage.page:
-            stage.page.start()
+        if environment.page:
+            environment.page.start()
             self._until(self._dashboard_is_up, "the dashboard did not start")
             self._print_dashboard_url()
         first = self._until(lambda: self._calls[:1], "no worker started the job")[0]
-        say(f"The job {JOB!r} is charging {stage.customers} customers. It runs in {first.worker}.")
-        if not stage.store:
-            self._until(lambda: len(self._calls) >= stage.customers // 5, "the job stopped making progress")
+        say(f"The job {JOB!r} is charging {environment.customers} customers. It runs in {first.worker}.")
+        if not environment.store:
+            self._until(lambda: len(self._calls) >= environment.customers // 5, "the job stopped making progress")
             self._kill_raft_leader()
         self._kill_worker()
-        self._until(lambda: stage.coordinator.jobs.run(JOB, RUN).state == "done", "the job did not finish")
+        self._until(lambda: environment.coordinator.jobs.run(JOB, RUN).state == "done", "the job did not finish")
         return self._summary()
 
     def keep_running(self) -> None:
@@ -167,40 +170,40 @@ class DemoStory:
             signal.pause()
 
     def _print_dashboard_url(self) -> None:
-        self._report.say(f"Open http://127.0.0.1:{self._stage.page_port} to see the dashboard.", strong=True)
-        self._report.note(f"To make changes, log in as admin with the password {self._stage.password}")
+        self._report.say(f"Open http://127.0.0.1:{self._environment.page_port} to see the dashboard.", strong=True)
+        self._report.note(f"To make changes, log in as admin with the password {self._environment.password}")
 
     def _kill_raft_leader(self) -> None:
-        stage = self._stage
+        environment = self._environment
         before = self._until(self._raft_leader, "no Raft leader was elected")
-        label = self._until(self._raft_leader_that_does_not_bill, "the Raft leadership transfer failed")
+        label = self._until(self._idle_raft_leader, "the Raft leadership transfer failed")
         if label != before:
-            self._report.note(f"Moving Raft leadership to {label}, so that the first kill does not hit the job.")
+            self._report.note(f"Moving Raft leadership to {label}, so that killing the leader does not stop the job.")
         killed_at = boot_clock()
-        process = stage.workers.pop(label)
+        process = environment.workers.pop(label)
         process.kill()
         self._report.say(f"Killing the Raft leader ({label}) with kill -9.", strong=True)
         successor = self._until(self._raft_leader, "no new Raft leader was elected")
         self._report.note(
             f"{self._took('raft_leader_killed', boot_clock() - killed_at)} later, {successor} is the Raft leader."
         )
-        stage.workers[label] = process
+        environment.workers[label] = process
         process.start()
-        self._until(self._all_vote, f"{label} did not rejoin the Raft group")
+        self._until(self._all_members_are_voters, f"{label} did not rejoin the Raft group")
         self._report.say(f"{label.capitalize()} is back after a restart. The job kept running in the meantime.")
 
     def _kill_worker(self) -> None:
-        stage = self._stage
-        call = self._until(lambda: stage.service.withheld_call, "the job stopped making progress")
+        environment = self._environment
+        call = self._until(lambda: environment.service.withheld_call, "the job stopped making progress")
         killed_at = boot_clock()
-        stage.workers[call.worker].kill()
+        environment.workers[call.worker].kill()
         self._report.say(f"Killing {call.worker}, which is running the job, at the worst possible moment:", strong=True)
         self._report.note(f"customer {call.customer} has been charged, but the worker has not received the response.")
-        if stage.store:
+        if environment.store:
             self._report.note(
                 f"The other workers wait for its {LEASE_S:g} s lease to expire, unless the store detects the kill."
             )
-        process = stage.workers.pop(call.worker)
+        process = environment.workers.pop(call.worker)
         following = self._until(
             lambda: [each for each in self._calls if each.at > killed_at], "no worker took over the job"
         )[0]
@@ -209,7 +212,7 @@ class DemoStory:
         self._report.note(
             f"{took} later, {following.worker} resumes at customer {following.customer}, with {key} idempotency key."
         )
-        stage.workers[call.worker] = process
+        environment.workers[call.worker] = process
         process.start()
 
     def _took(self, what: str, seconds: float) -> str:
@@ -217,27 +220,27 @@ class DemoStory:
         return duration(seconds)
 
     def _raft_leader(self) -> str | None:
-        status = self._stage.coordinator.status()
-        label = self._stage.nodes.get(status.leader or "")
-        return label if status.has_quorum and label in self._stage.workers else None
+        status = self._environment.coordinator.status()
+        label = self._environment.nodes.get(status.leader or "")
+        return label if status.has_quorum and label in self._environment.workers else None
 
-    def _raft_leader_that_does_not_bill(self) -> str | None:
+    def _idle_raft_leader(self) -> str | None:
         """Return the Raft leader if it is not running the job. Otherwise transfer leadership and return None.
 
-        This makes the demo's two kills hit different roles.
+        The demo first kills the Raft leader and then the job's worker, so these must be different processes.
         """
         label = self._raft_leader()
         if label != self._calls[-1].worker:
             return label
-        self._stage.coordinator.transfer_leadership()
+        self._environment.coordinator.transfer_leadership()
         return None
 
-    def _all_vote(self) -> bool:
-        return all(member.connected and member.voter for member in self._stage.coordinator.members.list())
+    def _all_members_are_voters(self) -> bool:
+        return all(member.connected and member.voter for member in self._environment.coordinator.members.list())
 
     def _dashboard_is_up(self) -> bool:
         with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", self._stage.page_port)) == 0
+            return probe.connect_ex(("127.0.0.1", self._environment.page_port)) == 0
 
     def _until(self, poll: Callable[[], T | None], problem: str) -> T:
         """Call ``poll`` until it returns a truthy value. The timeout restarts with every charge."""
@@ -246,18 +249,18 @@ class DemoStory:
             with suppress(Unavailable, Indeterminate):
                 if found := poll():
                     return found
-            for label, worker in self._stage.workers.items():
+            for label, worker in self._environment.workers.items():
                 if not worker.alive:
                     raise CoordinationError(f"{label} exited unexpectedly", "see its log above")
             if boot_clock() > max([began, *(call.at for call in self._calls[-1:])]) + _STALL_TIMEOUT_S:
                 raise CoordinationError(problem, "see the logs above; if the machine is busy, try again")
             if self._calls:
-                self._report.progress(self._calls[-1].customer, self._stage.customers)
+                self._report.progress(self._calls[-1].customer, self._environment.customers)
             # Poll, because the child processes do not send notifications.
             time.sleep(_POLL_S)
 
     def _summary(self) -> dict[str, Any]:
-        customers = self._stage.customers
+        customers = self._environment.customers
         counted = service.count(self._calls, customers)
         self._report.say("The job is done. The payment service reports:", strong=True)
         self._report.note(f"charged once:  {counted.once} of {customers} customers")

@@ -11,7 +11,7 @@ from datetime import datetime
 from http.client import HTTPConnection
 
 import tenure
-from tenure.cli.child_process import end_with_parent
+from tenure.cli.child_process import exit_with_parent
 from tenure.cli.demo.processes import JOB, LEASE_S, RUN
 from tenure.jobs import Run
 
@@ -24,7 +24,7 @@ def charge(port: int, worker: str, customer: int, key: str) -> None:
         service.getresponse()
 
 
-def for_the_dashboard(coordinator: tenure.Coordinator) -> list[object]:
+def define_sample_jobs(coordinator: tenure.Coordinator) -> list[object]:
     """Define two periodic jobs, so that the dashboard has something to show."""
 
     @tenure.scheduled(coordinator, "refresh-prices", every=5)
@@ -41,7 +41,7 @@ def for_the_dashboard(coordinator: tenure.Coordinator) -> list[object]:
 
 
 def main() -> None:
-    end_with_parent()
+    exit_with_parent()
     given = json.loads(sys.argv[1])
     if "TENURE_CONNECT" in os.environ:
         coordinator = tenure.connect()
@@ -57,7 +57,7 @@ def main() -> None:
 
     # Every worker submits the same run id, so only one run is created.
     bill.submit(RUN)
-    tenure.serve(coordinator, bill, *(for_the_dashboard(coordinator) if given["web"] else ()))
+    tenure.serve(coordinator, bill, *(define_sample_jobs(coordinator) if given["web"] else ()))
 
 
 if __name__ == "__main__":

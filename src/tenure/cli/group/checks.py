@@ -86,7 +86,7 @@ def _number_of_members(state: GroupState) -> Iterator[Finding]:
             "notice", "the Raft group has only one member, so there is no failover if it dies", "run three nodes"
         )
     elif count % 2 == 0:
-        text = f"the Raft group has {count} members, which tolerates no more failures than {count - 1}"
+        text = f"the Raft group has {count} members, but tolerates no more failures than a group of {count - 1}"
         yield Finding("warning", text, "tenure members add HOST:PORT, or tenure members remove HOST:PORT")
 
 

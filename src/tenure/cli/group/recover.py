@@ -96,10 +96,10 @@ def _check(args: argparse.Namespace, directory: str, members: list[str]) -> None
         raise UsageError(
             f"data directory {directory!r} does not exist", "pass the surviving node's directory with --data-dir"
         )
-    for taken in (directory + BEFORE_RECOVERY_SUFFIX, directory + RECOVERED_SUFFIX):
-        if os.path.exists(taken):
+    for path in (directory + BEFORE_RECOVERY_SUFFIX, directory + RECOVERED_SUFFIX):
+        if os.path.exists(path):
             raise UsageError(
-                f"{taken!r} already exists from an earlier recovery", "move or delete it if you no longer need it"
+                f"{path!r} already exists from an earlier recovery", "move or delete it if you no longer need it"
             )
     if args.yes and len(members) > 1 and not args.save:
         raise UsageError(

@@ -48,7 +48,7 @@ GROUP: tuple[Option, ...] = (
     Option("--data-dir", "the node's data directory (default: ./tenure-data/ADDRESS)", str, metavar="DIR"),
     Option(
         "--longest-lease",
-        "longest lease time used since the backup was taken, in seconds, if longer than any before it",
+        "the longest lease time in use, in seconds; only needed if you increased it after the backup",
         seconds(0.0, 604800.0),
         0.0,
         metavar="S",

@@ -31,10 +31,10 @@ def execute(args: argparse.Namespace) -> int:
 
     with open_coordinator(args) as coordinator:
         status = coordinator.status()
-    found = 0 if status.has_quorum and status.leader else EXIT_UNAVAILABLE
+    exit_status = 0 if status.has_quorum and status.leader else EXIT_UNAVAILABLE
     if args.json:
         emit_json(plain(status))
-        return found
+        return exit_status
     emit(
         f"cluster id    {plain(status.cluster_id) or 'none: this node has not joined a Raft group yet'}\n"
         f"Raft leader   {status.leader or 'none'} (term {status.term})\n"
@@ -43,7 +43,7 @@ def execute(args: argparse.Namespace) -> int:
         f"format level  {status.format_level}\n"
         f"log           committed {status.commit_index}, applied {status.applied_index}\n"
         + (
-            f"grants begin  within {duration(status.grants_in)} (waiting for old leases to expire after a restore)\n"
+            f"first grant   within {duration(status.grants_in)} (waiting for old leases to expire after a restore)\n"
             if status.grants_in
             else ""
         )
@@ -68,4 +68,4 @@ def execute(args: argparse.Namespace) -> int:
     )
     if status.leader and status.leader != status.node_id:
         emit("\nOnly the Raft leader knows each member's lag. To see it, run: tenure members list\n")
-    return found
+    return exit_status

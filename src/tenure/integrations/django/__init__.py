@@ -5,8 +5,8 @@ anything. Configure the connection with ``settings.TENURE``, such as ``{"CONNECT
 ``TENURE_CONNECT`` environment variable.
 
 Declare background work with ``job``, ``scheduled`` and ``leader``. It runs in ``manage.py tenure work``, and in web
-workers that use ``with_jobs``. Use ``coordinator``, which connects on first use, to work with leases, records and
-electors directly.
+workers that use ``with_jobs``. To work with leases, records and electors directly, use ``coordinator``, which connects
+on first use.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ with extra("django"):
     from django.core.management.base import BaseCommand, CommandError, CommandParser
     from django.db import connections
 
-    from tenure.integrations.django._isolation import leaving_no_transaction, leaving_no_transaction_async
+    from tenure.integrations.django._isolation import rollback_open_transactions, rollback_open_transactions_async
     from tenure.integrations.django._settings import in_tests, project_settings
 
 __all__ = ["LeaderCommand", "coordinator", "job", "leader", "scheduled", "with_jobs"]
@@ -85,7 +85,7 @@ class _Project(ThreadedApplication):
         close()
         _this_thread.in_call = True
         try:
-            with leaving_no_transaction():
+            with rollback_open_transactions():
                 yield
         finally:
             _this_thread.in_call = nested
@@ -99,7 +99,7 @@ class _Project(ThreadedApplication):
         # As in an async view, the queries of one call run in their own thread, so they do not block other calls.
         async with ThreadSensitiveContext():
             try:
-                async with leaving_no_transaction_async():
+                async with rollback_open_transactions_async():
                     yield
             finally:
                 await sync_to_async(_close_connections)()
@@ -212,7 +212,7 @@ def with_jobs(application: A) -> A:
         import_module(urls)
     if not is_async(application):
         if caller("django.core.management", "execute") and not caller(*_RUNSERVER):
-            return cast(A, _project._starting_at_first_request(application))
+            return cast(A, _project._start_on_first_request(application))
         _project._start_in_each_worker()
         return application
     check(project_settings())
@@ -222,7 +222,7 @@ def with_jobs(application: A) -> A:
         if scope["type"] == "lifespan":
             await _lifespan(application, scope, receive, send)
             return
-        if not _project._runs and not in_tests():
+        if not _project._is_running and not in_tests():
             # Start on the first request under servers without lifespan support, such as Daphne.
             await asyncio.to_thread(_project._start)
         await application(scope, receive, send)

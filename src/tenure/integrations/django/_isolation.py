@@ -12,7 +12,7 @@ from tenure.core.errors import UsageError
 
 
 @contextlib.contextmanager
-def leaving_no_transaction() -> Iterator[None]:
+def rollback_open_transactions() -> Iterator[None]:
     """Roll back transactions that the block leaves open. Those opened earlier, as by a test, are left alone."""
     before = _in_transaction()
     try:
@@ -23,7 +23,7 @@ def leaving_no_transaction() -> Iterator[None]:
 
 
 @contextlib.asynccontextmanager
-async def leaving_no_transaction_async() -> AsyncIterator[None]:
+async def rollback_open_transactions_async() -> AsyncIterator[None]:
     before = await sync_to_async(_in_transaction)()
     try:
         yield
@@ -41,9 +41,10 @@ def _in_transaction() -> set[str]:
 
 
 def _roll_back(except_for: set[str]) -> list[str]:
-    """Roll back and discard the connections with an open transaction. Return the aliases that were in ``atomic``.
+    """Roll back and discard each connection that has an open transaction.
 
-    The connections are discarded because Django cannot reset a connection inside an ``atomic`` block.
+    Returns the aliases of the databases that were still inside an ``atomic`` block. The connections are discarded
+    because Django cannot reset a connection inside such a block.
     """
     unfinished = []
     for alias in sorted(_in_transaction() - except_for):

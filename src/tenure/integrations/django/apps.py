@@ -62,9 +62,9 @@ def check_deployment(**_: Any) -> list[Any]:
     except UsageError:
         # ``check_setting`` reports this error.
         return []
-    for beginning, each in (("local", "process"), ("memory:", "process"), ("sqlite:", "machine")):
-        if target == beginning or (beginning.endswith(":") and target.startswith(beginning)):
-            text = f"tenure is configured to use {beginning.rstrip(':')}, so every job runs separately in each {each}."
+    for prefix, scope in (("local", "process"), ("memory:", "process"), ("sqlite:", "machine")):
+        if target == prefix or (prefix.endswith(":") and target.startswith(prefix)):
+            text = f"tenure is configured to use {prefix.rstrip(':')}, so every job runs separately in each {scope}."
             return [checks.Warning(text, "Connect to a store that all your machines share.", id="tenure.W002")]
     return []
 
@@ -79,30 +79,34 @@ def check_lost_writes(**_: Any) -> list[Any]:
         if not names or check_deployment() or callable(target_of(project_settings())):
             return []
         with connect_as_configured(project_settings()) as coordinator:
-            # Until the store has responded it is assumed to lose writes, so wait for its response.
+            # tenure assumes that a store may lose writes until it has read the server's settings, so wait for that.
             if coordinator.promises.records == "may_lose_writes":
                 coordinator.ready(timeout=STORE_TIMEOUT_S)
             promises = coordinator.promises
     except UsageError:
-        # ``check_setting`` reports that.
+        # ``check_setting`` reports this error.
         return []
     except CoordinationError as error:
         text = f"tenure could not determine whether the store may lose writes: {error.detail}"
         return [checks.Info(text, "Run this check where the store is reachable.", id="tenure.I001")]
     if promises.records != "may_lose_writes":
         return []
-    text = f"The store ({promises.store}) may lose writes, so steps without key_ttl fail in these jobs: {names}."
+    text = (
+        f"The store ({promises.store}) may lose writes, so steps without key_ttl or connection fail in these jobs: "
+        f"{names}."
+    )
     hint = (
         "Set accept_lost_writes=True on each job whose steps may be repeated after such a loss, or use a durable "
         "store. "
-        "If every step has key_ttl, add this id to SILENCED_SYSTEM_CHECKS."
+        "If every step has key_ttl or connection, add this id to SILENCED_SYSTEM_CHECKS."
     )
     return [checks.Warning(text, hint, id="tenure.W003")]
 
 
 def check_submit(**_: Any) -> list[Any]:
-    """Warn if ``submit`` cannot join the project's transactions. Jobs with a schedule rarely use it, and
-    are skipped.
+    """Warn if ``submit`` cannot take part in the project's database transactions.
+
+    Scheduled jobs are not checked, because they are rarely submitted.
     """
     names = ", ".join(job.name for job in map(definition_of, _project._jobs) if job.plan is None)
     try:

@@ -19,7 +19,7 @@ from tenure.web.hosted import HostedDashboard, HostRequest
 _dashboard: Final = HostedDashboard(coordinator)
 
 
-def _answer(request: HttpRequest, path: str = "") -> HttpResponse:
+def _dashboard_view(request: HttpRequest, path: str = "") -> HttpResponse:
     user: Any = getattr(request, "user", None)
     if user is None:
         raise UsageError(
@@ -50,7 +50,7 @@ def _redirect_to_login(request: HttpRequest) -> HttpResponse:
     return redirect_to_login(request.get_full_path(), login_url)
 
 
-_view = csrf_protect(_answer)
+_view = csrf_protect(_dashboard_view)
 # Opt out of ATOMIC_REQUESTS, because the dashboard polls every second and does not write through Django's connections.
 for _alias in settings.DATABASES:
     _view = transaction.non_atomic_requests(_alias)(_view)
