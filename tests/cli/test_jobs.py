@@ -159,7 +159,7 @@ def test_run_refuses_to_repeat_the_items_of_a_half_finished_loop(tmp_path: Path,
             eventually(lambda: coordinator.jobs.run("billing", "a").state == "waiting", 20)
         assert "--force" in jobs("run billing", 2, url)
         assert not coordinator.jobs.state("billing").requested
-        assert jobs("run billing --force", 0, url).startswith("a run of billing was requested, but it waits until")
+        assert jobs("run billing --force", 0, url).startswith("a run of billing was requested, but no worker is")
         assert coordinator.jobs.state("billing").requested
 
 
