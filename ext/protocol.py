@@ -26,7 +26,10 @@ TYPES = {"uint": "uint64_t", "bytes": "Text", "name": "Text", "names": "NameList
 
 
 def constants() -> Iterator[str]:
-    """Generate all codes, and the limits that the sources mention. Limits too large for a C enum become macros."""
+    """Generate constants for all codes and for the limits used in the Cython sources.
+
+    Limits that are too large for a C enum become macros.
+    """
     words = {
         word
         for source in Path(__file__).parent.rglob("*.p?[xdi]")

@@ -19,9 +19,7 @@ The last command may exceed the limit, and the message still fits in PEER_FRAME_
 
 APPEND_MAX_ENTRIES: Final = 512
 APPENDS_IN_FLIGHT_MAX: Final = 16
-"""Maximum unacknowledged appends per follower. With APPEND_MAX_BYTES, this bounds the memory used for a
-slow follower.
-"""
+"""Maximum number of unacknowledged appends per follower, which limits the memory used for a slow follower."""
 
 PIECE_BYTES: Final = 256 << 10
 """Size of the chunks in which a snapshot is sent to a follower."""
@@ -49,7 +47,7 @@ class RaftConfig:
         heartbeat_s: the maximum interval between two messages from the leader to a follower.
         compact_bytes: the log is compacted after it has grown by this many bytes.
         tail_bytes: how much of the log to keep after compaction, for followers that are slightly behind.
-        ephemeral: keep nothing on disk, so that every start is a new incarnation.
+        ephemeral: keep nothing on disk, so that the node starts without data every time.
     """
 
     node_id: str

@@ -21,9 +21,12 @@ from tenure.cluster.raft.runtime import Runtime
 logger = logging.getLogger(__name__)
 
 CAMPAIGN_SPREAD: Final = 0.3
-"""Fraction of the election timeout range over which followers stagger their elections after the leader disconnects."""
+"""Followers stagger their elections after the leader disconnects, over this fraction of the timeout range."""
 FIRST_CAMPAIGN_DELAY: Final = 0.02
-"""Fraction of that range that the first follower waits, because the others may have received a later heartbeat."""
+"""Delay before the first follower starts an election, as a fraction of the election timeout range.
+
+The other followers may have received a later heartbeat, in which case they cannot vote yet.
+"""
 
 
 class Elections(ElectionsFields):
@@ -44,12 +47,12 @@ class Elections(ElectionsFields):
         self.heard_at = self._began_at = self._quiet_until = now
         self.timeout_s = runtime.config.election_max_s
         self._voters: tuple[int, set[str]] = (0, set())
-        # Start above every round used before a restart, so that responses to those pre-votes are ignored.
+        # Start with a higher pre-vote round number than any before a restart, so that old responses are ignored.
         self._round = int(now * 1000)
         self._pre_vote_round = -1
         self._grants: set[str] = set()
-        # The term and boot id of the last leader that this node followed, and the latest term whose leader is known to
-        # have exited.
+        # ``_followed`` is the term and boot id of the last leader that this node followed. ``_ended_term`` is the
+        # latest term whose leader is known to have exited.
         self._followed: tuple[int, object] = (-1, None)
         self._ended_term = -1
 
@@ -246,7 +249,7 @@ class Elections(ElectionsFields):
         """Record the vote, and return whether it is the peer's first vote in the current term.
 
         pysyncobj counts responses instead of voters, so a duplicated vote could elect a leader without a majority
-        (hazard s15).
+        (hazard s15 in docs/raft.md).
         """
         if term != self._engine.term:
             return False

@@ -96,7 +96,7 @@ class FollowerLog:
 
         This follows section 5.3 of the Raft paper. pysyncobj instead removes everything after ``prev``, including
         matching entries that were already acknowledged, so a delayed append can delete committed entries from the only
-        follower that has them (hazards s02 and s10).
+        follower that has them (hazards s02 and s10 in docs/raft.md).
 
         Returns:
             The index up to which the logs now match, ``prev + len(entries)``, or None if they do not match at ``prev``.
@@ -141,7 +141,7 @@ class FollowerLog:
 
         The leader of ``term`` resumes replication after that index. pysyncobj instead moves back one entry on a
         conflict and forward to the end of the log on a gap, which loops forever when two appends are in flight (hazard
-        s11).
+        s11 in docs/raft.md).
         """
         _, last, last_term = self._journal[-1]
         # Entries from the leader's own term always match its log, and so do committed entries.
@@ -165,7 +165,8 @@ class FollowerLog:
         """Limit the leader's commit index to the entries that are known to match the leader's log.
 
         When pysyncobj receives a snapshot chunk, it uses its own last index instead, which may cover entries that no
-        other node has. A former leader then applies its uncommitted commands and reports success (hazard s01).
+        other node has. A former leader then applies its uncommitted commands and reports success (hazard s01 in
+        docs/raft.md).
         """
         return leader_commit if leader_commit < verified else verified
 

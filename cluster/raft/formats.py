@@ -69,22 +69,22 @@ class SnapshotContent:
 
 
 @dataclass(frozen=True, slots=True)
-class _Joined:
-    front: bytes
+class _PrefixedContent:
+    prefix: bytes
     state: Content
 
     def __len__(self) -> int:
-        return len(self.front) + len(self.state)
+        return len(self.prefix) + len(self.state)
 
     def __getitem__(self, part: slice, /) -> bytes:
-        start, stop = (max(0, at - len(self.front)) for at in part.indices(len(self))[:2])
-        front, state = self.front[part], self.state[start:stop]
-        return join_large([front, state]) if front else state
+        start, stop = (max(0, at - len(self.prefix)) for at in part.indices(len(self))[:2])
+        prefix, state = self.prefix[part], self.state[start:stop]
+        return join_large([prefix, state]) if prefix else state
 
 
 def encode_snapshot(index: int, term: int, members: Sequence[str], state: Content) -> Content:
     head = pack((index, term, list(members)))
-    return _Joined(MAGIC + _LENGTH.pack(len(head)) + head, state)
+    return _PrefixedContent(MAGIC + _LENGTH.pack(len(head)) + head, state)
 
 
 def decode_snapshot(data: bytes) -> SnapshotContent:

@@ -37,12 +37,13 @@ class Replication(ReplicationFields):
     pipelined: ``Peer.next`` assumes that every append arrives, until a rejection or a reconnect shows otherwise.
 
     Attributes:
-        leading_since: when this node became the leader. Later than the timestamp of any message it sent before.
+        leading_since: when this node became the leader. All messages from its earlier terms have older timestamps.
         next_heartbeat: when the next heartbeat is due.
         paused: whether proposals are rejected because a leadership transfer is in progress.
-        trusted: whether ``has_fresh_majority`` can be true. Cleared when this leader sends TIMEOUT_NOW.
-        silence_s: the lowest minimum election timeout of any member. No member votes for this long after a message from
-            the leader.
+        trusted: whether this leader may rely on recent responses as proof that it is still the leader (see
+            ``has_fresh_majority``). Cleared when it tells another node to start an election.
+        silence_s: the shortest minimum election timeout among the members. After a message from the leader, no member
+            votes for at least this long.
         on_answer: called with each follower that responds to an append.
     """
 
@@ -184,7 +185,7 @@ class Replication(ReplicationFields):
         self._sync(last + 1)
 
     def send_heartbeats(self, now: float) -> None:
-        """Send heartbeats, which carry the commit index, if any follower has had no message for one interval.
+        """Send heartbeats with the commit index if any follower has not been sent a message for one interval.
 
         The heartbeat also goes to the other followers, except those receiving a snapshot. This keeps their timers
         aligned, so that they can all vote at the same time if the leader dies.
@@ -221,7 +222,8 @@ class Replication(ReplicationFields):
     def lost_majority(self, now: float) -> bool:
         """Return whether the leader must step down because no majority responded for an election timeout.
 
-        This is etcd's CheckQuorum. In pysyncobj, an isolated leader only steps down after 30 seconds (hazard R6).
+        This is etcd's CheckQuorum. In pysyncobj, an isolated leader only steps down after 30 seconds (hazard R6 in
+        docs/raft.md).
         """
         since = now - self._runtime.config.election_max_s
         return self.leading_since < since and not self._members.majority_answered(since)
@@ -260,7 +262,7 @@ class Replication(ReplicationFields):
 
         This happens after a power failure with ``durability="process"``, or if the end of its journal was damaged. A
         leader that kept the old match index would commit entries that the follower does not have, and would never send
-        them again (hazard R15).
+        them again (hazard R15 in docs/raft.md).
         """
         peer.match = 0
 
@@ -277,7 +279,7 @@ class Replication(ReplicationFields):
             self.send_append(peer, self._batch(peer.next))
 
     def _load(self, peer: Peer) -> None:
-        """Read one append's worth of entries from disk, for a follower that needs entries no longer in memory."""
+        """Read the next entries from disk, for a follower that needs entries that are no longer in memory."""
         if not peer.loading:
             peer.loading = True
             self._journal.load(
@@ -351,7 +353,8 @@ class Replication(ReplicationFields):
         """Advance the follower's match index without changing its next index.
 
         pysyncobj resets the next index to the entry after the acknowledged one, even if later entries are in flight.
-        Those entries are then sent twice, and the follower truncates its log to write them again (hazard s02).
+        Those entries are then sent twice, and the follower truncates its log to write them again (hazard s02 in
+        docs/raft.md).
         """
         peer.matches(index)
 

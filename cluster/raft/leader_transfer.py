@@ -23,9 +23,9 @@ DONE: Final = ChangeOutcome("done")
 UNSURE: Final = ChangeOutcome("unsure")
 
 DISK_STALL_TIMEOUTS: Final = 20
-"""Number of maximum election timeouts (12 s by default) before a leader with a stalled disk may transfer leadership.
+"""How long a leader with a stalled disk waits before it may transfer leadership, in maximum election timeouts.
 
-The leader must have been in office, and its successor connected, for at least this long.
+The node must have been the leader, and its successor must have been connected, for this long (12 s by default).
 """
 
 SUCCESSOR_LAG_MAX: Final = 64
@@ -92,7 +92,7 @@ class LeaderTransfer(LeaderTransferFields):
         self._target, self._asked, self._settled = target, False, settled
         self._leader.paused = True
         logger.info("raft.handover node=%s to=%s term=%d", self._runtime.node_id, target.id, self._engine.term)
-        self._runtime.later(self._runtime.config.election_max_s, self._give_up, self._engine.term)
+        self._runtime.later(self._runtime.config.election_max_s, self._on_timeout, self._engine.term)
         self.answered(target)
         return True
 
@@ -104,7 +104,7 @@ class LeaderTransfer(LeaderTransferFields):
             self._leader.trusted = False
             self._runtime.send(peer.id, m.encode(m.TIMEOUT_NOW, self._engine.term))
 
-    def _give_up(self, term: int) -> None:
+    def _on_timeout(self, term: int) -> None:
         leads = self._leader.leads
         if self._target is not None and self._engine.term == term:
             if leads:

@@ -42,8 +42,9 @@ class Change:
 
     Attributes:
         index: the index of its log entry, or 0 until the entry is appended.
-        hello: the last handshake of the new node that was checked against the log.
-        noted_at, noted_end: a time within the last election timeout, and the leader's last index at that time.
+        hello: the new node's most recent handshake that has been checked for data from an earlier membership.
+        sampled_at: when ``sampled_index`` was last updated, which happens about once per election timeout.
+        sampled_index: the leader's last log index at that time. The new node has caught up once it reaches this index.
     """
 
     add: bool
@@ -52,8 +53,8 @@ class Change:
     settled: Settled
     index: int = 0
     hello: Hello | None = None
-    noted_at: float = -inf
-    noted_end: int = 0
+    sampled_at: float = -inf
+    sampled_index: int = 0
 
 
 class MemberChanges(MemberChangesFields):
@@ -102,11 +103,11 @@ class MemberChanges(MemberChangesFields):
             text = f"another change is in progress: {current.node_id} is being {'added' if current.add else 'removed'}"
             settled(refused(text, "members change one at a time, so try again when that change is done", again=True))
             return
-        again = next((each for each in self._members.lists if each.change == request), None)
-        if again is not None and again.index <= self._log.commit_index:
+        existing = next((each for each in self._members.lists if each.change == request), None)
+        if existing is not None and existing.index <= self._log.commit_index:
             settled(DONE)
             return
-        change = Change(add, node_id, request, settled, 0 if again is None else again.index)
+        change = Change(add, node_id, request, settled, 0 if existing is None else existing.index)
         rejection_reason = None if change.index else self._rejection_reason(change)
         if rejection_reason is not None:
             settled(rejection_reason)
@@ -117,23 +118,26 @@ class MemberChanges(MemberChangesFields):
         self.current = change
         members = self._members
         logger.info("raft.change node=%s %s=%s", self._me, "add" if change.add else "remove", change.node_id)
-        self._runtime.later(CONNECT_S, self._overdue, change, True)
+        self._runtime.later(CONNECT_S, self._on_timeout, change, True)
         if change.add and not change.index:
             known = members.peers.get(change.node_id)
             members.set_other(change.node_id, JOINING)
             if known is not None and known.connected:
-                # The node is already connected as a leaving node or a guest. Force a reconnect, because its handshake
-                # may predate its earlier membership.
+                # The node is already connected, although it is not a member. Force a reconnect, because its handshake
+                # may date from before an earlier membership.
                 members.unlink(known)
-            self._runtime.later(CATCH_UP_S, self._overdue, change, False)
-        elif change.node_id == self._me and not self._transfer.start(None, self._not_transferred):
+            self._runtime.later(CATCH_UP_S, self._on_timeout, change, False)
+        elif change.node_id == self._me and not self._transfer.start(None, self._on_transfer_outcome):
             text = f"{change.node_id} is the Raft leader, and no other member can take over now"
             self._end(refused(text, "try again when another member is up to date", again=True))
             return
         self.advance()
 
-    def _not_transferred(self, outcome: ChangeOutcome) -> None:
-        """Fail the leader's own removal if it could not transfer leadership. Otherwise its successor removes it."""
+    def _on_transfer_outcome(self, outcome: ChangeOutcome) -> None:
+        """Fail a request to remove the leader if the leadership transfer failed.
+
+        If the transfer succeeded, the new leader performs the removal.
+        """
         if outcome is not DONE:
             self._end(outcome)
 
@@ -209,7 +213,7 @@ class MemberChanges(MemberChangesFields):
         """Return whether the previous change is still uncommitted, in which case the next one must wait.
 
         With two concurrent changes, the oldest and newest lists differ by two members, so their majorities may not
-        overlap. pysyncobj has a check for this, but never sets the variable that it tests (hazard s08).
+        overlap. pysyncobj has a check for this, but never sets the variable that it tests (hazard s08 in docs/raft.md).
         """
         return self._members.lists[-1].index > self._log.commit_index
 
@@ -229,9 +233,9 @@ class MemberChanges(MemberChangesFields):
         The second condition is for high-latency nodes, which always have many entries in flight.
         """
         now, last = self._runtime.clock(), self._log.journal[-1][1]
-        if now - change.noted_at > self._runtime.config.election_max_s:
-            change.noted_at, change.noted_end = now, last
-        return newcomer.match >= min(change.noted_end, last - CAUGHT_UP_ENTRIES)
+        if now - change.sampled_at > self._runtime.config.election_max_s:
+            change.sampled_at, change.sampled_index = now, last
+        return newcomer.match >= min(change.sampled_index, last - CAUGHT_UP_ENTRIES)
 
     def _has_old_data(self, change: Change, newcomer: Peer) -> bool:
         """Refuse the change and return True if the new node has the data of a current or removed member.
@@ -255,7 +259,7 @@ class MemberChanges(MemberChangesFields):
         self._end(refused(text, "start it with an empty data directory"))
         return True
 
-    def _overdue(self, change: Change, connecting: bool) -> None:
+    def _on_timeout(self, change: Change, connecting: bool) -> None:
         if self.current is not change or change.index:
             return
         name = change.node_id
@@ -306,9 +310,9 @@ class MemberChanges(MemberChangesFields):
             self._end(DONE)
         self.advance()
 
-    def _drop_leaving(self, name: str, in_any_case: bool) -> None:
+    def _drop_leaving(self, name: str, force: bool) -> None:
         peer = self._members.peers.get(name)
-        if self._members.others.get(name) == LEAVING and (in_any_case or peer is None or not peer.connected):
+        if self._members.others.get(name) == LEAVING and (force or peer is None or not peer.connected):
             self._members.set_other(name, None)
 
     def disconnected(self, peer: Peer) -> None:
@@ -317,7 +321,7 @@ class MemberChanges(MemberChangesFields):
             self._runtime.soon(self._drop_leaving, peer.id, False)
         if change is not None and change.node_id == peer.id and members.others.get(peer.id) == JOINING:
             # Give the node a deadline to reconnect, because this change blocks all others while it waits.
-            self._runtime.later(CONNECT_S, self._overdue, change, True)
+            self._runtime.later(CONNECT_S, self._on_timeout, change, True)
 
     def leadership_ended(self) -> None:
         self._end(UNSURE)

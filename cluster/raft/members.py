@@ -58,7 +58,7 @@ class Members(MembersFields):
         self._on_change: Callable[[Sequence[str]], None] = lambda names: None
         self.lists = self._lists_at_start()
         self._check_directory_owner()
-        self._warn_of_differences()
+        self._warn_about_member_mismatch()
         self.update()
 
     # Startup.
@@ -69,13 +69,13 @@ class Members(MembersFields):
 
         pysyncobj starts with the configured list and only updates it as entries are committed again. After a restart, a
         majority of the old members and a majority of the new members could then each elect a leader and commit
-        different entries (hazard s19).
+        different entries (hazard s19 in docs/raft.md).
         """
         base = self._base()
         return [base, *self.lists_in_log(base.index)]
 
     def _base(self) -> MemberList:
-        """Return the list that precedes the log: the snapshot's, the founding members, or the configured members."""
+        """Return the initial member list: from the snapshot, from when the group formed, or from the configuration."""
         if self.from_snapshot is not None:
             return self.from_snapshot
         known = tuple(sorted(self._meta.formed)) if self._meta.joined else ()
@@ -88,7 +88,7 @@ class Members(MembersFields):
             if index > after and is_member_list(command)
         ]
 
-    def _warn_of_differences(self) -> None:
+    def _warn_about_member_mismatch(self) -> None:
         listed = self.lists[-1].names
         if self.joined and listed != self._configured:
             logger.warning(
@@ -113,18 +113,18 @@ class Members(MembersFields):
         address. A member that moved and was then added under its new address is accepted, because its log records that.
         """
         me, mine, listed, formed = self._me, self._meta.incarnation, self.lists[-1].names, self._meta.formed
-        was = next((name for name, incarnation in sorted(formed.items()) if incarnation == mine), me)
-        if was == me or formed.get(me) == mine:
+        owner = next((name for name, incarnation in sorted(formed.items()) if incarnation == mine), me)
+        if owner == me or formed.get(me) == mine:
             return
-        if listed == (was,):
+        if listed == (owner,):
             raise UsageError(
-                f"the data directory belongs to node {was}, but this node is {me}, "
+                f"the data directory belongs to node {owner}, but this node is {me}, "
                 "which is not a member of its Raft group",
-                f"start the node as {was} (--advertise), or use 'recover' to start a new group from its data",
+                f"start the node as {owner} (--advertise), or use 'recover' to start a new group from its data",
             )
         if me in formed and me in listed and not self._meta.member_since:
             raise UsageError(
-                f"the data directory belongs to node {was}, but this node is {me}; each member needs its own data",
+                f"the data directory belongs to node {owner}, but this node is {me}; each member needs its own data",
                 f"start {me} with its own directory, or with an empty one if that was lost; if nodes have swapped "
                 "addresses, swap the addresses or the directories back, and do not start any of them with an empty one",
             )
@@ -199,21 +199,21 @@ class Members(MembersFields):
 
     def _stop_if_removed(self, before: MemberList) -> None:
         if self.lists[0].index <= self._meta.member_since:
-            # The log is being replayed after a restart, and this entry removed an earlier incarnation of the node.
+            # The log is being replayed after a restart, and this removal happened before the node was added again.
             return
         if self.joined and self._me in before.names and not any(self._me in each.names for each in self.lists):
             self.removed(f"the members are now {', '.join(self.names)}")
 
-    def removed(self, more: str) -> None:
+    def removed(self, detail: str) -> None:
         self._runtime.stop(
-            f"node {self._me} was removed from its Raft group ({more}); "
+            f"node {self._me} was removed from its Raft group ({detail}); "
             "to add it again, start it with an empty data directory"
         )
 
     # Peers.
 
     def on_change(self, call: Callable[[Sequence[str]], None]) -> None:
-        """Register a callback that receives the members now and after each change, once they are known from the log."""
+        """Register a callback that is called with the member list, once the log has one and whenever it changes."""
         self._on_change = call
         self.report()
 

@@ -34,7 +34,7 @@ from tenure.core.errors import UsageError
 logger = logging.getLogger(__name__)
 
 GUEST_TIMEOUT_S: Final = 5.0
-"""How long a guest remains a peer without connecting. A guest claims to be a member but is not in this log yet."""
+"""How long to wait for a connection from a guest: a node that claims membership but is not in this node's log yet."""
 
 ABANDONED_CLUSTER_ID: Final = bytes(16)
 _SECOND_GROUP_ERROR: Final = (
@@ -84,7 +84,7 @@ class Membership:
         self._leader = leader
         self._admission: tuple[int, int] | None = None
         self._mismatched: set[str] = set()
-        self._expected = False
+        self._listed_in_other_group = False
 
     # Handshake data and diagnostics.
 
@@ -123,17 +123,17 @@ class Membership:
             if me in each.names and (at == 0 or me not in lists[at - 1].names):
                 begin = at
         if begin < 0 or lists[begin].index < since:
-            # No member list in the log includes this incarnation. The log may be missing a list that was appended after
-            # it joined.
+            # The log has no member list that includes this node since it last joined. A list that was appended after it
+            # joined may not have arrived yet.
             return (since, -1) if since else (-1, 0)
         index = lists[begin].index
         applied = not begin or index <= since
         return index, 0 if applied else self._log.term_at(index)
 
     def _lists_since_joined(self) -> list[MemberList]:
-        """Return the member lists from this incarnation's admission entry on, or all lists if that entry omits it.
+        """Return the member lists starting at the entry that admitted this node, or all lists if that entry omits it.
 
-        This excludes additions and removals that applied to an earlier incarnation of the node.
+        This excludes additions and removals from before the node was restarted with an empty data directory.
         """
         lists = self._members.lists
         for at, each in enumerate(lists):
@@ -147,13 +147,13 @@ class Membership:
         A peer's time is the one from its handshake plus the time elapsed since. Implausible times from peers are
         ignored. This node's own time is always included, and is checked by ``wall_clock.rejection_reason``.
         """
-        walls = [int(self._runtime.env.wall() * 1000)]
+        times_ms = [int(self._runtime.env.wall() * 1000)]
         for peer in self._members.followers:
             reported = peer.hello.info.get("wall_ms") if peer.connected and peer.hello is not None else None
             if isinstance(reported, int):
                 now = reported + int((self._runtime.clock() - peer.connected_at) * 1000)
                 if wall_clock.is_plausible(now):
-                    walls.append(now)
+                    times_ms.append(now)
                 else:
                     logger.warning(
                         "raft.wall_clock node=%s peer=%s wall_ms=%d ignoring the peer's implausible wall clock",
@@ -161,7 +161,7 @@ class Membership:
                         peer.id,
                         now,
                     )
-        return max(walls)
+        return max(times_ms)
 
     def explain_missing_leader(self) -> str:
         """Return log fields that explain why there is no leader: unreachable members, lost data, and a hint."""
@@ -180,7 +180,10 @@ class Membership:
         return f"unreached={','.join(unreached) or '-'} without_data={','.join(blank) or '-'} hint={hint}"
 
     def _has_lost_its_data(self, other: Hello | None) -> bool:
-        """Return whether a peer's handshake shows data loss. Without a leader, it cannot have caught up since."""
+        """Return whether a peer's handshake shows that it lost its data.
+
+        The handshake is still accurate, because the peer cannot catch up while there is no leader.
+        """
         return (
             other is not None
             and other.info.get("joined") is not True
@@ -190,9 +193,9 @@ class Membership:
     # Forming a group.
 
     def try_to_form(self) -> None:
-        """Form the group if all configured nodes are connected and none has state from an earlier incarnation."""
+        """Form the group if all configured nodes are connected and none of them has existing Raft state."""
         config, members = self._runtime.config, self._members
-        if members.joined or self._expected:
+        if members.joined or self._listed_in_other_group:
             return
         if not config.peers and not self._is_blank():
             # This node used to have peers, and holds part of another group's log.
@@ -247,7 +250,7 @@ class Membership:
             logger.warning(text, self._me, peer, *more)
 
     def _formed_with_this_node(self, other: Hello) -> bool:
-        """Return whether the other node formed the group with this node's current incarnation."""
+        """Return whether the other node formed the group with this node, and this node still has the same data."""
         formed = other.info.get("formed")
         return isinstance(formed, dict) and formed.get(self._me) == self._meta.incarnation
 
@@ -263,15 +266,16 @@ class Membership:
         if other.info.get("joined") is not True or me not in theirs or self._formed_with_this_node(other):
             return
         joined = self._members.joined
-        if not joined and other.node_id not in self._runtime.config.peers and not self._expected:
-            self._expected = True
+        if not joined and other.node_id not in self._runtime.config.peers and not self._listed_in_other_group:
+            self._listed_in_other_group = True
             logger.warning(
                 "raft.expected node=%s by=%s this node has no data but is a member of the other node's group, so it "
                 "will not form a new one; to discard that group, stop all of its nodes and then restart this node",
                 me, other.node_id,
             )  # fmt: skip
-        # The log of a restored group starts after index 1. In that case the operator decides which group to keep.
-        begun = joined and self._log.first == 1 and meta.formed.get(me) == meta.incarnation
+        # This excludes groups restored from a backup, whose log starts after index 1. For those, the operator decides
+        # which group to keep.
+        formed_from_scratch = joined and self._log.first == 1 and meta.formed.get(me) == meta.incarnation
         # The other group has a leader, and is more than twice as large as this one.
         other_is_active = (
             other.info.get("led") is True
@@ -279,7 +283,7 @@ class Membership:
             and other.cluster_id != meta.cluster_id
         )
         if (
-            begun
+            formed_from_scratch
             and other.cluster_id
             and (other_is_active or not meta.cluster_id)
             and meta.formed.get(other.node_id) != other.incarnation
@@ -290,9 +294,10 @@ class Membership:
     # Joining a group.
 
     def admit(self, newcomer: Peer) -> None:
-        """On the leader, append the admission entry that a new node must reach, once the node accepts entries.
+        """On the leader, append an admission entry for a new node, as soon as that node accepts entries.
 
-        The entry holds the member list, because the new node has no other way to learn it.
+        The node has joined once its log is committed up to this entry. The entry holds the member list, because the new
+        node has no other way to learn it.
         """
         if not newcomer.admission and newcomer.match and newcomer in self._members.followers:
             newcomer.admission = self._leader.append(encode_member_list(self._members.names))
@@ -322,8 +327,8 @@ class Membership:
         elif self._log.commit_index >= index and self._log.durable_index >= index:
             # Drop the configured member list (index 0), which the admission entry supersedes.
             lists = [each for each in members.lists if each.index]
-            # Do not vote in this term, because an earlier incarnation may already have. The members are saved without
-            # incarnations, because those identify the founding nodes and this node is not one of them.
+            # Do not vote in this term, because this node may have voted in it before losing its data. Save the members
+            # without their incarnation ids, which are only recorded by the nodes that formed the group.
             formed = dict.fromkeys(lists[0].names, b"")
             self._meta.save(joined=True, no_vote_through=term, formed=formed, member_since=index)
             members.joined, self._admission, members.lists = True, None, lists
@@ -365,14 +370,14 @@ class Membership:
             mine = ", ".join(config.members)
             text = f"node {other.node_id} is configured with the members {', '.join(theirs):.300}"
             return "member", f"{text}, but {me} is configured with {mine:.300}"
-        # Copies of a directory that was never part of a group may have formed one together, and one of the two nodes
-        # may have completed that before the other.
-        together = (
+        # Two nodes with copies of the same unused data directory may have formed a group together, which is allowed.
+        # One of them may have finished forming it before the other.
+        formed_together = (
             meta.formed.get(other.node_id) == other.incarnation
             if members.joined
             else self._formed_with_this_node(other)
         )
-        if other.incarnation == meta.incarnation and other.node_id != me and not together:
+        if other.incarnation == meta.incarnation and other.node_id != me and not formed_together:
             # The node that runs with the copy has lost its own votes and entries.
             text = (
                 f"nodes {other.node_id} and {me} have copies of the same data directory; "
@@ -385,16 +390,16 @@ class Membership:
             names = ", ".join(members.names)
             text = f"node {other.node_id} was removed from its Raft group, whose members are {names:.500}"
             return "removed", text
-        acquainted = joined and other.node_id in theirs and bool({me, *config.peers} & set(theirs))
+        shares_members = joined and other.node_id in theirs and bool({me, *config.peers} & set(theirs))
         same = other.cluster_id == meta.cluster_id or not meta.cluster_id
-        if acquainted and same and (me in theirs or not members.joined):
+        if shares_members and same and (me in theirs or not members.joined):
             # The peer is probably a member that is missing because this node's log is behind. It may even be the new
             # leader.
             members.set_other(other.node_id, GUEST)
             self._runtime.later(GUEST_TIMEOUT_S, self._drop_guest, other.node_id)
             return None
-        how = f"add it with 'members add {other.node_id}'"
-        return "member", f"node {other.node_id} is not a member of the Raft group of {me}; {how}"
+        hint = f"add it with 'members add {other.node_id}'"
+        return "member", f"node {other.node_id} is not a member of the Raft group of {me}; {hint}"
 
     # Nodes that missed their own removal.
 
@@ -421,9 +426,9 @@ class Membership:
             # The entry that added the node may never have been committed, so check that this log has the same one.
             return log.term_at(index) == term
         if term < 0:
-            # The node's own log has no entry that adds it. If it was removed at or before the first entry of this log,
-            # it will receive a later snapshot and never apply the removal. If the first later list is a membership
-            # change, that change may have been its removal.
+            # The other node's log has no entry that adds it. If it was removed at or before the start of this log, it
+            # will receive a later snapshot and never apply its removal. So if the first member list in this log comes
+            # from a membership change, assume that the change may have been that removal.
             return if_unknown and bool(later) and later[0].index > log.first and later[0].change != b""
         return if_unknown
 
@@ -432,8 +437,8 @@ class Membership:
         # The removal may be in this log, with no leader left to confirm that it is committed. If the log adds this node
         # again afterward, the report may be out of date and is ignored.
         names = [self._me in each.names for each in self._lists_since_joined()]
-        once = sum(now and not before for before, now in itertools.pairwise([False, *names])) == 1
-        if self._members.joined and once and any(by in each.names for each in self._members.lists):
+        added_once = sum(now and not before for before, now in itertools.pairwise([False, *names])) == 1
+        if self._members.joined and added_once and any(by in each.names for each in self._members.lists):
             self._members.removed(f"reported by {by}: {text}")
 
 

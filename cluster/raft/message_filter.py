@@ -26,7 +26,7 @@ class MessageFilter(MessageFilterFields):
 
         The network layer keeps one connection per peer, and this check drops any stale message that still gets through:
         a response to a message sent before the connection was opened, or an append that is older than the leader's
-        latest one. pysyncobj keeps reading a replaced connection alongside the new one (hazard s10).
+        latest one. pysyncobj keeps reading a replaced connection alongside the new one (hazard s10 in docs/raft.md).
         """
         if not peer.connected:
             return False
@@ -52,8 +52,8 @@ class MessageFilter(MessageFilterFields):
         """Return False for a response from another term, or to a message sent before this node became the leader.
 
         pysyncobj's responses carry no term, so a delayed response from an earlier term can wrongly advance a follower's
-        match index (hazard s03). The timestamp is checked as well, because a follower that has already reached the new
-        term rejects an old append with that new term.
+        match index (hazard s03 in docs/raft.md). The timestamp is checked as well, because a follower that has already
+        reached the new term rejects an old append with that new term.
         """
         return message[0] not in m.ANSWERS or (
             message[1] == self._engine.term and message[m.SENT] >= self._leader.leading_since

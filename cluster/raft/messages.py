@@ -38,9 +38,7 @@ VOTE: Final = 6
 TIMEOUT_NOW: Final = 7
 """Tells the target of a leadership transfer to start an election immediately: ``[7, term]``."""
 PRE_VOTE: Final = 8
-"""Checks whether the receiver would vote for the sender in a later term: ``[8, term, round, last_index,
-last_term]``.
-"""
+"""Asks whether the receiver would vote for the sender: ``[8, term, round, last_index, last_term]``."""
 PRE_GRANT: Final = 9
 """A granted pre-vote: ``[9, term, round]``."""
 ADMIT: Final = 10

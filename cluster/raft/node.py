@@ -37,8 +37,8 @@ logger = logging.getLogger(__name__)
 TIMER_LATE_S: Final = 0.02
 LATE_ROUNDS_MAX: Final = 4
 SEAL_S: Final = 1.0
-"""Minimum interval between the journal's writes of a seal record, which marks the preceding entries as durable."""
-LEADERLESS_ROUNDS: Final = 20
+"""Minimum interval between two seal records. The journal writes these to mark the preceding entries as durable."""
+NO_LEADER_WARNING_TIMEOUTS: Final = 20
 """After this many maximum election timeouts without a leader (12 s by default), the node logs the likely cause."""
 
 
@@ -68,7 +68,7 @@ class RaftNode:
         self._timer_at = inf
         self._late_rounds = self._pauses = 0
         self._pause_s = 0.0
-        self._sealed_at = self._led_at = self._reported_since = -inf
+        self._sealed_at = self._leader_seen_at = self._reported_since = -inf
         check_directory(storage.meta, config)
         runtime = self._runtime = Runtime(env, config, storage, machine, net)
         runtime.on_stop, runtime.update_role, runtime.arm_timer = self._stopped, self._update_role, self._arm_timer
@@ -136,7 +136,7 @@ class RaftNode:
     def _start(self) -> None:
         self._started = True
         self._elections.start()
-        self._led_at = self._elections.heard_at
+        self._leader_seen_at = self._elections.heard_at
         self._arm_timer()
         self._membership.try_to_form()
         self._arm_timer()
@@ -226,7 +226,7 @@ class RaftNode:
         self._engine.connected(peer.node)
         if not self._members.joined:
             # Do not warn about a missing leader while the group is still waiting for its nodes to start.
-            self._led_at = now
+            self._leader_seen_at = now
         self._membership.connected(peer, hello)
         self._leader.connected(peer, hello)
 
@@ -293,9 +293,9 @@ class RaftNode:
             self._sealed_at = now
             self._log.journal.onOneSecondTimer()
         if self.leader is not None:
-            self._led_at = now
+            self._leader_seen_at = now
         if now < due:
-            # A message from the leader moved the deadline. Draw a new random timeout to use from its next message on.
+            # A message from the leader postponed the deadline. Pick a new random timeout for subsequent messages.
             self._elections.timeout_s = self._runtime.election_timeout()
         elif self._engine.role == LEADER:
             self._leader_tick(now, late)
@@ -321,8 +321,9 @@ class RaftNode:
         """Return whether the timer fired so late that the sockets must be read before acting on a timeout.
 
         After a process pause, pysyncobj runs its timers before it reads its sockets, so a follower that was stopped for
-        half a second deposed a healthy leader in 20 out of 20 trials (hazard R5). The timeout is deferred at most
-        LATE_ROUNDS_MAX times in a row, so that a permanently overloaded node can still start an election.
+        half a second deposed a healthy leader in 20 out of 20 trials (hazard R5 in docs/raft.md). The timeout is
+        deferred at most LATE_ROUNDS_MAX times in a row, so that a permanently overloaded node can still start an
+        election.
         """
         if lateness_s < TIMER_LATE_S or self._late_rounds >= LATE_ROUNDS_MAX:
             self._late_rounds = 0
@@ -344,12 +345,12 @@ class RaftNode:
     def _report_missing_leader(self, now: float) -> None:
         """Log why no leader can be elected, once per leaderless period."""
         if (
-            now - self._led_at > LEADERLESS_ROUNDS * self._runtime.config.election_max_s
-            and self._reported_since != self._led_at
+            now - self._leader_seen_at > NO_LEADER_WARNING_TIMEOUTS * self._runtime.config.election_max_s
+            and self._reported_since != self._leader_seen_at
         ):
-            self._reported_since = self._led_at
+            self._reported_since = self._leader_seen_at
             missing = self._membership.explain_missing_leader()
-            logger.warning("raft.no_leader node=%s for_s=%d %s", self.node_id, now - self._led_at, missing)
+            logger.warning("raft.no_leader node=%s for_s=%d %s", self.node_id, now - self._leader_seen_at, missing)
 
     # Status reporting.
 
@@ -359,7 +360,7 @@ class RaftNode:
         - A member's ``match_index``, ``lag`` and ``voter`` (whether it counts toward a majority) are None for peers
           unless this node is the leader. The leader also lists nodes with the role "joining" or "leaving".
         - A member's ``level`` is the highest format level that it can read, or None while it is disconnected.
-        - "abreast" is true if, since it started, this node has applied everything that some leader knew to be
+        - "caught_up" is true if, since it started, this node has applied everything that some leader knew to be
           committed. Without a quorum it must also have applied its whole log, because the leader may have confirmed the
           last entries to clients and then failed before sending the new commit index.
         """
@@ -409,7 +410,7 @@ class RaftNode:
             "members": sorted(listed, key=lambda member: str(member["node_id"])),
             "commit_index": self._log.commit_index,
             "applied_index": applied,
-            "abreast": 0 < self._log.caught_up_index <= applied and (has_quorum or applied >= last),
+            "caught_up": 0 < self._log.caught_up_index <= applied and (has_quorum or applied >= last),
             "first_index": self._log.first,
             "last_index": last,
             "snapshot_index": self._runtime.storage.snapshots.index,

@@ -28,7 +28,7 @@ class Transfer:
 
     Attributes:
         sent: the number of bytes written to the connection.
-        had: the number of bytes that the follower has confirmed. No data is sent until it has reported this.
+        had: the number of bytes that the follower has confirmed. The transfer waits for its first report.
     """
 
     snapshot: Outgoing
@@ -72,7 +72,7 @@ class Peer(PeerFields):
         self.begin(1)
 
     def begin(self, last_index: int) -> None:
-        """Reset all progress, because this node became the leader or the peer is a new incarnation."""
+        """Reset all progress, because this node became the leader or the peer is new or has lost its data."""
         self.match = self.had = 0
         self.voter = False
         self.answered = -inf

@@ -252,21 +252,24 @@ class PysyncobjEngine(EngineFields, _module.SyncObj):  # type: ignore[misc]
         return self._events.election_timeout()
 
     def _elected(self) -> None:
-        """Only record the win. If the role changed here, pysyncobj's tick would treat the leader's log as durable."""
+        """Record the election win, but do not change the role yet.
+
+        Otherwise pysyncobj would assume that the leader's log is already durable.
+        """
         self.won = True
 
     def _apply_nothing(self) -> bool:
-        """Leave applying entries to ``RaftLog``. Returning False tells pysyncobj that there is nothing to send."""
+        """Do nothing, because ``RaftLog`` applies the entries. False tells pysyncobj that there is nothing to send."""
         return False
 
     def _compact_nothing(self) -> None:
-        """Leave log compaction to ``Compaction``."""
+        """Do nothing, because tenure compacts the log itself, in the ``Compaction`` class."""
 
     def _load_nothing(self, clear_journal: bool) -> None:
-        """Leave loading snapshots to the ``snapshots`` module."""
+        """Do nothing, because tenure loads snapshots itself, in ``snapshots.py``."""
 
     def _refuse_command(self, command: bytes, callback: Any, command_type: int | None = None) -> None:
-        """Reject commands. Disabling pysyncobj's command forwarding avoids its reuse of request ids."""
+        """Reject commands. This disables pysyncobj's command forwarding, which can reuse request ids."""
         raise RuntimeError("commands cannot be submitted through pysyncobj; use RaftNode.propose()")
 
 

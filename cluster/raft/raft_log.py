@@ -100,7 +100,7 @@ class RaftLog(RaftLogFields):
     def _apply_command(self, index: int, term: int, command: bytes) -> None:
         """Apply one command, and stop the node if the command fails or the state machine does not recognize it.
 
-        pysyncobj would either skip the command or retry it forever on every node (hazards s16 and s17).
+        pysyncobj would either skip the command or retry it forever on every node (hazards s16 and s17 in docs/raft.md).
         """
         try:
             self._runtime.machine.apply(index, term, command)

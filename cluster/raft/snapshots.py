@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 STAGGER: Final = 0.5
 LOG_TO_SNAPSHOT_RATIO: Final = 2
-"""The log must grow by this multiple of the snapshot size between snapshots, which limits their share of the work."""
+"""Between two snapshots, the log must grow by this multiple of the snapshot size, to limit the snapshot overhead."""
 
 LOADED_FRACTION: Final = 1 / 16
 """The fraction of ``compact_bytes`` kept in memory. Older entries are read from disk if a follower needs them."""
@@ -37,9 +37,7 @@ DROP_SLICE_ENTRIES: Final = 1 << 14
 """Maximum entries deleted in one step of compaction. Deleting half a million would take longer than a heartbeat."""
 
 HOLD_FACTOR: Final = 4
-"""Entries needed by followers that are receiving a snapshot are kept until the log is this multiple of its
-usual size.
-"""
+"""Snapshot transfers can delay log compaction until the log reaches this multiple of ``compact_bytes``."""
 
 
 # hazard: startup
@@ -47,8 +45,8 @@ def restore(runtime: Runtime) -> tuple[int, MemberList | None]:
     """Load the newest snapshot, and keep the log entries that follow it.
 
     pysyncobj clears the whole log if the snapshot is newer than the log's first entry, so a crash between writing the
-    snapshot and compacting the log loses acknowledged entries (hazard s06). It also ignores an unreadable snapshot
-    (hazard s12).
+    snapshot and compacting the log loses acknowledged entries (hazard s06 in docs/raft.md). It also ignores an
+    unreadable snapshot (hazard s12 in docs/raft.md).
 
     Returns:
         The applied index, and the members at that index if there was a snapshot.
@@ -118,7 +116,7 @@ class SnapshotSender:
         peer.in_flight.clear()
         outgoing = self._outgoing
         if outgoing is None or outgoing.index < self._runtime.storage.snapshots.index:
-            # Cancel any older transfer. ``next`` has been rewound, so its final acknowledgment would be ignored.
+            # Cancel any older transfer. Its final acknowledgment would be ignored, because ``peer.next`` was reset.
             peer.transfer = None
             self._load_newest()
             return
@@ -283,21 +281,21 @@ class Compaction(CompactionFields):
         self._saving = True
         self._started = self._runtime.clock()
         frozen, names = self._runtime.machine.freeze(), self._members.lists[0].names
-        made: list[Content] = []
+        encoded: list[Content] = []
 
         def encode() -> None:
             data = encode_snapshot(index, term, names, frozen())
             # On disk, the snapshot is written block by block, which avoids a second copy in memory.
-            made.append(data if self._journal.on_disk else data[:])
+            encoded.append(data if self._journal.on_disk else data[:])
 
-        self._runtime.env.on_work_thread(encode, partial(self._runtime.guard, self._encoded, index, term, made))
+        self._runtime.env.on_work_thread(encode, partial(self._runtime.guard, self._encoded, index, term, encoded))
 
-    def _encoded(self, index: int, term: int, made: list[Content], error: BaseException | None) -> None:
+    def _encoded(self, index: int, term: int, encoded: list[Content], error: BaseException | None) -> None:
         if error is not None:
             self._saved(index, error)
             return
-        self._snapshot_bytes = len(made[0])
-        self._runtime.storage.snapshots.save(index, term, made[0], partial(self._runtime.guard, self._saved, index))
+        self._snapshot_bytes = len(encoded[0])
+        self._runtime.storage.snapshots.save(index, term, encoded[0], partial(self._runtime.guard, self._saved, index))
 
     def _saved(self, index: int, error: BaseException | None) -> None:
         if error is not None:
@@ -374,7 +372,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
         follower, log = self._follower, self._log
         if not follower.accept_leader(peer, term, sent):
             return
-        # A chunk does not prove that any more of this log matches the leader's.
+        # Unlike an append, a snapshot chunk does not confirm that any further entries match the leader's log.
         follower.learn_commit(commit, log.commit_index)
         if self._is_obsolete(index):
             follower.answer(peer, sent, min(index, log.durable_index), True)
@@ -399,7 +397,8 @@ class SnapshotReceiver(SnapshotReceiverFields):
     def _collect(self, identity: Identity, offset: int, data: bytes) -> None:
         """Accept a chunk only if it has the next expected offset. A chunk of another snapshot restarts the transfer.
 
-        pysyncobj's chunks have no offset, so after a quick reconnect it can assemble a corrupt snapshot (hazard s05).
+        pysyncobj's chunks have no offset, so after a quick reconnect it can assemble a corrupt snapshot (hazard s05 in
+        docs/raft.md).
         """
         if self._incoming != identity:
             self._incoming, self._arrived = identity, bytearray()
@@ -450,7 +449,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
         """Load a received snapshot into the state machine, and return whether that succeeded.
 
         After a checksum mismatch the leader sends the snapshot again. Any other failure stops the node. pysyncobj would
-        log the error and acknowledge its own last index (hazard s05).
+        log the error and acknowledge its own last index (hazard s05 in docs/raft.md).
         """
         if zlib.crc32(data) != identity.crc:
             logger.error(
@@ -489,7 +488,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
     def _trim_log(self, index: int, term: int) -> None:
         """Trim the log up to the snapshot, and keep the later entries if they are consistent with it.
 
-        pysyncobj clears the whole log for every snapshot, including acknowledged entries (hazard s04).
+        pysyncobj clears the whole log for every snapshot, including acknowledged entries (hazard s04 in docs/raft.md).
         """
         journal, first = self._runtime.journal, self._log.first
         if first <= index <= journal[-1][1] and journal[index - first][2] == term:

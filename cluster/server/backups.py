@@ -51,12 +51,13 @@ class Backups:
         elif self._waiting is not None or (self._id and self._env.clock() - self._fetched_at < IDLE_S):
             reply(replies.overloaded("BACKUPS_MAX"))
         else:
-            self._make(reply)
+            self._create(reply)
 
-    def _make(self, reply: Reply) -> None:
+    def _create(self, reply: Reply) -> None:
         status = self._describe()
-        if not status["abreast"]:
-            # The state may be missing leases, and the longest lease time, that are so far only in the log.
+        if not status["caught_up"]:
+            # The state may be incomplete, because recent leases and the longest lease duration may still be in log
+            # entries that have not been applied.
             text = (
                 f"node {status['node_id']} does not know yet which of its log entries are committed, "
                 "so its state may be out of date"
@@ -80,10 +81,10 @@ class Backups:
                 if member["role"] in ("leader", "follower", "candidate")
             )
         )
-        made: list[bytes] = []
+        encoded: list[bytes] = []
 
         def work() -> None:
-            made.append(
+            encoded.append(
                 encode(
                     Backup(
                         backup_id,
@@ -101,9 +102,9 @@ class Backups:
         if not status["has_quorum"]:
             # The other nodes may have accepted newer writes, so date the backup by this node's last write.
             made_ms = min(made_ms, status["last_write_ms"])
-        self._env.on_work_thread(work, lambda error: self._made(made, error))
+        self._env.on_work_thread(work, lambda error: self._on_created(encoded, error))
 
-    def _made(self, made: list[bytes], error: BaseException | None) -> None:
+    def _on_created(self, encoded: list[bytes], error: BaseException | None) -> None:
         reply, self._waiting = self._waiting, None
         if reply is None:
             return
@@ -112,7 +113,7 @@ class Backups:
             self._forget()
             reply(replies.overloaded("the memory of this node"))
             return
-        self._data = made[0]
+        self._data = encoded[0]
         logger.info("backup.made bytes=%d", len(self._data))
         reply(self._piece(0))
 

@@ -95,10 +95,10 @@ class Batcher(BatcherFields):
             elif self._in_flight is not None:
                 self._waiting_callbacks.append(soon)
             else:
-                alone = RequestQueue(self.queue.level, 1, BATCH_MAX_BYTES, REQUESTS_QUEUED_MAX)
-                alone.epoch = self.queue.epoch
-                alone.add(make(), self._ticket(answered))
-                self._propose(alone)
+                single = RequestQueue(self.queue.level, 1, BATCH_MAX_BYTES, REQUESTS_QUEUED_MAX)
+                single.epoch = self.queue.epoch
+                single.add(make(), self._ticket(answered))
+                self._propose(single)
 
         def soon() -> None:
             # Defer the call until the current batch has been applied. It still runs before the next batch is sealed.
@@ -125,7 +125,7 @@ class Batcher(BatcherFields):
         return True
 
     def kick(self, *, immediately: bool = False) -> None:
-        """Schedule a batch for the end of this event loop iteration, so that it includes all of its operations.
+        """Schedule a batch for the end of this event loop iteration, to include all operations that arrive until then.
 
         Args:
             immediately: propose the batch right away if the previous one had a single operation, because more
@@ -183,9 +183,9 @@ class Batcher(BatcherFields):
             self.queue.max_ops = min(2 * ops, BATCH_MAX_OPS)
 
     def close(self, queued: bytes, in_flight: bytes) -> None:
-        """Stop serving, and send the first reply to queued operations and the second to those in flight.
+        """Stop serving. Send the reply ``queued`` to queued operations, and ``in_flight`` to those already proposed.
 
-        Queued operations were definitely not applied, while those in flight may still be.
+        Queued operations were definitely not applied, but proposed ones may still be applied.
         """
         self.queue.epoch = 0
         sealed, self._in_flight = self._in_flight, None

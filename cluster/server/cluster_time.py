@@ -34,7 +34,7 @@ class ClusterClock(ClusterClockFields):
         return self._clock() - self._last_at
 
     def begin(self) -> None:
-        """Fix the base for a new epoch, after this node has applied its own epoch entry."""
+        """Set the reference point for the timestamps of a new epoch, after this node has applied its epoch entry."""
         self._base_ms = self._last_ms
         self._base_at = self._last_at
         self.leading = True

@@ -38,7 +38,7 @@ class FairQueue:
         self._scheduled = False
 
     def serve(self, client: ClientConnection) -> None:
-        """Serve a client's requests now if no other client is waiting and the slice has time left, else queue it."""
+        """Serve a client now if no other client is waiting and the time slice is not used up. Otherwise, queue it."""
         if client.queued:
             return
         fresh = not self._scheduled
@@ -190,8 +190,9 @@ class ClientConnections:
         return len(self._by_number)
 
     def add(self, connection: Connection) -> None:
-        """Start serving a connection, after closing any older one of the same client and dropping its
-        queued requests.
+        """Start serving a connection.
+
+        If the same client has an older connection, that connection is closed and its queued requests are dropped.
         """
         client_id = connection.hello.incarnation
         self.drop_client(client_id, "replaced by a newer connection of the same client")

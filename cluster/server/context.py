@@ -51,7 +51,7 @@ class ServerContext(ABC):
         """Return the response to a STATUS request."""
 
     def owns_session(self, client_id: bytes, session: int) -> bool | None:
-        """Return whether this client opened the session, or None if it is not live, which the table will report."""
+        """Return whether this client opened the session, or None if the session does not exist or has expired."""
         owner = self.table.session_owner(session)
         return None if owner is None else owner == client_id
 
@@ -73,9 +73,7 @@ class ServerContext(ABC):
         return None
 
     def read_after_log(self, number: int, rid: int, read: Callable[[], bytes | None]) -> None:
-        """Commit a new entry and then reply with ``read()``, which therefore sees all previously
-        acknowledged writes.
-        """
+        """Commit a new log entry and then reply with ``read()``, so that the read sees all acknowledged writes."""
 
         def answer() -> None:
             reply = read() if self.batcher.serving else self.not_leader()

@@ -23,7 +23,7 @@ SCAN_MAX: Final = 5_000
 
 
 CLOCK_SET_MS: Final = 1_000
-"""If the Raft leader's wall clock deviates from the recorded offset by more than this, it was adjusted."""
+"""The Raft leader's wall clock is assumed to have been adjusted if its offset changes by more than this."""
 
 
 class EpochClock:
@@ -81,15 +81,14 @@ class EventHistory(EventHistoryFields):
         self.first = self.next = next_event
 
     def begin_epoch(self, time_ms: int, wall_ms: int) -> None:
-        """Start an epoch. ``wall_ms`` is the new leader's wall-clock time at cluster time ``time_ms``, or 0
-        if unknown.
+        """Start a new epoch.
+
+        ``wall_ms`` is the new leader's wall-clock time at cluster time ``time_ms``, or 0 if it is unknown.
         """
         self.clock = EpochClock(wall_ms - time_ms if wall_ms else None)
 
     def add(self, events: bytes, next_event: int, time_ms: int) -> None:
-        """Store the events of a batch applied at cluster time ``time_ms``. The last has the number
-        ``next_event - 1``.
-        """
+        """Store the events of a batch applied at cluster time ``time_ms``. ``next_event`` is the next unused number."""
         self._batches.append((self.next, events, time_ms, self.clock))
         self._bytes += len(events) + BATCH_COST_BYTES
         self.next = next_event
@@ -97,7 +96,7 @@ class EventHistory(EventHistoryFields):
             self._trim()
 
     def _trim(self) -> None:
-        """Drop many batches in one step, because removing one from the front of a list costs just as much."""
+        """Drop many old batches in one step, because deleting from the front of a list has to move all other items."""
         count = 0
         while count < len(self._batches) and self._bytes > EVENTS_KEPT_MAX_BYTES * 7 // 8:
             self._bytes -= len(self._batches[count][1]) + BATCH_COST_BYTES

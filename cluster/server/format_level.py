@@ -24,14 +24,14 @@ class LevelRaiser:
         self._timer: Timer | None = None
 
     def check(self) -> None:
-        """Write batches at the group's level, and propose a higher one if all members are connected and support it."""
+        """Use the group's format level for new batches, and propose a higher level if all members support it."""
         context = self._context
         self.stop()
         level = context.batcher.queue.level = context.table.level
         if level >= FORMAT_LEVEL:
             return
         self._timer = context.env.call_later(CHECK_S, self.check)
-        # A disconnected member counts as the current level, because it may restart with any version.
+        # Assume that a disconnected member only supports the current level, because it may restart with any version.
         common = min(member["level"] or level for member in context.log.status()["members"])
         if common > level:
             context.batcher.submit(pack([int(Op.RAISE_LEVEL), common]), self._answered)

@@ -42,7 +42,7 @@ class RecordHandler:
         return self._context.read(client, rid, lambda: self._record(client, key))
 
     def _record(self, client: ClientConnection, key: bytes) -> bytes:
-        # Check when the reply is built, because many reads that waited for the log complete together.
+        # Check the limit only now, because many reads that were waiting for the log can complete at the same time.
         if client.connection.unsent() > RECORD_REPLIES_UNSENT_MAX_BYTES:
             return replies.overloaded("RECORD_REPLIES_UNSENT_MAX_BYTES")
         table = self._context.table
@@ -84,7 +84,7 @@ class RecordHandler:
 
 
 class CandidateHandler:
-    """Lists the candidates for a name. The election strategy runs in the clients, and the table checks each claim."""
+    """Lists the election candidates for a lease name. Clients choose the winner, and the lease table verifies it."""
 
     def __init__(self, context: ServerContext) -> None:
         self._context = context

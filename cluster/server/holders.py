@@ -13,7 +13,7 @@ from tenure.cluster.server.replies import events_of
 from tenure.core.holder_metrics import RECENT_MAX, Holder
 from tenure.core.values import Outcome
 
-# How much of the recent event history each read scans: about 3,000 batches.
+# Maximum amount of recent event history to scan per read, which is about 3,000 batches.
 HISTORY_SCAN_MAX_BYTES: Final = 1 << 20
 _REASONS: Final = {
     Event.EXPIRED: "expired",
@@ -24,7 +24,7 @@ _REASONS: Final = {
 
 
 class Holders:
-    """Reads the table and the event history on demand, so that it adds no cost to granting a lease."""
+    """Looks up lease holders in the table and the event history on demand, so that grants are not slowed down."""
 
     def __init__(self, context: ServerContext, names: Sequence[str]) -> None:
         self._context = context
@@ -36,7 +36,7 @@ class Holders:
         """Return the previous and current holders of each name. The result is empty except on the Raft leader."""
         if not self._names or not self._context.batcher.serving:
             return {}
-        self._follow_events()
+        self._process_new_events()
         return {shown: [*self._former[name], *self._current(name)] for name, shown in self._names.items()}
 
     def _current(self, name: bytes) -> list[Holder]:
@@ -48,7 +48,7 @@ class Holders:
             if not flags & RowFlag.DEAD
         ]
 
-    def _follow_events(self) -> None:
+    def _process_new_events(self) -> None:
         """Process the events since the last call. If some were missed, clear the list of previous holders."""
         events = self._context.events
         batches = events.newest(self._next_event, HISTORY_SCAN_MAX_BYTES)
@@ -59,9 +59,9 @@ class Holders:
         encoded = [pack(name) for name in self._names]
         for _, data, time_ms, clock in batches:
             if any(map(data.__contains__, encoded)):
-                self._note_ends(data, clock.wall_ms(time_ms))
+                self._record_ended_leases(data, clock.wall_ms(time_ms))
 
-    def _note_ends(self, events: bytes, wall_ms: int | None) -> None:
+    def _record_ended_leases(self, events: bytes, wall_ms: int | None) -> None:
         for kind, name, slot, token, node_id, detail in events_of(events):
             reason = Outcome(detail).name.lower() if kind == Event.RELEASED else _REASONS.get(kind)
             former = self._former.get(name)

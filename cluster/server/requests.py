@@ -194,7 +194,7 @@ class RequestHandler(RequestHandlerFields):
 
     def _revoke(self, client: ClientConnection, rid: int, operation: list[Any]) -> bytes | None:
         context, number = self._context, client.number
-        code, name, which, force = operation
+        code, name, slot_or_token, force = operation
         if not context.batcher.queue.takes(False) or self.revocations >= REQUESTS_QUEUED_MAX:
             return replies.overloaded("REQUESTS_QUEUED_MAX")
         if client.connection.hello.role != "admin":
@@ -202,7 +202,9 @@ class RequestHandler(RequestHandlerFields):
         self.revocations += 1
 
         def revoke_by_token() -> bytes:
-            slots = [row[1] for row in context.table.rows(name, context.cluster_clock.stamp()) if row[2] == which]
+            slots = [
+                row[1] for row in context.table.rows(name, context.cluster_clock.stamp()) if row[2] == slot_or_token
+            ]
             # Go through the log even if no lease has the token, because this node may no longer be the leader.
             return pack([int(Op.REVOKE), name, slots[0], force]) if slots else TICK
 
@@ -276,8 +278,9 @@ class RequestHandler(RequestHandlerFields):
                 return
 
     def _page(self, client: ClientConnection, operation: list[Any], until: float) -> bytes | None:
-        """Return the reply, or None if the scan has found no lease yet. In that case ``operation`` is updated to
-        resume.
+        """Return the reply, or None if the scan has not found a lease yet.
+
+        In the latter case, the cursor in ``operation`` is updated, so that the next call resumes the scan.
         """
         if not self._context.batcher.serving:
             return self._context.not_leader()
@@ -289,8 +292,8 @@ class RequestHandler(RequestHandlerFields):
         now_ms = self._context.cluster_clock.stamp()
         after_slot, limit = min(after_slot, MAX_LEADERS_MAX), min(max(limit, 1), LEASES_PAGE_MAX)
         rows, following = self._context.table.scan(prefix, after_name, after_slot, limit, now_ms)
-        sorts = following == (after_name, after_slot)
-        if following is not None and not rows and not (sorts and self._env.clock() >= until):
+        still_sorting = following == (after_name, after_slot)
+        if following is not None and not rows and not (still_sorting and self._env.clock() >= until):
             operation[2:4] = following
             return None
         queues = self._waits.queues

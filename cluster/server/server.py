@@ -102,8 +102,8 @@ class Server(ServerFields, ServerContext):
         took_s = self.env.clock() - started
         if self.table.epoch != before:
             self.events.begin_epoch(self.table.time_ms, stamp)
-            # An epoch entry does not advance cluster time or reset the clock's base, because repeated elections would
-            # otherwise prolong leases.
+            # An epoch entry (a new leader's first batch) must not advance cluster time or reset the cluster clock.
+            # Otherwise repeated elections would prolong leases.
             if epoch == self._opening:
                 self._open(epoch)
             return
@@ -167,7 +167,7 @@ class Server(ServerFields, ServerContext):
     def _base_wall_ms(self) -> int:
         """Return the wall-clock time from which this node will measure cluster time.
 
-        This is when it applied the last batch, or the current time if there are still batches to apply.
+        This is when the node applied the last batch, or the current time if there are still batches to apply.
         """
         status = self.log.status()
         # Allow for the leader's no-op entry, which is not a batch.
@@ -246,9 +246,7 @@ class Server(ServerFields, ServerContext):
         self.events.add(events, self.table.next_event, time_ms)
 
     def _learn_cluster_id(self) -> None:
-        """Report the cluster id once it is known, so that the node can persist it and reject peers from
-        other groups.
-        """
+        """Report the cluster id once it is known, so that the node can save it and reject peers from other groups."""
         if not self._knows_cluster and self.table.cluster_id:
             self._knows_cluster = True
             # A new group's event numbers start above those of any earlier group.
@@ -256,7 +254,7 @@ class Server(ServerFields, ServerContext):
             self.on_cluster_id(self.table.cluster_id)
 
     def _read_events(self, events: bytes) -> tuple[dict[bytes, list[Any]], bytes]:
-        """Return the names that became free, with how each last lease ended, and the notifications for clients."""
+        """Return the names that became free, each with how its last lease ended, and the revocation notifications."""
         freed: dict[bytes, list[Any]] = {}
         pushes: list[bytes] = []
         for kind, name, slot, token, node_id, detail in replies.events_of(events):
@@ -267,9 +265,9 @@ class Server(ServerFields, ServerContext):
         return freed, b"".join(pushes)
 
     def _arm_sweep(self) -> None:
-        """Schedule a tick for the next lease expiry.
+        """Schedule a TICK (a no-op log entry) for the next lease expiry.
 
-        Leases expire on time without a tick. The tick only frees their memory and emits the events.
+        Leases expire on time even without it. The TICK only frees their memory and emits the expiry events.
         """
         deadline = self.table.next_deadline()
         if deadline < 0:

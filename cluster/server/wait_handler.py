@@ -1,4 +1,4 @@
-"""Handles acquisitions that wait for a name, and rejects non-waiting ones that would overtake them."""
+"""Handles acquire requests that wait for a lease, and keeps other requests from jumping the queue."""
 
 from __future__ import annotations
 
@@ -63,7 +63,8 @@ class WaitHandler:
         if self.queues.of(client.number, acq_id) is not None:
             return replies.bad_request("an acquisition with this id is already waiting")
         until = self._context.env.clock() + min(wait_ms, 1 << 40) / 1000.0
-        # Clamp the limit for the table's queries. The table rejects an out-of-range limit once it is proposed.
+        # Clamp ``max_leaders`` so that it is safe to use in table queries. An out-of-range value is still rejected when
+        # the acquisition is proposed.
         limit = min(given["max_leaders"], MAX_LEADERS_MAX)
         client_id = client.connection.hello.incarnation
         waiter = QueuedAcquire(
@@ -106,7 +107,7 @@ class WaitHandler:
         return None
 
     def _check_earlier_attempt(self, waiter: QueuedAcquire) -> None:
-        """Propose a waiter out of order if an earlier attempt, from a closed connection, was granted in the meantime.
+        """Let a waiter skip the queue if its earlier attempt, on a connection that has closed, was granted the lease.
 
         Otherwise it would be queued behind waiters that are waiting for its own lease.
         """
@@ -200,7 +201,7 @@ class WaitHandler:
     def reject(self, number: int, rid: int, acq_id: bytes, names: Sequence[bytes], operation: bytes) -> bytes | None:
         """Reject an acquisition without going through the log, once all earlier attempts with its id have completed.
 
-        A rejected client does not retry, so a lease granted to an earlier attempt would be held by no process.
+        A rejected client does not retry, so it would never learn about a lease granted to an earlier attempt.
         """
         size = len(operation)
         if self._undecided_bytes + size > REFUSALS_QUEUED_MAX_BYTES:

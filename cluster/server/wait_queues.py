@@ -18,7 +18,7 @@ from tenure.cluster.platform.ports import Env
 from tenure.cluster.server.batcher import SLICE_S
 from tenure.core.runtime.env import Timer
 
-# Memory overhead for each name that a waiter wants, including the queue itself.
+# Memory overhead for each name that a waiter has requested, including the queue itself.
 WAITER_COST_BYTES: Final = 512
 
 
@@ -32,7 +32,7 @@ class QueuedAcquire:
         names: the names to acquire together.
         operation: the encoded acquisition.
         until: when the wait times out, on the clock of ``env``.
-        proposed: whether the acquisition was submitted to the batcher. It then stays until the table replies.
+        proposed: whether the acquisition was submitted to the batcher. If so, it stays queued until the reply arrives.
         cancelled: whether the client cancelled the wait, in which case it is not retried after a rejection.
         heard: the id of the last request received on the connection before the acquisition was proposed.
         node_id: the display name of the client's process.
@@ -89,7 +89,7 @@ class WaitQueues(WaitQueuesFields):
         # An ordered dict lets a waiter leave the middle of a long queue in constant time.
         self._queues: dict[bytes, OrderedDict[QueuedAcquire, None]] = {}
         self._timers: dict[bytes, Timer] = {}
-        self._of_connection: dict[int, dict[bytes, QueuedAcquire]] = {}
+        self._by_connection: dict[int, dict[bytes, QueuedAcquire]] = {}
         # How the last lease of each name ended.
         self._ends: dict[bytes, list[Any]] = {}
         self._names_to_check: dict[bytes, None] = {}
@@ -102,7 +102,7 @@ class WaitQueues(WaitQueuesFields):
         """Add the waiter to the queue of each of its names, and propose it if it is first in all of them."""
         self.count += 1
         self.weight += waiter.weight
-        self._of_connection.setdefault(waiter.number, {})[waiter.acq_id] = waiter
+        self._by_connection.setdefault(waiter.number, {})[waiter.acq_id] = waiter
         for name in waiter.names:
             self._queues.setdefault(name, OrderedDict())[waiter] = None
             self._waited.add(name)
@@ -121,7 +121,7 @@ class WaitQueues(WaitQueuesFields):
         return next(iter(queue)) if queue else None
 
     def of(self, number: int, acq_id: bytes) -> QueuedAcquire | None:
-        return self._of_connection.get(number, {}).get(acq_id)
+        return self._by_connection.get(number, {}).get(acq_id)
 
     def ended(self, ends: Mapping[bytes, list[Any]]) -> None:
         """Record how the leases on these names ended, so that the next holder can be told."""
@@ -138,7 +138,10 @@ class WaitQueues(WaitQueuesFields):
                 self.try_grant(name)
 
     def try_grant(self, name: bytes) -> None:
-        """Propose the name's first waiter if it is first in all its queues, or set a timer if a name is still held."""
+        """Propose the first waiter for a name, provided that it is also first in the queues of its other names.
+
+        If one of its names is still held, set a timer to try again instead.
+        """
         waiter = self.first(name)
         if waiter is None or waiter.proposed or any(self.first(other) is not waiter for other in waiter.names):
             return
@@ -167,12 +170,12 @@ class WaitQueues(WaitQueuesFields):
 
     def remove(self, waiter: QueuedAcquire) -> None:
         """Remove a waiter from all queues and schedule a check of its successors. Does nothing if it is not queued."""
-        mine = self._of_connection.get(waiter.number)
-        if mine is None or mine.get(waiter.acq_id) is not waiter:
+        by_id = self._by_connection.get(waiter.number)
+        if by_id is None or by_id.get(waiter.acq_id) is not waiter:
             return
-        del mine[waiter.acq_id]
-        if not mine:
-            del self._of_connection[waiter.number]
+        del by_id[waiter.acq_id]
+        if not by_id:
+            del self._by_connection[waiter.number]
         self.count -= 1
         self.weight -= waiter.weight
         if waiter.timer is not None:
@@ -198,7 +201,7 @@ class WaitQueues(WaitQueuesFields):
             self._env.call_soon(self._run_checks)
 
     def _run_checks(self) -> None:
-        """For one time slice, time out expired waiters and check the queues that waiters have left."""
+        """Process timed-out waiters and recheck the queues that waiters have left, for at most one time slice."""
         until = self._env.clock() + SLICE_S
         try:
             while self._timed_out or self._names_to_check:
@@ -211,18 +214,18 @@ class WaitQueues(WaitQueuesFields):
                 if self._env.clock() >= until:
                     break
         finally:
-            # Keep going even if one of them raised an exception.
+            # Keep going even if a callback raised an exception.
             self._checks_scheduled = False
             if self._timed_out or self._names_to_check:
                 self._schedule_checks()
 
     def drop_connection(self, number: int) -> None:
-        for waiter in list(self._of_connection.get(number, {}).values()):
+        for waiter in list(self._by_connection.get(number, {}).values()):
             self.remove(waiter)
 
     def drain(self) -> list[QueuedAcquire]:
         """Empty all queues and return the waiters, so that the caller can reply to them."""
-        waiters = [waiter for mine in self._of_connection.values() for waiter in mine.values()]
+        waiters = [waiter for by_id in self._by_connection.values() for waiter in by_id.values()]
         for waiter in waiters:
             if waiter.timer is not None:
                 waiter.timer.cancel()
@@ -231,7 +234,7 @@ class WaitQueues(WaitQueuesFields):
         self._queues.clear()
         self._ends.clear()
         self._timers.clear()
-        self._of_connection.clear()
+        self._by_connection.clear()
         self._waited.clear()
         self._names_to_check.clear()
         self._timed_out.clear()
@@ -256,7 +259,7 @@ class WaitQueues(WaitQueuesFields):
         self._schedule_checks()
 
     def _time_out(self, waiter: QueuedAcquire) -> None:
-        # A proposed waiter keeps the lease if it is granted. If it is rejected, it times out then.
+        # Skip a waiter whose acquisition is in flight. It either gets the lease or times out when it is rejected.
         if not waiter.proposed and self.of(waiter.number, waiter.acq_id) is waiter:
             self.remove(waiter)
             self._rules.timed_out(waiter)

@@ -36,7 +36,7 @@ class WatchGroup:
         self.prefix = prefix
         self.extended = extended
         self.seen = seen
-        # The last event that each watcher has received, in order of arrival.
+        # Maps each watcher, in order of arrival, to the last event that it has received.
         self.waiting: dict[Key, int] = {}
 
 
@@ -55,7 +55,7 @@ class WatchHandler(WatchHandlerFields):
         self._reply = reply
         # Maps each watcher to its request id and its group.
         self._waiting: dict[Key, tuple[int, WatchGroup]] = {}
-        self._of_connection: dict[int, set[bytes]] = {}
+        self._by_connection: dict[int, set[bytes]] = {}
         # Ordered from least to most recently checked.
         self._groups: OrderedDict[tuple[bytes, bool], WatchGroup] = OrderedDict()
         # Replies that are ready to be encoded and sent.
@@ -85,7 +85,7 @@ class WatchHandler(WatchHandlerFields):
         group = self._group(prefix, extended)
         group.waiting[key] = after
         self._waiting[key] = (rid, group)
-        self._of_connection.setdefault(number, set()).add(watch_id)
+        self._by_connection.setdefault(number, set()).add(watch_id)
         return None
 
     def page(self, prefix: bytes, after: int, extended: bool) -> bytes:
@@ -107,7 +107,7 @@ class WatchHandler(WatchHandlerFields):
         self._answer((number, watch_id), replies.CANCELLED)
 
     def drop_connection(self, number: int) -> None:
-        for watch_id in list(self._of_connection.get(number, ())):
+        for watch_id in list(self._by_connection.get(number, ())):
             self._forget((number, watch_id))
 
     def stop_serving(self, refusal: bytes) -> None:
@@ -121,10 +121,10 @@ class WatchHandler(WatchHandlerFields):
         rid, group = self._waiting.pop(key, (0, None))
         if group is None:
             return 0
-        of_connection = self._of_connection[key[0]]
+        of_connection = self._by_connection[key[0]]
         of_connection.remove(key[1])
         if not of_connection:
-            del self._of_connection[key[0]]
+            del self._by_connection[key[0]]
         group.waiting.pop(key, None)
         if not group.waiting:
             self._remove_group(group)
@@ -141,7 +141,7 @@ class WatchHandler(WatchHandlerFields):
             self._reply(key[0], rid, reply)
 
     def events_added(self) -> None:
-        """Schedule a check of new events and the sending of pending replies, if needed."""
+        """Schedule a pass that checks new events and sends pending replies, if there are any."""
         if not self._scheduled and (self._due or self._behind() is not None):
             self._scheduled = True
             self._env.call_soon(self._work)

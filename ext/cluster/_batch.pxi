@@ -84,7 +84,8 @@ cdef class Batch:
     cdef readonly bytes batch
     cdef readonly Py_ssize_t count
     cdef ReplyTo *_to  # one per operation, in order
-    cdef Py_ssize_t _runs  # runs of consecutive operations from one connection; at least the number of connections
+    # number of consecutive groups of operations from one connection; an upper bound on connections
+    cdef Py_ssize_t _runs
 
     def __cinit__(self):
         self.batch = b""

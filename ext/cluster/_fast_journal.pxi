@@ -78,9 +78,7 @@ cdef class FastJournal:
         return self._entries[last - <Py_ssize_t>(<uint64_t>(<tuple>self._entries[last])[1] - index)]
 
     cdef uint64_t durable_index(self) except? 0:
-        """Compiled equivalent of ``Journal.durable_index``, optimized for when at most the last entry is
-        not durable.
-        """
+        """Compiled equivalent of ``Journal.durable_index``. Fastest when only the last entry may be unsynced."""
         cdef uint64_t settled = 0 if self._disk is None else self._disk.settled
         cdef Py_ssize_t at
         for at in range(len(self._starts) - 1, max(len(self._starts) - 3, -1), -1):

@@ -140,7 +140,7 @@ cdef class FastPath:
             self._otherwise(peer_id, payload)
 
     cdef bint _on_append(self, PeerFields peer, Cursor *c) except -1:
-        """Handle an append from the current leader with one entry that extends the log. Returns False for any other."""
+        """Handle an append from the current leader that adds one entry to the log. Returns False for other appends."""
         cdef uint64_t term
         cdef uint64_t prev
         cdef uint64_t prev_term
@@ -186,7 +186,7 @@ cdef class FastPath:
         return True
 
     cdef bint _on_ack(self, PeerFields peer, Cursor *c) except -1:
-        """Handle an acknowledgment that advances a voter's match index. Returns False for any other."""
+        """Handle an acknowledgment that advances a voter's match index. Returns False for other acknowledgments."""
         cdef uint64_t term
         cdef uint64_t index
         cdef object sent

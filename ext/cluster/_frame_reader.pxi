@@ -25,9 +25,9 @@ cdef class FrameReader:
     cdef Py_ssize_t _part_size
     cdef Py_ssize_t _part_room
     cdef int64_t _last  # sequence number of the last operation queued by this connection, or -1
-    cdef uint64_t _listed  # the queue generation in which this reader was added to _readers
+    cdef uint64_t _listed  # the queue's _generation when this reader was added to the queue's _readers
     cdef bint _broken
-    cdef uint64_t _own_session  # the last session that ``owns`` confirmed
+    cdef uint64_t _own_session  # the last session that was confirmed to belong to this client
     cdef public object owns
 
     def __cinit__(self, RequestQueue queue not None, int64_t conn_id, Py_ssize_t frame_max):

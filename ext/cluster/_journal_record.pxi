@@ -1,7 +1,8 @@
 # Encodes and decodes journal records; see ``cluster/storage/journal_format.py``. Included by _peer.pyx.
 #
-# The layout is little-endian: the segment's mark (4 bytes), a checksum of the rest (u32), the data size (u32), the kind
-# (u32), the index, term and settled position (u64 each), and the data.
+# The fields are little-endian: the segment's marker (4 bytes), a checksum of the rest (u32), the data size (u32) and
+# the record kind (u32). These are followed by the index, the term and the position up to which the journal was durable
+# (u64 each), and finally the data.
 
 cdef enum:
     ENTRY_KIND = 1

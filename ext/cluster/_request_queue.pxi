@@ -41,7 +41,7 @@ cdef class RequestQueue:
     cdef Py_ssize_t _bytes_room
     cdef Py_ssize_t _dead  # queued entries whose connection was dropped
     cdef int64_t _base  # sequence number of _entries[0]; numbers are never reused
-    cdef dict _readers  # by connection id, the readers that queued something since the queue was last empty
+    cdef dict _readers  # readers, by connection id, that queued an operation since the queue was last empty
     cdef uint64_t _generation  # incremented whenever _readers is cleared
 
     def __cinit__(self, int level, Py_ssize_t max_ops, Py_ssize_t max_bytes, Py_ssize_t queue_max):
@@ -218,9 +218,7 @@ cdef class RequestQueue:
         return 0
 
     cdef int _make_room(self, Py_ssize_t size) except -1:
-        """Make room for another operation: compact the buffers if they are at least half unused, and grow
-        them if full.
-        """
+        """Make room for another operation. Buffers are compacted if at least half unused, and grown if full."""
         cdef void *grown
         cdef Py_ssize_t room
         if self._head and self._head >= self._tail - self._head:

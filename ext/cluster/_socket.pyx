@@ -71,8 +71,8 @@ cdef class SharedSocket:
 
     cdef readonly int poller
     cdef readonly int fd
-    cdef bint _lent  # true while ``ask`` is waiting for a reply
-    cdef bytes _unread  # data that ``ask`` read and left for the I/O thread
+    cdef bint _lent  # true while a calling thread is waiting for its reply in ``ask()``
+    cdef bytes _unread  # data that ``ask()`` received and left for the I/O thread
     cdef bytes _unsent
     cdef object _on_behind
 
@@ -93,7 +93,7 @@ cdef class SharedSocket:
             close(self.poller)
 
     def close(self):
-        """Shut down the connection. The descriptors stay open until deallocation, because ``ask`` may be using them."""
+        """Shut down the connection. The descriptors stay open, because another thread may still be in ``ask()``."""
         shutdown(self.fd, SHUT_RDWR)
         self._on_behind = None
 

@@ -52,7 +52,8 @@ cdef class Traffic:
             if sent < 0 and errno != EAGAIN and errno != EINTR:
                 # Abort, because the transport would retry the write and trigger SIGPIPE.
                 self.transport.abort()
-        # A failed write closes the transport before the stream is notified, and asyncio would log every later write.
+        # A failed write closes the transport before the stream is notified. Check for that, because asyncio logs a
+        # warning for writes to a closed transport.
         self._waiting = -1
         if self.transport.is_closing():
             return False

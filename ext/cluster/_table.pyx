@@ -206,12 +206,12 @@ cdef class LeaseTable:
 
     @property
     def longest_ms(self):
-        """The longest lease time ever used."""
+        """The longest lease duration that has ever been requested, in milliseconds."""
         return self.table.longest_ms
 
     @property
     def lease_count(self):
-        """The number of leases, including released ones that still occupy a slot and expired ones not yet swept."""
+        """The number of leases, including released ones that still occupy a slot and expired ones not yet removed."""
         return self.table.lease_count
 
     @property

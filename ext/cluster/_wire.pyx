@@ -40,7 +40,7 @@ cdef enum:
     OTHER = 0  # must take the slow path
     NEW = 1  # creates state, and is rejected first under load
     NAMED = 2  # like NEW, and must not overtake the waiters for its name
-    KEEP = 3  # renews, releases or checks a lease; rejecting these could lose leases
+    KEEP = 3  # renews, releases or checks a lease; rejecting it could make a client lose its lease
 
 cdef struct Entry:
     # A queued operation. The encoded operations are stored contiguously, so that a batch needs only one copy.

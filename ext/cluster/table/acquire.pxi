@@ -6,8 +6,8 @@ cdef struct Survey:
     uint32_t mine  # the live lease with this acquisition's id, or 0
     uint32_t occupants
     uint32_t expired  # the number of expired leases that have not been swept
-    uint64_t places  # the smallest max_leaders among the occupants and the request
-    uint32_t first_to_end  # the occupant that ends first; the lowest slot on a tie
+    uint64_t places  # the smallest max_leaders among the current leases and the request
+    uint32_t first_to_end  # the current lease that ends first; the lowest slot on a tie
     int64_t first_end
 
 
@@ -158,7 +158,7 @@ cdef inline void renew(Table *t, Session *s) noexcept nogil:
 
 
 cdef bint may_be_granted_now(Table *t, const Operation *o, uint32_t *session) noexcept nogil:
-    """Check that the request's session is live and that no grace period is in effect, and reply if not.
+    """Return whether the request's session is live and no grace period is in effect. If not, write the error reply.
 
     Sets ``session`` to the session's reference, or to 0 if the request has none.
     """

@@ -380,7 +380,10 @@ cdef void candidate_unregister(Table *t, const Operation *o) noexcept nogil:
 
 
 cdef bint may_claim(Table *t, const Operation *o) noexcept nogil:
-    """Check that a candidate may claim a free name, and reply if not. The first claim opens the election."""
+    """Return whether a candidate may claim a free name, and write the error reply if not.
+
+    The first claim starts the election, and each candidate's turn is measured from that time.
+    """
     cdef Slot *slot = find_roster(t, &o.name)
     cdef Roster *s
     cdef int64_t turn
@@ -401,7 +404,7 @@ cdef bint may_claim(Table *t, const Operation *o) noexcept nogil:
 
 
 cdef void note_start(Table *t, const Lease *l, const Text *name) noexcept nogil:
-    """After a grant, close the name's election and record the start time of the holder's candidate."""
+    """After a grant, close the name's election and record the start time in the winning candidate's statistics."""
     cdef Slot *slot = find_roster(t, name)
     cdef Roster *s
     cdef Text node = node_of(&t.arena, l)
@@ -417,7 +420,7 @@ cdef void note_start(Table *t, const Lease *l, const Text *name) noexcept nogil:
 
 
 cdef void count_outcome(Table *t, const Lease *l, const Text *name, uint64_t outcome) noexcept nogil:
-    """Record the outcome of a released lease for its candidate, unless that registered after the grant."""
+    """Add a released lease's outcome to the holder's candidate statistics, unless it registered after the grant."""
     cdef Slot *slot = find_roster(t, name)
     cdef Text node = node_of(&t.arena, l)
     cdef uint32_t ref

@@ -245,7 +245,7 @@ cdef inline void remove_lease(Table *t, Slot *slot, uint32_t ref) noexcept nogil
 
 
 cdef inline void emit_end(Table *t, const Lease *l) noexcept nogil:
-    """Emit the event for a lease that expired, or for a dead lease that freed its slot."""
+    """Emit the event for a lease that expired, or for a released lease that has now freed its slot."""
     emit(t, EVENT_VACATED if l.flags & FLAG_DEAD else EVENT_EXPIRED, l, 0)
 
 
@@ -326,7 +326,7 @@ cdef uint32_t next_of_ended_session(Table *t, uint32_t ref) noexcept nogil:
 
 
 cdef uint32_t next_to_end(Table *t, int64_t until, uint32_t steps) noexcept nogil:
-    """Return the first lease without a live session, by end time and token, that ends at or before ``until``.
+    """Return the earliest lease that has no live session and ends at or before ``until``. The token breaks ties.
 
     Returns 0 if there is none, or if it was not found within ``steps`` heap entries. Code that modifies the table must
     pass ``UNLIMITED_STEPS``, so that the result does not depend on earlier reads.

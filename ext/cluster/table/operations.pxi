@@ -129,7 +129,10 @@ cdef void mark_revoked(Table *t, uint32_t ref) noexcept nogil:
 
 
 cdef void free_by_force(Table *t, const Text *name, uint32_t ref) noexcept nogil:
-    """Remove a lease immediately. A holder that misses the notification sees its session's revoked count increase."""
+    """Remove a lease immediately.
+
+    A holder that misses the notification finds out when it renews its session, whose revocation count has increased.
+    """
     cdef const Lease *l = lease_at(&t.arena, ref)
     if l.session:
         session_at(&t.arena, l.session).revoked += 1
@@ -280,7 +283,7 @@ cdef inline void apply_operation(Table *t, const Operation *o) noexcept nogil:
 
 
 cdef inline void start_grace_period(Table *t) noexcept nogil:
-    """Start a grace period without grants, because holders that this state does not know may still be running."""
+    """Start a grace period in which nothing is granted, because holders from before the restore may be running."""
     cdef int64_t until = t.time_ms + <int64_t>t.longest_ms
     if until > t.grants_from:
         t.grants_from = until

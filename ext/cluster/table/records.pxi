@@ -221,7 +221,7 @@ cdef void reply_fenced(Table *t, const Text *bound) noexcept nogil:
 
 
 cdef bint may_write(Table *t, const Operation *o, const Slot *slot) noexcept nogil:
-    """Check whether to apply a write, and reply if not. ``slot`` is NULL if the record does not exist."""
+    """Return whether to apply a write, and write the reply if not. ``slot`` is NULL if the record does not exist."""
     cdef uint32_t known = find_write(t, o.write_id.at)
     cdef Record *record = record_at(&t.arena, slot.ref) if slot != NULL else NULL
     cdef Text bound
@@ -234,8 +234,8 @@ cdef bint may_write(Table *t, const Operation *o, const Slot *slot) noexcept nog
     if known:
         reply_numbers(t, OK, write_at(&t.arena, known).version, write_at(&t.arena, known).token)
         return False
-    # This is a retry. If an earlier attempt was applied, its version is above ``o.known`` and may already have been
-    # forgotten, so the outcome cannot be determined.
+    # This is a retry. An earlier attempt would have a version above ``o.known``, and some of those versions are no
+    # longer in the deduplication history. It is therefore unknown whether the write was applied.
     if o.has_known and o.known < t.forgotten:
         reply(t, FORGOTTEN)
         return False

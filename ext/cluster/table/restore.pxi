@@ -82,7 +82,7 @@ cdef bint load_session(SnapshotLoader *g) noexcept nogil:
         return False
     if id <= g.last_session or id >= t.next_token or lease_ms < LEASE_MIN_MS or node_id.size > NODE_ID_MAX_BYTES:
         return False
-    # Only live sessions are stored, and no deadline can be later than a renewal at this time would make it.
+    # Only live sessions are stored, and a deadline cannot be more than one lease duration in the future.
     if deadline <= <uint64_t>t.time_ms or deadline > <uint64_t>t.time_ms + lease_ms:
         return False
     ref = add_session(t, id, <int64_t>deadline, lease_ms, &node_id)
@@ -233,7 +233,7 @@ cdef bint load_writes(SnapshotLoader *g) noexcept nogil:
     cdef Text id
     cdef uint64_t version
     cdef uint64_t token
-    # Writes are only forgotten when the list is full.
+    # Old writes are only dropped from the deduplication history when it is full.
     if not read_list(c, &count) or count > t.limits.writes_max or (t.forgotten and count < t.limits.writes_max):
         return False
     g.last_version = t.forgotten
@@ -251,7 +251,10 @@ cdef bint load_writes(SnapshotLoader *g) noexcept nogil:
 
 
 cdef bint sort_and_check_chain(const Table *t, Slot *head) noexcept nogil:
-    """Sort a name's leases by slot. Returns False for duplicate slots or live ids, or too many holders (I1)."""
+    """Sort a name's leases by slot, and validate them.
+
+    Returns False if a slot or a live acquisition id occurs twice, or if there are too many holders (invariant I1).
+    """
     cdef Survey found
     head.ref = sorted_chain(&t.arena, head.ref, compare_ids)
     if has_duplicate_ids(t, head.ref):

@@ -232,7 +232,7 @@ cdef void write_roster(const Table *t, Buffer *b, uint32_t ref) noexcept nogil:
 
 cdef struct SnapshotWriter:
     # A snapshot in progress. Everything except the leases is serialized when it starts. Leases follow incrementally,
-    # and ``copy_on_write`` serializes any lease just before it changes (copy-on-write).
+    # and a lease that is about to change is serialized first (copy-on-write).
     SnapshotWriter *next
     SnapshotWriter **link  # the list pointer that points here; NULL once all leases are serialized
     int64_t time_ms  # this and the next two fields are from when the snapshot started
@@ -456,7 +456,10 @@ cdef void read_snapshot_bytes(SnapshotWriter *s, uint8_t *to, size_t size) noexc
 
 
 cdef bytes large_bytes(size_t size):
-    """Allocate uninitialized bytes, in huge pages if large. Freeing 100 MB of normal pages holds the GIL for 12 ms."""
+    """Allocate an uninitialized bytes object.
+
+    Large objects use huge pages, because freeing 100 MB of normal pages holds the GIL for 12 ms.
+    """
     cdef bytes data = PyBytes_FromStringAndSize(NULL, <Py_ssize_t>size)
     if size >= HUGE_BYTES:
         use_huge_pages(PyBytes_AS_STRING(data), size)

@@ -26,7 +26,7 @@ cdef struct Listing:
     int64_t until  # when the listing is dropped; 0 if it is inactive
     Leaf **leaves
     uint32_t leaf_count
-    bint whole  # true once fully built; until then, last_name is the position reached in the index
+    bint whole  # true once fully built; until then, building resumes after last_name
     uint32_t last_hash
     uint32_t last_size
     uint8_t last_name[NAME_MAX_BYTES]
@@ -48,10 +48,10 @@ cdef struct Table:
     uint32_t session_records  # live sessions, plus ended ones that still have leases
     uint32_t record_count
     uint64_t record_bytes  # total size of the keys, bound names and values
-    uint32_t write_count    # remembered writes
+    uint32_t write_count  # writes in the deduplication history
     uint32_t oldest_write
     uint32_t newest_write
-    uint64_t forgotten      # version of the newest write that is no longer remembered
+    uint64_t forgotten  # version of the newest write that was dropped from the deduplication history
     uint32_t roster_count
     uint32_t candidate_count
     uint64_t candidate_bytes  # total size of the names, node ids and info values
@@ -63,7 +63,7 @@ cdef struct Table:
     Index names  # name -> its lease with the lowest slot
     Index sessions          # id of a live session -> the session
     Index keys              # key -> its record
-    Index writes            # id of a remembered write -> the write
+    Index writes  # id of a write in the deduplication history -> the write
     Index rosters           # name -> its roster of candidates
     Heap deadlines
     Heap session_ends
