@@ -86,7 +86,7 @@ def connect(
         ProtocolError: every address responded, but none of them is a compatible tenure node.
     """
     target = lookup.unwrap(target)
-    by_environment = target is None
+    from_environment = target is None
     if target is None and not (target := os.environ.get("TENURE_CONNECT", "").strip()):
         raise UsageError(
             "TENURE_CONNECT is not set", "set it, or pass a store URL or the addresses of Raft nodes to connect()"
@@ -108,7 +108,7 @@ def connect(
         raise UsageError("namespace only applies to stores", "on a Raft group, use for_tenant or prefix your names")
     from tenure.cluster.client.connect import connect as connect_to_nodes
 
-    if by_environment:
+    if from_environment:
         secret, tls = _credentials(secret, tls)
     addresses = cast("Iterable[str]", target)
     return connect_to_nodes(addresses, secret=secret, tls=tls, timeout=timeout, role=role, wait=wait)
@@ -139,26 +139,26 @@ def awaitable(start: Callable[P, Coordinator]) -> Callable[P, Coroutine[None, No
 
     @functools.wraps(start)
     async def started(*args: P.args, **kwargs: P.kwargs) -> AsyncCoordinator:
-        making: concurrent.futures.Future[Coordinator] = concurrent.futures.Future()
+        future: concurrent.futures.Future[Coordinator] = concurrent.futures.Future()
 
         def run() -> None:
             try:
-                made = start(*args, **kwargs)
+                coordinator = start(*args, **kwargs)
             except BaseException as error:
                 with contextlib.suppress(concurrent.futures.InvalidStateError):
-                    making.set_exception(error)
+                    future.set_exception(error)
                 return
             try:
-                making.set_result(made)
+                future.set_result(coordinator)
             except concurrent.futures.InvalidStateError:
-                made.close(limit=0)
+                coordinator.close(limit=0)
 
         threading.Thread(target=run, name="tenure-start", daemon=True).start()
         try:
-            return (await asyncio.wrap_future(making)).aio
+            return (await asyncio.wrap_future(future)).aio
         except (asyncio.CancelledError, GeneratorExit):
-            if not making.cancel() and making.exception() is None:
-                making.result()._close_soon(0.0)
+            if not future.cancel() and future.exception() is None:
+                future.result()._close_soon(0.0)
             raise
 
     started.__doc__ = (

@@ -41,7 +41,7 @@ def serve(*things: object) -> None:
     """
     services = [_Service(thing) for thing in things]
     for each in services:
-        if each.awaited:
+        if each.is_async:
             raise UsageError(f"{type(each.thing).__name__} needs an event loop", "await tenure.aio.serve(…) instead")
     # SimpleQueue.put is safe to call from a signal handler, whereas Event.set takes a lock and could deadlock.
     signals: queue.SimpleQueue[None] = queue.SimpleQueue()
@@ -66,7 +66,7 @@ async def serve_async(*things: object) -> None:
             for each in services:
                 if inspect.isawaitable(starting := each.start()):
                     await starting
-                if each.awaited:
+                if each.is_async:
                     stack.push_async_callback(each.thing.close)
                 else:
                     stack.push_async_callback(asyncio.to_thread, each.thing.close)
@@ -99,7 +99,7 @@ class _Service:
             raise UsageError(
                 f"this {type(thing).__name__} or its coordinator is closed", "call serve before you close it"
             )
-        self.awaited = inspect.iscoroutinefunction(close)
+        self.is_async = inspect.iscoroutinefunction(close)
 
     def start(self) -> object:
         if self._name or (hasattr(self.thing, "start") and not getattr(self.thing, "started", False)):
@@ -121,7 +121,7 @@ def _on_stop_signal(stop: Callable[[], object]) -> Iterator[None]:
         )
     process = this_process()
     # Skip handlers that were installed from C (reported as None), because Python could not restore them.
-    before = {
+    previous_handlers = {
         number: handler
         for number in (signal.SIGTERM, signal.SIGINT)
         if (handler := signal.getsignal(number)) not in (signal.SIG_IGN, None)
@@ -131,15 +131,15 @@ def _on_stop_signal(stop: Callable[[], object]) -> Iterator[None]:
         if this_process() is process:
             stop()
         else:
-            # This is a child that a job has forked. Use the original handler, because ``multiprocessing`` stops its
-            # workers with SIGTERM.
-            signal.signal(number, before[signal.Signals(number)])
+            # This code is running in a child process that a job forked. Use the original handler, because
+            # ``multiprocessing`` stops its workers with SIGTERM.
+            signal.signal(number, previous_handlers[signal.Signals(number)])
             signal.raise_signal(number)
 
     try:
-        for number in before:
+        for number in previous_handlers:
             signal.signal(number, handle)
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)

@@ -196,7 +196,7 @@ def test_delayed_takeover_is_logged_once_as_a_warning_unless_it_is_brief(
         call_later=lambda delay, call, *args: call(*args), on_work_thread=lambda work, then: then(work())
     )
     witness: Any = object.__new__(processes.ProcessMonitor)
-    witness._env, witness._closed, witness._died = env, False, died.append
+    witness._env, witness._closed, witness._on_death = env, False, died.append
     witness._check_descendants(SimpleNamespace(process=76, mark=1, origin=None, clients=[b"a"]), processes._RETRY_S)
     assert died == [[b"a"]]
     logged = [(each.levelname, each.getMessage()) for each in caplog.records if each.name == processes.logger.name]

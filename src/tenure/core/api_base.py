@@ -38,10 +38,10 @@ class Backends:
         self.clock = boot_clock if first is None else first.loop.clock
         # A bound method would create a reference cycle, which would keep an unreferenced coordinator open until the
         # garbage collector runs.
-        self._each = PerProcess(functools.partial(Backends._open, weakref.proxy(self)))
+        self._per_process = PerProcess(functools.partial(Backends._open, weakref.proxy(self)))
         if first is not None:
-            self._each.set(first)
-        self.get = self._each.get
+            self._per_process.set(first)
+        self.get = self._per_process.get
 
     def _open(self) -> Backend:
         self.check_open("the call")
@@ -50,19 +50,19 @@ class Backends:
 
     @property
     def node_id(self) -> str:
-        backend = self._each.peek()
+        backend = self._per_process.peek()
         return (self._node_id or default_node_id()) if backend is None else backend.node_id.decode("utf-8", "replace")
 
     @property
     def closed(self) -> bool:
-        backend = self._each.peek()
+        backend = self._per_process.peek()
         return self._closed if backend is None else backend.loop.closing
 
     def check_open(self, about: str) -> None:
         """Raise UsageError if the coordinator is closed or cannot be used in this process."""
         if self.closed:
             raise closed_error(about)
-        if self._open_backend is None and self._each.peek() is None:
+        if self._open_backend is None and self._per_process.peek() is None:
             raise UsageError(
                 f"{about}: a local coordinator keeps its leases in memory, so a forked child cannot use it",
                 "to share leases between processes, use tenure.connect or tenure.cluster.join_or_connect",
@@ -70,19 +70,22 @@ class Backends:
 
     def close(self) -> Backend | None:
         """Prevent new backends from being opened, and return this process's backend for the caller to close."""
-        with self._each.lock:
+        with self._per_process.lock:
             self._closed = True
-            return self._each.peek()
+            return self._per_process.peek()
 
     def reopen(self) -> None:
         """Undo ``close``, so that the next call opens a new backend."""
-        with self._each.lock:
-            self._each.forget()
+        with self._per_process.lock:
+            self._per_process.forget()
             self._closed = False
 
     @contextlib.contextmanager
     def redirected_to(self, other: Backends) -> Iterator[None]:
-        """Temporarily route all calls to another coordinator's backend, for ``JobDriver``. ``close`` is not routed."""
+        """Temporarily route all calls except ``close`` to another coordinator's backend.
+
+        The test helper ``JobDriver`` uses this to run an application's jobs on its own coordinator.
+        """
         own = self.get, self.clock
         self.get, self.clock = other.get, other.clock
         try:
@@ -170,18 +173,18 @@ def async_method(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatena
     """Reuse a blocking method as a coroutine method of an ``AsyncApi``, whose ``_run`` is awaitable."""
 
     @functools.wraps(method)
-    async def for_tasks(self: AsyncApi, /, *args: P.args, **kwargs: P.kwargs) -> T:
+    async def wrapper(self: AsyncApi, /, *args: P.args, **kwargs: P.kwargs) -> T:
         pending: Any = method(self, *args, **kwargs)
         value: T = await pending
         return value
 
-    return for_tasks
+    return wrapper
 
 
 def async_listing(
     method: Callable[Concatenate[Any, P], Iterator[T]],
 ) -> Callable[Concatenate[Any, P], AsyncIterator[T]]:
     """Reuse a listing method on an ``AsyncApi``, where it returns an async iterator. Only its type changes."""
-    same: Any = method
-    listing: Callable[Concatenate[Any, P], AsyncIterator[T]] = same
+    untyped: Any = method
+    listing: Callable[Concatenate[Any, P], AsyncIterator[T]] = untyped
     return listing

@@ -291,8 +291,8 @@ def grant_numbers(
 
 
 _HASHABLE: Final = frozenset((int, float, bool, timedelta))
-# Applications tend to pass the same few values over and over, so cache the validation. ``typed`` keeps True and 1
-# apart.
+# Applications tend to pass the same few values repeatedly, so cache the validation. ``typed=True`` caches True and 1
+# separately, because only one of them may be valid.
 _checked_numbers = functools.lru_cache(maxsize=128, typed=True)(grant_numbers)
 
 

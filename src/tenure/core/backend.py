@@ -41,17 +41,18 @@ TIMEOUT_S: Final = 5.0
 CLOSE_LIMIT_S: Final = 5.0
 CLOSE_GRACE_S: Final = 1.0
 LOSSES_KEPT: Final = 16
-# In these cases the backend may still have the lease, so it is worth waiting for the release to be confirmed.
+# A lease that is still held (""), revoked or closing may still exist on the backend, so ``release`` waits for
+# confirmation in these cases.
 _RELEASABLE_REASONS: Final = frozenset(("", LossReason.REVOKED, LossReason.CLOSING))
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 Steps = Generator[Call[Any], Any, T]
-"""A multi-call operation: a generator that runs in the calling thread or task, yields calls and gets their results."""
+"""An operation that makes several backend calls, written as a generator that yields each call and gets its result."""
 
 Page = tuple[Iterable[T], Any]
-"""One page of a listing and the cursor of the next page. None both starts a listing and marks its end."""
+"""One page of a listing, and the cursor of the next page. The cursor is None after the last page."""
 
 Grants = Sequence[LeaseState] | None
 """The granted leases, which have already been added to ``Backend.held``, or None if the request was not granted."""
@@ -65,10 +66,10 @@ class Write(NamedTuple):
         expected_version: 0 if the record must not exist, or None to accept any version.
         message: a notification (ASCII without spaces) that is sent to all subscribers if the write succeeds. See
             ``Backend.subscribe``.
-        purge: for a deletion without a lease, leave no tombstone that listings would have to read. A purge need not
-            survive a crash, and if the key is created again, its versions may be lower than before. It also makes it
-            impossible to tell whether an earlier write with a lost response was applied: an update or a conditional
-            purge then raises Indeterminate, and a creation is repeated.
+        purge: delete the record without leaving a tombstone, which keeps listings fast. Only for deletions without a
+            lease. A crash may undo a purge, and a key that is created again may get lower versions than before. Without
+            the tombstone, a client that lost the response to an earlier write cannot tell whether that write was
+            applied. It then raises Indeterminate for an update or a conditional purge, and retries a creation.
     """
 
     key: bytes
@@ -165,7 +166,8 @@ class Backend(ABC):
         timeout_s: the default timeout of calls.
         node_id: the default display name of this process.
         alive: returns whether the backend can still complete calls.
-        skips_rate_limits: set for ``JobDriver``, whose clock does not advance while a job runs.
+        skips_rate_limits: whether to ignore rate limits. The test helper ``JobDriver`` sets this, because its clock
+            does not advance while a job runs.
         carries_messages: whether ``subscribe`` and ``Write.message`` work, at least within this process.
         lists_in_order: whether ``records`` returns keys in ascending order.
         limits_records: whether the capacity for records is limited, in which case ``records_used`` is supported.
@@ -205,7 +207,10 @@ class Backend(ABC):
 
     @abstractmethod
     def acquire(self, spec: AcquireSpec, timeout_s: float) -> Call[Grants]:
-        """Acquire one lease, waiting up to 30 days (polling with backoff if needed). Renew it if ``spec`` says so."""
+        """Acquire one lease, and keep renewing it if ``spec.auto_extend`` is set.
+
+        The wait may last up to 30 days, so a backend that has to poll must back off.
+        """
 
     @abstractmethod
     def extend(self, lease: LeaseState, lease_ms: int) -> Call[ExtendOutcome]: ...
@@ -213,7 +218,10 @@ class Backend(ABC):
     def verify(self, lease: LeaseState) -> Call[None]: ...
     @abstractmethod
     def release(self, lease: LeaseState, until: float, outcome: Outcome) -> Call[bool]:
-        """Remove the lease from ``held`` and release it, retrying up to its deadline ``until`` even if no one waits."""
+        """Remove the lease from ``held`` and release it.
+
+        The release is retried until the lease's deadline, ``until``, even if the caller has stopped waiting.
+        """
 
     @abstractmethod
     def state(self, name: bytes, consistent: bool, timeout_s: float) -> Call[LeaderGroupState]: ...
@@ -246,13 +254,14 @@ class Backend(ABC):
         return ()
 
     def losses(self, timeout_s: float) -> Call[tuple[Loss, ...]]:
-        """Fetch the data loss events. The call raises Unavailable while the latest event is still being assessed."""
+        """Fetch the data loss events. Raises Unavailable while the extent of the latest loss is being determined."""
         raise self._unsupported("losses")
 
     def subscribe(self, on_message: Callable[[str], object]) -> Callable[[], object]:
         """Call ``on_message`` with each ``Write.message``, or with an empty string if messages may have been missed.
 
-        Returns a function that unsubscribes. That function, this method and ``on_message`` all run on the I/O thread.
+        Returns a function that unsubscribes. Call both this method and the returned function on the I/O thread, which
+        is also where ``on_message`` runs.
         """
         raise self._unsupported("subscribe")
 
@@ -397,9 +406,9 @@ class Backend(ABC):
             reason = lease.mark_released()
             if reason is None or self.loop.stopped:
                 return None
-            worth_it = reason in _RELEASABLE_REASONS
-            self.loop.start(self.release(lease, until, outcome), waiter if worth_it else None)
-            return reason if worth_it else None
+            should_wait = reason in _RELEASABLE_REASONS
+            self.loop.start(self.release(lease, until, outcome), waiter if should_wait else None)
+            return reason if should_wait else None
         except BaseException:
             # Ctrl-C may arrive after the lease was marked as released but before the call started. Releasing twice is
             # harmless.

@@ -74,8 +74,8 @@ class CandidateApi(BlockingApi):
         ``node_id`` defaults to the coordinator's node id. Raises the same errors as ``register_candidate``.
         """
         backend, timeout_s = self._open("unregister_candidate", timeout)
-        who = backend.node_id if node_id is None else arguments.node_id(node_id)
-        return self._run(backend.unregister_candidate(arguments.name(name), who, timeout_s))
+        candidate_id = backend.node_id if node_id is None else arguments.node_id(node_id)
+        return self._run(backend.unregister_candidate(arguments.name(name), candidate_id, timeout_s))
 
     def keep_candidate(
         self,
@@ -133,9 +133,9 @@ class CandidateApi(BlockingApi):
         Returns None if this candidate does not get its turn within ``wait_time``.
 
         The lease is only granted if the candidates have not changed since the strategy ranked them; otherwise the
-        election is repeated. The candidate ranked k places behind the winner may acquire the lease k times
-        ``claim_timeout`` after the first attempt by any candidate. A winner that is dead or idle therefore delays the
-        others, but never blocks them.
+        election is repeated. The winner may acquire the lease immediately, the runner-up after ``claim_timeout``, the
+        third candidate after twice that time, and so on. These delays start when the first candidate tries to acquire
+        the lease. A winner that is dead or idle therefore delays the others, but never blocks them.
 
         Args:
             strategy: ranks the candidates. Use the same strategy for all candidates of a name; otherwise the winner is

@@ -62,7 +62,7 @@ class Coordinator(CandidateApi):
 
     @property
     def blocking(self) -> Coordinator:
-        """This coordinator itself. Both kinds have ``aio`` and ``blocking``, so your code can accept either."""
+        """Return ``self``. Both coordinator classes have ``aio`` and ``blocking``, so your code can accept either."""
         return self
 
     @property
@@ -310,8 +310,10 @@ class Coordinator(CandidateApi):
             Indeterminate: the request timed out, and the lease may have been revoked.
         """
         backend, timeout_s = self._open("revoke", timeout)
-        which = arguments.slot(slot), arguments.token(token, slot)
-        return self._run(backend.revoke(arguments.name(name), *which, arguments.flag(force, "force"), timeout_s))
+        slot_and_token = arguments.slot(slot), arguments.token(token, slot)
+        return self._run(
+            backend.revoke(arguments.name(name), *slot_and_token, arguments.flag(force, "force"), timeout_s)
+        )
 
     @property
     def members(self) -> GroupMembers:
@@ -341,8 +343,8 @@ class Coordinator(CandidateApi):
         raise ``Unavailable``. If several threads call this method, the earliest deadline applies. If the call is
         interrupted or cancelled, closing continues in the background.
 
-        If this process is a Raft node that the others need for their quorum, it then keeps the node running while they
-        finish their work, for at most the ``drain_timeout`` of ``join``. ``limit=0`` skips that wait.
+        If this process runs a Raft node that the other nodes need for their quorum, the node keeps running until they
+        have finished their work, for at most the ``drain_timeout`` passed to ``join``. ``limit=0`` skips that wait.
 
         Raises:
             UsageError: ``limit`` is invalid, or the method was called on the coordinator's I/O thread.
@@ -393,7 +395,7 @@ class AsyncCoordinator(AsyncCandidateApi):
 
     @property
     def aio(self) -> AsyncCoordinator:
-        """This coordinator itself. Both kinds have ``aio`` and ``blocking``, so your code can accept either."""
+        """Return ``self``. Both coordinator classes have ``aio`` and ``blocking``, so your code can accept either."""
         return self
 
     @property
@@ -544,7 +546,7 @@ def _leader_state(api: ApiBase, name: str, consistent: object, timeout: object) 
 def _open_watch(
     api: ApiBase, kind: type[W], prefix: object, after: object, extended: object, timeout: object
 ) -> Steps[W]:
-    checked, seen, wanted = arguments.watch_spec(prefix, after, extended)
+    checked, after_sequence, include_extended = arguments.watch_spec(prefix, after, extended)
     backend, timeout_s = api._open("watch", timeout)
-    position: int = (yield backend.newest_event(timeout_s)) if seen is None else seen
-    return kind(backend, LeaseFeed(backend, checked, position, wanted))
+    position: int = (yield backend.newest_event(timeout_s)) if after_sequence is None else after_sequence
+    return kind(backend, LeaseFeed(backend, checked, position, include_extended))

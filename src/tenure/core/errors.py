@@ -64,8 +64,7 @@ class CoordinationError(Exception):
 
     applied: Applied = "no"
     retryable: bool = False
-    # True if the error is a response from the backend. In that case the backend is reachable, whatever the error's
-    # type.
+    # True if the backend itself returned this error, which shows that the backend is reachable.
     answered: bool = False
 
     def __init__(
@@ -107,7 +106,7 @@ class FencedError(CoordinationError):
     """A write was rejected because it did not carry the fencing token of the current lease holder."""
 
     # True if the record is bound to a different lease name than the one that the writer holds.
-    _foreign = False
+    _bound_to_other_name = False
 
 
 class VersionConflictError(CoordinationError):
@@ -151,7 +150,7 @@ def closing_error(about: str, *, applied_unknown: bool = False) -> CoordinationE
     return Unavailable(f"{about}: the coordinator is being closed", "the operation was not applied", retryable=False)
 
 
-_LOST = {
+_LOSS_DESCRIPTIONS = {
     LossReason.EXPIRED: "it expired because it was not renewed",
     LossReason.UNREACHABLE: "it expired because renewals could not reach the backend",
     LossReason.PAUSED: "it expired while this process was paused",
@@ -169,7 +168,8 @@ _LOST = {
 def lost_error(name: str, token: int, reason: LossReason, diagnostics: str) -> LeaseLostError:
     """Return the error for using a lease that has ended. ``diagnostics`` comes from ``LostEvent.detail``."""
     return LeaseLostError(
-        f"the lease on {name!r} (token {token}) has ended: {_LOST[reason]}{diagnostics and f' ({diagnostics})'}",
+        f"the lease on {name!r} (token {token}) has ended: "
+        f"{_LOSS_DESCRIPTIONS[reason]}{diagnostics and f' ({diagnostics})'}",
         "stop the work that it protects, because another process may hold the lease now",
         reason=reason,
     )
@@ -197,7 +197,7 @@ def fenced_error(
         error = FencedError(
             f"{about}: the record is bound to the lease name {bound!r}, but {writer}", f"pass a lease on {bound!r}"
         )
-        error._foreign = True
+        error._bound_to_other_name = True
         return error
     return FencedError(
         f"{about}: fencing token {token} is no longer valid for {name!r}",

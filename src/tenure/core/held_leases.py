@@ -19,9 +19,10 @@ logger = logging.getLogger(__name__)
 
 Key = tuple[bytes, int]
 
-REVOKED_KEPT: Final = 256
-# The timer of a lease with more time left than this is set lazily, since most leases are released before they need one.
-LATE_TIMER_MIN_S: Final = 1.5
+RECENT_REVOCATIONS_MAX: Final = 256
+# If a new lease has more than this many seconds left, its expiry timer is set later, because most leases are released
+# before they need one.
+DEFER_TIMER_ABOVE_S: Final = 1.5
 
 
 class HeldLeases(LoopListener):
@@ -40,7 +41,7 @@ class HeldLeases(LoopListener):
         # Leases whose timer has not been set yet.
         self._new: dict[Key, LeaseState] = {}
         # Recent revocations. One can arrive before the acquiring thread has added its lease.
-        self._revoked: deque[Key] = deque(maxlen=REVOKED_KEPT)
+        self._revoked: deque[Key] = deque(maxlen=RECENT_REVOCATIONS_MAX)
 
     def expired(self, lease: LeaseState) -> None:
         """Mark a lease as expired. Thread-safe: the state changes immediately, and callbacks run on the I/O thread."""
@@ -61,7 +62,7 @@ class HeldLeases(LoopListener):
             return
         if session is not None and not session.ended:
             session.attach(lease)
-        if (lease.session is not None and loop.on_thread) or lease.own_deadline - self.clock() < LATE_TIMER_MIN_S:
+        if (lease.session is not None and loop.on_thread) or lease.own_deadline - self.clock() < DEFER_TIMER_ABOVE_S:
             loop.run_or_post(self._arm_new, lease)
         else:
             # Most leases are released before they need a timer.

@@ -10,7 +10,8 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-# A store keeps the events of about RECENT_MAX leases per name, and deletes them after RECENT_S idle seconds.
+# For each lease name, a store keeps the events of roughly the last RECENT_MAX leases. It deletes them once the name has
+# been unused for RECENT_S seconds.
 RECENT_MAX: Final = 8
 RECENT_S: Final = 600.0
 
@@ -49,19 +50,19 @@ def holder_lines(holders: Mapping[str, Sequence[Holder]], now: float) -> Iterato
             previous[labels(name=name, holder=each.node_id, reason=each.reason)] = each.wall_s
         recent = [each for each in former if each.wall_s is not None and now - each.wall_s < RECENT_S]
         ends.update(Counter(labels(name=name, reason=each.reason) for each in recent))
-    for (metric, meaning), values in zip(NAME_GAUGES.items(), samples, strict=True):
-        yield from metric_lines(metric, "gauge", meaning, values)
+    for (metric, help_text), values in zip(NAME_GAUGES.items(), samples, strict=True):
+        yield from metric_lines(metric, "gauge", help_text, values)
 
 
 def labels(**values: str) -> str:
     return "{" + ",".join(f'{label}="{value.translate(_ESCAPES)}"' for label, value in values.items()) + "}"
 
 
-def metric_lines(metric: str, kind: str, meaning: str, values: Mapping[str, float | None]) -> Iterator[str]:
+def metric_lines(metric: str, kind: str, help_text: str, values: Mapping[str, float | None]) -> Iterator[str]:
     """Format one metric. The keys of ``values`` are results of ``labels``, or empty. Unknown values are skipped."""
     known = {key: value for key, value in values.items() if value is not None}
     if known:
-        yield f"# HELP tenure_{metric} {meaning}"
+        yield f"# HELP tenure_{metric} {help_text}"
         yield f"# TYPE tenure_{metric} {kind}"
     for key, value in known.items():
         # Adding 0 turns a bool into a number.

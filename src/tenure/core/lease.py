@@ -48,7 +48,7 @@ def outcome_of(error: BaseException | None) -> Outcome:
     return Outcome.FAILED if isinstance(error, Exception) else Outcome.CANCELLED
 
 
-def _dropped(state: LeaseState, _: object) -> None:
+def _warn_handle_dropped(state: LeaseState, _: object) -> None:
     """Warn that a lease handle was garbage-collected. The lease is kept, because its work may still be running."""
     if not state.reason and state.process is this_process():
         logger.warning(
@@ -75,7 +75,7 @@ class LeaseBase:
         if state.auto_extend and state.handle is None:
             # Use a weak reference rather than ``__del__``, which would run for every lease and swallow a
             # KeyboardInterrupt raised during it.
-            state.handle = weakref.ref(self, functools.partial(_dropped, state))
+            state.handle = weakref.ref(self, functools.partial(_warn_handle_dropped, state))
 
     @property
     def name(self) -> str:
@@ -145,7 +145,8 @@ class LeaseBase:
     def _fencing(self) -> LeaseBase | None:
         """Return the lease whose token the backend checks for writes made under this handle.
 
-        Only ``run.lease`` overrides this. It returns a different lease, or None once the run's attempt has ended.
+        Only the lease of a job's run (``run.lease``) overrides this. It returns a different lease, or None once the
+        run's attempt has ended.
         """
         return self
 
@@ -359,14 +360,14 @@ class AsyncLease(LeaseBase, AsyncBlock):
     ``async with`` block, the lease is released in the background.
     """
 
-    __slots__ = ("_twin",)
+    __slots__ = ("_blocking_handle",)
 
     def _for_threads(self) -> Lease:
         """Return a blocking handle for the same lease. This object keeps the returned handle alive."""
-        twin: Lease | None = getattr(self, "_twin", None)
-        if twin is None:
-            twin = self._twin = Lease(self._backend, self._state)
-        return twin
+        handle: Lease | None = getattr(self, "_blocking_handle", None)
+        if handle is None:
+            handle = self._blocking_handle = Lease(self._backend, self._state)
+        return handle
 
     async def extend(self, lease_time: arguments.Seconds | None = None) -> ExtendOutcome:
         """See ``Lease.extend``."""
@@ -391,7 +392,7 @@ class AsyncLease(LeaseBase, AsyncBlock):
         return freed and self._state.reason != LossReason.REVOKED
 
     def _begin_release(self, outcome: Outcome = Outcome.COMPLETED) -> asyncio.Future[bool]:
-        """Start releasing the lease, and return an optional future that says whether the backend released it."""
+        """Start releasing the lease, and return a future for whether it was released. Awaiting it is optional."""
         self._backend.check_process()
         waiter = self._release_waiter(outcome)
         if self._backend.begin_release(self._state, outcome, waiter) is None:

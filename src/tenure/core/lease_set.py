@@ -67,16 +67,16 @@ class LeaseSet(tuple[Lease, ...], Block):
             # A signal handler raised an exception, such as KeyboardInterrupt.
             release_all_soon(self, outcome)
             raise
-        ours = len(waiting) == len(self)
+        all_held = len(waiting) == len(self)
         failure: CoordinationError | None = None
         for reason, waiter in waiting:
             try:
-                ours = bool(waiter.wait(backend.alive)) and reason != LossReason.REVOKED and ours
+                all_held = bool(waiter.wait(backend.alive)) and reason != LossReason.REVOKED and all_held
             except CoordinationError as error:
                 failure = error
         if failure is not None:
             raise failure
-        return ours
+        return all_held
 
 
 class AsyncLeaseSet(tuple[AsyncLease, ...], AsyncBlock):

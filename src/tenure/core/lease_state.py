@@ -86,8 +86,8 @@ class LeaseState:
         interrupted: whether the work was interrupted or cancelled, regardless of the outcome passed to ``release``.
         granted_ms: how long the holder can rely on the lease after each renewal. On a store, this may be less than the
             lease time.
-        runs_until: the real expiry time, if the local deadline is earlier and advances with each confirmation from the
-            backend. Otherwise 0.
+        runs_until: the time at which the lease really expires, or 0 if that is the same as the local deadline. The two
+            differ if the holder may only rely on the lease for a short time after each confirmation from the backend.
         renew: renews or confirms a lease that has no session. It is called every ``renew_every_s`` seconds.
         renewed_at: when the lease itself was last granted or extended.
         reason: why the lease ended, or an empty string while it is held.
@@ -320,12 +320,12 @@ class LostEvent:
             return lambda: None
         key = object()
         with lease.owner.guard:
-            late = lease.reason != ""
-            if not late:
+            already_ended = lease.reason != ""
+            if not already_ended:
                 if lease.callbacks is None:
                     lease.callbacks = {}
                 lease.callbacks[key] = callback
-        if late:
+        if already_ended:
             callback()
 
         def cancel() -> None:

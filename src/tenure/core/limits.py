@@ -2,7 +2,7 @@
 
 from typing import Final
 
-# These limits are compiled into the Raft lease table, so changing one requires a new format level.
+# These limits are compiled into the Raft lease table, so changing one requires a new version of its data format.
 NAME_MAX_BYTES: Final = 255
 NODE_ID_MAX_BYTES: Final = 255
 METADATA_MAX_BYTES: Final = 4096

@@ -26,12 +26,12 @@ class Promises:
             resumed watch starts with a gap.
         candidates: whether strategic elections are supported.
         raft_group: whether ``status``, ``members`` and ``transfer_leadership`` are supported.
-        loss: whether tenure detects that the store lost data, as in a failover or a restore. Only then can it wait for
-            leases that the store no longer knows about to expire.
+        loss: ``"noticed"`` if tenure can detect that the store lost data, as in a failover or a restore. Only then can
+            tenure wait for the forgotten leases to expire before it grants new ones.
         records: ``"may_lose_writes"`` if a failover or a restart can undo an acknowledged write, in which case a
             finished job may run again.
-        grace: seconds during which no lease is granted after the store lost data, or 0. An outage of this length ends
-            all leases.
+        grace: how many seconds tenure waits after a data loss before it grants leases again, or 0 if it does not wait.
+            All leases expire during an outage that lasts this long.
         wakes: whether a waiting client is notified (``"push"``) or polls (``"poll"``) for a free lease.
         fence_in_transaction: whether ``tenure.fencing.fence`` is supported.
         namespace: the namespace of the leases and records in a store.

@@ -26,7 +26,7 @@ def _write(
         try:
             return (yield backend.write_record(write, timeout_s))
         except FencedError as error:
-            if not error._foreign:
+            if not error._bound_to_other_name:
                 raise
             # Backends check the lease name before the version. If the version has changed too, the writer simply lost a
             # race, so report a version conflict.

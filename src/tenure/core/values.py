@@ -192,7 +192,8 @@ class MemberInfo:
     Attributes:
         node_id: the member's advertised address.
         role: ``"leader"``, ``"follower"``, ``"joining"`` or ``"leaving"``. The last two do not count toward the quorum.
-        voter: whether the member counts toward the quorum. A member that lost its data does not until it has caught up.
+        voter: whether the member counts toward the quorum. A member that lost its data only counts again once it has
+            caught up.
         connected: whether the Raft leader is connected to the member.
         match_index: the last index up to which the member's log is known to match the leader's.
         lag: how many log entries the member is behind.
@@ -251,8 +252,8 @@ class WatchGap:
 
     Attributes:
         after: the sequence number of the last event that you received.
-        sequence: the watch continues after this number. It is less than ``after`` if the backend never issued that
-            number.
+        sequence: the sequence number after which the watch continues. It is less than ``after`` if ``after`` is
+            higher than any number that the backend has issued.
         kind: always ``"gap"``.
     """
 

@@ -36,7 +36,7 @@ class WatchCursor(Generic[Item]):
         self._call: Call[Any] | None = None
         self._closed = False
 
-    def _arrived(self, page: Any) -> Item | None:
+    def _store_and_take(self, page: Any) -> Item | None:
         """Buffer a page, which is None if the call was abandoned, and return the next item."""
         if page is not None:
             self._feed.store(page)
@@ -140,7 +140,7 @@ class ThreadWatch(WatchCursor[Item]):
             if not waiter.done and not backend.alive():
                 raise closing_error("watch")
         self._waiter = self._call = None
-        return self._arrived(None if self._closed else waiter.take())
+        return self._store_and_take(None if self._closed else waiter.take())
 
     def close(self) -> None:
         """Stop the iteration, waking any threads that are blocked in it. Closing twice is harmless."""
@@ -201,7 +201,7 @@ class TaskWatch(WatchCursor[Item]):
                 return None
             if self._waiter is waiter:
                 self._waiter = self._call = None
-                item = self._arrived(None if self._closed else waiter.future.result())
+                item = self._store_and_take(None if self._closed else waiter.future.result())
                 if item is not None:
                     return item
         return None

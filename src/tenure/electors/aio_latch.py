@@ -21,7 +21,7 @@ from tenure.core.values import Outcome
 from tenure.electors import context
 from tenure.electors.base import AnyCoordinator
 from tenure.electors.callables import check_async
-from tenure.electors.cancellation import LossFuture, keep_private, release_and_wait, until_done
+from tenure.electors.cancellation import LossFuture, hide_task, release_and_wait, until_done
 from tenure.electors.options import ElectionOptions
 from tenure.electors.run import ElectorRun
 from tenure.electors.tasks import AsyncState
@@ -67,7 +67,7 @@ class AsyncLeaderLatch(AsyncState):
         history: ElectionListener | None = None,
         metrics: ElectionListener | None = None,
     ) -> None:
-        super().__init__(coordinator, options_of_latch(options), listeners=listeners, history=history, metrics=metrics)
+        super().__init__(coordinator, latch_options(options), listeners=listeners, history=history, metrics=metrics)
         self._on_elected = checked_callback(on_elected, "on_elected")
         self._on_lost = checked_callback(on_lost, "on_lost")
         self._lease: AsyncLease | None = None
@@ -84,19 +84,19 @@ class AsyncLeaderLatch(AsyncState):
 
     def for_tenant(self, tenant_id: str) -> AsyncLeaderLatch:
         """Return a latch for one tenant, as ``LeaderElector.for_tenant`` does. Raises UsageError after ``start``."""
-        refuse_started(self._task is not None or self._closing)
+        check_not_started(self._task is not None or self._closing)
         clone = super().for_tenant(tenant_id)
         clone._waiting = set()
         return clone
 
     async def start(self, name: str) -> None:
         """Start competing for ``name`` in a background task. Raises the same errors as ``LeaderLatch.start``."""
-        refuse_started(self._task is not None or self._closing)
-        stored = self._full_name(name)
+        check_not_started(self._task is not None or self._closing)
+        full_name = self._full_name(name)
         self._latch_request()
         self._closed = asyncio.get_running_loop().create_future()
         self._task = asyncio.get_running_loop().create_task(
-            self._compete(stored, self._closed), name=f"tenure {stored}"
+            self._compete(full_name, self._closed), name=f"tenure {full_name}"
         )
 
     async def run(self, name: str, work: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T | None:
@@ -124,7 +124,7 @@ class AsyncLeaderLatch(AsyncState):
             await self._call(on_elected, lease)
             if self.is_leader:
                 working = asyncio.get_running_loop().create_task(_run_work(lease, work, args, kwargs))
-                keep_private(working)
+                hide_task(working)
                 working.add_done_callback(partial(on_work_done, lease))
 
         def on_work_done(lease: AsyncLease, done: asyncio.Task[T]) -> None:
@@ -219,8 +219,8 @@ class AsyncLeaderLatch(AsyncState):
         """
         self._begin_close()
         lease = self._callback_lease
-        own = lease is not None and context.current_lease(lease.name) is lease
-        if self._task is not None and not own:
+        in_callback = lease is not None and context.current_lease(lease.name) is lease
+        if self._task is not None and not in_callback:
             await asyncio.wait({self._task})
 
     async def ended(self) -> None:
@@ -258,16 +258,16 @@ class AsyncLeaderLatch(AsyncState):
             if not wakeup.done():
                 wakeup.set_result(None)
 
-    async def _compete(self, stored: str, closed: asyncio.Future[None]) -> None:
+    async def _compete(self, full_name: str, closed: asyncio.Future[None]) -> None:
         pause_s = PAUSE_S
         try:
             while not self._closing:
-                run: ElectorRun[None] = ElectorRun(stored, self._listeners)
+                run: ElectorRun[None] = ElectorRun(full_name, self._listeners)
                 try:
-                    lease = await self._wait_for_lease(stored, closed)
+                    lease = await self._wait_for_lease(full_name, closed)
                 except UsageError as error:
                     # The coordinator is closed or an option is invalid, so retrying would not help.
-                    log.warning("latch.ended name=%s error=%s", stored, error)
+                    log.warning("latch.ended name=%s error=%s", full_name, error)
                     return
                 except Exception as error:
                     # Catch any exception, because a user-supplied ``node_id`` function may raise anything.
@@ -275,7 +275,7 @@ class AsyncLeaderLatch(AsyncState):
                     known = isinstance(error, CoordinationError)
                     log.warning(
                         "latch.retry name=%s in_s=%g error=%s",
-                        stored,
+                        full_name,
                         pause_s,
                         error,
                         exc_info=None if known else error,
@@ -287,14 +287,14 @@ class AsyncLeaderLatch(AsyncState):
                 if lease is not None:
                     await self._hold(run, lease, closed)
         except Exception:
-            log.exception("latch.broke name=%s", stored)
+            log.exception("latch.broke name=%s", full_name)
         finally:
             self._end()
 
-    async def _wait_for_lease(self, stored: str, closed: asyncio.Future[None]) -> AsyncLease | None:
+    async def _wait_for_lease(self, full_name: str, closed: asyncio.Future[None]) -> AsyncLease | None:
         """Wait for the lease. Returns None if the latch is closed first."""
-        acquiring = asyncio.get_running_loop().create_task(self._aio.acquire(stored, **self._latch_request()))
-        keep_private(acquiring)
+        acquiring = asyncio.get_running_loop().create_task(self._aio.acquire(full_name, **self._latch_request()))
+        hide_task(acquiring)
         try:
             while not acquiring.done():
                 await asyncio.wait(
@@ -357,7 +357,7 @@ class AsyncLeaderLatch(AsyncState):
         self._calling = lease
         try:
             task = asyncio.get_running_loop().create_task(_run_callback(callback, lease))
-            keep_private(task)
+            hide_task(task)
             given_up = await until_done(task)
         finally:
             self._calling = None
@@ -382,9 +382,9 @@ async def _run_work(
 
 
 async def _run_callback(callback: AsyncCallback, lease: AsyncLease) -> None:
-    made = callback(lease)
-    if inspect.isawaitable(made):
-        await made
+    result = callback(lease)
+    if inspect.isawaitable(result):
+        await result
 
 
 def _release_late_grant(acquiring: asyncio.Task[AsyncLease | None]) -> None:
@@ -393,12 +393,12 @@ def _release_late_grant(acquiring: asyncio.Task[AsyncLease | None]) -> None:
         lease._release_soon(Outcome.NOT_STARTED)
 
 
-def options_of_latch(options: ElectionOptions | None) -> ElectionOptions:
+def latch_options(options: ElectionOptions | None) -> ElectionOptions:
     """Return ``options``, or a default with a short lease, since the lease time only affects failover time."""
     return ElectionOptions(lease_time=RENEWED_LEASE_S) if options is None else options
 
 
-def refuse_started(started: bool) -> None:
+def check_not_started(started: bool) -> None:
     if started:
         raise UsageError("this latch has already been started or closed", "create a new latch")
 

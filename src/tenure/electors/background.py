@@ -41,7 +41,10 @@ class Background:
         self.closers: dict[object, Callable[[], Coroutine[Any, Any, None]]] = {}
 
     def begin(
-        self, drive: Callable[[], Coroutine[Any, Any, None]], ending: Callable[[], T], waits: Callable[[], bool]
+        self,
+        run_coroutine: Callable[[], Coroutine[Any, Any, None]],
+        get_result: Callable[[], T],
+        is_waiting: Callable[[], bool],
     ) -> ThreadFuture[T]:
         """Run a coroutine on the loop, in a copy of the caller's context.
 
@@ -54,9 +57,9 @@ class Background:
             A future that is resolved on a worker thread.
         """
         future: ThreadFuture[T] = ThreadFuture(lambda: self._io.call(self._cancel_work, future))
-        self._live[future] = waits
+        self._live[future] = is_waiting
         try:
-            self._io.call(self._start, future, drive, ending)
+            self._io.call(self._start, future, run_coroutine, get_result)
         except BaseException:
             # After Ctrl-C the caller never receives the future, so cancel it here.
             future.cancel()
@@ -74,37 +77,40 @@ class Background:
     def wait(self, work: Coroutine[Any, Any, T]) -> T:
         """Like ``run``, but block until the coroutine finishes. It is cancelled if the wait is interrupted."""
         waiter = ThreadWaiter()
-        begun: list[asyncio.Task[T]] = []
+        tasks: list[asyncio.Task[T]] = []
 
         def begin() -> None:
-            begun.append(asyncio.get_running_loop().create_task(work))
-            begun[0].add_done_callback(waiter.finish)
+            tasks.append(asyncio.get_running_loop().create_task(work))
+            tasks[0].add_done_callback(waiter.finish)
 
         try:
             self._io.call(begin)
             waiter.wait(lambda: self._io.alive)
         except BaseException:
-            self._io.call(lambda: [task.cancel() for task in begun])
+            self._io.call(lambda: [task.cancel() for task in tasks])
             raise
-        return begun[0].result()
+        return tasks[0].result()
 
     def _start(
-        self, future: ThreadFuture[Any], drive: Callable[[], Coroutine[Any, Any, None]], ending: Callable[[], Any]
+        self,
+        future: ThreadFuture[Any],
+        run_coroutine: Callable[[], Coroutine[Any, Any, None]],
+        get_result: Callable[[], Any],
     ) -> None:
         if future.given_up:
-            self._over(future, ending)
+            self._finish(future, get_result)
             return
-        task = asyncio.get_running_loop().create_task(drive())
+        task = asyncio.get_running_loop().create_task(run_coroutine())
         self._tasks[future] = task
-        task.add_done_callback(lambda _: self._over(future, ending))
+        task.add_done_callback(lambda _: self._finish(future, get_result))
 
-    def _over(self, future: ThreadFuture[Any], ending: Callable[[], Any]) -> None:
+    def _finish(self, future: ThreadFuture[Any], get_result: Callable[[], Any]) -> None:
         self._tasks.pop(future, None)
 
         def settle() -> None:
             # Remove the run first, so that it no longer counts as live when the future's waiters wake up.
             self._live.pop(future, None)
-            future._settle(ending)
+            future._settle(get_result)
 
         try:
             self.workers.submit(settle)
@@ -128,8 +134,8 @@ class Background:
 
     def _stop_waiting(self, runs: list[ThreadFuture[Any]]) -> None:
         for future in runs:
-            waits = self._live.get(future)
-            if waits is not None and waits():
+            is_waiting = self._live.get(future)
+            if is_waiting is not None and is_waiting():
                 future.cancel()
 
     def on_exit(self) -> None:

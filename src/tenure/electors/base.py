@@ -117,7 +117,10 @@ class ElectorBase:
         return ElectorRun(self._full_name(name), self._listeners)
 
     def _attempt(self, full_name: str) -> Callable[[str], Lease | None]:
-        """Return a function that acquires the lease, as a ``partial`` so that it adds no interruptible Python frame."""
+        """Return a function that acquires the lease.
+
+        It is a ``partial`` because a Python wrapper could be interrupted by Ctrl-C after the lease was granted.
+        """
         attempt, acquire = self._prepared, self._coordinator.acquire
         # Rebuild the cached partial if a test has patched ``acquire``, or if the node id can change between attempts.
         if attempt is None or attempt.func != acquire or callable(self._options.node_id):

@@ -125,9 +125,9 @@ class LeaderElector(LeadingMixin):
         check_sync(action)
         run: ElectorRun[T] = self._new_run(name)
         granted: list[Lease | None] = []
-        # Ctrl-C can raise between any two Python instructions. ``list.extend`` stores the lease from C code, so it
-        # cannot get lost between the return and the assignment. The release is in two nested ``finally`` blocks,
-        # because one interrupt can abort only one of them.
+        # Ctrl-C can raise between any two Python instructions. ``list.extend`` stores the lease from C code, so an
+        # interrupt cannot drop it between the return and the assignment. The release is repeated in two nested
+        # ``finally`` blocks, because a single interrupt can abort only one of them.
         try:
             try:
                 acquire = self._attempt(run.name)
@@ -173,18 +173,18 @@ class Leading(Generic[L]):
         self._elector = elector
         self._optional = optional
         self._run: ElectorRun[None] = elector._new_run(name)
-        self._wait_for_lease: list[Lease | None] = []
+        self._granted: list[Lease | None] = []
         # If an interrupt arrives before the first instruction of ``__exit__``, this finalizer still releases the lease.
-        self._finalizer = weakref.finalize(self, _abandon, self._run, self._wait_for_lease)
+        self._finalizer = weakref.finalize(self, _abandon, self._run, self._granted)
         self._finalizer.atexit = False
 
     def __enter__(self) -> L:
-        if self._wait_for_lease:
+        if self._granted:
             raise UsageError(f"leading({self._run.name!r}) was entered twice", "call leading(name) for each with block")
         try:
             acquire = self._elector._attempt(self._run.name)
-            self._wait_for_lease.extend(map(acquire, (self._run.name,)))
-            lease: Any = self._wait_for_lease[0]
+            self._granted.extend(map(acquire, (self._run.name,)))
+            lease: Any = self._granted[0]
             if lease is not None:
                 self._run.granted(lease)
                 if not self._run.may_begin():
@@ -197,9 +197,9 @@ class Leading(Generic[L]):
             entered: L = lease
             return entered
         except BaseException as error:
-            if not self._wait_for_lease:
+            if not self._granted:
                 self._run.acquire_failed(error)
-            _release(self._run, self._wait_for_lease)
+            _release(self._run, self._granted)
             raise
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -208,9 +208,9 @@ class Leading(Generic[L]):
                 self._run.completed(None)
             else:
                 self._run.failed(error)
-            _release(self._run, self._wait_for_lease)
+            _release(self._run, self._granted)
         finally:
-            _release(self._run, self._wait_for_lease)
+            _release(self._run, self._granted)
         self._finalizer.detach()
         if error is None:
             self._run.value()

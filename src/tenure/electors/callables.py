@@ -16,10 +16,12 @@ from typing import Any
 
 from tenure.core.errors import UsageError
 
-_LAZY = "its body would run later, without the lease"
-_LATER = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ITERABLE_COROUTINE | inspect.CO_ASYNC_GENERATOR
+_RUNS_LATER_HINT = "its body would run later, without the lease"
+_LAZY_CODE_FLAGS = (
+    inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ITERABLE_COROUTINE | inspect.CO_ASYNC_GENERATOR
+)
 # Fast path: values of these types are never pending work, unlike coroutines, generators and futures.
-_DONE = frozenset((type(None), bool, int, float, str, bytes, list, tuple, dict, set))
+_PLAIN_RESULT_TYPES = frozenset((type(None), bool, int, float, str, bytes, list, tuple, dict, set))
 
 
 def check_sync(action: Callable[..., object]) -> None:
@@ -32,7 +34,7 @@ def check_sync(action: Callable[..., object]) -> None:
         return
     target = _innermost(action)
     if inspect.iscoroutinefunction(target) or inspect.iscoroutinefunction(_call_method(target)):
-        raise UsageError(f"{_shown(action)} is a coroutine function", "use AsyncLeaderElector instead")
+        raise UsageError(f"{_describe(action)} is a coroutine function", "use AsyncLeaderElector instead")
     _check_not_lazy(action, target)
 
 
@@ -51,24 +53,24 @@ def check_async(action: Callable[..., object]) -> None:
     _check_not_lazy(action, target)
     plain = inspect.isfunction(target) or inspect.ismethod(target)
     # Accept a plain wrapper around a coroutine function, because it returns that function's coroutine.
-    named = any(map(inspect.iscoroutinefunction, (target, _innermost(inspect.unwrap(target)))))
-    if plain and target.__name__ != "<lambda>" and not named:
+    is_async = any(map(inspect.iscoroutinefunction, (target, _innermost(inspect.unwrap(target)))))
+    if plain and target.__name__ != "<lambda>" and not is_async:
         raise UsageError(
-            f"{_shown(action)} is not a coroutine function",
+            f"{_describe(action)} is not a coroutine function",
             "write it as async def, or use LeaderElector for a plain function",
         )
 
 
 def check_returned(action: Callable[..., object], value: object) -> UsageError | None:
     """If an action returned pending work such as a coroutine, try to cancel that work and return an error."""
-    if type(value) in _DONE:
+    if type(value) in _PLAIN_RESULT_TYPES:
         return None
     if inspect.iscoroutine(value):
         kind, hint = "a coroutine", "it was closed before it ran; use AsyncLeaderElector for coroutines"
     elif inspect.isgenerator(value):
-        kind, hint = "a generator", f"it was closed before it ran: {_LAZY}"
+        kind, hint = "a generator", f"it was closed before it ran: {_RUNS_LATER_HINT}"
     elif inspect.isasyncgen(value):
-        kind, hint = "an async generator", f"it was not run: {_LAZY}"
+        kind, hint = "an async generator", f"it was not run: {_RUNS_LATER_HINT}"
     elif isinstance(value, (concurrent.futures.Future, asyncio.Future)):
         kind, hint = (
             "a future",
@@ -79,14 +81,14 @@ def check_returned(action: Callable[..., object], value: object) -> UsageError |
     else:
         return None
     _cancel_work(value)
-    return UsageError(f"{_shown(action)} returned {kind} to a LeaderElector, and the lease was released", hint)
+    return UsageError(f"{_describe(action)} returned {kind} to a LeaderElector, and the lease was released", hint)
 
 
 def not_a_future(action: Callable[..., object], value: object) -> UsageError:
     """Return the error for a future elector's action that did not return a future, and cancel any pending work."""
     _cancel_work(value)
     return UsageError(
-        f"{_shown(action)} was called and returned {type(value).__name__}, "
+        f"{_describe(action)} was called and returned {type(value).__name__}, "
         "but FutureLeaderElector expects a concurrent.futures.Future",
         "return a future, or use ThreadLeaderElector for a function that finishes its work before it returns",
     )
@@ -96,7 +98,8 @@ def not_awaitable(action: Callable[..., object], value: object) -> UsageError:
     """Return the error for an asyncio action that did not return an awaitable, and cancel any pending work."""
     _cancel_work(value)
     return UsageError(
-        f"{_shown(action)} was called and returned {type(value).__name__}, but AsyncLeaderElector expects an awaitable",
+        f"{_describe(action)} was called and returned {type(value).__name__}, "
+        "but AsyncLeaderElector expects an awaitable",
         "write it as async def, or use LeaderElector for a plain function",
     )
 
@@ -105,7 +108,11 @@ def _flags(action: Any) -> int | None:
     """Return the coroutine and generator flags of an ordinary function, or None if ``inspect`` is needed."""
     function = action.__func__ if type(action) is MethodType else action
     # Skip functions with attributes, because decorators use those to mark coroutine functions and wrappers.
-    return function.__code__.co_flags & _LATER if type(function) is FunctionType and not function.__dict__ else None
+    return (
+        function.__code__.co_flags & _LAZY_CODE_FLAGS
+        if type(function) is FunctionType and not function.__dict__
+        else None
+    )
 
 
 def _innermost(action: Any) -> Any:
@@ -130,8 +137,8 @@ def _check_not_lazy(action: Any, target: Any) -> None:
         raise UsageError(f"the action must be callable, got {type(target).__name__}", hint)
     if inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
         raise UsageError(
-            f"{_shown(action)} is a generator function",
-            f"{_LAZY}; iterate inside `with elector.leading(name):` instead",
+            f"{_describe(action)} is a generator function",
+            f"{_RUNS_LATER_HINT}; iterate inside `with elector.leading(name):` instead",
         )
 
 
@@ -144,6 +151,6 @@ def _cancel_work(value: object) -> None:
         loop.call_soon_threadsafe(value.cancel)
 
 
-def _shown(action: Any) -> str:
+def _describe(action: Any) -> str:
     target = _innermost(action)
     return f"action {getattr(target, '__qualname__', None) or type(target).__qualname__}"

@@ -1,4 +1,4 @@
-"""Runs asyncio actions while keeping two kinds of cancellation apart: the caller's, and the one after a lost lease.
+"""Runs asyncio actions, and distinguishes cancellation by the caller from cancellation due to a lost lease.
 
 An action runs in a child task. The caller's cancellation arrives in the parent task, while the elector cancels only the
 child, so the two can be distinguished on every Python version. The body of an ``async with`` block has no task of its
@@ -25,7 +25,7 @@ Work = Callable[[ElectorRun[Any], AsyncLease], Coroutine[Any, Any, None]]
 
 log = logging.getLogger(__name__)
 
-_LOST = "the lease was lost"
+_LEASE_LOST_MESSAGE = "the lease was lost"
 # The waits in this module never fail on their own, but a signal handler can raise any of these inside a task.
 _INTERRUPTIONS = (asyncio.CancelledError, KeyboardInterrupt, SystemExit, Exception)
 
@@ -69,7 +69,7 @@ async def _work(run: ElectorRun[Any], lease: AsyncLease, work: Work, cancels: bo
         task = asyncio.get_running_loop().create_task(work(run, lease), name=f"tenure {run.name}")
     finally:
         context.remove(lease)
-    keep_private(task)
+    hide_task(task)
     try:
         await wait_for_work(run, lease, task, cancels=cancels)
     except BaseException as error:
@@ -89,7 +89,7 @@ async def find_holder(run: ElectorRun[Any], aio: AsyncCoordinator) -> None:
         log.debug("holder.unknown name=%s error=%s", run.name, error)
 
 
-def keep_private(task: asyncio.Task[Any]) -> None:
+def hide_task(task: asyncio.Task[Any]) -> None:
     """Hide a child task from ``asyncio.all_tasks``.
 
     ``asyncio.run`` cancels all tasks when it exits, and the parent forwards its own cancellation to the child. A
@@ -120,7 +120,7 @@ class _Cancellations:
         return True
 
 
-def _end_of(future: asyncio.Future[Any]) -> asyncio.Future[None]:
+def _wait_for_future(future: asyncio.Future[Any]) -> asyncio.Future[None]:
     """A cheaper ``asyncio.wait`` for one future, which neither cancels that future nor raises its error."""
     ended: asyncio.Future[None] = future.get_loop().create_future()
 
@@ -129,7 +129,8 @@ def _end_of(future: asyncio.Future[Any]) -> asyncio.Future[None]:
             ended.set_result(None)
 
     future.add_done_callback(wake)
-    # Remove the callback again, or they would pile up when the caller is cancelled on every loop iteration.
+    # Remove the callback afterwards, so that callbacks do not pile up if the caller is cancelled on every loop
+    # iteration.
     ended.add_done_callback(lambda _: future.remove_done_callback(wake))
     return ended
 
@@ -144,7 +145,7 @@ async def until_done(task: asyncio.Task[Any]) -> BaseException | None:
     cancellations = _Cancellations()
     while not task.done():
         try:
-            await _end_of(task)
+            await _wait_for_future(task)
         except _INTERRUPTIONS as error:
             given_up = given_up or error
             if cancellations.is_new(error):
@@ -183,7 +184,7 @@ async def wait_for_work(run: ElectorRun[Any], lease: AsyncLease, task: asyncio.T
             if cancels and loss is not None and loss.future.done() and not task.done() and not run.cancelled_on_loss:
                 run.cancelled_on_loss = True
                 # Cancel before logging, because log handlers may be slow.
-                task.cancel(_LOST)
+                task.cancel(_LEASE_LOST_MESSAGE)
                 log.warning("run.cancelled name=%s token=%d reason=%s", run.name, lease.token, lease.lost.reason)
     finally:
         if loss is not None:
@@ -204,7 +205,7 @@ async def release_and_wait(run: ElectorRun[Any], lease: AsyncLease) -> None:
         run.released = True
         while not future.done():
             try:
-                await _end_of(future)
+                await _wait_for_future(future)
             except _INTERRUPTIONS as error:
                 run.gave_up(error)
         future.result()
@@ -270,7 +271,7 @@ class BodyCancel:
         # This runs on the loop, so the task is either suspended inside the body or has already left it.
         if not self._over and not self._run.cancelled_on_loss:
             self._run.cancelled_on_loss = True
-            self._task.cancel(_LOST)
+            self._task.cancel(_LEASE_LOST_MESSAGE)
             log.warning("run.cancelled name=%s token=%d reason=%s", self._run.name, lease.token, lease.lost.reason)
 
     def disarm(self, _: object = None) -> None:
@@ -286,10 +287,10 @@ class BodyCancel:
         if not self._run.cancelled_on_loss:
             return False
         if sys.version_info >= (3, 11):
-            alone = self._task.uncancel() <= self._before
+            only_ours = self._task.uncancel() <= self._before
         else:
-            alone = error is not None and error.args == (_LOST,)
-        return alone and isinstance(error, asyncio.CancelledError)
+            only_ours = error is not None and error.args == (_LEASE_LOST_MESSAGE,)
+        return only_ours and isinstance(error, asyncio.CancelledError)
 
 
 def call_loop(loop: asyncio.AbstractEventLoop, work: Callable[[], None]) -> None:

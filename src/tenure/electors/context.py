@@ -79,7 +79,7 @@ def assert_leader(name: str | None = None, *, verify: bool = False) -> AnyLease:
     try:
         lease.check()
         if verify:
-            for_blocking(lease, "tenure.aio.assert_leader").verify()
+            require_blocking_lease(lease, "tenure.aio.assert_leader").verify()
     except LeaseLostError as error:
         raise NotLeaderError(error.detail, error.hint) from error
     return lease
@@ -91,7 +91,7 @@ async def assert_leader_async(name: str | None = None, *, verify: bool = False) 
     try:
         lease.check()
         if verify:
-            await for_tasks(lease, "tenure.assert_leader").verify()
+            await require_async_lease(lease, "tenure.assert_leader").verify()
     except LeaseLostError as error:
         raise NotLeaderError(error.detail, error.hint) from error
     return lease
@@ -111,14 +111,14 @@ def _required(name: str | None) -> AnyLease:
     return lease
 
 
-def for_blocking(lease: AnyLease, instead: str) -> Lease:
+def require_blocking_lease(lease: AnyLease, instead: str) -> Lease:
     """Return the lease if it is a blocking one. Otherwise raise a UsageError that recommends ``instead``."""
     if not isinstance(lease, Lease):
         raise UsageError(f"the lease on {lease.name!r} is held by asyncio code", f"await {instead} instead")
     return lease
 
 
-def for_tasks(lease: AnyLease, instead: str) -> AsyncLease:
+def require_async_lease(lease: AnyLease, instead: str) -> AsyncLease:
     """Return the lease if it is an asyncio one. Otherwise raise a UsageError that recommends ``instead``."""
     if not isinstance(lease, AsyncLease):
         raise UsageError(f"the lease on {lease.name!r} is held by blocking code", f"use {instead} instead")
@@ -158,9 +158,9 @@ def extend_lease(lease_time: Seconds, name: str | None = None) -> ExtendOutcome:
         NotLeaderError: the code has no lease on ``name``, or the lease has been lost.
         UsageError: ``lease_time`` is invalid, or the function was called in an asyncio action.
     """
-    return for_blocking(assert_leader(name), "tenure.aio.extend_lease").extend(lease_time)
+    return require_blocking_lease(assert_leader(name), "tenure.aio.extend_lease").extend(lease_time)
 
 
 async def extend_lease_async(lease_time: Seconds, name: str | None = None) -> ExtendOutcome:
     """The asyncio version of ``tenure.electors.extend_lease``."""
-    return await for_tasks(await assert_leader_async(name), "tenure.electors.extend_lease").extend(lease_time)
+    return await require_async_lease(await assert_leader_async(name), "tenure.electors.extend_lease").extend(lease_time)

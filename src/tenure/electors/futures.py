@@ -37,7 +37,7 @@ class BackgroundMixin(LeadingMixin):
         raise NotImplementedError
 
     def _begin(
-        self, name: str, call: partial[Any], ending: Callable[[ElectorRun[T]], R], *, holder: bool = False
+        self, name: str, call: partial[Any], get_result: Callable[[ElectorRun[T]], R], *, holder: bool = False
     ) -> ThreadFuture[R]:
         """Start a run in a copy of the caller's context.
 
@@ -47,7 +47,7 @@ class BackgroundMixin(LeadingMixin):
         """
         run: ElectorRun[T] = self._new_run(name)
         acquire = partial(self._aio.acquire, **self._request())
-        refusal: list[BaseException] = []
+        errors: list[BaseException] = []
 
         async def drive() -> None:
             try:
@@ -55,12 +55,12 @@ class BackgroundMixin(LeadingMixin):
                 if holder and run.lease is None:
                     await find_holder(run, self._aio)
             except (Exception, asyncio.CancelledError) as error:
-                refusal.append(error)
+                errors.append(error)
 
         def end() -> R:
-            if refusal:
-                raise refusal[0]
-            return ending(run)
+            if errors:
+                raise errors[0]
+            return get_result(run)
 
         return background().begin(drive, end, lambda: run.lease is None)
 
@@ -117,7 +117,7 @@ class FutureLeaderElector(BackgroundMixin):
         return self._begin(name, partial(action, *args, **kwargs), ElectorRun[T].result, holder=True)
 
     async def _work(self, run: ElectorRun[Any], lease: AsyncLease, call: partial[Any]) -> None:
-        within = under_blocking_lease(lease)
+        action_context = under_blocking_lease(lease)
         inner: list[Future[Any]] = []
 
         def start() -> None:
@@ -125,7 +125,7 @@ class FutureLeaderElector(BackgroundMixin):
                 return
             try:
                 with exit_forked_child():
-                    started = within.run(call)
+                    started = action_context.run(call)
                 if isinstance(started, Future):
                     inner.append(started)
                 else:

@@ -21,9 +21,9 @@ from tenure.electors import context
 from tenure.electors.aio_latch import (
     AsyncCallback,
     AsyncLeaderLatch,
+    check_not_started,
     checked_callback,
-    options_of_latch,
-    refuse_started,
+    latch_options,
 )
 from tenure.electors.background import background
 from tenure.electors.base import AnyCoordinator, BlockingState
@@ -40,8 +40,10 @@ T = TypeVar("T")
 Callback = Callable[[Lease], object]
 
 
-class _Inner(AsyncLeaderLatch):
-    """An asyncio latch that keeps a ``SystemExit`` from a ``node_id`` function from stopping the shared loop."""
+class _InnerLatch(AsyncLeaderLatch):
+    """An asyncio latch that turns ``SystemExit`` in a ``node_id`` function into an error, to protect the
+    shared loop.
+    """
 
     def _request(self) -> dict[str, Any]:
         try:
@@ -87,7 +89,7 @@ class LeaderLatch(BlockingState):
         history: ElectionListener | None = None,
         metrics: ElectionListener | None = None,
     ) -> None:
-        super().__init__(coordinator, options_of_latch(options), listeners=listeners, history=history, metrics=metrics)
+        super().__init__(coordinator, latch_options(options), listeners=listeners, history=history, metrics=metrics)
         self._on_elected = _checked(on_elected, "on_elected")
         self._on_lost = _checked(on_lost, "on_lost")
         self._inner: AsyncLeaderLatch | None = None
@@ -98,7 +100,7 @@ class LeaderLatch(BlockingState):
 
     def for_tenant(self, tenant_id: str) -> LeaderLatch:
         """Return a latch for one tenant, as ``LeaderElector.for_tenant`` does. Raises UsageError after ``start``."""
-        refuse_started(self._inner is not None or self._closed)
+        check_not_started(self._inner is not None or self._closed)
         return super().for_tenant(tenant_id)
 
     def start(self, name: str) -> None:
@@ -111,8 +113,8 @@ class LeaderLatch(BlockingState):
         self._start(name, lambda lease: self._call(self._on_elected, lease))
 
     def _start(self, name: str, elected: AsyncCallback) -> None:
-        refuse_started(self._inner is not None or self._closed)
-        inner: AsyncLeaderLatch = _Inner(
+        check_not_started(self._inner is not None or self._closed)
+        inner: AsyncLeaderLatch = _InnerLatch(
             self._coordinator,
             self.options,
             on_elected=elected,
@@ -122,18 +124,18 @@ class LeaderLatch(BlockingState):
         inner._listeners = self._listeners
         if self.tenant is not None:
             inner = inner.for_tenant(self.tenant)
-        home = background()
+        runner = background()
         try:
             self._started_in, self._inner = this_process(), inner
             # Check again, because a concurrent ``close`` may have run before ``_inner`` was set.
-            refuse_started(self._closed)
-            home.closers[self] = inner.close
+            check_not_started(self._closed)
+            runner.closers[self] = inner.close
             self._wait(inner.start(name))
         except BaseException:
             # The ``node_id`` function raised, or Ctrl-C arrived. The inner latch may have started anyway, so close it.
             self._inner = None
-            home.closers.pop(self, None)
-            home.call(inner._begin_close)
+            runner.closers.pop(self, None)
+            runner.call(inner._begin_close)
             raise
 
     def run(self, name: str, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T | None:
@@ -239,8 +241,8 @@ class LeaderLatch(BlockingState):
         if inner is None or this_process() is not self._started_in:
             return
         lease = inner._callback_lease
-        own = lease is not None and context.current_lease(lease.name) is lease._for_threads()
-        if own or threading.get_ident() == self._calling or on_io_thread():
+        in_callback = lease is not None and context.current_lease(lease.name) is lease._for_threads()
+        if in_callback or threading.get_ident() == self._calling or on_io_thread():
             background().run(self._end(inner))
             return
         self._wait(self._end(inner))
@@ -275,13 +277,13 @@ class LeaderLatch(BlockingState):
     async def _call(self, callback: Callback | None, lease: AsyncLease) -> None:
         if callback is None:
             return
-        within = contextvars.copy_context().run(context.under_blocking_lease, lease)
+        callback_context = contextvars.copy_context().run(context.under_blocking_lease, lease)
 
         def call() -> None:
             self._calling = threading.get_ident()
             try:
                 with exit_forked_child():
-                    within.run(callback, lease._for_threads())
+                    callback_context.run(callback, lease._for_threads())
             except BaseException as error:
                 # Catch SystemExit too, because it would only end this thread and go unreported.
                 log.exception("latch.callback_raised name=%s token=%d", lease.name, lease.token)

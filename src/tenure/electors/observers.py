@@ -65,8 +65,8 @@ class RunReport:
         self._listeners = listeners
         self._since = listeners.clock()
         self._event = ElectionEvent(name, run_id=entropy(_RUN_ID_BYTES).hex())
-        # Holds one item until the end of the lease has been reported. The I/O thread and the run's thread race to
-        # report it, and whichever pops the item wins.
+        # A one-item queue that ensures that the end of the lease is reported only once. Both the I/O thread and the
+        # run's thread may try to report it, and only the one that pops the item does.
         self._unreported: deque[None] = deque()
         self._disarm: Callable[[], None] | None = None
 

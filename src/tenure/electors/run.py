@@ -24,7 +24,7 @@ from tenure.electors.results import ActionFailed, Elected, LeaseLost, RunResult,
 
 T = TypeVar("T")
 
-# The errors from ``acquire`` that count as an outage, because they leave it unknown who holds the lease.
+# The errors from ``acquire`` that count as an outage, because the client could not find out who holds the lease.
 OUTAGE: Final = (Unavailable, Indeterminate)
 # The timeout for looking up the current holder after a run was skipped.
 HOLDER_TIMEOUT_S: Final = 1.0

@@ -169,7 +169,7 @@ class AsyncLeading(Generic[L]):
                 run.completed(None)
             else:
                 run.failed(error)
-            by_us = self._cancel is not None and self._cancel.ended(error)
+            cancelled_on_loss = self._cancel is not None and self._cancel.ended(error)
             context.remove(lease)
             if isinstance(error, GeneratorExit):
                 # A coroutine that is being closed must not await.
@@ -179,7 +179,7 @@ class AsyncLeading(Generic[L]):
         except BaseException:
             self._abort()
             raise
-        if error is None or by_us or run.given_up is not None:
+        if error is None or cancelled_on_loss or run.given_up is not None:
             run.value()
 
     def _abort(self) -> None:

@@ -54,15 +54,15 @@ class ThreadFuture(concurrent.futures.Future[T]):
         self._cancel_work()
         return True
 
-    def _settle(self, ending: Callable[[], T]) -> None:
-        """Complete the future with the result or exception of ``ending()``, unless cancellation was requested."""
+    def _settle(self, get_result: Callable[[], T]) -> None:
+        """Complete the future with the result or exception of ``get_result()``, unless cancellation was requested."""
         with self._guard:
             self._settled = True
         if self._cancel_requested:
             self._end_cancelled()
             return
         try:
-            value = ending()
+            value = get_result()
         except (asyncio.CancelledError, concurrent.futures.CancelledError):
             self._end_cancelled()
         except BaseException as error:
@@ -84,15 +84,15 @@ class ThreadFuture(concurrent.futures.Future[T]):
 
     async def _wait(self) -> T:
         loop = asyncio.get_running_loop()
-        over: asyncio.Future[None] = loop.create_future()
+        finished: asyncio.Future[None] = loop.create_future()
 
         def wake() -> None:
-            if not over.done():
-                over.set_result(None)
+            if not finished.done():
+                finished.set_result(None)
 
         self.add_done_callback(lambda _: call_loop(loop, wake))
         try:
-            await over
+            await finished
         except BaseException:
             # The awaiting task was cancelled or its loop was closed, so cancel the run too.
             self.cancel()

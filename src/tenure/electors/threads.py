@@ -101,13 +101,13 @@ class ThreadLeaderElector(BackgroundMixin):
         return self._run(name, partial(action, *args, **kwargs), ElectorRun[T].result, holder=True)
 
     def _run(
-        self, name: str, call: partial[Any], ending: Callable[[ElectorRun[T]], R], *, holder: bool = False
+        self, name: str, call: partial[Any], get_result: Callable[[ElectorRun[T]], R], *, holder: bool = False
     ) -> ThreadFuture[R]:
         check_sync(call)
         runs = self._runs
         if runs.closed:
             raise UsageError("this elector is closed", "create a new elector")
-        future = self._begin(name, call, ending, holder=holder)
+        future = self._begin(name, call, get_result, holder=holder)
         runs.live.add(future)
         future.add_done_callback(runs.live.discard)
         if runs.closed:
@@ -116,14 +116,14 @@ class ThreadLeaderElector(BackgroundMixin):
         return future
 
     async def _work(self, run: ElectorRun[Any], lease: AsyncLease, call: partial[Any]) -> None:
-        within = under_blocking_lease(lease)
+        action_context = under_blocking_lease(lease)
 
         def work() -> None:
             if not run.may_begin():
                 return
             try:
                 with exit_forked_child():
-                    value = within.run(call)
+                    value = action_context.run(call)
                 run.refused = check_returned(call, value)
                 run.completed(value)
             except BaseException as error:

@@ -26,7 +26,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 E = TypeVar("E", LeaderGroupElector, AsyncLeaderGroupElector)
 
 WAIT_S: Final = 30.0
-# The limit is lower on a store, which keeps all slots of a name in one document that a rate limit keeps full.
+# The maximum ``at_most`` of a rate limit on a store. A store keeps all slots of a name in one document, which grows
+# large because a rate limit keeps its slots occupied.
 STORE_RATE_MAX: Final = 256
 
 
@@ -66,8 +67,8 @@ class _Electors(Generic[E]):
 def _owner() -> object:
     """Return the owner of a ``with`` block: the frame that contains the statement, or the enclosing exit stack.
 
-    Frames and exit stacks always exit their blocks in reverse order. Threads and tasks do not, because generators can
-    interleave.
+    A frame or an exit stack always exits its blocks in the reverse order of entry. A thread or task could not serve as
+    the owner, because it may run several generators whose blocks overlap.
     """
     frame = sys._getframe(2)
     if frame.f_globals.get("__name__") == "contextlib" and isinstance(
@@ -81,35 +82,36 @@ class _Slots(Generic[B]):
     """The slots that are currently held through one limit object, each with the owner of its ``with`` block."""
 
     def __init__(self) -> None:
-        self._taken: list[tuple[object, B]] = []
+        self._held: list[tuple[object, B]] = []
         self._unclaimed = 0
-        self._change = threading.RLock()
+        self._lock = threading.RLock()
 
     def add(self, owner: object, slot: B) -> None:
-        with self._change:
-            self._taken.append((owner, slot))
+        with self._lock:
+            self._held.append((owner, slot))
 
     def discard(self, slot: B) -> None:
-        with self._change:
-            self._taken = [each for each in self._taken if each[1] is not slot]
+        with self._lock:
+            self._held = [each for each in self._held if each[1] is not slot]
 
     def take(self, owner: object, ended: list[list[B]]) -> None:
         """Remove the slots that should now be released, and append them to ``ended`` as one list.
 
-        Normally that is the newest slot of ``owner``. If a block is exited from a different function than the one that
-        entered it, its slot cannot be identified, and is released once no block is open. If a signal handler interrupts
-        this method while ``ended`` is still empty, nothing has changed.
+        Normally that is the newest slot of ``owner``. If a block is entered in one function and exited in another, its
+        slot cannot be identified, so it is only released once all blocks have exited. The result is appended rather
+        than returned so that the caller can safely retry after an interrupt: while ``ended`` is empty, nothing has
+        changed.
         """
-        with self._change:
-            taken = list(self._taken)
-            own = [index for index, (each, _) in enumerate(taken) if each is owner]
-            slots = [taken.pop(own[-1])[1]] if own else []
+        with self._lock:
+            held = list(self._held)
+            own = [index for index, (each, _) in enumerate(held) if each is owner]
+            slots = [held.pop(own[-1])[1]] if own else []
             unclaimed = self._unclaimed + (not own)
-            if unclaimed >= len(taken):
-                slots += [slot for _, slot in taken]
-                taken, unclaimed = [], 0
+            if unclaimed >= len(held):
+                slots += [slot for _, slot in held]
+                held, unclaimed = [], 0
             ended += [slots]
-            self._taken, self._unclaimed = taken, unclaimed
+            self._held, self._unclaimed = held, unclaimed
 
 
 class Limit:
@@ -119,13 +121,14 @@ class Limit:
     any period of that length, regardless of how long they run. A rate-limited block does not hold a lease, so the one
     that ``with`` returns has already been released.
 
-    Enter and exit the limit with a ``with`` statement or an exit stack. Otherwise its slot stays occupied until no
-    block of this object is open. If you use timeouts that raise from a signal handler, prefer ``@limit``, because
-    ``with limit:`` keeps its slot if the exception arrives just before ``__exit__`` starts.
+    Enter and exit the limit with a ``with`` statement or an exit stack. Otherwise the slot stays occupied until all
+    blocks that use this object have exited. If you use timeouts that raise from a signal handler, prefer ``@limit``,
+    because ``with limit:`` keeps its slot if the exception arrives just before ``__exit__`` starts.
 
     Args:
         coordinator: from ``tenure.join``, ``tenure.connect`` or ``tenure.local``.
-        name: identifies the limit, such as ``api/stripe``. Use the same numbers everywhere for one name.
+        name: identifies the limit, such as ``api/stripe``. All processes should pass the same ``at_most`` and ``per``
+            for a name.
         at_most: 1 to 1,024, or up to 256 when using ``per`` on a store.
         per: the period of a rate limit, in seconds or as a ``timedelta``, up to 7 days. Each call costs two backend
             requests, so this is suitable for tens of calls per second.
@@ -189,9 +192,9 @@ class Limit:
             if not ended:
                 # A signal handler interrupted the first call, so repeat it.
                 self._slots.take(_owner(), ended)
-        with ExitStack() as ending:
+        with ExitStack() as stack:
             for slot in ended[0]:
-                ending.callback(slot.__exit__, kind, error, trace)
+                stack.callback(slot.__exit__, kind, error, trace)
 
 
 class AsyncLimit:
@@ -246,9 +249,9 @@ class AsyncLimit:
         ended: list[list[AsyncLeading[AsyncLease]]] = []
         try:
             self._slots.take(_owner(), ended)
-            async with AsyncExitStack() as ending:
+            async with AsyncExitStack() as stack:
                 for slot in ended[0]:
-                    ending.push_async_callback(slot.__aexit__, kind, error, trace)
+                    stack.push_async_callback(slot.__aexit__, kind, error, trace)
         except BaseException:
             # A signal handler may have interrupted the code above, so make sure that the slots are released.
             if not ended:

@@ -147,13 +147,16 @@ class _Gate(ABC):
                 old_version = await version()
             if await applied():
                 return AlreadyApplied(id)
-            needs_disk, promises = is_applied is None and not self._allow_ephemeral, self._coordinator.promises
-            if needs_disk and promises.records == "may_lose_writes":
+            needs_durable_record, promises = (
+                is_applied is None and not self._allow_ephemeral,
+                self._coordinator.promises,
+            )
+            if needs_durable_record and promises.records == "may_lose_writes":
                 raise UsageError(
                     f"{promises.store} may lose the record that {id!r} is done in a restart or a failover",
                     "pass is_applied, or accept that it may run again (--allow-ephemeral, or allow_ephemeral=True)",
                 )
-            if needs_disk and promises.raft_group and (await self._call(self._coordinator.status)).ephemeral:
+            if needs_durable_record and promises.raft_group and (await self._call(self._coordinator.status)).ephemeral:
                 raise UsageError(
                     f"the Raft nodes are ephemeral, so the record that {id!r} is done is lost if they all restart",
                     "give them a data directory, or accept that it may run again "

@@ -39,25 +39,25 @@ _OPTIONS: Final = ElectionOptions(lease_time=RENEWED_LEASE_S)
 _calling: ContextVar[Supervisor | None] = ContextVar("tenure.supervisor", default=None)
 
 
-def share_of(me: str, processes: Collection[str], keys: Iterable[str]) -> set[str]:
-    """Return the keys that the process ``me`` should serve.
+def share_of(this_member: str, processes: Collection[str], keys: Iterable[str]) -> set[str]:
+    """Return the keys that the process ``this_member`` should serve.
 
     Processes that see the same lists compute the same assignment, and their shares differ by at most one key. Each key
     goes to the process with the highest hash of (process, key) that still has capacity, so few keys move when a process
     joins or leaves. Source: rendezvous hashing (Thaler and Ravishankar, 1998), with bounded loads.
     """
     wanted = sorted(keys)
-    least, left_over = divmod(len(wanted), max(1, len(processes)))
+    base_share, remainder = divmod(len(wanted), max(1, len(processes)))
     load = dict.fromkeys(processes, 0)
-    mine = set()
+    assigned = set()
     for key in wanted if processes else ():
-        free = [process for process, count in load.items() if count < least + bool(left_over)]
+        free = [process for process, count in load.items() if count < base_share + bool(remainder)]
         chosen = max(free, key=lambda process: blake2b(f"{process}\0{key}".encode(), digest_size=8).digest())
         load[chosen] += 1
-        left_over -= load[chosen] > least
-        if chosen == me:
-            mine.add(key)
-    return mine
+        remainder -= load[chosen] > base_share
+        if chosen == this_member:
+            assigned.add(key)
+    return assigned
 
 
 class _Worker(Protocol):
@@ -114,9 +114,9 @@ class _SupervisorBase(ABC, Generic[W]):
         self._spread = spread
         self._refresh = arguments.timeout_s(refresh, "refresh")
         self._pause = arguments.limit_s(pause, "pause")
-        require_one_leader(options, "each name of a supervisor")
+        require_one_leader(options, "each key of a supervisor")
         self._options = options
-        # The keys from the last successful refresh. Until there is one, this process does not take part.
+        # The keys from the last successful refresh. Until the first one succeeds, this process serves no keys.
         self._wanted: set[str] | None = None
         # With ``spread``, every participating process holds one slot of this lease, which serves as the member list.
         self._group = f"{name}:processes"
@@ -137,21 +137,22 @@ class _SupervisorBase(ABC, Generic[W]):
     async def _supervise(self, coordinator: Any, sleep: Callable[[float], object]) -> None:
         """Keep a worker running for each of this process's keys, until ``sleep`` raises or returns True."""
         serving: dict[str, _Worker] = {}
-        # Cancelled workers are tracked separately, because cancelling a task again would stop it from waiting for its
-        # work.
+        # Cancelled workers are tracked separately so that they are not cancelled twice. A second cancellation would
+        # stop a worker from waiting for its work to finish.
         leaving: dict[str, _Worker] = {}
         pause_s = self._refresh
         try:
             while not coordinator.closed:
                 try:
-                    mine = await self._assigned_keys(coordinator)
-                    for key in serving.keys() - mine:
+                    assigned = await self._assigned_keys(coordinator)
+                    for key in serving.keys() - assigned:
                         leaving[key] = serving.pop(key)
                         leaving[key].cancel()
                     serving, leaving = (
-                        {key: each for key, each in some.items() if not each.done()} for some in (serving, leaving)
+                        {key: each for key, each in workers.items() if not each.done()}
+                        for workers in (serving, leaving)
                     )
-                    for key in mine - serving.keys() - leaving.keys():
+                    for key in assigned - serving.keys() - leaving.keys():
                         serving[key] = self._begin(key)
                     pause_s = self._refresh
                 except Exception as error:

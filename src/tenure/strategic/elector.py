@@ -34,9 +34,9 @@ SLACK_S: Final = 5.0
 class _Candidacies:
     """The candidate registrations that an elector shares with its ``for_tenant`` copies. Thread-safe.
 
-    Only the ``NAMES_KEPT`` most recently used names stay registered, because an application may use a new name for
-    every order, for example. A registration is never withdrawn within ``wait_s`` of its last use, since a run may still
-    be waiting for it.
+    Only the ``NAMES_KEPT`` most recently used lease names stay registered, because an application may use an unlimited
+    number of names, such as one per customer order. A registration is never withdrawn within ``wait_s`` of its last
+    use, since a run may still be waiting to be elected.
     """
 
     def __init__(self, wait_s: float) -> None:
@@ -72,8 +72,8 @@ class _Candidacies:
 
     def _take_unused(self) -> list[Candidacy]:
         excess = max(0, len(self._by_name) - NAMES_KEPT)
-        over = boot_clock() - self._wait_s - SLACK_S
-        unused = [name for name, used_at in self._used_at.items() if used_at < over][:excess] if excess else []
+        cutoff = boot_clock() - self._wait_s - SLACK_S
+        unused = [name for name, used_at in self._used_at.items() if used_at < cutoff][:excess] if excess else []
         for name in unused:
             del self._used_at[name]
         return [self._by_name.pop(name) for name in unused if name in self._by_name]
@@ -111,11 +111,13 @@ class CandidateMixin(ElectorBase):
         strategy = FifoStrategy() if strategy is None else strategy
         candidates.checked_strategy(strategy)
         node_id = super()._current_node_id()
-        shown: Any = {} if metadata is None else metadata
-        if self.options.worker_version is not None and isinstance(shown, Mapping):
-            shown = {**shown, WORKER_VERSION: self.options.worker_version}
-        self._named = node_id is not None
-        self._info = CandidateInfo(self._coordinator.node_id if node_id is None else node_id, weight, rank, shown)
+        candidate_metadata: Any = {} if metadata is None else metadata
+        if self.options.worker_version is not None and isinstance(candidate_metadata, Mapping):
+            candidate_metadata = {**candidate_metadata, WORKER_VERSION: self.options.worker_version}
+        self._has_explicit_node_id = node_id is not None
+        self._info = CandidateInfo(
+            self._coordinator.node_id if node_id is None else node_id, weight, rank, candidate_metadata
+        )
         candidates.checked(self._info)
         arguments.lease_ms(ttl, "ttl")
         self.claim_ms = arguments.duration_ms(claim_timeout, "claim_timeout", 0, LEASE_MAX_MS)
@@ -137,7 +139,7 @@ class CandidateMixin(ElectorBase):
     @property
     def node_id(self) -> str:
         """This candidate's node id. By default, each forked worker has its own."""
-        return self._info.node_id if self._named else self._coordinator.node_id
+        return self._info.node_id if self._has_explicit_node_id else self._coordinator.node_id
 
     def close(self) -> None:
         """Unregister all of this elector's candidacies in the background. Closing twice is harmless.
@@ -179,8 +181,8 @@ class StrategicLeaderElector(CandidateMixin, LeaderElector):
             integer, and a JSON-serializable mapping.
         ttl: how long a candidate stays registered after its process dies, in seconds (0.1 to 7 days). The registration
             is renewed every ``ttl / 3`` seconds.
-        claim_timeout: seconds, 0 to 7 days. The candidate ranked k places behind the winner may acquire the lease k
-            times this long after the first attempt by any candidate.
+        claim_timeout: how long each candidate has to acquire the lease before the next one in the ranking may, in
+            seconds (0 to 7 days). The time starts when the first candidate tries to acquire the lease.
 
     Raises:
         UsageError: an argument is invalid.

@@ -44,8 +44,8 @@ class IdleTimeScorer:
     """
 
     def __call__(self, candidate: CandidateInfo, cluster_time: float) -> float:
-        marks = (candidate.registered_at, candidate.last_start, candidate.last_completion)
-        return max(0.0, cluster_time - max(mark for mark in marks if mark is not None))
+        timestamps = (candidate.registered_at, candidate.last_start, candidate.last_completion)
+        return max(0.0, cluster_time - max(timestamp for timestamp in timestamps if timestamp is not None))
 
 
 @dataclass(frozen=True)
@@ -127,7 +127,7 @@ class WeightedScorer:
 
 
 def is_scorer(value: object) -> bool:
-    """Return whether ``value`` is callable and not a class, which would mean that it was never instantiated."""
+    """Return whether ``value`` is callable. Classes are rejected, since passing one instead of an instance is a bug."""
     return callable(value) and not isinstance(value, type)
 
 

@@ -26,7 +26,7 @@ class _Scoring(ABC):
     """Base class of strategies that elect the highest score. Ties go to the candidate that registered first."""
 
     def elect(self, candidates: Candidates, /) -> ElectionResult:
-        """Rank the candidates. Those whose scoring raises or is not a finite number are listed in ``eliminations``.
+        """Rank the candidates. A candidate is eliminated if scoring it raises or does not return a finite number.
 
         >>> first, second = CandidateInfo("b", registered_at=1.0), CandidateInfo("a", registered_at=5.0)
         >>> FifoStrategy().elect(Candidates("job", 2, 9.0, 0, (first, second)))
@@ -40,9 +40,9 @@ class _Scoring(ABC):
             except Exception as error:
                 eliminations[candidate.node_id] = f"scoring raised {type(error).__name__}: {error}"
                 continue
-            why = _not_a_score(score)
-            if why:
-                eliminations[candidate.node_id] = why
+            problem = _score_problem(score)
+            if problem:
+                eliminations[candidate.node_id] = problem
             else:
                 scored.append((-score, candidate.registered_at, candidate.node_id))
         # The sort is stable, so candidates that registered in the same millisecond stay in registration order.
@@ -55,7 +55,7 @@ class _Scoring(ABC):
     def _score(self, candidate: CandidateInfo, candidates: Candidates) -> float: ...
 
 
-def _not_a_score(score: object) -> str:
+def _score_problem(score: object) -> str:
     """Return why ``score`` is invalid, or an empty string if it is a finite number."""
     if isinstance(score, bool) or not isinstance(score, (int, float)):
         return f"its score has type {type(score).__name__}, not a number"
@@ -141,9 +141,9 @@ class ScoredStrategy(_Scoring):
 
 def _draw(candidate: CandidateInfo, candidates: Candidates, seed: int | None) -> float:
     """Return a pseudo-random number strictly between 0 and 1. It is a hash, so every process gets the same value."""
-    what = f"{candidates.name} {candidates.revision} {candidates.last_token}" if seed is None else f"seed {seed}"
+    salt = f"{candidates.name} {candidates.revision} {candidates.last_token}" if seed is None else f"seed {seed}"
     digest = hashlib.blake2b(
-        f"{what} {candidate.node_id}".encode("utf-8", "surrogatepass"), digest_size=_HASH_BYTES
+        f"{salt} {candidate.node_id}".encode("utf-8", "surrogatepass"), digest_size=_HASH_BYTES
     ).digest()
     # Take 52 bits and add 0.5, which a float represents exactly and which keeps the result away from 0 and 1.
     return ((int.from_bytes(digest, "big") >> 12) + 0.5) / 2**52

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from tenure.core.errors import UsageError
 
-_FORMS = "write it as host:port, [v6-address]:port or unix:/path"
+_FORMAT_HINT = "write it as host:port, [v6-address]:port or unix:/path"
 UNIX_PATH_MAX_BYTES = 107
 
 
@@ -34,17 +34,17 @@ class Address:
     def parse(cls, text: str, *, what: str = "address") -> Address:
         """Parse a single address. Raises UsageError if it is invalid, using ``what`` as its name in the message."""
         if not isinstance(text, str):
-            raise UsageError(f"{what} must be a string, got {type(text).__name__}", _FORMS)
+            raise UsageError(f"{what} must be a string, got {type(text).__name__}", _FORMAT_HINT)
         text = text.strip()
         if not text.startswith("unix:") and ("@" in text or "=" in text):
             # Leave the value out of the message, because it may be a store URL that contains a password.
-            raise UsageError(f"{what} looks like a URL", _FORMS)
+            raise UsageError(f"{what} looks like a URL", _FORMAT_HINT)
         if "\0" in text or not _is_text(text):
-            raise UsageError(f"{what} {text!r} contains an invalid character", _FORMS)
+            raise UsageError(f"{what} {text!r} contains an invalid character", _FORMAT_HINT)
         if text.startswith("unix:"):
             path = text[5:]
             if not path:
-                raise UsageError(f"{what} {text!r} has no socket path", _FORMS)
+                raise UsageError(f"{what} {text!r} has no socket path", _FORMAT_HINT)
             if len(path.encode()) > UNIX_PATH_MAX_BYTES:
                 raise UsageError(
                     f"{what} {text!r}: the path is longer than {UNIX_PATH_MAX_BYTES} bytes", "choose a shorter path"
@@ -53,35 +53,37 @@ class Address:
         if any(char in ";," or char.isspace() for char in text):
             raise UsageError(
                 f"{what} {text!r} looks like more than one address",
-                "if a list is allowed here, separate the addresses with commas; " + _FORMS,
+                "if a list is allowed here, separate the addresses with commas; " + _FORMAT_HINT,
             )
         if "://" in text:
-            raise UsageError(f"{what} must be an address, got a URL", _FORMS)
+            raise UsageError(f"{what} must be an address, got a URL", _FORMAT_HINT)
         if text.startswith("["):
             host, bracket, rest = text[1:].partition("]")
             if not bracket or not rest.startswith(":"):
-                raise UsageError(f"{what} {text!r} has no port after the bracket", _FORMS)
+                raise UsageError(f"{what} {text!r} has no port after the bracket", _FORMAT_HINT)
             port_text = rest[1:]
             try:
                 host = str(ipaddress.IPv6Address(host))
             except ValueError:
                 if "%" not in host:
-                    raise UsageError(f"{what} {text!r}: the brackets must contain an IPv6 address", _FORMS) from None
+                    raise UsageError(
+                        f"{what} {text!r}: the brackets must contain an IPv6 address", _FORMAT_HINT
+                    ) from None
         else:
             host, colon, port_text = text.rpartition(":")
             if not colon:
-                raise UsageError(f"{what} {text!r} has no port", _FORMS)
+                raise UsageError(f"{what} {text!r} has no port", _FORMAT_HINT)
             if ":" in host:
-                raise UsageError(f"{what} {text!r}: an IPv6 address needs brackets", _FORMS)
+                raise UsageError(f"{what} {text!r}: an IPv6 address needs brackets", _FORMAT_HINT)
         if not host:
-            raise UsageError(f"{what} {text!r} has no host", _FORMS)
+            raise UsageError(f"{what} {text!r} has no host", _FORMAT_HINT)
         if "%" in host:
             raise UsageError(
                 f"{what} {text!r} has an IPv6 zone id, which is only meaningful on one machine",
                 "use an address that is not link-local",
             )
         if not (port_text.isascii() and port_text.isdigit()) or int(port_text) > 65_535:
-            raise UsageError(f"{what} {text!r}: the port is not a number from 0 to 65535", _FORMS)
+            raise UsageError(f"{what} {text!r}: the port is not a number from 0 to 65535", _FORMAT_HINT)
         return cls(host=host.lower(), port=int(port_text))
 
     @property

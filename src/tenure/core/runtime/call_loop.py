@@ -21,7 +21,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class Call(Protocol[T_co]):
-    """A backend operation. It always delivers exactly one result or error to ``waiter``, and runs on the I/O thread."""
+    """A backend operation that runs on the I/O thread. It always delivers exactly one result or error to ``waiter``."""
 
     waiter: Waiter | None
 
@@ -73,7 +73,8 @@ class CallLoop:
         self._env = env
         self._process = this_process()
         self._inbox: deque[tuple[Callable[..., object], tuple[Any, ...]]] = deque()
-        # The number of times the queue has been drained, and its value when the I/O thread was last woken.
+        # ``_drained`` counts how often the queue has been drained. ``_woken_after`` is the value that it had when the
+        # I/O thread was last woken.
         self._drained = 0
         self._woken_after = -1
         self.clock = env.clock
@@ -156,7 +157,7 @@ class CallLoop:
 
     @property
     def callers_busy(self) -> bool:
-        """Whether an application thread is reading a response itself, and may have a lease that is not tracked yet."""
+        """Whether an application thread is reading a response directly, and so may have a lease not yet tracked."""
         return False
 
     @property

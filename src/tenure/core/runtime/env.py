@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 from tenure.core.errors import UsageError
 
-# The longest delay that is left to the event loop's own timers, which do not advance while the machine is suspended.
+# Longer delays are split up, because the event loop's timers do not advance while the machine is suspended.
 LOOP_TIMER_MAX_S = 60.0
 
 boot_clock: Callable[[], float] = functools.partial(

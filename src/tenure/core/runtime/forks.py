@@ -64,7 +64,7 @@ class PerProcess(Generic[T]):
 
     def __init__(self, make: Callable[[], T]) -> None:
         self._make = make
-        self._made: dict[object, T] = {}
+        self._values: dict[object, T] = {}
         self._locks: dict[object, threading.RLock] = {}
 
     @property
@@ -75,23 +75,23 @@ class PerProcess(Generic[T]):
     def get(self) -> T:
         """Return this process's value. If ``make`` raises, the exception propagates and the next call retries."""
         process = this_process()
-        if process not in self._made:
+        if process not in self._values:
             with self.lock:
-                if process not in self._made:
-                    self._made[process] = self._make()
-        return self._made[process]
+                if process not in self._values:
+                    self._values[process] = self._make()
+        return self._values[process]
 
     def peek(self) -> T | None:
         """Return the value of this process, or None if it has none yet."""
-        return self._made.get(this_process())
+        return self._values.get(this_process())
 
     def forget(self) -> None:
         """Discard this process's value, so that the next ``get`` creates a new one."""
-        self._made.pop(this_process(), None)
+        self._values.pop(this_process(), None)
 
     def set(self, value: T) -> None:
         """Set this process's value without calling ``make``."""
-        self._made[this_process()] = value
+        self._values[this_process()] = value
 
 
 # File descriptors. A copy inherited by a forked child would keep a lock, port or connection open after the parent
@@ -124,10 +124,10 @@ def _release_all() -> None:
         return
     # Point the descriptors at /dev/null instead of closing them. Otherwise their numbers could be reused, and the
     # original owner would later close an unrelated file.
-    nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
+    devnull = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
     for number in numbers:
-        os.dup2(nothing, number, inheritable=False)
-    os.close(nothing)
+        os.dup2(devnull, number, inheritable=False)
+    os.close(devnull)
 
 
 os.register_at_fork(after_in_child=_release_all)

@@ -129,26 +129,26 @@ class IoService(Generic[T]):
     ) -> None:
         self._begin = begin
         self._end = end
-        self._over = False
-        self._beginning: asyncio.Task[Any] | None = None
-        self._made: T | None = None
+        self._stopped = False
+        self._startup_task: asyncio.Task[Any] | None = None
+        self._service: T | None = None
         io.at_end = self._stop
 
     async def begin(self) -> T:
         """Start the service. Call this once, on the I/O thread's loop."""
-        if self._over:
+        if self._stopped:
             raise asyncio.CancelledError
-        self._beginning = asyncio.current_task()
-        made = self._made = await self._begin()
-        return made
+        self._startup_task = asyncio.current_task()
+        service = self._service = await self._begin()
+        return service
 
     async def _stop(self) -> None:
-        self._over = True
-        if self._beginning is not None and not self._beginning.done():
-            self._beginning.cancel()
-            await asyncio.wait({self._beginning})
-        if self._made is not None:
-            await self._end(self._made)
+        self._stopped = True
+        if self._startup_task is not None and not self._startup_task.done():
+            self._startup_task.cancel()
+            await asyncio.wait({self._startup_task})
+        if self._service is not None:
+            await self._end(self._service)
 
 
 class ExitHook:

@@ -8,7 +8,7 @@ from importlib import import_module
 from importlib.util import find_spec
 
 
-def loader(module: str, homes: Mapping[str, str]) -> Callable[[str], object]:
+def loader(module: str, exports: Mapping[str, str]) -> Callable[[str], object]:
     """Return a module-level ``__getattr__`` that imports names, and a package's submodules, on first access.
 
     Args:
@@ -16,16 +16,16 @@ def loader(module: str, homes: Mapping[str, str]) -> Callable[[str], object]:
             ``own`` under the name ``public``.
     """
     found = {
-        name.partition("=")[0]: (home, name.rpartition("=")[2])
-        for home, names in homes.items()
+        name.partition("=")[0]: (source, name.rpartition("=")[2])
+        for source, names in exports.items()
         for name in names.split()
     }
 
     def load(name: str) -> object:
         own = sys.modules[module]
         if name in found:
-            home, there = found[name]
-            setattr(own, name, getattr(import_module(f"tenure.{home}"), there))
+            source, attribute = found[name]
+            setattr(own, name, getattr(import_module(f"tenure.{source}"), attribute))
             return getattr(own, name)
         if not name.startswith("_") and "__path__" in vars(own) and find_spec(f"{module}.{name}"):
             return import_module(f"{module}.{name}")

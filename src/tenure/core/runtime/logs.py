@@ -51,12 +51,12 @@ def patch_loggers() -> None:
 
 
 def _enabled(found: logging.Logger) -> Callable[[int], bool]:
-    """Return a lock-free ``isEnabledFor``. The original takes a lock that ``logging.config`` can hold for long."""
-    plain = found.isEnabledFor
+    """Return a lock-free ``isEnabledFor``, because ``logging.config`` can hold the logging lock for a long time."""
+    original = found.isEnabledFor
 
     def enabled(level: int) -> bool:
         if not _thread_state.must_not_block:
-            return plain(level)
+            return original(level)
         return not found.disabled and found.manager.disable < level >= found.getEffectiveLevel()
 
     return enabled

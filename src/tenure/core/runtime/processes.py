@@ -34,10 +34,10 @@ logger = logging.getLogger(__name__)
 # The environment variable that turns this mechanism off for a process.
 SWITCH: Final = "TENURE_WITNESS"
 _LIMIT: Final = getattr(resource, "RLIMIT_RTTIME", -1)
-_ROW: Final = b"Max realtime timeout"
+_LIMIT_LABEL: Final = b"Max realtime timeout"
 _MARKED: Final = 1 << 60
 _PART_BITS: Final = 20
-_PARTS: Final = (40, 20, 0)
+_PART_SHIFTS: Final = (40, 20, 0)
 _MESSAGE: Final = struct.Struct(">16sQ")
 _CREDENTIALS: Final = struct.Struct("iII")
 _BACKLOG: Final = 1024
@@ -46,10 +46,11 @@ _EXIT_WAIT_S: Final = 1.0
 _RETRY_S: Final = 0.05
 _RETRY_MAX_S: Final = 60.0
 _BACKOFF_FACTOR: Final = 1.25
-# The pause between polls reaches this after about a second. Shorter waits are normal, as when a replacement worker is
-# starting.
+# Log a warning when the polling interval has grown to this value, which takes about a second. Shorter waits are normal,
+# for example while a replacement worker is starting.
 _WARN_AT_PAUSE_S: Final = 0.3
-# Each peer needs two file descriptors, so this limits all peers to a quarter of the process's descriptors.
+# Each peer needs two file descriptors. Allowing one peer per eight descriptors means that peers use at most a quarter
+# of them.
 _DESCRIPTORS_PER_PEER: Final = 8
 _SCANS_MAX: Final = 1000
 _IDS_PER_TICK: Final = 1000
@@ -81,7 +82,10 @@ def open_process(process: int) -> int:
 
 
 def own_mark() -> int:
-    """Mark this process on first use, and return the mark, or 0 if its descendants cannot be tracked reliably."""
+    """Return the number that identifies this process's descendants, or 0 if they cannot be tracked reliably.
+
+    The first call stores this number (the mark) in a resource limit, which child processes inherit.
+    """
     process = os.getpid()
     if process not in _mark_of_process:
         _mark_of_process[process] = _set_mark()
@@ -89,21 +93,21 @@ def own_mark() -> int:
 
 
 def _set_mark() -> int:
-    inherited, most = resource.getrlimit(_LIMIT)
+    inherited, hard_limit = resource.getrlimit(_LIMIT)
     if inherited == resource.RLIM_INFINITY:
         inherited = _MARKED
-    if most != resource.RLIM_INFINITY or inherited >> 60 != 1:
+    if hard_limit != resource.RLIM_INFINITY or inherited >> 60 != 1:
         return 0  # The limit is already being used for its real purpose.
-    free = next((part for part in _PARTS if not inherited >> part & ((1 << _PART_BITS) - 1)), None)
-    # A mark has room for three generations. Deeper processes share their ancestor's mark, so they appear to be alive as
-    # long as that ancestor is.
+    free = next((part for part in _PART_SHIFTS if not inherited >> part & ((1 << _PART_BITS) - 1)), None)
+    # A mark has enough bits for three generations of processes. Later generations reuse their ancestor's mark, so they
+    # appear to be alive for as long as that ancestor is.
     mark = (
         inherited
         if free is None
         else inherited | (1 + int.from_bytes(os.urandom(4), "big") % ((1 << _PART_BITS) - 1)) << free
     )
     try:
-        resource.setrlimit(_LIMIT, (mark, most))
+        resource.setrlimit(_LIMIT, (mark, hard_limit))
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:
         return mark
@@ -158,37 +162,40 @@ def find_running_descendant(mark: int, origin: Origin) -> int | None:
     Raises OSError if /proc does not show all processes.
     """
     with open("/proc/self/mounts", "rb") as file, open("/proc/self/limits", "rb") as limits:
-        shown = not any(b"hidepid=" in line for line in file if line.split()[1] == b"/proc") and _ROW in limits.read()
-    if not shown or os.readlink("/proc/self") != str(os.getpid()):
+        visible = (
+            not any(b"hidepid=" in line for line in file if line.split()[1] == b"/proc")
+            and _LIMIT_LABEL in limits.read()
+        )
+    if not visible or os.readlink("/proc/self") != str(os.getpid()):
         raise PermissionError("/proc does not show the limits of all processes")
-    cleared = {0, *origin.ancestors}
+    ruled_out = {0, *origin.ancestors}
     for _ in range(_SCANS_MAX):
-        # A process may fork and exit between the listing and the read, so repeat until a listing shows no unchecked
-        # process.
-        unknown = {int(entry) for entry in os.listdir("/proc") if entry.isdecimal()} - cleared
+        # A process may fork and exit after /proc was listed but before it is checked, so list /proc again until there
+        # are no new processes.
+        unknown = {int(entry) for entry in os.listdir("/proc") if entry.isdecimal()} - ruled_out
         if not unknown:
             return None
         for process in sorted(unknown):
             try:
                 parent, started = _parent_and_start(process)
-                young = not origin.started_after(process, started)
+                started_later = not origin.started_after(process, started)
                 if (
-                    young
+                    started_later
                     and _may_be_descendant(process, mark, adopted=parent in origin.ancestors)
                     and not _has_ended(process)
                 ):
                     return process
                 # If the parent has not been ruled out yet, it may exit and orphan this process, so check the process
                 # again.
-                if not young or parent in cleared:
-                    cleared.add(process)
+                if not started_later or parent in ruled_out:
+                    ruled_out.add(process)
             except (FileNotFoundError, ProcessLookupError):
-                cleared.add(process)
+                ruled_out.add(process)
     raise TimeoutError("new processes are starting faster than they can be checked")
 
 
 def _may_be_descendant(process: int, mark: int, *, adopted: bool) -> bool:
-    part = next(part for part in reversed(_PARTS) if mark >> part & ((1 << _PART_BITS) - 1))
+    part = next(part for part in reversed(_PART_SHIFTS) if mark >> part & ((1 << _PART_BITS) - 1))
     found = _mark_of(process)
     if found >> part == mark >> part:
         return True
@@ -202,7 +209,7 @@ def _mark_of(process: int) -> int:
     except PermissionError:
         # The process belongs to another user. Reading /proc works for those too, but is ten times slower.
         with open(f"/proc/{process}/limits", "rb") as file:
-            value = file.read().partition(_ROW)[2].split(maxsplit=1)[:1]
+            value = file.read().partition(_LIMIT_LABEL)[2].split(maxsplit=1)[:1]
         return int(value[0]) if value and value[0].isdigit() else 0
 
 
@@ -260,10 +267,10 @@ class ProcessMonitor:
         self._env = env
         self._loop = asyncio.get_running_loop()
         self._place = place
-        self._died = died
+        self._on_death = died
         self._clients: dict[bytes, None] = {}
         self._listener: socket.socket | None = None
-        self._known: dict[PeerProcess, int] = {}
+        self._peers: dict[PeerProcess, int] = {}
         self._closed = False
         self._pause_s = _RETRY_S
         self._connect()
@@ -271,18 +278,18 @@ class ProcessMonitor:
     def close(self) -> None:
         self._closed = True
         self._stop_listening()
-        for peer in list(self._known):
+        for peer in list(self._peers):
             self._forget(peer)
 
     def register(self, client_id: bytes) -> None:
         """Ask the peers to call their ``died`` callback with this client id when this process dies."""
         self._clients[client_id] = None
-        self._send(client_id, own_mark(), *self._known)
+        self._send(client_id, own_mark(), *self._peers)
 
     def unregister(self, client_id: bytes) -> None:
         """Tell the peers to stop tracking a client id."""
         self._clients.pop(client_id, None)
-        self._send(client_id, 0, *self._known)
+        self._send(client_id, 0, *self._peers)
 
     def _send(self, client_id: bytes, mark: int, *peers: PeerProcess) -> None:
         """Send a client id and this process's mark to the given peers. A mark of 0 unregisters the client."""
@@ -298,7 +305,7 @@ class ProcessMonitor:
     # Connection setup.
 
     def _connect(self) -> None:
-        if self._closed or self._listener is not None or any(each.connection.fileno() >= 0 for each in self._known):
+        if self._closed or self._listener is not None or any(each.connection.fileno() >= 0 for each in self._peers):
             return
         sock = None
         try:
@@ -352,12 +359,12 @@ class ProcessMonitor:
 
     def _add_peer(self, connection: socket.socket) -> None:
         """Start watching a peer. Raises OSError if it belongs to another user, has exited, or exceeds the limit."""
-        if len(self._known) >= resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _DESCRIPTORS_PER_PEER:
-            raise ConnectionRefusedError(f"this process is already watching the maximum of {len(self._known)} peers")
+        if len(self._peers) >= resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _DESCRIPTORS_PER_PEER:
+            raise ConnectionRefusedError(f"this process is already watching the maximum of {len(self._peers)} peers")
         peer = PeerProcess(connection)
         pidfd = open_process(peer.process)
-        self._known[peer] = pidfd
-        self._loop.add_reader(pidfd, self._ended, peer)
+        self._peers[peer] = pidfd
+        self._loop.add_reader(pidfd, self._on_exit, peer)
         self._loop.add_reader(connection.fileno(), self._read, peer)
         for client_id in self._clients:
             self._send(client_id, own_mark(), peer)
@@ -399,7 +406,7 @@ class ProcessMonitor:
             self._reconnect_later()
 
     def _forget(self, peer: PeerProcess) -> None:
-        pidfd = self._known.pop(peer, None)
+        pidfd = self._peers.pop(peer, None)
         if pidfd is not None:
             self._loop.remove_reader(pidfd)
             os.close(pidfd)
@@ -414,7 +421,7 @@ class ProcessMonitor:
 
     # Handling the exit of a peer.
 
-    def _ended(self, peer: PeerProcess) -> None:
+    def _on_exit(self, peer: PeerProcess) -> None:
         self._read(peer)
         self._forget(peer)
         if peer.clients:
@@ -432,7 +439,7 @@ class ProcessMonitor:
             if error is not None:
                 logger.warning("witness.blind process=%d reason=%s", peer.process, error)
             elif found[0] is None:
-                self._died(list(peer.clients))
+                self._on_death(list(peer.clients))
             elif pause_s < _RETRY_MAX_S:
                 if pause_s < _WARN_AT_PAUSE_S <= pause_s * _BACKOFF_FACTOR:
                     logger.warning("witness.waiting process=%d running=%d", peer.process, found[0])

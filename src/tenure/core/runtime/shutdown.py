@@ -21,7 +21,7 @@ IDLE_POLL_S: Final = 1.0
 
 
 class Drain(Protocol):
-    """Delays the end of a backend for at most ``timeout_s``, because other processes still depend on it."""
+    """Delays a backend's shutdown for at most ``timeout_s``, because other processes still depend on it."""
 
     timeout_s: float
 
@@ -130,7 +130,10 @@ class Shutdown(ExitHook):
         self._step(0.0)
 
     def _step(self, flush_until: float) -> None:
-        """Wait for leases to be released, then for in-flight requests (until ``flush_until``), and then drain."""
+        """Advance the shutdown: wait for leases to be released, then for in-flight requests, and then for ``drain``.
+
+        ``flush_until`` is the deadline for the in-flight requests, or 0 while still waiting for the leases.
+        """
         loop, held = self._loop, self._held
         self._timer = None
         now = loop.clock()

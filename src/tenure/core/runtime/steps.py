@@ -17,7 +17,7 @@ async def settled(result: Any) -> Any:
 
 
 def without_loop(steps: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that never suspends to completion in this thread, without an event loop."""
+    """Run a coroutine in this thread without an event loop, and return its result. It must never suspend."""
     try:
         steps.send(None)
     except StopIteration as ended:

@@ -35,7 +35,7 @@ class ThreadPool:
     def __init__(self, name: str, limit: int = WORKERS_MAX) -> None:
         self._name = name
         self._limit = limit
-        self._change = threading.Condition()
+        self._condition = threading.Condition()
         self._jobs: deque[Job] = deque()
         self._threads: set[threading.Thread] = set()
         self._idle = 0
@@ -47,12 +47,12 @@ class ThreadPool:
         Raises:
             RuntimeError: the pool is closed, or no thread could be started. The job will not run.
         """
-        with self._change:
+        with self._condition:
             if self._closed:
                 raise RuntimeError(f"the pool {self._name} is closed")
             self._jobs.insert(0 if first else len(self._jobs), job)
             if self._idle >= len(self._jobs):
-                self._change.notify()
+                self._condition.notify()
             elif len(self._threads) < self._limit:
                 self._add_thread(job)
 
@@ -77,19 +77,19 @@ class ThreadPool:
             del job
 
     def _next(self) -> Job | None:
-        with self._change:
+        with self._condition:
             while not self._jobs:
                 if self._closed:
                     break
                 self._idle += 1
-                called = self._change.wait(IDLE_S)
+                notified = self._condition.wait(IDLE_S)
                 self._idle -= 1
-                if not called and not self._jobs:
+                if not notified and not self._jobs:
                     break
             else:
                 return self._jobs.popleft()
             self._threads.discard(threading.current_thread())
-            self._change.notify_all()
+            self._condition.notify_all()
             return None
 
     def close(self, timeout_s: float) -> bool:
@@ -97,11 +97,11 @@ class ThreadPool:
 
         Returns whether all threads exited within ``timeout_s`` seconds.
         """
-        with self._change:
+        with self._condition:
             self._closed = True
-            self._change.notify_all()
+            self._condition.notify_all()
             threads = self._threads - {threading.current_thread()}
-            ended = self._change.wait_for(lambda: not self._threads & threads, timeout_s)
+            ended = self._condition.wait_for(lambda: not self._threads & threads, timeout_s)
         if ended:
             for thread in threads:
                 thread.join()

@@ -29,7 +29,7 @@ class Waiter(Protocol):
 
     @property
     def reads(self) -> bool:
-        """Whether the waiting thread is blocked on this result alone, so it may read the response itself."""
+        """Whether a thread is blocked on only this result, and can therefore read the response from the socket."""
 
     def finish(self, value: Any, error: BaseException | None = None) -> bool:
         """Deliver the result. Returns False if the thread or task is no longer waiting."""
@@ -65,7 +65,7 @@ class Awaited:
 
     @property
     def blocks(self) -> bool:
-        """Whether a thread is blocked waiting for this result alone."""
+        """Whether a thread is blocked waiting for only this result."""
         waiter = self.waiter
         return waiter is not None and waiter.reads
 
@@ -86,7 +86,8 @@ class ThreadWaiter:
         done: whether the result has arrived.
 
     Args:
-        soon: pass ``CallLoop.wake_soon`` if the thread waits for this request alone. Doing so also sets ``reads``.
+        soon: schedules the wake-up of the thread. Pass ``CallLoop.wake_soon`` if the thread waits for only this
+            request, which also allows it to read the response directly (see ``Waiter.reads``).
     """
 
     __slots__ = ("_error", "_lock", "_soon", "_value", "done", "reads")
@@ -136,8 +137,8 @@ class ThreadWaiter:
         if self._lock is None:
             lock = allocate_lock()
             lock.acquire()
-            # Publish the lock before checking ``done``, so that a concurrent ``finish`` is either seen by the check or
-            # releases the lock.
+            # Store the lock before checking ``done``. If ``finish`` runs concurrently, then either the check sees the
+            # result or ``finish`` releases the lock.
             self._lock = lock
         return self.done or self._lock.acquire(timeout=limit_s)
 
@@ -155,14 +156,14 @@ class _Bridge:
             return True
         self._woken = True
         try:
-            loop.call_soon_threadsafe(self._arrive)
+            loop.call_soon_threadsafe(self._deliver)
         except RuntimeError:
             self.closed()
             return False
         # Schedule the callback twice, because Ctrl-C or SIGTERM can abort one before its first line. An error is
         # ignored here, since the loop may have delivered the result before it closed.
         with contextlib.suppress(RuntimeError):
-            loop.call_soon_threadsafe(self._arrive)
+            loop.call_soon_threadsafe(self._deliver)
         return True
 
     def closed(self) -> None:
@@ -173,7 +174,7 @@ class _Bridge:
             while True:
                 self._items.popleft()[0].gone()
 
-    def _arrive(self) -> None:
+    def _deliver(self) -> None:
         # Clear the flag first, so that an item added during the loop below is either handled there or triggers a new
         # wake-up.
         self._woken = False

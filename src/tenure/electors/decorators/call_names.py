@@ -14,7 +14,7 @@ from tenure.core.errors import UsageError
 
 NameSource = str | Callable[..., str]
 
-_PLAIN: Final = (
+_NAMED_PARAMETER_KINDS: Final = (
     inspect.Parameter.POSITIONAL_ONLY,
     inspect.Parameter.POSITIONAL_OR_KEYWORD,
     inspect.Parameter.KEYWORD_ONLY,
@@ -35,38 +35,38 @@ class CallName:
             cannot be inspected.
     """
 
-    def __init__(self, naming: NameSource, function: Callable[..., object], check: Callable[[str], object]) -> None:
+    def __init__(self, source: NameSource, function: Callable[..., object], check: Callable[[str], object]) -> None:
         shown = getattr(function, "__qualname__", type(function).__qualname__)
         try:
-            self._shown = inspect.signature(function)
+            self._signature = inspect.signature(function)
         except (TypeError, ValueError):
             raise UsageError(
                 f"the signature of {shown} cannot be inspected", "wrap it in your own function and decorate that"
             ) from None
         # An inner decorator may supply some arguments itself, so calls are checked against the wrapper's signature.
-        self._taken = _own_signature(function, self._shown)
+        self._wrapper_signature = _own_signature(function, self._signature)
         self._name_function: Callable[..., str] | None = None
         self._pieces: list[tuple[str, str | None]] = []
         # The fixed name, if the string has no fields.
-        self._plain: str | None = None
-        if isinstance(naming, str):
-            self._pieces = _pieces(naming)
+        self._fixed_name: str | None = None
+        if isinstance(source, str):
+            self._pieces = _pieces(source)
             for _, field in self._pieces:
                 if field is not None:
-                    self._check_field(naming, field, shown)
+                    self._check_field(source, field, shown)
             if all(field is None for _, field in self._pieces):
-                self._plain = "".join(text for text, _ in self._pieces)
+                self._fixed_name = "".join(text for text, _ in self._pieces)
             # Fail early if no arguments could produce a valid name. The actual name is checked again on each call.
             check("".join(text if field is None else text + "0" for text, field in self._pieces))
-        elif callable(naming):
-            if inspect.iscoroutinefunction(naming):
+        elif callable(source):
+            if inspect.iscoroutinefunction(source):
                 raise UsageError(
                     "name must not be a coroutine function", "pass a plain function that returns the lease name"
                 )
-            self._name_function = naming
+            self._name_function = source
         else:
             raise UsageError(
-                f"name must be a string or a function, got {type(naming).__name__}",
+                f"name must be a string or a function, got {type(source).__name__}",
                 "pass the lease name, or a function that builds it from the call's arguments",
             )
 
@@ -78,23 +78,23 @@ class CallName:
             UsageError: an argument that is used in the name is neither a string nor an integer.
             BaseException: any exception from a user-supplied naming function.
         """
-        self._taken.bind(*args, **kwargs)
+        self._wrapper_signature.bind(*args, **kwargs)
         if self._name_function is not None:
             return self._name_function(*args, **kwargs)
-        if self._plain is not None:
-            return self._plain
-        bound = self._shown.bind(*args, **kwargs)
+        if self._fixed_name is not None:
+            return self._fixed_name
+        bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         return "".join(
             text if field is None else text + _format_field(field, bound.arguments[field])
             for text, field in self._pieces
         )
 
-    def _check_field(self, naming: str, field: str, shown: str) -> None:
-        parameter = self._shown.parameters.get(field)
-        if parameter is None or parameter.kind not in _PLAIN:
+    def _check_field(self, source: str, field: str, shown: str) -> None:
+        parameter = self._signature.parameters.get(field)
+        if parameter is None or parameter.kind not in _NAMED_PARAMETER_KINDS:
             raise UsageError(
-                f"the field {{{field}}} in the name {naming!r} is not a named parameter of {shown}", _FIELD_RULE
+                f"the field {{{field}}} in the name {source!r} is not a named parameter of {shown}", _FIELD_RULE
             )
 
 
@@ -106,15 +106,15 @@ def _own_signature(function: Callable[..., object], shown: inspect.Signature) ->
         return shown
 
 
-def _pieces(naming: str) -> list[tuple[str, str | None]]:
+def _pieces(source: str) -> list[tuple[str, str | None]]:
     """Split a format string into pairs of literal text and the field that follows it."""
     try:
-        parsed = list(string.Formatter().parse(naming))
+        parsed = list(string.Formatter().parse(source))
     except ValueError as error:
-        raise UsageError(f"the name {naming!r} is not a valid format string: {error}", _FIELD_RULE) from None
+        raise UsageError(f"the name {source!r} is not a valid format string: {error}", _FIELD_RULE) from None
     for _, field, spec, conversion in parsed:
         if field is not None and (spec or conversion or not field.isidentifier()):
-            raise UsageError(f"the name {naming!r} has a field that is not a plain parameter name", _FIELD_RULE)
+            raise UsageError(f"the name {source!r} has a field that is not a plain parameter name", _FIELD_RULE)
     return [(text, field) for text, field, _, _ in parsed]
 
 

@@ -53,24 +53,26 @@ class _DecoratedFunction:
         run: Function = self.elector.run_if_leader_result if self.result else self.elector.run_if_leader
         return run
 
-    def without(self, name: str, outage: CoordinationError) -> NoLease | None:
+    def handle_outage(self, name: str, outage: CoordinationError) -> NoLease | None:
         """Log an outage, and return a placeholder lease to run with, or None to skip the run."""
-        stored = self.elector._full_name(name)
+        full_name = self.elector._full_name(name)
         if self._mode == "skip":
-            RunReport(self.elector._listeners, stored).settled("on_skipped", reason="unavailable", error=outage)
-            log.warning("run.skipped name=%s: the backend is unavailable, and failure_mode is skip: %s", stored, outage)
+            RunReport(self.elector._listeners, full_name).settled("on_skipped", reason="unavailable", error=outage)
+            log.warning(
+                "run.skipped name=%s: the backend is unavailable, and failure_mode is skip: %s", full_name, outage
+            )
             return None
         log.warning(
             "run.unled name=%s: the backend is unavailable, and failure_mode lets it run without a lease: %s",
-            stored,
+            full_name,
             outage,
         )
-        return NoLease(stored)
+        return NoLease(full_name)
 
     @contextlib.contextmanager
-    def unled(self, mark: NoLease) -> Iterator[None]:
+    def report_without_lease(self, placeholder: NoLease) -> Iterator[None]:
         """Report a run without a lease to the listeners."""
-        report = RunReport(self.elector._listeners, mark.name)
+        report = RunReport(self.elector._listeners, placeholder.name)
         report.settled("on_unled")
         error: BaseException | None = None
         try:
@@ -95,36 +97,36 @@ def decorator(
         raise UsageError(f"result must be a boolean, got {type(result).__name__}", "pass True or False")
 
     def decorate(function: Function) -> Function:
-        in_tasks = (
+        is_async = (
             inspect.iscoroutinefunction(function) if callable(elector) else isinstance(elector, AsyncLeaderElector)
         )
-        wrap = _wrapper_for(function, in_tasks)
+        wrap = _wrapper_for(function, is_async)
         return wrap(_DecoratedFunction(elector, name, failure_mode, result, function), function)
 
     return decorate
 
 
-def _wrapper_for(function: Function, in_tasks: bool) -> Callable[[_DecoratedFunction, Function], Function]:
+def _wrapper_for(function: Function, is_async: bool) -> Callable[[_DecoratedFunction, Function], Function]:
     if isinstance(function, (staticmethod, classmethod, type)):
         raise UsageError(
             f"a {type(function).__name__} cannot be decorated",
             "decorate the function itself, below @staticmethod or @classmethod",
         )
-    if not in_tasks:
+    if not is_async:
         check_sync(function)
         return _plain
     check_async(function)
     return _coroutine
 
 
-def _shown(function: Any) -> str:
+def _function_name(function: Any) -> str:
     return getattr(function, "__qualname__", None) or type(function).__qualname__
 
 
-def _plain(guard: _DecoratedFunction, function: Function) -> Function:
+def _plain(decorated: _DecoratedFunction, function: Function) -> Function:
     @functools.wraps(function)
     def call(*args: Any, **kwargs: Any) -> Any:
-        name = guard.name(args, kwargs)
+        name = decorated.name(args, kwargs)
         begun: list[bool] = []
 
         @functools.wraps(function)
@@ -133,44 +135,45 @@ def _plain(guard: _DecoratedFunction, function: Function) -> Function:
             return function(*args, **kwargs)
 
         try:
-            return guard.run()(name, action)
+            return decorated.run()(name, action)
         except OUTAGE as error:
             # If the function has started, the error came from its own code, so ``failure_mode`` does not apply.
-            if begun or guard.raises(error):
+            if begun or decorated.raises(error):
                 raise
             outage = error
-        mark = guard.without(name, outage)
-        if mark is None:
-            return guard.skipped()
-        return _call_without_lease(guard, mark, outage, functools.partial(function, *args, **kwargs))
+        placeholder = decorated.handle_outage(name, outage)
+        if placeholder is None:
+            return decorated.skipped()
+        return _call_without_lease(decorated, placeholder, outage, functools.partial(function, *args, **kwargs))
 
     return call
 
 
 def _call_without_lease(
-    guard: _DecoratedFunction, mark: NoLease, outage: CoordinationError, action: functools.partial[Any]
+    decorated: _DecoratedFunction, placeholder: NoLease, outage: CoordinationError, action: functools.partial[Any]
 ) -> Any:
-    context.push(mark)
+    context.push(placeholder)
     try:
-        with guard.unled(mark):
+        with decorated.report_without_lease(placeholder):
             value = action()
     except Exception as error:
-        if guard.result:
+        if decorated.result:
             return Unled(None, error, outage)
         raise
     finally:
-        context.remove(mark)
+        context.remove(placeholder)
     if (refused := check_returned(action, value)) is not None:
         raise UsageError(
-            f"{_shown(action.func)} ran without a lease and returned pending work instead of a result", refused.hint
+            f"{_function_name(action.func)} ran without a lease and returned pending work instead of a result",
+            refused.hint,
         )
-    return Unled(value, None, outage) if guard.result else value
+    return Unled(value, None, outage) if decorated.result else value
 
 
-def _coroutine(guard: _DecoratedFunction, function: Function) -> Function:
+def _coroutine(decorated: _DecoratedFunction, function: Function) -> Function:
     @functools.wraps(function)
     async def call(*args: Any, **kwargs: Any) -> Any:
-        name = guard.name(args, kwargs)
+        name = decorated.name(args, kwargs)
         begun: list[bool] = []
 
         @functools.wraps(function)
@@ -179,25 +182,25 @@ def _coroutine(guard: _DecoratedFunction, function: Function) -> Function:
             return await _awaited(function, args, kwargs)
 
         try:
-            return await guard.run()(name, action)
+            return await decorated.run()(name, action)
         except OUTAGE as error:
-            if begun or guard.raises(error):
+            if begun or decorated.raises(error):
                 raise
             outage = error
-        mark = guard.without(name, outage)
-        if mark is None:
-            return guard.skipped()
-        context.push(mark)
+        placeholder = decorated.handle_outage(name, outage)
+        if placeholder is None:
+            return decorated.skipped()
+        context.push(placeholder)
         try:
-            with guard.unled(mark):
+            with decorated.report_without_lease(placeholder):
                 value = await _awaited(function, args, kwargs)
         except Exception as error:
-            if guard.result:
+            if decorated.result:
                 return Unled(None, error, outage)
             raise
         finally:
-            context.remove(mark)
-        return Unled(value, None, outage) if guard.result else value
+            context.remove(placeholder)
+        return Unled(value, None, outage) if decorated.result else value
 
     return call
 
