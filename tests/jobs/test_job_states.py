@@ -25,7 +25,7 @@ EVENTS: dict[Event, Callable[[StoredRun], Transition]] = {
     "completed_late": lambda run: states.completed_late(),
     "attempt_failed": lambda run: states.attempt_failed(run, "error", NOW, RETRY, 0.0),
     "rejected": lambda run: states.rejected(run, "error"),
-    "doubted": lambda run: states.doubted(run, "error"),
+    "marked_in_doubt": lambda run: states.marked_in_doubt(run, "error"),
     "postponed": lambda run: states.postponed(run, "reason", NOW + 1),
     "handed_back": states.handed_back,
     "abandoned": states.abandoned,
@@ -43,7 +43,7 @@ completed       -            -            done/0       -            done/0      
 completed_late  -            -            -            -            -            -            -     -
 attempt_failed  -            -            waiting/2    -            waiting/2    -            -     -
 rejected        -            -            failed/2     -            failed/2     -            -     -
-doubted         -            -            in_doubt/1   -            in_doubt/1   -            -     -
+marked_in_doubt -            -            in_doubt/1   -            in_doubt/1   -            -     -
 postponed       -            -            waiting/1    -            waiting/1    -            -     -
 handed_back     -            -            ready/1      -            ready/1      -            -     -
 abandoned       -            -            ready/2      -            ready/2      -            -     -

@@ -1,4 +1,4 @@
-"""Durable jobs, which another worker finishes after a crash, and functions that run on a schedule."""
+"""Durable jobs that survive worker crashes, and functions that run on a schedule."""
 
 from tenure.jobs.admin import AsyncJobs, Jobs
 from tenure.jobs.attempt.handles import AsyncRun, Run

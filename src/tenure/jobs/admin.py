@@ -39,7 +39,7 @@ from tenure.jobs.values import RunId, id_text, pack
 P = ParamSpec("P")
 T = TypeVar("T")
 
-# A job is registered shortly after ``start`` returns, so an unknown name is retried after each of these delays.
+# Registration completes shortly after ``start`` returns, so the lookup of an unknown job is retried with these delays.
 REGISTRATION_RETRY_DELAYS_S: Final = (0.02, 0.08, 0.2, 0.7)
 # ``retry`` sleeps for these intervals while a worker holds the run, because the worker may be about to release it.
 OWNER_WAIT_S: Final = (0.05, 0.15, 0.3, 0.5, 1.0)
@@ -183,8 +183,8 @@ class AsyncJobs:
             raise UsageError("a step that is not done has no result", "pass done=True, or omit result")
         id, stored = id_text(id), pack(result, "the result", RESULT_MAX_BYTES)
         storage, run = self._storage, await self._open_run(name, id)
-        supplies = done and token is None and (result is not None or step)
-        if supplies and (missing := _step_without_result(run, step)) is not None:
+        supplies_result = done and token is None and (result is not None or step)
+        if supplies_result and (missing := _step_without_result(run, step)) is not None:
             missing.result, missing.result_missing, missing.first_sent = stored, False, None
             await storage.apply(run, states.retried(run))
             return
@@ -205,10 +205,10 @@ class AsyncJobs:
                 f"run {id!r} is in doubt about the call with token {call.token}, not {token}",
                 f"check whether that call took effect, then pass token={call.token}",
             )
-        mine = Resolution(done, "operator", max(storage.clocks()), stored, new_key=new_key)
-        effective = await storage.resolve(run, call.key, call.token, mine)
+        requested = Resolution(done, "operator", max(storage.clocks()), stored, new_key=new_key)
+        effective = await storage.resolve(run, call.key, call.token, requested)
         await storage.wake_if_resolved(name, id)
-        if replace(effective, at=mine.at, by="operator") != mine:
+        if replace(effective, at=requested.at, by="operator") != requested:
             answer = "done" if effective.done else "not done"
             raise VersionConflictError(
                 f"run {id!r} has already been resolved as {answer}, by the {effective.by}",
@@ -242,7 +242,7 @@ class AsyncJobs:
         raise Unavailable(f"run {id!r} of {name!r} is running", "wait until this attempt has ended, or pause the job")
 
     async def _was_abandoned(self, run: StoredRun) -> bool:
-        """Return whether the owning worker's lease has ended, along with any transactions fenced by the run's lease."""
+        """Return whether the run's worker has lost its lease and can no longer commit fenced transactions."""
         assert run.owner is not None
         if run.single_attempt:
             raise UsageError(
@@ -265,21 +265,21 @@ class AsyncJobs:
         Raises:
             UsageError: the run does not exist or has already finished.
         """
-        storage, id, asked = self._storage, id_text(id), False
-        run: StoredRun | None = await self._open_run(name, id, undecided_ok=True)
+        storage, id, cancel_requested = self._storage, id_text(id), False
+        run: StoredRun | None = await self._open_run(name, id, skip_loss_check=True)
         try:
             while run is not None and not run.finished:
                 try:
                     await storage.apply(run, states.cancelled())
                 except VersionConflictError:
-                    if not asked:
+                    if not cancel_requested:
                         # A busy loop updates its run so often that this write could conflict forever, so also ask the
                         # worker to cancel the run.
-                        asked = True
+                        cancel_requested = True
                         await storage.change_control(name, functools.partial(_request_cancel, id, True))
                     run = await storage.peek(name, slot(id))
         finally:
-            if asked:
+            if cancel_requested:
                 await storage.change_control(name, functools.partial(_request_cancel, id, False))
         await self._record_history(name)
         if run is not None and run.state != "cancelled":
@@ -288,7 +288,7 @@ class AsyncJobs:
     async def _record_history(self, name: str) -> None:
         """Update the job's history, unless a concurrent command is already doing so.
 
-        Concurrent updates would conflict on the history record, so the first command writes the runs of all of them.
+        Concurrent updates of the history record would conflict, so the first command also writes the others' entries.
         """
         recording = self._storage.shared.recording
         if name not in recording:
@@ -368,7 +368,7 @@ class AsyncJobs:
 
         def change(control: Control) -> None:
             if control.requested_ms <= followed_ms or control.request_is_paused:
-                # The run's id is derived from this timestamp, or from the following millisecond.
+                # The run id is derived from this timestamp, plus 1 ms if it coincides with a scheduled time.
                 control.requested_ms = max(ms_of(self._storage.now()), followed_ms + 2, control.paused_since_ms or 0)
 
         await self._storage.change_control(name, change)
@@ -415,13 +415,13 @@ class AsyncJobs:
                 return about
         raise _unknown(name)
 
-    async def _open_run(self, name: str, id: str, *, undecided_ok: bool = False) -> StoredRun:
+    async def _open_run(self, name: str, id: str, *, skip_loss_check: bool = False) -> StoredRun:
         """Read an unfinished run, or raise UsageError.
 
-        With ``undecided_ok``, this also works while the backend is still determining whether the store lost writes.
+        With ``skip_loss_check``, this also works while the backend is still determining whether the store lost writes.
         """
         storage = self._storage
-        if undecided_ok:
+        if skip_loss_check:
             run = await storage.peek(job_name(name), slot(id))
         else:
             await storage.refresh_controls()

@@ -8,7 +8,7 @@ from typing import Final
 from tenure.core.errors import CoordinationError, Indeterminate, Unavailable
 from tenure.jobs.storage import JobStorage
 
-# After this many consecutive outage errors, the remaining runs are skipped so that each does not wait for a timeout.
+# After this many consecutive outage errors, the remaining runs are skipped to avoid waiting for a timeout on each one.
 CONSECUTIVE_OUTAGES_MAX: Final = 32
 
 
@@ -23,11 +23,11 @@ async def for_runs(
     An error for one run does not stop the others.
     """
     errors: dict[str, CoordinationError] = {}
-    handled = unanswered = 0
+    handled = outages = 0
 
-    async def one(id: str) -> None:
-        nonlocal handled, unanswered
-        if unanswered >= CONSECUTIVE_OUTAGES_MAX:
+    async def run_command(id: str) -> None:
+        nonlocal handled, outages
+        if outages >= CONSECUTIVE_OUTAGES_MAX:
             errors[id] = Unavailable(
                 "skipped, because the backend was unavailable for the previous runs", "repeat the command later"
             )
@@ -36,9 +36,9 @@ async def for_runs(
             await command(id)
         except CoordinationError as error:
             errors[id] = error
-        unanswered = unanswered + 1 if isinstance(errors.get(id), (Unavailable, Indeterminate)) else 0
+        outages = outages + 1 if isinstance(errors.get(id), (Unavailable, Indeterminate)) else 0
         handled += 1
         progress(handled)
 
-    await storage.for_each(ids, one)
+    await storage.for_each(ids, run_command)
     return {id: errors[id] for id in ids if id in errors}

@@ -31,7 +31,7 @@ HISTORY_S: Final = 2.0
 
 
 class DirectWorker:
-    """A ``Worker`` that makes attempts directly, without a dispatcher. Releasing its lease clears its claim."""
+    """A ``Worker`` that executes runs without a dispatcher, as ``job.run`` does. Its claim ends with its lease."""
 
     controls_age_s = CONTROLS_MAX_AGE_S
     resource_wait_s = LEASE_WAIT_S
@@ -99,8 +99,8 @@ class Client:
 
     def __init__(self, job: Definition) -> None:
         self._job, self._storage = job, job.storage
-        # A coordinator's backend changes when it is reopened or used in a ``JobDriver``, so registration is per
-        # backend.
+        # The backends on which the job has been registered. A coordinator gets a new backend when it is reopened or
+        # used in a ``JobDriver``.
         self._registered_on: WeakSet[object] = WeakSet()
         # Some applications submit the same ids repeatedly. After a duplicate, it is cheaper to read before writing.
         self._expects_duplicates = False
@@ -117,7 +117,7 @@ class Client:
         run.version, run.loop = job.version, job.each is not None
         if storage.backend not in self._registered_on:
             with contextlib.suppress(NewerFormat):
-                # Omit the schedule from this registration, because only a worker will actually execute it.
+                # Omit the schedule, because it only takes effect once a worker starts the job.
                 if await storage.read(Registration, job.name) is None:
                     await storage.write(
                         job.name,
@@ -156,18 +156,18 @@ class Client:
             holding(job, [run_lease_name(job.name, id)], 0.0) as own,
             holding(job, job.resources if own else (), 0.0) as resources,
         ):
-            caller = DirectWorker(own[0]) if own and resources is not None else None
-            if caller and not storage.control(job.name).blocks_run(job.version):
+            worker = DirectWorker(own[0]) if own and resources is not None else None
+            if worker and not storage.control(job.name).blocks_run(job.version):
                 # Create the run with this process as its owner, so that no worker claims it first.
-                new.owner = owner_of(caller.lease)
+                new.owner = owner_of(worker.lease)
             if not await self._create(new):
                 await storage.wake_if_resolved(job.name, id)
             if (
-                caller
+                worker
                 and (run := await storage.load(job.name, slot(id)))
-                and not await check_claimable(job, caller, run)
+                and not await check_claimable(job, worker, run)
             ):
-                await attempt(job, caller, run, resources or ())
+                await attempt(job, worker, run, resources or ())
         with contextlib.suppress(CoordinationError):
             await self._maintain()
         return await status.read_run(storage, job.name, id) or status.run_state(new)
@@ -179,6 +179,6 @@ class Client:
         if now >= self._history_at:
             self._history_at = now + HISTORY_S
             await storage.record_history(job.name)
-        if (crowded := sweep.needs_early_sweep(storage, self._attempts)) or now >= self._sweep_at:
+        if (early := sweep.needs_early_sweep(storage, self._attempts)) or now >= self._sweep_at:
             self._sweep_at, self._attempts = now + sweep.interval(job), 0
-            await sweep.sweep_if_due(job, storage, early=crowded)
+            await sweep.sweep_if_due(job, storage, early=early)

@@ -46,7 +46,7 @@ class BlockingJobDecorator(Protocol[IsLoop_co]):
 
 
 class AsyncJobDecorator(Protocol[IsLoop_co]):
-    # The overloads overlap on purpose: a loop's function takes an item, so it does not describe ``submit``'s arguments.
+    # The overloads overlap on purpose. A loop's function takes an item, so its signature does not apply to ``submit``.
     @overload
     def __call__(  # type: ignore[overload-overlap]
         self: AsyncJobDecorator[Literal[True]], function: Callable[..., Awaitable[object]], /

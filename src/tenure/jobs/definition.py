@@ -169,7 +169,7 @@ class Definition:
 
     Attributes:
         resources: the sorted lease names that each run holds. A scheduled job also holds its own name.
-        queues: the job has shared resources, so it joins the wait queue for them.
+        queues: True if the job has shared resources, in which case it waits in their queues.
         single_attempt: the job was created by ``tenure.scheduled``, so its function only receives the scheduled time.
         slow_down_s: how long a loop waits after a service rejects a call without specifying a retry delay.
         stopping: set when no more runs or items may start.
@@ -324,14 +324,14 @@ class Definition:
             if not blocks:
                 return await value if isinstance(value, Awaitable) else value
         except asyncio.CancelledError as error:
-            # Python 3.10 cannot tell whether this task or another one was cancelled, so it always re-raises, and the
-            # attempt is treated as crashed.
+            # Python 3.10 cannot tell whether this task or another one was cancelled. On that version, the error is
+            # always re-raised and the attempt is treated as a crash.
             if not blocks and getattr(asyncio.current_task(), "cancelling", lambda: 1)():
                 raise
-            raise RuntimeError("the function raised the CancelledError of another task") from error
+            raise RuntimeError("the function raised CancelledError, but its own task was not cancelled") from error
         if inspect.isawaitable(value):
             check_returned(function, value)
-            raise NeverRan("a function of a blocking job returned an awaitable: use async def with tenure.aio.job")
+            raise NeverRan("a function in a blocking job returned an awaitable: use async def with tenure.aio.job")
         return value
 
 

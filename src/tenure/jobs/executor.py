@@ -31,8 +31,8 @@ LEASE_WAIT_S: Final = 1.0
 # While a run waits for its resources, it is read again at this interval to detect a cancellation.
 WAITING_POLL_S: Final = 1.0
 PROBE_LEASE_S: Final = 1.0
-# From this attempt on, a run whose worker died waits for its backoff before being retried. This separates healthy runs
-# from a run that keeps crashing the worker that they share.
+# From this attempt on, a run whose worker died is retried only after a backoff. Otherwise, a run that keeps crashing
+# its worker would also use up the attempts of the other runs on that worker.
 BACK_OFF_AFTER_DEATHS: Final = 3
 BLOCKED: Final = (
     "this worker's lease was not renewed in time. Unless the backend was unreachable, a call may have blocked the "
@@ -42,7 +42,7 @@ COPIED: Final = "the store is a copy, and this run may still be running in the o
 
 
 class Disposition(NamedTuple):
-    """The result of a worker's try at claiming a run.
+    """The result of trying to claim a run.
 
     Attributes:
         kind: ``"attempted"`` if the worker made an attempt. ``"taken"`` if the run has changed or is held by ``owner``.
@@ -55,7 +55,7 @@ class Disposition(NamedTuple):
 
 
 async def has_ended(storage: JobStorage, owner: Owner) -> bool:
-    """Return whether the owner's lease has definitely ended, which is proven by briefly acquiring the same name."""
+    """Return whether the owner's lease has definitely ended. This is checked by briefly acquiring that lease."""
     lease = await storage.acquire(owner.name, PROBE_LEASE_S)
     if lease is not None:
         await storage.release(lease)
@@ -68,8 +68,8 @@ async def holding(
 ) -> AsyncIterator[list[AnyLease] | None]:
     """Hold leases on all ``names`` during the block. Yields None if they cannot all be acquired.
 
-    Waiting can block other processes from the names that are free, so the wait is aborted when the job is closed or
-    when ``run`` is paused or modified.
+    Waiting for one lease can keep other processes from acquiring the rest. The wait is therefore aborted when the job
+    is closed, or when ``run`` is paused or modified.
     """
     storage = job.storage
     read_at = storage.monotonic()
@@ -136,8 +136,8 @@ async def check_claimable(
             return Disposition("taken", owner)
     if run.unverified:
         return await _verify_origin(job, run)
-    # The submitter deletes a new run whose id is already in the archive, and only announces runs that passed this
-    # check. Repeat the check for unannounced runs, because the submitter may be slow or may have crashed.
+    # A submitter deletes its new run if the id turns out to be in the archive, and notifies the workers only after that
+    # check. If there was no notification, repeat the check, because the submitter may be slow or may have crashed.
     checked = run.began is not None or (announced and run.revision == run.first_revision)
     return Disposition("taken") if not checked and await job.storage.withdraw_if_archived(run) else None
 
@@ -224,7 +224,7 @@ async def _claim_and_execute(claim: Claim) -> Disposition:
                 save = partial(claim.end, ended.transition, ended.logged_cause)
                 await supervisor.notify_failure(run.current, ended, save)
     except ClaimLost as lost:
-        # Only the Raft client can detect that the process was stalled. On a store, the lease simply expires.
+        # Only the Raft client can detect a stalled process. Other backends just report that the lease expired.
         hint = f" hint={BLOCKED}" if claim.worker_lease.lost.reason in TIMED_OUT else ""
         log.warning(
             "job.interrupted name=%s id=%s token=%d reason=%s%s", job.name, run.id, claim.token, lost, hint,

@@ -20,7 +20,7 @@ ProblemKind = Literal["unreadable", "failed", "no_worker", "overdue", "in_doubt"
 PROBLEM_KINDS: Final[tuple[ProblemKind, ...]] = get_args(ProblemKind)
 """All problem kinds, most urgent first."""
 
-# How long due work may wait before it is reported as overdue. This is long enough to cover a failover.
+# How long a run may wait after it is due before it is reported as overdue. This is long enough to cover a failover.
 OVERDUE_S: Final = 30.0
 # The longer limit that applies to a backlog while the workers are still making progress.
 BACKLOG_S: Final = 10 * 60.0
@@ -126,7 +126,11 @@ def _unreadable(job: JobStatus, now: float) -> Iterator[Diagnosis]:
 
 
 def _failed(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    """Report failures. A job's run counts until it is retried or cancelled, and a schedule's until a run succeeds."""
+    """Report failures.
+
+    A job's failed run is reported until it is retried or cancelled. A schedule's failed run is reported until a later
+    run succeeds.
+    """
     if runs := [run for run in job.open if run.state == "failed"]:
         message = f"{_runs(runs, 'has failed', 'have failed')}: {runs[0].error}"
         yield Diagnosis("failed", min(run.updated for run in runs), message, len(runs), runs[0])
@@ -150,9 +154,9 @@ def _no_worker(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if job.about.owner is not None or job.saturated:
         return
     newest = max((worker.jobs.get(job.name, 0) for worker in job.workers), default=0)
-    able = newest if newest >= job.control.below else 0
+    usable_version = newest if newest >= job.control.below else 0
     due = [run for run in _unpaused(job) if run.state != "scheduled" or _ready_since(job, run) <= now]
-    if runs := [run for run in due if run.version > able]:
+    if runs := [run for run in due if run.version > usable_version]:
         needed = max(runs[0].version, job.control.below)
         reason = (
             f"The newest worker has version {newest}, but version {needed} is required"
@@ -163,7 +167,7 @@ def _no_worker(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         yield Diagnosis(
             "no_worker", since, f"{_runs(runs, 'is waiting', 'are waiting')}. {reason}.", len(runs), runs[0]
         )
-    elif not able and (job.next_ms is not None or job.requested):
+    elif not usable_version and (job.next_ms is not None or job.requested):
         reason = f"All its workers are paused below version {job.control.below}" if newest else "No worker has this job"
         since = max((run.ended for run in job.history.runs), default=job.cursor.last_ms / 1000)
         yield Diagnosis("no_worker", min(since, now), f"{reason}, so its scheduled runs will not start.")
@@ -276,8 +280,8 @@ def _too_long(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     limit = SLOW_RUN_DEFAULT_S if longest is None else max(SLOW_RUN_MIN_S, SLOW_RUN_FACTOR * longest)
     for worker in job.saturated:
         message = (
-            f"{worker.node_id} takes no more runs, because {worker.saturated[job.name]} calls that timed out or were "
-            "cancelled are still hanging. Restart it, and add timeouts to the calls that the job's function makes."
+            f"{worker.node_id} no longer starts runs, because {worker.saturated[job.name]} calls that timed out or "
+            "were cancelled are still hanging. Restart it, and add timeouts to the calls that the job's function makes."
         )
         yield Diagnosis("too_long", now, message, len(job.saturated))
     stalled = [run for run in job.open if run.owner is not None and now - _progress_at(run) > limit]
@@ -303,7 +307,7 @@ def _retrying(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         if run.state != "waiting":
             # Losing a worker once is normal, and the attempt that takes over may legitimately take a long time.
             return run.current.attempts > 2
-        # A split-off item's first retry may just be waiting for its loop, which is processing other items successfully.
+        # A split-off item's first retry may be late only because its loop is still busy with other items.
         return not (run.parent in healthy_loops and run.current.attempts <= 1 and (run.wake_at or 0.0) <= now)
 
     repeated = list(filter(is_repeated, failing))

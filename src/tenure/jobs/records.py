@@ -27,7 +27,7 @@ _OMITTED: Final = "  ... {} frames omitted ...\n"
 HISTORY_LENGTH: Final = 20
 SKIPS_KEPT: Final = 50
 PAUSES_KEPT: Final = 50
-_ENGINE: Final = ("tenure.jobs.", "tenure.core.runtime.")
+_INTERNAL_MODULES: Final = ("tenure.jobs.", "tenure.core.runtime.")
 
 _PASSWORD: Final = re.compile(
     r"(://[^\s:/@]*:)\S+(?=@)|((?:password|passwd|pwd|secret|token|key)=)[^\s&;'\"]+", re.IGNORECASE
@@ -56,7 +56,7 @@ def traceback_of(error: BaseException) -> str:
     because the outermost frames are the user's code and the innermost ones show where the error was raised.
     """
     every = list(traceback.walk_tb(error.__traceback__))
-    others = [each for each in every if not str(each[0].f_globals.get("__name__")).startswith(_ENGINE)]
+    others = [each for each in every if not str(each[0].f_globals.get("__name__")).startswith(_INTERNAL_MODULES)]
     frames = [
         f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}\n'
         for frame, line in others or every
@@ -102,7 +102,7 @@ class Step(Part):
         result_missing: the step is done, but its result could not be stored.
         first_sent: when the first call was made. Only set if the result is missing and can be fetched by repeating the
             call with the same key.
-        checked_until: the step has already been checked against possible write losses up to this time.
+        checked_until: possible lost writes up to this time have already been taken into account for this step.
     """
 
     key: str
@@ -177,8 +177,8 @@ class StoredRun(Stored):
         requested: the run was created by ``run_now``.
         bypassed_pause: the start time of the pause that this ``run_now`` run ignores.
         parent: the id of the loop that this item was split off from.
-        unverified: the run was created from a schedule or loop, and it has not yet been verified that the worker that
-            created it was not stale.
+        unverified: the run was created by a schedule or loop, and no worker has checked yet whether it is a stale
+            duplicate of a run that has already finished.
         wake_at: when a delayed or waiting run is due, or when an in-doubt run repeats its lookup.
         work: the work in progress, never empty. A loop has one element for each item in progress, in ascending order. A
             cancelled run keeps the steps that it had started, without their results.
@@ -365,7 +365,7 @@ class Control(Stored):
 
     @property
     def request_is_paused(self) -> bool:
-        """Whether the current pause began after the last ``run_now`` request, in which case it also holds that run."""
+        """Whether the current pause began after the last ``run_now`` request, so it applies to that run too."""
         return self.requested_ms < (self.paused_since_ms or 0)
 
     def blocks_run(self, version: int, bypassed_pause: int | None = None) -> bool:
@@ -459,7 +459,7 @@ class JobHistory(Stored):
 
 @dataclass
 class Swept(Stored):
-    """Records when a job's last cleanup started, and when the last completed repair after lost writes started."""
+    """The start times of a job's most recent sweep, and of its last completed queue repair after lost writes."""
 
     at: float
     repaired: float = 0.0
@@ -485,7 +485,7 @@ class WorkerRecord(Stored):
 
 @dataclass
 class DeclaredLoss(Part):
-    """A stored ``tenure.core.backend.Loss``.
+    """The stored form of a ``tenure.core.backend.Loss``, which is a period in which writes may have been lost.
 
     In the newest entry, ``first_version`` is 0, which stands for the version of the record that contains it.
     """

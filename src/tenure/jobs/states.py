@@ -20,7 +20,7 @@ Event = Literal[
     "completed_late",
     "attempt_failed",
     "rejected",
-    "doubted",
+    "marked_in_doubt",
     "postponed",
     "handed_back",
     "abandoned",
@@ -41,7 +41,7 @@ SOURCES: Final[dict[Event, tuple[State, ...]]] = {
     "completed_late": ("failed",),
     "attempt_failed": _CLAIMED,
     "rejected": _CLAIMED,
-    "doubted": _CLAIMED,
+    "marked_in_doubt": _CLAIMED,
     "postponed": _CLAIMED,
     "handed_back": _CLAIMED,
     "abandoned": _CLAIMED,
@@ -202,9 +202,9 @@ def rejected(run: StoredRun, error: str, traceback: str | None = None) -> Transi
     return Transition("rejected", "failed", run.current.attempts, error, failure=True, traceback=traceback)
 
 
-def doubted(run: StoredRun, error: str, lookup_at: float | None = None) -> Transition:
+def marked_in_doubt(run: StoredRun, error: str, lookup_at: float | None = None) -> Transition:
     """The run is in doubt, because a call may or may not have taken effect and is not safe to repeat."""
-    return Transition("doubted", "in_doubt", _not_counted(run), error, lookup_at)
+    return Transition("marked_in_doubt", "in_doubt", _not_counted(run), error, lookup_at)
 
 
 def postponed(run: StoredRun, reason: str, until: float) -> Transition:
@@ -214,7 +214,8 @@ def postponed(run: StoredRun, reason: str, until: float) -> Transition:
 def handed_back(run: StoredRun, behind: float | None = None) -> Transition:
     """A loop stops between two items and returns to the queue.
 
-    It keeps its position, unless ``behind`` is given, in which case it goes after the runs that are due by that time.
+    The run keeps its place in the queue. If ``behind`` is given, it is instead placed after all runs that are due by
+    that time.
     """
     return Transition("handed_back", "ready", _not_counted(run), wake_at=behind)
 
@@ -268,7 +269,7 @@ def apply(run: StoredRun, transition: Transition, now: float) -> None:
     # Copy the work instead of mutating it, because a call in progress may still hold a reference to it.
     event, work = transition.event, replace(run.current)
     if run.finished != (event == "completed_late") or run.state not in SOURCES[event]:
-        raise ValueError(f"a run that is {run.state} cannot be {event}")
+        raise ValueError(f"the event {event!r} cannot be applied to a run in state {run.state!r}")
     run.work = [work, *run.work[1:]]
     if (attempts := transition.attempts) is None:
         attempts = 0 if work.item is None else work.attempts
@@ -382,7 +383,10 @@ def item_begins(run: StoredRun, item: Item, progress_at: float | None) -> Work:
 
 
 def item_resumes(run: StoredRun, before: Work) -> Work:
-    """Count a new attempt for an item left in progress earlier. ``claimed`` only does this for the first such item."""
+    """Count a new attempt for an item that was in progress when the previous attempt ended.
+
+    ``claimed`` only counts the attempt for the first of these items.
+    """
     work = replace(before, attempts=before.attempts + 1, attempt=before.attempt + 1)
     run.work = [work if each is before else each for each in run.work]
     return work
@@ -429,7 +433,8 @@ def mark_suspect(run: StoredRun, losses: Iterable[Loss]) -> None:
 
     Once ``suspect_since`` is set, later losses do not change it.
     """
-    # If a run's first record was lost, its schedule or outbox row can recreate it, so use the time of that origin.
+    # If the store lost a run entirely, it can be recreated from its schedule or outbox row. In that case, the run may
+    # have existed since its scheduled time or since the row was inserted.
     origin = run.outbox_written if run.due_ms is None else run.due_ms / 1000
     for loss in losses:
         existed = 0 < (run.first_revision or run.revision) < loss.first_version

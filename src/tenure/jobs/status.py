@@ -33,8 +33,8 @@ from tenure.jobs.storage import JobStorage, UnreadableRecords, is_worker_lease, 
 from tenure.jobs.times import at
 from tenure.jobs.values import Item
 
-# Listings use the possibly stale copy of a run in its queue entry. The run's own record is also read for this many of
-# the oldest runs of each job and state.
+# Listings use the copy of a run in its queue entry, which may be stale. For this many of the oldest runs per job and
+# state, they read the up-to-date record instead.
 RECORDS_READ: Final = 50
 
 
@@ -195,7 +195,7 @@ class JobStatus:
     Attributes:
         open: the unfinished runs, oldest first. A run whose worker has died is shown as ready.
         saturated: the live workers that have stopped executing the job because too many of its calls hang.
-        rivals: for each job that shares a resource with this one, the start and end times of its recent attempts,
+        competitors: for each job that shares a resource with this one, the start and end times of its recent attempts,
             oldest first.
         outbox: the number of this job's submissions in the outbox, and when the oldest was inserted.
         unreadable: the error message, if some of the job's records could not be decoded.
@@ -230,7 +230,10 @@ class JobStatus:
 
 
 async def read_status(storage: JobStorage, name: str | None = None) -> list[JobStatus]:
-    """Read the status of one job or all jobs, sorted by name. Records of all jobs are listed together, not per job."""
+    """Read the status of one job or all jobs, sorted by name.
+
+    To save requests, each type of record is listed once for all jobs.
+    """
     problems: UnreadableRecords = []
 
     async def read(kind: type[S]) -> dict[str, S]:
@@ -271,7 +274,7 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
     sharing = [job for job in jobs.values() if job.about.resources]
     waiting = [job for job in sharing if _has_due_work(job, storage.now())]
     for job in sharing:
-        # A job that waits for one resource can block its other resources too, so also count the jobs that it waits for.
+        # A job that waits for one resource can block its other resources too, so include indirect competitors.
         own = set(job.about.resources)
         wanted = own | {name for each in waiting if own & set(each.about.resources) for name in each.about.resources}
         job.competitors = [
@@ -281,7 +284,7 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
 
 
 def _has_due_work(job: JobStatus, now: float) -> bool:
-    """Return whether the job has work that is due. A running run counts, because it may have had to wait earlier."""
+    """Return whether the job has work that is due. This includes runs in progress, which may have waited earlier."""
     times = [states.ready_at(run) for run in job.open if run.owner is not None or not job.control.paused]
     times += [None if job.next_ms is None else job.next_ms / 1000, 0.0 if job.requested else None]
     return any(each is not None and each <= now for each in times)
@@ -367,7 +370,10 @@ def _age(entry: Entry) -> float:
 
 
 async def _with_pending_changes(storage: JobStorage, runs: list[StoredRun]) -> list[StoredRun]:
-    """Apply two changes in memory that are only stored at the next claim: the suspect mark and the owner's death."""
+    """Update runs for display: mark those affected by lost writes as suspect, and remove owners that have died.
+
+    These changes are made in memory only. They are stored when a worker next claims the run.
+    """
     if read := [run for run in runs if run.revision and not run.finished]:
         # During the grace period after a failover, it is not yet known whether writes were lost.
         with contextlib.suppress(Unavailable):
@@ -439,7 +445,7 @@ async def read_record(storage: JobStorage, job: str, id: str) -> StoredRun | Non
 
 
 async def _apply_late_results(storage: JobStorage, run: StoredRun) -> None:
-    """Apply any outcomes reported since cancellation by calls that were in progress when the run was cancelled."""
+    """Apply the outcomes of calls that were still in progress when the run was cancelled and have finished since."""
     for work in run.work:
         if (found := work.open_step()) is not None:
             step = found[1]

@@ -83,7 +83,7 @@ async def sweep(job: Definition, storage: JobStorage) -> None:
     """Delete a job's expired records and repair its queue. A record must be expired by both local and server time."""
     began = storage.earliest()
     before = began - job.retention
-    found = await _survey(job, storage, before)
+    found = await _scan(job, storage, before)
     loops = set(found.loops)
 
     async def delete(unwanted: tuple[StoredRun, bool]) -> None:
@@ -110,7 +110,7 @@ async def sweep(job: Definition, storage: JobStorage) -> None:
         await storage.expire_archive(job.name, before)
 
 
-class _Survey(NamedTuple):
+class _ScanResult(NamedTuple):
     """The result of scanning all runs of a job.
 
     Attributes:
@@ -125,8 +125,8 @@ class _Survey(NamedTuple):
     entries: dict[str, str]
 
 
-async def _survey(job: Definition, storage: JobStorage, before: float) -> _Survey:
-    found = _Survey([], set(), set(), {})
+async def _scan(job: Definition, storage: JobStorage, before: float) -> _ScanResult:
+    found = _ScanResult([], set(), set(), {})
     scheduled: list[StoredRun] = []
     recent: list[StoredRun] = []
     # Read the cursor first, so that only runs that it has already passed are deleted.

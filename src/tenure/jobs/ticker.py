@@ -80,8 +80,8 @@ def decide(plan: Plan, last_ms: int, now_ms: int, gaps: Sequence[Gap], waiting_s
             due = plan.newest(max(gap.after_ms, last_ms))
     runs = last_ms < due <= now_ms and (plan.catch_up != "none" or due > waiting_since_ms)
     # Do not mark a time as missed immediately, because another worker may still be about to run it.
-    patience_ms = plan.jitter_ms + MISSED_AFTER_MS if plan.catch_up == "none" else 0
-    through_ms = due - 1 if runs else now_ms - patience_ms
+    grace_ms = plan.jitter_ms + MISSED_AFTER_MS if plan.catch_up == "none" else 0
+    through_ms = due - 1 if runs else now_ms - grace_ms
     skipped: list[Skip] = []
     while first <= through_ms:
         gap = gap_at(first)
@@ -107,8 +107,8 @@ async def register(job: Definition, storage: JobStorage, *, first: bool) -> None
             cursor = replace(found) if found else _new_cursor(job, losses)
             changed = first and before is not None and before.times != wanted.times
             if changed and found and (before is None or before.times is None or (found.next_ms or 0) > now_ms):
-                # Start the new schedule from now, or a job moved from 2:00 to 3:00 could run twice on the same day. If
-                # a run under the old schedule was missed, the cursor stays so that the job catches up.
+                # Start the new schedule from now. Otherwise, a job moved from 2:00 to 3:00 could run twice on the same
+                # day. If a run was missed under the old schedule, the cursor is not moved, so that the job catches up.
                 cursor.last_ms = max(cursor.last_ms, now_ms)
             cursor.next_ms = plan.after(cursor.last_ms)
             if cursor == found or await storage.write(job.name, cursor):
@@ -129,8 +129,8 @@ def _new_cursor(job: Definition, losses: Sequence[Loss]) -> Cursor:
     start_ms = ms_of(storage.now() - running_s)
     seen_ms = job.cursor_ms or start_ms
     if job.plan is None or job.cursor_ms is None or not any(ms_of(loss.until) >= seen_ms for loss in losses):
-        # No loss was detected, but other workers may have executed later runs. A schedule must never repeat one, so it
-        # restarts from now.
+        # No lost writes were detected, but other workers may have executed later runs. A ``tenure.scheduled`` function
+        # must never repeat a run, so its cursor is not moved back to the last known position.
         return Cursor(start_ms if job.single_attempt else min(seen_ms, start_ms))
     # The last run's record was lost too, so it is unknown whether that run finished.
     unknown = [Skip(seen_ms, seen_ms, "lost_writes")] if job.plan.newest(seen_ms) == seen_ms else []
@@ -149,7 +149,7 @@ async def tick(job: Definition, worker: Worker, waiting_since_ms: int) -> Tick:
     cursor, run = await _next(job, waiting_since_ms)
     if run is None:
         again_ms = plan.after(ms_of(storage.earliest()))
-        if plan.catch_up == "none" and (first_ms := plan.after(cursor.last_ms)) < again_ms and not _is_held_back(job):
+        if plan.catch_up == "none" and (first_ms := plan.after(cursor.last_ms)) < again_ms and not _is_paused(job):
             again_ms = min(again_ms, first_ms + plan.jitter_ms + MISSED_AFTER_MS)
         return Tick(Disposition("not_now"), again_ms / 1000)
     # With ``catch_up="none"``, wait only briefly for the resources, because a late run is skipped anyway.
@@ -163,7 +163,7 @@ async def tick(job: Definition, worker: Worker, waiting_since_ms: int) -> Tick:
             return Tick(Disposition("taken"), 0.0)
 
 
-def _is_held_back(job: Definition) -> bool:
+def _is_paused(job: Definition) -> bool:
     return job.storage.control(job.name).blocks_run(job.version)
 
 
@@ -188,7 +188,7 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
         cursor.last_ms, cursor.newest = cursor.last_ms - 1, None
     _remember_cursor(job, cursor)
     decision, run = Decision(None, cursor.last_ms, []), None
-    if not _is_held_back(job):
+    if not _is_paused(job):
         gaps = gaps_of(control, losses if job.single_attempt else ())
         decision = decide(plan, cursor.last_ms, ms_of(storage.earliest()), gaps, waiting_since_ms)
     if decision.due_ms is not None:
@@ -206,7 +206,7 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
 
 
 async def _newest_was_lost(job: Definition, cursor: Cursor, losses: Sequence[Loss]) -> bool:
-    """Return whether the store lost the newest run but kept the cursor update, so that its time is due again."""
+    """Return whether the store lost the newest run but kept the cursor update, so the run must be created again."""
     if cursor.newest != run_id(cursor.last_ms) or not any(ms_of(loss.until) >= cursor.last_ms for loss in losses):
         return False
     return await job.storage.peek(job.name, slot(cursor.newest)) is None

@@ -15,7 +15,7 @@ from tenure.core.limits import SCHEDULE_EVERY_MAX_MS, SCHEDULE_EVERY_MIN_MS, SCH
 CatchUp = Literal["latest", "none", "all"]
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
 _LATEST_MS: Final = 250_000_000_000_000
-_NICKNAMES: Final = {
+_ALIASES: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
     "@midnight": "0 0 * * *",
@@ -47,11 +47,11 @@ class Cron:
     def __init__(self, expression: object, zone: tzinfo) -> None:
         if not isinstance(expression, str):
             raise UsageError(f"cron must be a string, got {type(expression).__name__}", 'for example, "30 4 * * *"')
-        self._expression = _NICKNAMES.get(expression.strip().lower(), expression)
+        self._expression = _ALIASES.get(expression.strip().lower(), expression)
         if len(self._expression.split()) != 5:
             # Six-field expressions are rejected as ambiguous: the extra field means seconds in some tools and the year
             # in others.
-            hint = f'write "minute hour day month weekday", or one of {", ".join(_NICKNAMES)}; for seconds, use every='
+            hint = f'write "minute hour day month weekday", or one of {", ".join(_ALIASES)}; for seconds, use every='
             raise UsageError(f"cron={expression!r} is not a cron expression with five fields", hint)
         self._zone = zone
         try:

@@ -119,7 +119,13 @@ SAFETY_BUGS = {
         Claim, "save", _nothing, ("local", "common", ["orders"], ["kills"]), "not listed", 4
     ),
     "an overruled call is not listed": InjectedBug(
-        _Call, "_list_duplicate", _nothing, ("local", "common", ["payouts"], ["freezes"]), "not listed", 13, faults_s=40
+        _Call,
+        "_record_duplicate",
+        _nothing,
+        ("local", "common", ["payouts"], ["freezes"]),
+        "not listed",
+        13,
+        faults_s=40,
     ),
     "a schedule is retried": InjectedBug(
         states,

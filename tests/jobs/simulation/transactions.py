@@ -59,7 +59,7 @@ class LedgerConnection(Database):
     """
 
     dialect = "sqlite"
-    awaits = True
+    is_async = True
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger

@@ -1,4 +1,4 @@
-"""Wrappers that call user code and translate its return or exception into the outcome of the attempt."""
+"""Wrappers that call user code and convert its return value or exception into the outcome of the attempt."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ async def _call_schedule(invocation: Invocation) -> EndAttempt | None:
     task, loop = asyncio.current_task(), asyncio.get_running_loop()
 
     def cancel() -> None:
-        # If the call was withdrawn, the supervisor cancels the task itself.
+        # If the supervisor has abandoned this call, for example after a timeout, it cancels the task itself.
         if task is not None and not invocation.withdrawn:
             with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(task.cancel)

@@ -34,7 +34,7 @@ class EndAttempt(BaseException):
         retry_after: the delay in seconds that the external service requested.
         reported: observers and ``on_error`` have already been notified.
         timed_out: the call exceeded the job's timeout.
-        call, step: the call and step in which the attempt ended, if it ended in user code.
+        call, step: the call of user code and the step in which the attempt ended, if any.
     """
 
     def __init__(self, transition: Transition, cause: BaseException | None = None) -> None:
@@ -87,7 +87,7 @@ class Worker(Protocol):
         """Called when the attempt has ended.
 
         Unless ``claim.settled`` is set, the stored run may still list this worker as its owner. The worker must then
-        clear the claim or release its lease, because no other worker could take the run otherwise.
+        clear the claim or release its lease, because no other worker can claim the run until it does.
         """
 
 
@@ -157,8 +157,8 @@ class Claim:
         """
         run, job = self.run, self.job
         # A schedule's run is never retried, so it keeps the node id of the worker that made its only attempt.
-        keeps_name = run.single_attempt and not counts
-        node_id = None if keeps_name else self.worker_lease.node_id
+        keeps_node_id = run.single_attempt and not counts
+        node_id = None if keeps_node_id else self.worker_lease.node_id
         run.unverified = False
         if run.parent is not None:
             # A split-off item needs a higher fencing token than its parent loop, even on stores that count versions
@@ -169,7 +169,7 @@ class Claim:
         )
         self._claimed_at = run.revision
         self.lease_state.token = max(run.revision, run.token)
-        run.token = run.token if keeps_name else self.lease_state.token
+        run.token = run.token if keeps_node_id else self.lease_state.token
 
     @property
     def token(self) -> int:
@@ -212,8 +212,8 @@ class Claim:
     def _write(self) -> Iterator[None]:
         if self._unwritable is not None:
             raise ClaimLost(self._unwritable)
-        # The conditional write succeeds only if the store still has all earlier writes of this claim. Success therefore
-        # proves that the run is unaffected by any data loss since it was claimed.
+        # The conditional write succeeds only if the store still has all earlier writes made under this claim. A
+        # successful write therefore proves that none of them has been lost.
         for loss in self.storage.backend.known_losses() or ():
             if self._claimed_at < loss.first_version and not self.worker_lease._state.over():
                 self.run.checked_until = max(self.run.checked_until, loss.until)
@@ -257,9 +257,9 @@ class Claim:
     def fencing_lease(self) -> LeaseBase | None:
         """Return the lease that fences this run's transactions and record writes, or None if the claim has ended.
 
-        Few runs need this lease, so it is acquired on first use, which blocks. A worker that takes over the run
-        acquires the same lease while claiming it. Either that worker waits for this one to release the lease, or the
-        ownership check after acquiring it detects the takeover.
+        Few runs need this lease, so it is acquired on first use, with a blocking call. A worker that takes over the run
+        must acquire the same lease. If this worker acquires it first, the takeover waits. Otherwise, this worker
+        detects the takeover when it checks the run's owner after acquiring the lease.
         """
         with self._acquiring:
             if self._run_lease is None and self._is_lease_valid():

@@ -1,8 +1,8 @@
 """A single call of user code within an attempt: the job's function, ``each`` or ``on_error``.
 
-An invocation works on a private copy of the run and publishes its progress to the claim. After the supervisor withdraws
-it, for example on a timeout, it can no longer write the run or start a step. This matters because a Python thread
-cannot be killed.
+An invocation works on a private copy of the run and merges its progress into the claim's copy. The supervisor can
+withdraw (abandon) an invocation, for example on a timeout, after which it can no longer write the run or start a step.
+This is needed because a Python thread cannot be killed.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Invocation:
 
     Attributes:
         run: a private copy of the run that contains only this call's work.
-        published: the version of this call's work that was last published to the claim.
+        published: the snapshot of this call's progress that was last merged into the claim.
         lease: the lease that user code sees as ``run.lease``.
         fits: returns whether the given work fits into the run's record.
         stack: returns the call's current stack frames, outermost first.
@@ -53,7 +53,7 @@ class Invocation:
         outcome: the exception that ended the call, or None. Anything other than EndAttempt and ClaimLost is treated
             like a process crash.
         finished: the user code has returned.
-        withdrawn: the outcome was fixed before the user code returned, for example by a timeout.
+        withdrawn: the supervisor abandoned the call before it returned, for example after a timeout.
         shielded: a write is in flight, so the task must not be cancelled.
         writes: the number of confirmed writes made by this call.
     """
@@ -92,11 +92,11 @@ class Invocation:
         """Run the body and record its outcome."""
         resources = list(self.claim.resources)
         if self.job.each is not None and self._timeout is not None:
-            # The loop keeps its resource leases when an item times out, so each item gets views that can be invalidated
-            # separately.
+            # The loop keeps its resource leases when an item times out, so each item gets its own lease views, which
+            # can be invalidated without affecting the other items.
             resources = [self._view(each.name, each.token, ViewedResource(each)) for each in resources]
-        # The last lease pushed becomes ``current_lease()``. That is the claim for a job, and the lease on the
-        # schedule's name for a schedule.
+        # The last lease pushed becomes ``current_lease()``. For a job, that must be the run's lease. For a schedule, it
+        # must be the lease on the schedule's name.
         for lease in [self.lease, *resources] if self.run.single_attempt else [*resources, self.lease]:
             context.push(lease)
         try:
@@ -115,7 +115,7 @@ class Invocation:
                 self.outcome = outcome
                 if outcome is None or isinstance(outcome, EndAttempt):
                     # A completed item is about to be removed from the record, so its size does not matter.
-                    self._publish(needs_room=outcome is not None)
+                    self._publish(check_size=outcome is not None)
         if self.outcome is None:
             self.expire_if_overdue()
         with self.claim.guard:
@@ -137,7 +137,7 @@ class Invocation:
         """Publish this call's progress and save the run. Raises ClaimLost if the write is not confirmed."""
         with self.claim.guard:
             if not self.withdrawn and not self.finished:
-                self._publish(needs_room=True)
+                self._publish(check_size=True)
             if self.withdrawn or self.finished:
                 raise ClaimLost(self.outcome or "the call has ended")
         with self.shield():
@@ -149,8 +149,8 @@ class Invocation:
     def shield(self) -> Iterator[None]:
         """Protect a write from cancellation. After the block, the caller must raise or call ``check_not_withdrawn``.
 
-        Cancelling a write could leave the other items without the run's current version, or lose a step outcome that
-        only this call knows.
+        If a write were cancelled, the loop's other items might not learn the record's new version, and the outcome of a
+        step could be lost.
         """
         self.shielded = True
         try:
@@ -163,15 +163,15 @@ class Invocation:
         """Whether the call timed out or its run was cancelled. Any other task cancellation is treated like a crash."""
         return self.withdrawn and isinstance(self.outcome, EndAttempt)
 
-    def _publish(self, *, needs_room: bool) -> None:
+    def _publish(self, *, check_size: bool) -> None:
         work = _copy_of(self.run.current)
         if work.progress_at is not None:
             work.progress_at = round(self.storage.now(), 3)
-        if self.fits(work) or not needs_room:
+        if self.fits(work) or not check_size:
             if states.progressed(self.claim.run, self.published, work, self.run):
                 self.published = work
         else:
-            # The shared record is full, so split the item off into its own run, where it has a record to itself.
+            # The loop's record is full, so split the item off into a separate run with its own record.
             self.withdrawn, self.outcome = True, EndAttempt(states.handed_back(self._run_with(self.published)))
 
     def failure(self, error: BaseException) -> EndAttempt:
@@ -198,9 +198,10 @@ class Invocation:
     # Thread-safe methods.
 
     def age(self) -> float:
-        """Return the seconds since the call started, by the supervisor's or coordinator's clock, whichever is more.
+        """Return the seconds since the call started.
 
-        Using both lets a test trigger a timeout by advancing the coordinator's clock.
+        This uses whichever of the supervisor's and the coordinator's clocks has advanced further, so that a test can
+        trigger a timeout by advancing the coordinator's clock.
         """
         return max(self._clock() - self._began[0], self.storage.monotonic() - self._began[1])
 
@@ -219,7 +220,7 @@ class Invocation:
         return ended
 
     def withdraw(self, outcome: Callable[[], BaseException]) -> None:
-        """Fix the call's outcome and invalidate its leases without waiting for it, unless it has already finished."""
+        """Abandon an unfinished call: set its outcome and invalidate its leases, without waiting for it to return."""
         with self.claim.guard:
             if self.finished or self.withdrawn:
                 return
@@ -229,8 +230,7 @@ class Invocation:
 
     def _end_views(self, reason: LossReason, detail: str) -> None:
         for state in self._states:
-            # If the claim has already ended, ``over()`` records that reason first, and ``finish`` does not overwrite
-            # it.
+            # If the claim has already ended, ``over()`` records why, and ``finish`` then keeps that reason.
             state.over()
             state.finish(reason, detail)
 

@@ -26,12 +26,12 @@ from tenure.jobs.records import Work, describe
 from tenure.jobs.storage import ID_MAX_CHARACTERS, slot
 from tenure.jobs.values import Item, as_item, item_text
 
-# The loop pauses after this many consecutive items have been split off, because the external service is probably down.
-# The intervals grow because the failures may instead come from a series of bad items followed by good ones.
+# A loop pauses after this many consecutive items have failed, because the external service is probably down. The
+# thresholds get further apart, because the cause may just be a series of bad items followed by good ones.
 PAUSE_AFTER_MISSES: Final = (10, 20, 40, 80, 160)
 PAUSE_EVERY_MISSES: Final = 100
 PAUSE_MAX_S: Final = 60.0
-# How often a loop that holds the job's resources checks whether to release them for split-off items that are due.
+# How often a loop checks whether to release the job's resources so that its split-off items can be retried.
 YIELD_AFTER_S: Final = 15.0
 # The number of items by which a loop's stored record can lag behind its worker.
 UNRECORDED_ITEMS: Final = 2
@@ -39,7 +39,7 @@ UNRECORDED_ITEMS: Final = 2
 THROTTLED_ATTEMPTS: Final = 3
 # A loop that is waiting for its rate limit checks for a pause or shutdown at this interval.
 WAIT_SLICE_S: Final = 0.2
-# A loop that has fallen behind ``item_rate`` catches up by at most this many seconds.
+# A loop that has fallen behind ``item_rate`` may start items faster to make up for at most this many seconds.
 RATE_SLACK_S: Final = 0.02
 
 
@@ -50,13 +50,13 @@ class _Pace:
     successful items.
     """
 
-    def __init__(self, rate: float | None, width: int, now: float, *, slowly: bool) -> None:
-        self._gap_s, self._max_width = 0.0 if rate is None else 1 / rate, width
+    def __init__(self, rate: float | None, width: int, now: float, *, slow_start: bool) -> None:
+        self._interval_s, self._max_width = 0.0 if rate is None else 1 / rate, width
         self.next_at = now
-        self.width = 1.0 if slowly else float(width)
+        self.width = 1.0 if slow_start else float(width)
 
     def began(self, now: float) -> None:
-        self.next_at = max(self.next_at, now - RATE_SLACK_S) + self._gap_s
+        self.next_at = max(self.next_at, now - RATE_SLACK_S) + self._interval_s
 
     def succeeded(self) -> None:
         self.width = min(self._max_width, self.width + 1 / self.width)
@@ -115,8 +115,8 @@ class Loop:
         self._no_more_pages = False
         self._items_to_save_first = UNRECORDED_ITEMS * supervisor.width if took_over else 0
         self._recorded = True
-        slowly = not took_over and bool(run.misses or self._leftovers)
-        self._pace = _Pace(job.item_rate, supervisor.width, self._clock(), slowly=slowly)
+        slow_start = not took_over and bool(run.misses or self._leftovers)
+        self._pace = _Pace(job.item_rate, supervisor.width, self._clock(), slow_start=slow_start)
         self._space = _RecordSpace(size_of(replace(run, work=[Work()], split=None, failures=[], traceback=None)))
         self._check_yield_at = self._yielding_since = math.inf
         self._ending: EndAttempt | ClaimLost | None = None
@@ -170,7 +170,7 @@ class Loop:
                 return min(wait_s, WAIT_SLICE_S)
             elif self._leftovers:
                 self._resume(self._leftovers.popleft())
-            elif await self._yields():
+            elif await self._yield_resources():
                 return WAIT_SLICE_S
             else:
                 self._begin(self._checked(self._page.popleft()))
@@ -190,7 +190,7 @@ class Loop:
             raise EndAttempt(states.handed_back(run))
         self._claim.check()
 
-    async def _yields(self) -> bool:
+    async def _yield_resources(self) -> bool:
         """End the attempt to release the job's resources if split-off items are due.
 
         Returns True while items in progress still have to finish first. The check runs just before an item starts and
@@ -209,8 +209,8 @@ class Loop:
             return False
         if not running:
             raise EndAttempt(states.handed_back(run, behind=self._storage.now()))
-        # Waiting for one slow item blocks all others, so the time allowed per item grows only slowly. An item that
-        # hangs always exceeds it, and the loop then continues.
+        # No new items start while the loop waits for the current ones, so it only waits for items younger than a slowly
+        # growing limit. A hung item always exceeds that limit, and the loop then continues.
         max_age_s = max(YIELD_AFTER_S, (now - self._yielding_since) / 2)
         return all(each.age() < max_age_s for each in running)
 
@@ -306,10 +306,10 @@ class Loop:
         """Raise if an unfinished item should stay in the loop for the next attempt instead of being split off."""
         if ended.transition.event == "cancelled":
             raise ended
-        # If the claim was lost, that probably caused the error, so it must not count against the item.
+        # If the claim was lost, the item probably failed for that reason, so the failure must not count against it.
         self._claim.check()
         if self._run.split is not None:
-            # The run for the previous split-off item has not been created yet, and the record can hold only one.
+            # The record can hold only one pending split-off item, and the previous one has no run of its own yet.
             raise EndAttempt(states.handed_back(self._run))
         if ended.retry_after is not None and ended.transition.state == "waiting" and work.attempts < THROTTLED_ATTEMPTS:
             await self._supervisor.notify_failure(work, ended)
@@ -334,7 +334,7 @@ class Loop:
         if ended.retry_after is not None:
             raise self._throttled(ended)
         if ended.refused:
-            # Delay only after the first rejection. A long series is handled by ``_pause_after_misses``.
+            # Only the first of several consecutive failures causes a delay. ``_pause_after_misses`` handles the rest.
             self._pace.refused(self._clock() + (self._job.slow_down_s if run.misses == 1 else 0.0))
         if ended.transition.event != "handed_back":
             self._pause_after_misses()

@@ -11,7 +11,7 @@ from typing import Final
 from tenure.jobs.attempt.claim import EndAttempt
 from tenure.observe.jobs import CallOutcome, GuardedObserver, JobCall, JobCallResult, current_call, observers
 
-_OUTCOMES: Final[dict[str, CallOutcome]] = {"doubted": "in_doubt", "cancelled": "cancelled"}
+_OUTCOMES: Final[dict[str, CallOutcome]] = {"marked_in_doubt": "in_doubt", "cancelled": "cancelled"}
 
 
 @dataclass(slots=True)

@@ -9,8 +9,8 @@ from typing import Final, NoReturn
 
 from tenure.jobs.errors import NonRetryableError
 
-_BINARY: Final = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
-_USES: Final = (
+_BINARY_OPERATORS: Final = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and or xor"
+_SPECIAL_METHODS: Final = (
     "getattr str repr format bytes fspath bool hash eq ne lt le gt ge int float complex index round neg pos abs invert "
     "len iter aiter next reversed contains getitem setitem delitem call enter exit reduce_ex"
 )
@@ -68,5 +68,9 @@ def refuse_if_captured(do: object) -> None:
             _refuse(value)
 
 
-for _use in (*_USES.split(), *_BINARY.split(), *(f"r{name}" for name in _BINARY.split())):
-    setattr(MissingResult, f"__{_use}__", _refuse)
+for _method in (
+    *_SPECIAL_METHODS.split(),
+    *_BINARY_OPERATORS.split(),
+    *(f"r{name}" for name in _BINARY_OPERATORS.split()),
+):
+    setattr(MissingResult, f"__{_method}__", _refuse)

@@ -52,8 +52,8 @@ class _PoolThread:
 
     def _serve(self, around: Around, finished: Callable[[], object]) -> None:
         with contextlib.ExitStack() as stack:
-            # A setup error can be ignored here, because the framework integration repeats its setup around each call,
-            # where the error fails the attempt.
+            # A setup error can be ignored here. The framework integration repeats its setup for each call, and the same
+            # error then fails the attempt.
             with contextlib.suppress(Exception):
                 stack.enter_context(around())
             while (invocation := self.mailbox.get()) is not None:

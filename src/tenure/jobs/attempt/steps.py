@@ -58,8 +58,8 @@ def key_of(run: StoredRun, step: str, new_keys: int) -> str:
 async def apply_resolutions(invocation: Invocation, default: Resolution | None = None) -> bool:
     """Apply stored resolutions to the step whose outcome is unknown, in memory only.
 
-    If ``default`` is given, it is stored for each call that has no resolution yet. Returns whether the resolutions
-    entitle the run to another attempt. A worker's report that its own call failed does not.
+    If ``default`` is given, it is stored for each call that has no resolution yet. Returns True if the run gets another
+    attempt as a result. A worker's report that its own call failed is not enough for that.
     """
     run, storage = invocation.run, invocation.storage
     if (found := run.current.open_step()) is None:
@@ -89,7 +89,7 @@ async def apply_resolutions(invocation: Invocation, default: Resolution | None =
 
 
 def _takes_key(function: object) -> bool:
-    """Catch a forgotten ``key`` parameter before the call, because its TypeError would leave the step in doubt."""
+    """Check that ``function`` accepts the key, because a TypeError from the call would leave the step in doubt."""
     if inspect.isfunction(function):
         return bool(function.__code__.co_argcount or function.__code__.co_flags & inspect.CO_VARARGS)
     return callable(function)
@@ -162,8 +162,8 @@ class Steps:
             self.ended = self.ended or ended
             raise
         except BaseException as error:
-            # The error does not propagate through the job's function, so add the calling frames to show where the step
-            # was called.
+            # The original exception never reaches the job's function, so add the calling frames to its traceback to
+            # show where the step was called.
             add_frames(error, _callers_of(sys._getframe()))
             self.ended = self.ended or invocation.failure(error)
             if isinstance(error, Exception):
@@ -195,24 +195,27 @@ class Steps:
             raise rejection(f"step {name!r}: retry_on must be exception classes, such as (ConnectionRefusedError,)")
         try:
             ttl = FOREVER_S if key_ttl == math.inf else seconds(key_ttl, "key_ttl")
-            patience = None if repeat_after is None else seconds(repeat_after, "repeat_after")
+            repeat_after_s = None if repeat_after is None else seconds(repeat_after, "repeat_after")
             database = None if connection is None else database_of(connection, blocks=job.storage.blocks)
         except UsageError as error:
             raise rejection(f"step {name!r}: {error}") from None
         if database is not None and (ttl or lookup is not None):
             raise rejection(f"step {name!r} has connection=, so it is never in doubt: remove key_ttl and lookup")
-        if database is not None and not database.awaits and not job.storage.blocks:
+        if database is not None and not database.is_async and not job.storage.blocks:
             raise rejection(f"step {name!r} belongs to an asyncio job: pass an asyncio connection as connection=")
         if not ttl and database is None and not job.accept_lost_writes:
             self._require_durability(name)
-        return _StepOptions(name, do, ttl, lookup, patience, kinds, database)
+        return _StepOptions(name, do, ttl, lookup, repeat_after_s, kinds, database)
 
     def _require_durability(self, name: str) -> None:
         invocation, storage = self.invocation, self.invocation.storage
         if not storage.may_lose_writes():
             return
         store = storage.backend.promises.store
-        hint = "set accept_lost_writes=True on the job, or pass key_ttl if the service supports idempotency keys"
+        hint = (
+            "set accept_lost_writes=True on the job, pass key_ttl if the service supports idempotency keys, or make "
+            "the store durable (see tenure doctor)"
+        )
         why = f"step {name!r} could happen twice, because {store} may lose writes"
         if not storage.shared.was_durable:
             raise invocation.rejection(f"{why}: {hint}")
@@ -224,11 +227,11 @@ class Steps:
         )
 
     async def _finish(self, options: _StepOptions) -> Step:
-        step = self._admit(options.name)
+        step = self._find_or_create(options.name)
         if options.database is None:
-            self._suspect(step, options.key_ttl)
+            self._assume_lost_intent(step, options.key_ttl)
         if step.intents:
-            await self._settle(step, options)
+            await self._handle_unknown_calls(step, options)
         if not step.done:
             if any(each.result_missing for each in self.invocation.run.current.steps.values()):
                 refuse_if_captured(options.do)
@@ -240,7 +243,10 @@ class Steps:
         return step
 
     async def _refuse_open_transaction(self, options: _StepOptions) -> None:
-        """Fail the run if a transaction is open, because a rollback would undo the step's writes but leave it done."""
+        """Fail the run if a transaction is open.
+
+        A rollback would undo the step's writes, although the step would still be recorded as done.
+        """
         invocation, name = self.invocation, options.name
         if options.database is not None and await options.database.in_transaction():
             raise invocation.rejection(
@@ -253,7 +259,7 @@ class Steps:
                 "steps inside a transaction: move the writes into a separate step with connection="
             )
 
-    def _admit(self, name: str) -> Step:
+    def _find_or_create(self, name: str) -> Step:
         """Find or create the record of a step that is not done. Raises EndAttempt if the step must not execute."""
         invocation, run, work = self.invocation, self.invocation.run, self.invocation.run.current
         if (found := work.open_step()) is not None and found[0] != name:
@@ -275,7 +281,7 @@ class Steps:
             )
         return work.steps.setdefault(name, Step(key_of(run, name, 0), invocation.job.version))
 
-    def _suspect(self, step: Step, key_ttl: float) -> None:
+    def _assume_lost_intent(self, step: Step, key_ttl: float) -> None:
         """If the store may have lost writes, assume that the step made a call whose intent record was lost.
 
         That call is then handled like any other call with an unknown outcome.
@@ -292,7 +298,7 @@ class Steps:
         step.intents.insert(0, Intent(ms_of(run.checked_until), "", sent))
         step.checked_until = run.checked_until
 
-    async def _settle(self, step: Step, options: _StepOptions) -> None:
+    async def _handle_unknown_calls(self, step: Step, options: _StepOptions) -> None:
         """Handle earlier calls whose outcome is unknown.
 
         Returns if the step turns out to be done or is safe to retry, and raises EndAttempt otherwise.
@@ -310,17 +316,17 @@ class Steps:
             since = run_id(int(first.sent) * 1000)
             why += f", because the store may have lost writes since {since}: check with the service, then resolve it"
         if options.lookup is None:
-            raise EndAttempt(states.doubted(run, why))
+            raise EndAttempt(states.marked_in_doubt(run, why))
         noticed = step.noticed = now if step.noticed is None else step.noticed
         if found := await invocation.job.call(options.lookup, step.key):
             step.finish(replace(self._done(options.name, found), by="lookup"))
             states.step_done(run)
         elif options.repeat_after is None or found is not None:
             # A falsy value such as False or [] is ambiguous: it could mean "not found" or be the step's result.
-            gave = "finds nothing" if found is None else f"returned {found!r}: return None for 'not found'"
+            detail = "found nothing" if found is None else f"returned {found!r}: return None for 'not found'"
             retry = invocation.job.retry
-            again = now + max(LOOKUP_RETRY_MIN_S, retry.first, min(now - noticed, retry.longest))
-            raise EndAttempt(states.doubted(run, f"{why}, and its lookup {gave}", again))
+            lookup_at = now + max(LOOKUP_RETRY_MIN_S, retry.first, min(now - noticed, retry.longest))
+            raise EndAttempt(states.marked_in_doubt(run, f"{why}, and its lookup {detail}", lookup_at))
         elif now < noticed + options.repeat_after:
             raise EndAttempt(states.postponed(run, f"{why}: waiting for repeat_after", noticed + options.repeat_after))
         else:
@@ -335,8 +341,8 @@ class Steps:
         await invocation.claim.is_paused()
         intent = Intent(invocation.token, invocation.claim.worker_lease.node_id, storage.now())
         if len(step.intents) >= INTENTS_KEPT:
-            # Merge the two oldest intents to limit the record's size. The negative token matches no worker's call, so
-            # no worker's report can resolve the merged intent.
+            # Merge the two oldest intents to limit the record's size. The merged intent gets a negative token, so that
+            # a worker's report about just one of the two calls cannot resolve it.
             step.intents[:2] = [replace(step.intents[1], sent=step.intents[0].sent, token=-abs(step.intents[1].token))]
         step.key_ttl = min(options.key_ttl, step.key_ttl) if step.intents else options.key_ttl
         step.noticed, step.version = None, invocation.job.version
@@ -442,9 +448,9 @@ class Steps:
             value = MissingResult.temporary(options.name, describe(error))
         except asyncio.CancelledError:
             if invocation.given_up:
-                await call.list_if_late(None)
+                await call.record_duplicate_if_late(None)
             raise
-        await call.list_if_late(None)
+        await call.record_duplicate_if_late(None)
         return value
 
 
@@ -453,8 +459,8 @@ class _Call:
 
     def __init__(self, invocation: Invocation, name: str, step: Step, intent: Intent) -> None:
         self._invocation, self._storage, self._intent = invocation, invocation.storage, intent
-        self._repeats = any(each.node_id for each in step.intents[:-1])
-        self._key_ends = step.intents[0].sent + step.key_ttl if step.key_ttl else math.inf
+        self._is_repeat = any(each.node_id for each in step.intents[:-1])
+        self._key_expires_at = step.intents[0].sent + step.key_ttl if step.key_ttl else math.inf
         self._item = invocation.run.current.item
         self._duplicate = Duplicate(invocation.run.job, invocation.run.id, name, step.key, intent)
 
@@ -465,11 +471,11 @@ class _Call:
         except ClaimLost:
             await self.report(outcome)
             raise
-        await self.list_if_late(outcome)
+        await self.record_duplicate_if_late(outcome)
 
-    async def list_if_late(self, outcome: Resolution | None) -> None:
-        if self._repeats and self._was_late(outcome):
-            await self._retrying(outcome, self._list_duplicate)
+    async def record_duplicate_if_late(self, outcome: Resolution | None) -> None:
+        if self._is_repeat and self._was_late(outcome):
+            await self._retrying(outcome, self._record_duplicate)
             self._invocation.check_not_withdrawn()
 
     async def report(self, outcome: Resolution | None) -> None:
@@ -479,7 +485,7 @@ class _Call:
 
     def _was_late(self, outcome: Resolution | None) -> bool:
         """Return whether the call may have taken effect after its idempotency key expired."""
-        return (outcome is None or outcome.done) and self._storage.now() > self._key_ends
+        return (outcome is None or outcome.done) and self._storage.now() > self._key_expires_at
 
     async def _retrying(self, outcome: Resolution | None, write: Callable[[], Awaitable[None]]) -> None:
         job, storage, call = self._invocation.job, self._storage, self._duplicate
@@ -489,8 +495,8 @@ class _Call:
                 try:
                     return await write()
                 except CoordinationError as error:
-                    passing = error.retryable or error.applied == "unknown"
-                    if not passing or storage.monotonic() > until or not job.should_retry_write():
+                    transient = error.retryable or error.applied == "unknown"
+                    if not transient or storage.monotonic() > until or not job.should_retry_write():
                         log.error(
                             "job.unreported name=%s id=%s step=%s key=%s done=%s error=%s",
                             call.job, call.id, call.step, call.key, outcome and outcome.done, error, extra=log_fields(),
@@ -500,14 +506,14 @@ class _Call:
 
     async def _report(self, outcome: Resolution | None, late: bool) -> None:
         storage, run, call = self._storage, self._invocation.run, self._duplicate
-        late = late and (self._repeats or not await self._is_only_call())
+        late = late and (self._is_repeat or not await self._is_only_call())
         if outcome is None:
             effective = await storage.resolution(run, call.key, self._intent.token)
         else:
             effective = await storage.resolve(run, call.key, self._intent.token, outcome)
         may_have_happened = outcome is None or outcome.done
         if late or (may_have_happened and effective is not None and not effective.done):
-            await self._list_duplicate()
+            await self._record_duplicate()
         elif effective is not None and effective.done and not may_have_happened:
             log.error(
                 "job.not_sent name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key, extra=log_fields()
@@ -516,7 +522,7 @@ class _Call:
             await storage.wake_if_resolved(run.job, id)
 
     def _run_ids(self) -> list[str]:
-        """Return the ids of the runs that may contain the step, as another worker may have split its item off."""
+        """Return the ids of the runs that may contain the step. Another worker may have moved the item to a new run."""
         run = self._invocation.run
         return [run.id] if self._item is None or run.parent is not None else [run.id, states.item_id(run, self._item)]
 
@@ -529,7 +535,7 @@ class _Call:
                     return [each for each in step.intents if each.node_id] == [self._intent]
         return False
 
-    async def _list_duplicate(self) -> None:
+    async def _record_duplicate(self) -> None:
         storage, call = self._storage, self._duplicate
         await storage.add_duplicate(replace(call, listed=max(storage.clocks())))
         log.error(
@@ -552,4 +558,4 @@ def _callers_of(frame: FrameType) -> list[FrameType]:
 
 def unreached(run: StoredRun, name: str) -> EndAttempt:
     why = f"step {name!r} may or may not have happened, and the function no longer reaches it"
-    return EndAttempt(states.doubted(run, why))
+    return EndAttempt(states.marked_in_doubt(run, why))

@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 # How long a call may continue after its run is cancelled, so that a short step can finish and report its result.
 CANCEL_GRACE_S: Final = 0.5
-# The minimum interval for polling a run that has made no writes, in case its cancellation notification was lost.
+# A run that makes no writes is polled at most this often, in case the notification of its cancellation was lost.
 CANCEL_POLL_S: Final = 2.0
 WAIT_MAX_S: Final = 1.0
 # During shutdown, a worker logs which run it is waiting for. These are the initial delay and the repeat interval.

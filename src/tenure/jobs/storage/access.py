@@ -211,17 +211,17 @@ class BackendAccess:
     async def _save(self, key: str, record: Stored, message: str = "", persist: RetryPredicate | None = None) -> None:
         """Write a record if its version has not changed since it was read, and raise VersionConflictError otherwise.
 
-        With ``persist``, the write is retried during a short outage. A conflict with an earlier try whose response was
-        lost counts as success.
+        With ``persist``, the write is retried during a short outage. If a retry conflicts only because an earlier
+        request succeeded and its response was lost, the write counts as successful.
         """
-        data, unanswered = encode(record), False
+        data, retried = encode(record), False
         write = Write(key.encode(), data, None, record.revision, message)
         for pause_s in itertools.chain(RETRY_PAUSES_S, [None]):
             try:
                 try:
                     written: Record | None = await self._write(write)
                 except VersionConflictError:
-                    if not unanswered or (written := await self._get(key)) is None or written.value != data:
+                    if not retried or (written := await self._get(key)) is None or written.value != data:
                         raise
                 assert written is not None
                 record.revision = written.version
@@ -236,7 +236,7 @@ class BackendAccess:
                     or not persist()
                 ):
                     raise
-                unanswered = True
+                retried = True
             await self.sleep(pause_s)
 
     async def _try_save(

@@ -67,7 +67,7 @@ class SharedState:
 
     Attributes:
         read_at: when the last read of ``controls`` and ``declared`` started.
-        changes, changes_seen: the number of changes to them noticed so far, and when that read started.
+        changes, changes_seen: how many changes to those records were noticed in total, and before that read started.
         unrecorded: finished runs that have not been added to the history yet, by job.
         recording: the jobs whose history is being written by an operator command.
         orphans_seen: when this process first saw each old queue entry whose run has not been written.
@@ -148,8 +148,8 @@ class JobStorage(BackendAccess):
     async def save(self, run: StoredRun, persist: RetryPredicate | None = None, message: Message | None = None) -> None:
         """Write a run. Raises VersionConflictError if it has been modified since it was read."""
         run.updated = round(self.now(), 3)
-        await self._save(f"job/run/{run.job}/{slot(run.id)}", run, self._carried(message), persist)
-        await self._sent(message)
+        await self._save(f"job/run/{run.job}/{slot(run.id)}", run, self._attached_text(message), persist)
+        await self._notify_after_write(message)
 
     async def apply(
         self,
@@ -236,7 +236,7 @@ class JobStorage(BackendAccess):
         try:
             await self.save(run, persist, ready_message(run) if notify else None)
         except VersionConflictError:
-            # If the write was retried, the first try may have succeeded and a worker may already have claimed the run.
+            # If the write was retried, the first request may have succeeded, and a worker may have claimed the run.
             found = None if persist is None else await self.peek(run.job, slot(run.id))
             if found is None or found.entry != run.entry:
                 with contextlib.suppress(CoordinationError):
@@ -282,9 +282,9 @@ class JobStorage(BackendAccess):
     async def drop_entry(self, key: str, run: StoredRun | None, *, watch: bool = True) -> bool:
         """Delete a queue entry that its run does not refer to. Return False if a pending write may still refer to it.
 
-        ``run`` must have been read after the entry. The entry's age depends on its writer's clock, so with ``watch``,
-        this process also waits until it has seen the entry for a while. Sweeps skip that, because they may run in
-        short-lived scripts.
+        ``run`` must have been read after the entry. The entry's timestamp comes from another machine's clock, so if
+        ``watch`` is true, this process must also have known about the entry for ``SLOW_WRITER_S``. Sweeps pass False,
+        because they may run in short-lived scripts.
         """
         parts = EntryKey.of(key)
         if parts is None or parts.base != (0 if run is None else run.revision):
@@ -347,7 +347,7 @@ class JobStorage(BackendAccess):
                 problems += [(parts.job, error) for key, error in unreadable if (parts := EntryKey.of(key))]
             yield entries, last
 
-    # The archive of finished run ids. A bucket holds a format byte, then a hash, end time and flag for each run.
+    # The archive of finished run ids. Each bucket has a format byte, then each run's id hash, end time and cancel flag.
 
     async def archived(self, job: str, id: str) -> tuple[float, bool] | None:
         """Return an archived run's end time and whether it was cancelled, or None if it is not in the archive."""
@@ -467,7 +467,7 @@ class JobStorage(BackendAccess):
             if kind is not Control:
                 await self._delete(folder + name_slot(job))
             elif not keep_control and await self._delete(
-                folder + name_slot(job), message=self._carried(Message("control"))
+                folder + name_slot(job), message=self._attached_text(Message("control"))
             ):
                 await self._controls_written()
 
@@ -510,7 +510,7 @@ class JobStorage(BackendAccess):
         while True:
             control = await self.read(Control, job) or Control()
             change(control)
-            if await self._try_save(keys.CONTROL + name_slot(job), control, self._carried(Message("control"))):
+            if await self._try_save(keys.CONTROL + name_slot(job), control, self._attached_text(Message("control"))):
                 return await self._controls_written()
 
     async def declare_loss(self, since: float, copy: bool) -> None:
@@ -519,15 +519,15 @@ class JobStorage(BackendAccess):
             for each in found.losses:
                 each.first_version = each.first_version or found.revision
             found.losses = [*found.losses, DeclaredLoss(since, self.now(), copy)][-DECLARED_KEPT:]
-            if await self._try_save(keys.DECLARED, found, self._carried(Message("control"))):
+            if await self._try_save(keys.DECLARED, found, self._attached_text(Message("control"))):
                 return await self._controls_written()
 
     async def _controls_written(self) -> None:
         self.shared.changes += 1
-        await self._sent(Message("control"))
+        await self._notify_after_write(Message("control"))
 
     async def losses(self) -> list[Loss]:
-        """Return the events that may have lost writes, oldest first. Raises Unavailable while one is being checked."""
+        """Return the periods of possible data loss, oldest first. Raises Unavailable until the backend knows them."""
         noticed = self.backend.known_losses()
         if noticed is None:
             noticed = await self._call(lambda backend, timeout_s: backend.losses(timeout_s))
@@ -553,16 +553,16 @@ class JobStorage(BackendAccess):
 
     async def advertise(self, worker: WorkerRecord) -> None:
         key, message = keys.worker_key(worker.lease.name), Message("workers")
-        while not await self._try_save(key, worker, self._carried(message)):
+        while not await self._try_save(key, worker, self._attached_text(message)):
             found = await self._get(key)
             worker.revision = found.version if found else 0
-        await self._sent(message)
+        await self._notify_after_write(message)
 
     async def remove_worker(self, name: str) -> None:
         """Delete the record of a worker whose lease has ended, and notify the other workers."""
         message = Message("died", name=name)
-        if await self._delete(keys.worker_key(name), message=self._carried(message)):
-            await self._sent(message)
+        if await self._delete(keys.worker_key(name), message=self._attached_text(message)):
+            await self._notify_after_write(message)
 
     # Notifications.
 
@@ -575,15 +575,15 @@ class JobStorage(BackendAccess):
             shared.notify_key = (shared.notify_key or int(self.random() * NOTIFY_KEYS)) % NOTIFY_KEYS + 1
             key = f"{NOTIFY}{shared.notify_key}"
             with contextlib.suppress(CoordinationError):
-                await self._write(Write(key.encode(), text.encode(), None, None, self._carried(message)))
+                await self._write(Write(key.encode(), text.encode(), None, None, self._attached_text(message)))
         else:
             for listener in list(self.shared.listeners):
                 backend.loop.post(listener, text)
 
-    def _carried(self, message: Message | None) -> str:
+    def _attached_text(self, message: Message | None) -> str:
         return str(message) if message is not None and self.backend.carries_messages else ""
 
-    async def _sent(self, message: Message | None) -> None:
+    async def _notify_after_write(self, message: Message | None) -> None:
         """Send ``message`` separately after a write, if the backend cannot attach messages to writes."""
         if message is not None and not self.backend.carries_messages:
             await self.notify(message)

@@ -37,13 +37,14 @@ class Database(ABC):
     """Wraps a database connection that the application passed as ``connection=``.
 
     Attributes:
-        awaits: True for an asyncio connection.
-        participant: identifies the connection to ``uncommitted``, which must ignore tenure's own transaction on it.
+        is_async: True for an asyncio connection.
+        identity: the Django database alias or the SQLAlchemy ``Connection``, if any. The check for uncommitted writes
+            uses it to ignore the transaction that tenure itself has opened.
     """
 
     dialect: Dialect
-    awaits = False
-    participant: object = None
+    is_async = False
+    identity: object = None
 
     @abstractmethod
     async def execute(self, sql: str, *values: object) -> Rows:
@@ -85,7 +86,7 @@ def database_of(connection: Any, *, blocks: bool) -> Database:
     packages = {kind.__module__.partition(".")[0] for kind in type(connection).__mro__}
     database: Database
     if "django" in packages and hasattr(connection, "in_atomic_block"):
-        database = DjangoDatabase(connection.alias, _dialect(connection.vendor), awaits=not blocks)
+        database = DjangoDatabase(connection.alias, _dialect(connection.vendor), is_async=not blocks)
     elif "sqlalchemy" in packages and callable(connection) and hasattr(connection, "registry"):
         return database_of(connection(), blocks=blocks)
     elif "sqlalchemy" in packages and hasattr(connection, "in_transaction"):
@@ -100,7 +101,7 @@ def database_of(connection: Any, *, blocks: bool) -> Database:
             "pass a psycopg, asyncpg, sqlite3, aiosqlite, PyMySQL or Django connection, "
             "or a SQLAlchemy Connection or Session",
         )
-    if blocks and database.awaits:
+    if blocks and database.is_async:
         raise UsageError(
             f"a blocking job cannot use an asyncio connection ({type(connection).__name__})",
             "pass a blocking connection, or write the job as async def",
@@ -143,7 +144,7 @@ class _DbApi(Database):
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
-        self.awaits = hasattr(connection, "__aenter__")
+        self.is_async = hasattr(connection, "__aenter__")
 
     async def execute(self, sql: str, *values: object) -> Rows:
         cursor = await settled(self._connection.cursor())
@@ -207,10 +208,10 @@ class _Psycopg(_Psycopg2):
 
     async def _begin(self) -> None:
         self._block = self._connection.transaction()
-        await settled(self._block.__aenter__() if self.awaits else self._block.__enter__())
+        await settled(self._block.__aenter__() if self.is_async else self._block.__enter__())
 
     async def _end(self, error: BaseException | None) -> None:
-        leave = self._block.__aexit__ if self.awaits else self._block.__exit__
+        leave = self._block.__aexit__ if self.is_async else self._block.__exit__
         await settled(leave(*_exception_info(error)))
 
 
@@ -229,7 +230,7 @@ def _exception_info(error: BaseException | None) -> tuple[Any, Any, Any]:
 
 class _Asyncpg(Database):
     dialect = "postgresql"
-    awaits = True
+    is_async = True
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
@@ -249,7 +250,7 @@ class _Asyncpg(Database):
 
 
 def autocommits(connection: Any) -> bool:
-    """Return whether a SQLAlchemy ``Connection`` is in autocommit mode, in which it still reports a transaction."""
+    """Return whether a SQLAlchemy ``Connection`` is in autocommit mode. Its ``in_transaction()`` does not show this."""
     driver = connection.connection.dbapi_connection
     return getattr(driver, "autocommit", None) is True or bool(connection._is_autocommit_isolation())
 
@@ -259,12 +260,12 @@ class _SqlAlchemy(Database):
 
     def __init__(self, given: Any) -> None:
         self._given = given
-        self.awaits = hasattr(given, "run_sync")
+        self.is_async = hasattr(given, "run_sync")
         self._is_session = hasattr(given, "get_bind")
         self.dialect = _dialect((given.get_bind() if self._is_session else given).dialect.name)
 
     async def _call(self, function: Callable[[Any], T]) -> T:
-        result: T = await self._given.run_sync(function) if self.awaits else function(self._given)
+        result: T = await self._given.run_sync(function) if self.is_async else function(self._given)
         return result
 
     def _connection(self, target: Any) -> Any:
@@ -291,8 +292,8 @@ class _SqlAlchemy(Database):
         def begin(target: Any) -> None:
             target.begin()
             try:
-                self.participant = self._connection(target)
-                if autocommits(self.participant):
+                self.identity = self._connection(target)
+                if autocommits(self.identity):
                     raise NonRetryableError(
                         "a step's connection= is in AUTOCOMMIT mode: pass a connection with another isolation level"
                     )
@@ -330,20 +331,20 @@ def has_own_django_thread() -> bool:
     return bridge is not None and bridge.SyncToAsync.thread_sensitive_context.get(None) is not None
 
 
-async def on_django_thread(function: Callable[[], T], *, awaits: bool) -> T:
+async def on_django_thread(function: Callable[[], T], *, is_async: bool) -> T:
     """Call ``function`` on the thread that owns the Django connections, using ``sync_to_async`` from asyncio code."""
-    result: T = await sys.modules["asgiref.sync"].sync_to_async(function)() if awaits else function()
+    result: T = await sys.modules["asgiref.sync"].sync_to_async(function)() if is_async else function()
     return result
 
 
 class DjangoDatabase(Database):
-    def __init__(self, alias: str, dialect: Dialect, *, awaits: bool) -> None:
-        self.participant, self.dialect, self.awaits = alias, dialect, awaits
+    def __init__(self, alias: str, dialect: Dialect, *, is_async: bool) -> None:
+        self.identity, self.dialect, self.is_async = alias, dialect, is_async
 
     async def call(self, function: Callable[[Any], T]) -> T:
         """Call ``function`` with the Django connection of the current thread or task."""
         connections = sys.modules["django.db"].connections
-        return await on_django_thread(lambda: function(connections[self.participant]), awaits=self.awaits)
+        return await on_django_thread(lambda: function(connections[self.identity]), is_async=self.is_async)
 
     async def execute(self, sql: str, *values: object) -> Rows:
         def execute(connection: Any) -> Rows:
@@ -357,12 +358,12 @@ class DjangoDatabase(Database):
         return await self.call(is_open)
 
     async def _begin(self) -> None:
-        if self.awaits and not has_own_django_thread():
+        if self.is_async and not has_own_django_thread():
             raise NonRetryableError(
                 "this asyncio job shares Django's connection with other tasks: "
                 "declare it with tenure.integrations.django.job"
             )
-        self._block = import_module("django.db.transaction").atomic(using=self.participant)
+        self._block = import_module("django.db.transaction").atomic(using=self.identity)
         await self.call(lambda _: self._block.__enter__())
 
     async def _end(self, error: BaseException | None) -> None:

@@ -56,11 +56,11 @@ async def submit_with(storage: JobStorage, run: StoredRun, connection: object, a
 
 async def submit_in_django(storage: JobStorage, run: StoredRun, add: Add) -> bool | None:
     """Submit a run as part of the current Django transaction. Return None if no transaction is open."""
-    if not (opened := await on_django_thread(open_django_connections, awaits=not storage.blocks)):
+    if not (opened := await on_django_thread(open_django_connections, is_async=not storage.blocks)):
         return None
     # The vendor is not validated, because SQL is only executed here if it is PostgreSQL.
     dialect: Any = opened[0].vendor
-    database = DjangoDatabase(opened[0].alias, dialect, awaits=not storage.blocks)
+    database = DjangoDatabase(opened[0].alias, dialect, is_async=not storage.blocks)
     if not is_in_test_case(opened[0]) and await _insert(storage, run, database):
         return True
     return await _submit_on_commit(storage, run, database, add)
@@ -116,7 +116,7 @@ async def _submit_on_commit(storage: JobStorage, run: StoredRun, database: Djang
 
 
 async def take_deferred(storage: JobStorage, database: Database) -> list[list[str]]:
-    """Disable and return this transaction's pending ``on_commit`` submissions, so a step can store them in its row."""
+    """Cancel and return the transaction's pending ``on_commit`` submissions, so they can be stored with the step."""
 
     def take(connection: Any) -> list[list[str]]:
         callbacks = [entry[1] for entry in connection.run_on_commit]

@@ -126,7 +126,7 @@ class StepTransaction:
         database, invocation = self._database, self._invocation
         async with database.transaction():
             if database.dialect == "postgresql":
-                await self._displace_predecessor()
+                await self._terminate_earlier_attempt()
             if (stored := await self._lock_row()) is None:
                 # Check the lease again, because waiting for the row lock may have taken a long time.
                 invocation.check()
@@ -141,11 +141,11 @@ class StepTransaction:
         return stored
 
     def _limit_idle(self) -> str:
-        """Return SQL that sets an idle timeout, so a frozen worker's locks are freed even if it is never terminated."""
+        """Return SQL that sets an idle timeout, so that the server eventually releases a frozen worker's locks."""
         idle_s = max(IDLE_S, self._job.lease_time, self._job.timeout or 0.0)
         return _LIMIT_IDLE.format(ms=min(round(idle_s * 1000), IDLE_MAX_MS))
 
-    async def _displace_predecessor(self) -> None:
+    async def _terminate_earlier_attempt(self) -> None:
         """Terminate the transaction of an earlier attempt whose worker is frozen or whose thread was abandoned."""
         database, lock = self._database, int.from_bytes(sha256(" ".join(self._row).encode()).digest()[:8], "big") >> 1
         ((free, _),) = await database.execute(f"SELECT pg_try_advisory_xact_lock({lock}) AS free, {self._limit_idle()}")
@@ -195,7 +195,7 @@ class StepTransaction:
         return not reusable and (storage.may_lose_writes() or bool(await storage.losses()))
 
     async def _call(self, do: Callable[[], Awaitable[Resolution]]) -> Resolution:
-        """Call ``do`` inside a savepoint, which disappears and causes an error if ``do`` commits or rolls back."""
+        """Call ``do`` inside a savepoint. If ``do`` commits or rolls back, releasing the savepoint fails."""
         database = self._database
         await database.execute("SAVEPOINT tenure_step")
         try:
@@ -206,7 +206,7 @@ class StepTransaction:
             if error_codes(error) & _NO_SAVEPOINT or any(each in describe(error) for each in _ENDED_BY_USER):
                 raise self._ended_by_user() from error
             raise
-        if found := await uncommitted(blocks=self._storage.blocks, besides=database.participant):
+        if found := await uncommitted(blocks=self._storage.blocks, ignore=database.identity):
             raise NonRetryableError(
                 f"step {self._name!r} was rolled back, because {found} on another connection: write only through "
                 "the connection passed as connection="

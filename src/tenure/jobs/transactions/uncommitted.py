@@ -46,20 +46,20 @@ def watch() -> None:
     _listen()
 
 
-async def uncommitted(*, blocks: bool, besides: object = None) -> str | None:
+async def uncommitted(*, blocks: bool, ignore: object = None) -> str | None:
     """Describe an open Django transaction or uncommitted SQLAlchemy writes, or return None if there are none.
 
-    ``besides`` is a ``Database.participant`` to ignore.
+    ``ignore`` is a Django database alias or a SQLAlchemy ``Connection`` to exclude from the check.
     """
     # The job's function may have imported SQLAlchemy since the last check.
     _listen()
     if (usage := _usage.get()) is not None:
-        written = any(each.is_active for connection, each in list(usage.written.items()) if connection is not besides)
+        written = any(each.is_active for connection, each in list(usage.written.items()) if connection is not ignore)
         if written or any(map(_has_changes, usage.sessions)):
             return "SQLAlchemy has uncommitted writes"
     if "django.db" in sys.modules and (blocks or has_own_django_thread()):
-        for connection in await on_django_thread(open_django_connections, awaits=not blocks):
-            if connection.alias != besides:
+        for connection in await on_django_thread(open_django_connections, is_async=not blocks):
+            if connection.alias != ignore:
                 return f"Django's database {connection.alias!r} is in a transaction"
     return None
 

@@ -41,10 +41,11 @@ ROSTER_S: Final = 20.0
 RETRY_S: Final = 1.0
 # How often delayed runs are moved into the queue. It must be well below ``DUE_SOON_S`` so that they start on time.
 PROMOTE_S: Final = 50.0
-# A run that is still executing after this long gets its owner recorded in its queue entry.
+# If a run is still executing after this long, its owner is recorded in its queue entry.
 MARK_AFTER_S: Final = 1.0
 HISTORY_S: Final = 2.0
-# When a backlog fills the queue's first page, a poll lists this many other jobs, or more without notifications.
+# If one job's backlog fills the first page of the queue, each poll lists this many other jobs separately. The second
+# limit applies when the backend has no notifications.
 JOBS_PER_POLL: Final = 4
 JOBS_PER_UNNOTIFIED_POLL: Final = 20
 # Poll this long after a burst of ``records.watch`` notifications, because one of them may have been overwritten.
@@ -109,7 +110,7 @@ class JobDispatcher:
         self._session: _Session | None = None
         # For each claim: when to record the owner in its queue entry, and whether ``began`` added it to ``executing``.
         self._claims: dict[Claim, tuple[float, bool]] = {}
-        # The jobs that the next poll must list even if another job has a backlog.
+        # The jobs whose queues the next poll must list, even if another job has a backlog.
         self._unlisted: set[str] = set()
         self._abandoned: list[Claim] = []
         self._tasks: dict[asyncio.Task[Any], None] = {}
@@ -117,7 +118,7 @@ class JobDispatcher:
         self._due = dict.fromkeys(("roster", "queue", "promote"), 0.0)
         self._due |= dict.fromkeys(("mark", "history", "outbox"), math.inf)
         self._mover = OutboxMover(self.storage)
-        self._alarm = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._wake_at = math.inf
         self._timer: Timer | None = None
         self._last_message = -math.inf
@@ -132,9 +133,9 @@ class JobDispatcher:
 
     def add(self, served: ServedJob) -> None:
         served.attach(self)
-        served.job.abandoned.changed = lambda: self.backend.loop.post(self._soon, "queue")
+        served.job.abandoned.changed = lambda: self.backend.loop.post(self._schedule, "queue")
         self._served.append(served)
-        self._soon("queue")
+        self._schedule("queue")
 
     def idle(self, served: ServedJob) -> None:
         if served.stopping and not served.busy and served in self._served:
@@ -142,7 +143,7 @@ class JobDispatcher:
             self._served.remove(served)
             self._leaving.append(served)
         if served.stopping:
-            self._alarm.set()
+            self._wakeup.set()
         if self._closed and not any(each.busy for each in self._served):
             self._end()
 
@@ -191,20 +192,20 @@ class JobDispatcher:
         for callback in self.executing.pop((job, run_slot), (None, []))[1]:
             callback()
         if self._abandoned:
-            self._alarm.set()
+            self._wakeup.set()
 
     def began(self, claim: Claim, entry: str | None) -> None:
         key = (claim.run.job, claim.slot)
         self._claims[claim] = (self.storage.monotonic() + MARK_AFTER_S, key not in self.executing)
         self.executing.setdefault(key, (entry, []))
-        self._soon("mark", MARK_AFTER_S)
+        self._schedule("mark", MARK_AFTER_S)
 
     def ended(self, claim: Claim) -> None:
         if not claim.settled:
             self._abandoned.append(claim)
         if self._claims.pop(claim)[1]:
             self.finish_executing(claim.run.job, claim.slot)
-        self._soon("history", HISTORY_S)
+        self._schedule("history", HISTORY_S)
 
     # Notifications.
 
@@ -228,7 +229,7 @@ class JobDispatcher:
             async for _, record in watch:
                 if record is not None and record.version > after:
                     if self.storage.monotonic() - self._last_message < BURST_S / 10:
-                        self._soon("queue", BURST_S)
+                        self._schedule("queue", BURST_S)
                     self._last_message = self.storage.monotonic()
                     self._on_message(record.value.decode("ascii", "replace"))
 
@@ -236,11 +237,11 @@ class JobDispatcher:
         message = Message.parse(text)
         if not text or (message is not None and message.kind == "control"):
             self.storage.shared.changes += 1
-            self._alarm.set()
+            self._wakeup.set()
         if message is None:
             if not text:
-                self._soon("queue")
-                self._soon("roster")
+                self._schedule("queue")
+                self._schedule("roster")
         elif message.run is not None:
             for served in self._served:
                 if served.job.name == message.job:
@@ -251,11 +252,11 @@ class JobDispatcher:
                     self._spawn_guarded(functools.partial(claim.is_current, self.storage))
         elif message.kind == "outbox" and any(served.job.name == message.job for served in self._served):
             if (rank := self.roster.rank(message.job, 1, message.job)) < len(OUTBOX_STAGGER_S):
-                self._soon("outbox", OUTBOX_STAGGER_S[rank])
+                self._schedule("outbox", OUTBOX_STAGGER_S[rank])
         elif message.kind == "died":
             self.roster.died(message.name)
         elif message.kind == "workers":
-            self._soon("roster")
+            self._schedule("roster")
 
     def _workers_changed(self, left: dict[str, set[int]]) -> None:
         """Handle a roster change. ``left`` maps each job that lost workers to their definition fingerprints."""
@@ -266,11 +267,11 @@ class JobDispatcher:
                 if served.registered and fingerprints - {served.fingerprint}:
                     # Register again, because the stored registration may show the departed worker's schedule.
                     served.registered = False
-        self._soon("queue")
+        self._schedule("queue")
 
     # The main loop.
 
-    def _soon(self, task_name: str, delay_s: float = 0.0) -> None:
+    def _schedule(self, task_name: str, delay_s: float = 0.0) -> None:
         at = self.storage.monotonic() + delay_s
         if at < self._due[task_name]:
             self._due[task_name] = at
@@ -282,13 +283,13 @@ class JobDispatcher:
                 self._timer.cancel()
             self._wake_at = at
             if (delay_s := at - self.storage.monotonic()) <= 0:
-                self._alarm.set()
+                self._wakeup.set()
             else:
-                self._timer = self.backend.loop.call_later(delay_s, self._alarm.set)
+                self._timer = self.backend.loop.call_later(delay_s, self._wakeup.set)
 
     async def _run(self) -> None:
         while True:
-            self._alarm.clear()
+            self._wakeup.clear()
             self._wake_at = math.inf
             for served in list(self._served):
                 if served.stopping and not served.busy:
@@ -303,11 +304,11 @@ class JobDispatcher:
             if worked:
                 self._wake(min(self._due.values()))
             else:
-                self._alarm.clear()
+                self._wakeup.clear()
                 self._wake_at = math.inf
                 self._wake(self.storage.monotonic() + min(RETRY_S, self._lease_time / 10))
             if not any(served.stopping and not served.busy for served in self._served) and self._served:
-                await self._alarm.wait()
+                await self._wakeup.wait()
         await self._shut_down()
 
     async def _shut_down(self) -> None:
@@ -396,19 +397,19 @@ class JobDispatcher:
         if lease is None:
             raise Unavailable("the worker could not acquire its lease", "it will retry automatically with a new name")
         self._session = _Session(self, lease)
-        lease.lost.on_set(lambda: self.backend.loop.run_or_post(self._alarm.set))
+        lease.lost.on_set(lambda: self.backend.loop.run_or_post(self._wakeup.set))
         self.roster.joined(lease.name)
-        self._start_over()
+        self._reset_caches()
         return self._session
 
-    def _start_over(self) -> None:
+    def _reset_caches(self) -> None:
         """Discard cached state and register all jobs again, because the store may have lost this worker's writes."""
         self.storage.shared.changes += 1
         for served in self._served:
             served.registered = None if served.registered is None else False
             served.finder.forget_owners()
-        self._soon("roster")
-        self._soon("queue")
+        self._schedule("roster")
+        self._schedule("queue")
 
     def _check_clocks(self) -> None:
         wall, server = self.storage.clocks()
@@ -426,7 +427,7 @@ class JobDispatcher:
     async def _register(self) -> None:
         losses = self.backend.known_losses()
         if losses is not None and losses != self._losses:
-            self._start_over()
+            self._reset_caches()
             self._losses = losses
         waiting = [served for served in self._served if not served.registered and not served.stopping]
 
@@ -434,7 +435,7 @@ class JobDispatcher:
             return await self._guarded(self._register_one(served), served.job.name)
 
         if any(await asyncio.gather(*map(guarded, waiting))):
-            self._soon("queue")
+            self._schedule("queue")
 
     async def _register_one(self, served: ServedJob) -> None:
         job, first = served.job, served.registered is None
@@ -454,7 +455,8 @@ class JobDispatcher:
         jobs: dict[str, int] = {}
         saturated: dict[str, int] = {}
         for served in self._served:
-            # A closing job stays advertised until its last attempt ends, so other workers react after its last write.
+            # A closing job stays advertised until its last attempt ends, so that other workers take over only after its
+            # final write.
             if (job := served.job).abandoned.is_full:
                 saturated[job.name] = job.abandoned.limit
             elif served.registered is not None:
@@ -468,13 +470,13 @@ class JobDispatcher:
     async def _refresh_roster(self) -> None:
         if not await self.roster.refresh() and self._session is not None:
             self._session.record.revision = 0
-            self._start_over()
+            self._reset_caches()
 
     async def _poll(self) -> None:
-        """Read the first page of the combined queue, which is usually all of it, and list jobs separately if needed."""
+        """Read the first page of the shared queue, then list separately any jobs that the page does not fully cover."""
         storage = self.storage
         await self._start_outbox_mover()
-        began, wanting = storage.now(), [served for served in self._served if served.wants_runs]
+        began, accepting = storage.now(), [served for served in self._served if served.wants_runs]
         by_job: defaultdict[str, list[Entry]] = defaultdict(list)
         # The page has all entries of the jobs whose names sort before this value.
         complete_before = "~"
@@ -485,7 +487,7 @@ class JobDispatcher:
                 complete_before = entries[-1].run.job + "/" if entries and self.backend.lists_in_order else ""
             break
         others = []
-        for served in wanting:
+        for served in accepting:
             if served.job.name + "/" < complete_before:
                 listing = served.finder.begin_listing(began)
                 served.finder.add_entries(listing, by_job[served.job.name])
@@ -536,7 +538,7 @@ class JobDispatcher:
         now = self.storage.monotonic()
         for claim, (at, entered) in list(self._claims.items()):
             if at > now or not claim.token:
-                self._soon("mark", at - now if at > now else MARK_AFTER_S)
+                self._schedule("mark", at - now if at > now else MARK_AFTER_S)
             elif claim in self._claims and (entry := claim.run.entry) is not None and claim.run.owner is not None:
                 self._claims[claim] = (math.inf, entered)
                 await self.storage.mark_claimed(entry, claim.owner)
@@ -568,9 +570,9 @@ class JobDispatcher:
             self._keep_running("sweep", served, lambda: self._sweep(served))
 
     async def _sweep(self, served: ServedJob) -> None:
-        crowded, served.attempts = sweep.needs_early_sweep(self.storage, served.attempts), 0
+        early, served.attempts = sweep.needs_early_sweep(self.storage, served.attempts), 0
         served.sweep_at = self.storage.earliest() + min(sweep.interval(served.job), sweep.RETRY_S)
-        await sweep.sweep_if_due(served.job, self.storage, early=crowded)
+        await sweep.sweep_if_due(served.job, self.storage, early=early)
         served.sweep_at = await sweep.next_sweep_at(served.job, self.storage)
         # Wake the main loop, because another job may also be due for a sweep.
-        self._alarm.set()
+        self._wakeup.set()

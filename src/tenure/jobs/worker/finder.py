@@ -22,7 +22,7 @@ STEALING_WORKERS_MAX: Final = 4
 LISTING_OWN_RUNS_MAX: Final = 200
 LISTING_RUNS_MAX: Final = 2000
 OWN_RUNS_MAX: Final = 10_000
-# If the oldest run in another worker's share stays queued for this long, this worker takes over the whole share.
+# If the oldest run assigned to another worker stays queued for this long, this worker takes over all its queued runs.
 STALLED_S: Final = 2.0
 # How long an entry is ignored after this worker has handled it, because a listing in progress may still include it.
 SETTLED_S: Final = 1.0
@@ -38,7 +38,7 @@ class _Ignored(NamedTuple):
 
 
 class Listing:
-    """The runs found by one scan of the queue, divided into this worker's share and the others."""
+    """The runs found by one scan of the queue, divided into those assigned to this worker and to other workers."""
 
     def __init__(self, began: float) -> None:
         self.began = began
@@ -98,7 +98,7 @@ class Finder:
             heapq.heappush(self._order, (run.due or min(run.queued_at, now), run.entry))
 
     def _list_after(self, run: Ready, ready_since: float, rank: int) -> None:
-        # Other workers' retries are left to the next poll, because an outage of an external service produces many.
+        # Retries assigned to other workers wait for the next poll, because an external outage can produce many.
         if rank <= (0 if run.due else STEALING_WORKERS_MAX):
             self.list_at = min(self.list_at, ready_since + rank * STEAL_AFTER_S)
 

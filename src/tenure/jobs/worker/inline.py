@@ -22,7 +22,7 @@ class InlineWorker:
     def __init__(self, job: Definition) -> None:
         self._job, self._storage = job, job.storage
         self.attempts = 0
-        self._caller: DirectWorker | None = None
+        self._worker: DirectWorker | None = None
         self._advertised: str | None = None
         self._registered = False
         self._sweep_at = math.inf
@@ -35,25 +35,25 @@ class InlineWorker:
         if not self._registered:
             await register(job, storage, first=True)
             self._registered, self._sweep_at = True, await sweep.next_sweep_at(job, storage)
-        if self._caller is None or self._caller.lease.confidence == "lost":
+        if self._worker is None or self._worker.lease.confidence == "lost":
             self.stop()
             # Use the longest lease time, so that few renewals are needed when a test advances the clock.
             lease = await storage.acquire(storage.new_worker_name(), LEASE_MAX_MS / 1000)
             assert lease is not None
             lease.lost.on_set(lease._release_soon)
-            self._caller = DirectWorker(lease)
-            self._caller.controls_age_s = 0.0
+            self._worker = DirectWorker(lease)
+            self._worker.controls_age_s = 0.0
             await storage.advertise(WorkerRecord(owner_of(lease), lease.node_id, {job.name: job.version}))
             previous, self._advertised = self._advertised, lease.name
             if previous is not None:
                 await storage.remove_worker(previous)
-        return self._caller
+        return self._worker
 
     def stop(self) -> None:
         """Release the worker lease, which also ends all of its claims."""
-        if self._caller is not None:
-            self._caller.lease._release_soon()
-        self._caller = None
+        if self._worker is not None:
+            self._worker.lease._release_soon()
+        self._worker = None
 
     async def work(self) -> float:
         """Execute runs until none is due, and return the Unix time at which the next one will be."""

@@ -35,7 +35,7 @@ class Roster:
         self._storage, self._changed = storage, changed
         self._alive: dict[str, WorkerRecord] = {}
         self._dead: OrderedDict[str, None] = OrderedDict()
-        self._lines: dict[tuple[str, int], list[str]] = {}
+        self._rankings: dict[tuple[str, int], list[str]] = {}
         self.own = ""
 
     def is_alive(self, owner: Owner) -> bool | None:
@@ -44,10 +44,10 @@ class Roster:
 
     def rank(self, job: str, version: int, spread_by: str) -> int:
         """Return this worker's rank for the key ``spread_by``, among the workers with at least this job version."""
-        if (line := self._lines.get((job, version))) is None:
-            able = {name for name, worker in self._alive.items() if worker.jobs.get(job, 0) >= version}
-            line = self._lines[job, version] = sorted({*able, self.own})
-        return 0 if len(line) == 1 else (line.index(self.own) - zlib.crc32(spread_by.encode())) % len(line)
+        if (ranking := self._rankings.get((job, version))) is None:
+            eligible = {name for name, worker in self._alive.items() if worker.jobs.get(job, 0) >= version}
+            ranking = self._rankings[job, version] = sorted({*eligible, self.own})
+        return 0 if len(ranking) == 1 else (ranking.index(self.own) - zlib.crc32(spread_by.encode())) % len(ranking)
 
     def next_worker(self) -> str | None:
         """Return the lease name of the next worker in the ring, which this worker monitors."""
@@ -56,7 +56,7 @@ class Roster:
 
     def joined(self, name: str) -> None:
         """Record that this worker has acquired a new lease."""
-        self.own, self._lines = name, {}
+        self.own, self._rankings = name, {}
 
     async def refresh(self) -> bool:
         """Reload the workers and remove dead ones. Return whether this worker's own record still exists."""
@@ -71,14 +71,14 @@ class Roster:
                 for job, fingerprint in worker.fingerprints.items():
                     if name not in alive or (job not in worker.jobs and worker != self._alive.get(name)):
                         left.setdefault(job, set()).add(fingerprint)
-            self._alive, self._lines = alive, {}
+            self._alive, self._rankings = alive, {}
             self._changed(left)
         return self.own in records
 
     async def watch(self, name: str, lease_time: float) -> None:
         """Wait until the given worker has died.
 
-        ``lease_time`` is that of this worker's own lease, so that on Raft one session renewal covers both.
+        Pass the ``lease_time`` of this worker's own lease, so that the Raft backend can renew both in one request.
         """
         while (lease := await self._storage.acquire(name, lease_time, WATCH_S)) is None:
             pass
@@ -96,5 +96,5 @@ class Roster:
             if len(self._dead) > DEAD_KEPT:
                 self._dead.popitem(last=False)
             worker = self._alive.get(name)
-            self._alive, self._lines = {each: found for each, found in self._alive.items() if each != name}, {}
+            self._alive, self._rankings = {each: found for each, found in self._alive.items() if each != name}, {}
             self._changed({job: {each} for job, each in worker.fingerprints.items()} if worker else {})

@@ -34,7 +34,7 @@ PAUSE_MAX_S: Final = 2.0
 # A listing stops at the first run that is due more than this many seconds from now.
 LOOK_AHEAD_S: Final = 30.0
 # After a scheduled run, queued runs have priority for as long as that run took, up to this limit.
-TURN_MAX_S: Final = 15.0
+QUEUE_PRIORITY_MAX_S: Final = 15.0
 RETRY_LOG_INTERVAL_S: Final = 10.0
 
 
@@ -98,8 +98,8 @@ class ServedJob:
         self._tick_at = math.inf if job.plan is None else 0.0
         self._tick_pause_s = 0.0
         self._ticked_last = False
-        self._tick_began = self._runs_until = 0.0
-        # A due scheduled run keeps priority until it acquires the job's leases, or queued runs could starve it.
+        self._tick_began = self._queue_priority_until = 0.0
+        # A due scheduled run keeps priority until it acquires the job's leases. Otherwise, queued runs could starve it.
         self._tick_blocked = False
         self._waiting_since_ms = 0
 
@@ -120,8 +120,8 @@ class ServedJob:
     def _is_held(self, run: Ready, owner: Owner) -> bool:
         """Return whether ``owner`` may still be executing the run.
 
-        Lost writes can restore a claim that this worker has already ended. Other workers cannot detect that, so this
-        worker must treat such a run as free.
+        If the store loses writes, a claim that this worker has already released can reappear. Other workers cannot
+        detect that, so this worker must treat the run as unclaimed.
         """
         worker = self.host.worker
         if worker is not None and owner.name == worker.lease.name:
@@ -134,9 +134,9 @@ class ServedJob:
 
     @property
     def wants_runs(self) -> bool:
-        """Whether to look for runs. A paused job with a schedule still does, because ``run_now`` bypasses the pause."""
-        held_back = self.job.version < self._control.below or (self._control.paused and self.job.plan is None)
-        return self.registered is not None and not self.stopping and not held_back and not self.job.abandoned.is_full
+        """Whether to look for runs. This is true even for a paused schedule, because ``run_now`` bypasses the pause."""
+        paused = self.job.version < self._control.below or (self._control.paused and self.job.plan is None)
+        return self.registered is not None and not self.stopping and not paused and not self.job.abandoned.is_full
 
     # Events.
 
@@ -197,7 +197,7 @@ class ServedJob:
         now = self.host.storage.monotonic()
         run = (
             None
-            if self._tick_blocked or (ticks and not self._ticked_last and now >= self._runs_until)
+            if self._tick_blocked or (ticks and not self._ticked_last and now >= self._queue_priority_until)
             else self._take()
         )
         if run is not None:
@@ -272,7 +272,9 @@ class ServedJob:
         now = storage.earliest()
         self._tick_blocked = result is not None and result.outcome.kind == "blocked"
         if result is not None and result.outcome.kind == "attempted":
-            self._runs_until = (ended := storage.monotonic()) + min(ended - self._tick_began, TURN_MAX_S)
+            self._queue_priority_until = (ended := storage.monotonic()) + min(
+                ended - self._tick_began, QUEUE_PRIORITY_MAX_S
+            )
         if result is None or result.outcome.kind in ("attempted", "blocked"):
             self._waiting_since_ms = ms_of(now)
         if result is None or (not result.again_at and result.outcome.kind in ("blocked", "not_now")):
