@@ -29,7 +29,7 @@ NODE_STATUS = {
     "has_quorum": True,
     "node_id": "n1",
     "applied_index": 7,
-    "abreast": True,
+    "caught_up": True,
     "term": 2,
     "members": [
         {"node_id": "n2", "role": "follower"},
@@ -115,7 +115,7 @@ def test_node_that_is_not_caught_up_refuses_backup() -> None:
     """Such a backup could miss recent leases, so a group restored from it would not wait for their holders."""
 
     async def scenario(env: RealEnv) -> None:
-        backups = Backups(env, lambda: lambda: b"state", lambda: {**NODE_STATUS, "abreast": False})
+        backups = Backups(env, lambda: lambda: b"state", lambda: {**NODE_STATUS, "caught_up": False})
         status, text, hint, again = await get_chunk(backups, b"", 0)
         assert (status, again) == (Status.REFUSED, True)
         assert "n1" in text
