@@ -93,8 +93,8 @@ def test_callers_cancellation_overrides_any_result() -> None:
             lease = Stub()
             run, cancelled = begun(lease), asyncio.CancelledError()
             ending(run)
-            run.gave_up(cancelled)
-            run.gave_up(asyncio.CancelledError())
+            run.note_interruption(cancelled)
+            run.note_interruption(asyncio.CancelledError())
             lease.lose(lost)
             with pytest.raises(asyncio.CancelledError) as caught:
                 run.result()

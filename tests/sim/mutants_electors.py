@@ -26,7 +26,7 @@ def _not_waited_for(original: Any) -> Any:
         try:
             await asyncio.shield(attending)
         except asyncio.CancelledError as error:
-            run.gave_up(error)
+            run.note_interruption(error)
             task.cancel()
 
     return wait_for_work

@@ -143,14 +143,14 @@ class AsyncLeaderLatch(AsyncState):
                 log.warning("latch.work_interrupted name=%s token=%d error=%r", lease.name, lease.token, error)
 
         async def end(lease: AsyncLease) -> None:
-            given_up = None
+            interruption = None
             if working is not None and not working.done():
                 working.cancel()
                 # The lease is released when this callback returns, so wait for the work even if this task is cancelled.
-                given_up = await until_done(working)
+                interruption = await until_done(working)
             await self._call(on_lost, lease)
-            if given_up is not None:
-                raise given_up
+            if interruption is not None:
+                raise interruption
 
         # Replace the callbacks only after ``start`` succeeds. This is safe because the latch's task cannot run before
         # the next suspension.
@@ -328,8 +328,8 @@ class AsyncLeaderLatch(AsyncState):
             raise
         finally:
             await release_and_wait(run, lease)
-        if run.given_up is not None:
-            raise run.given_up
+        if run.interruption is not None:
+            raise run.interruption
 
     async def _lead(self, run: ElectorRun[None], lease: AsyncLease, closed: asyncio.Future[None]) -> None:
         loss = LossFuture(lease)
@@ -358,17 +358,17 @@ class AsyncLeaderLatch(AsyncState):
         try:
             task = asyncio.get_running_loop().create_task(_run_callback(callback, lease))
             hide_task(task)
-            given_up = await until_done(task)
+            interruption = await until_done(task)
         finally:
             self._calling = None
         try:
             task.result()
         except (Exception, asyncio.CancelledError) as error:
-            if given_up is None or isinstance(error, Exception):
+            if interruption is None or isinstance(error, Exception):
                 log.exception("latch.callback_raised name=%s token=%d", lease.name, lease.token)
                 self._run.callback_raised(error)
-        if given_up is not None:
-            raise given_up
+        if interruption is not None:
+            raise interruption
 
 
 async def _run_work(

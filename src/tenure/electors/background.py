@@ -97,7 +97,7 @@ class Background:
         run_coroutine: Callable[[], Coroutine[Any, Any, None]],
         get_result: Callable[[], Any],
     ) -> None:
-        if future.given_up:
+        if future._cancel_requested:
             self._finish(future, get_result)
             return
         task = asyncio.get_running_loop().create_task(run_coroutine())

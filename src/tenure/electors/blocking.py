@@ -140,7 +140,7 @@ class LeaderElector(LeadingMixin):
                     if run.may_begin():
                         context.push(lease)
                         value = action(*args, **kwargs)
-                        run.refused = check_returned(action, value)
+                        run.result_error = check_returned(action, value)
                         run.completed(value)
             except BaseException as error:
                 run.failed(error)

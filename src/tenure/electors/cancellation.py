@@ -41,7 +41,7 @@ async def lead(run: ElectorRun[Any], acquire: Acquire, work: Work, *, cancels: b
     Raises:
         CoordinationError: acquiring the lease failed.
         BaseException: the caller was cancelled while waiting for the lease. A later cancellation is stored in
-            ``run.given_up`` instead.
+            ``run.interruption`` instead.
     """
     try:
         lease = await acquire(run.name)
@@ -141,23 +141,23 @@ async def until_done(task: asyncio.Task[Any]) -> BaseException | None:
     Returns:
         The first cancellation, which the caller must re-raise, or None.
     """
-    given_up: BaseException | None = None
+    interruption: BaseException | None = None
     cancellations = _Cancellations()
     while not task.done():
         try:
             await _wait_for_future(task)
         except _INTERRUPTIONS as error:
-            given_up = given_up or error
+            interruption = interruption or error
             if cancellations.is_new(error):
                 task.cancel()
-    return given_up
+    return interruption
 
 
 async def wait_for_work(run: ElectorRun[Any], lease: AsyncLease, task: asyncio.Task[None], *, cancels: bool) -> None:
     """Wait for the work to finish, and record its exception in ``run`` if it failed.
 
-    If the caller is cancelled, the cancellation is forwarded to the work and stored in ``run.given_up``, and the wait
-    continues so that the lease is not released while the work is running.
+    If the caller is cancelled, the cancellation is forwarded to the work and stored in ``run.interruption``, and the
+    wait continues so that the lease is not released while the work is running.
 
     Args:
         cancels: whether to cancel the work if the lease is lost.
@@ -177,7 +177,7 @@ async def wait_for_work(run: ElectorRun[Any], lease: AsyncLease, task: asyncio.T
                 waited_for = {task} if loss.future.done() else {task, loss.future}
                 await asyncio.wait(waited_for, return_when=asyncio.FIRST_COMPLETED)
             except _INTERRUPTIONS as error:
-                run.gave_up(error)
+                run.note_interruption(error)
                 if cancellations.is_new(error):
                     task.cancel()
                 continue
@@ -196,7 +196,7 @@ async def wait_for_work(run: ElectorRun[Any], lease: AsyncLease, task: asyncio.T
 
 
 async def release_and_wait(run: ElectorRun[Any], lease: AsyncLease) -> None:
-    """Release the lease and wait for the result. A cancellation during the wait is stored in ``run.given_up``."""
+    """Release the lease and wait for the result. A cancellation during the wait is stored in ``run.interruption``."""
     if run.released:
         return
     try:
@@ -207,7 +207,7 @@ async def release_and_wait(run: ElectorRun[Any], lease: AsyncLease) -> None:
             try:
                 await _wait_for_future(future)
             except _INTERRUPTIONS as error:
-                run.gave_up(error)
+                run.note_interruption(error)
         future.result()
     except CoordinationError as error:
         # The work is already done, so return its result anyway and let the lease expire.

@@ -129,7 +129,7 @@ class FutureLeaderElector(BackgroundMixin):
                 if isinstance(started, Future):
                     inner.append(started)
                 else:
-                    run.refused = not_a_future(call, started)
+                    run.result_error = not_a_future(call, started)
             except BaseException as error:
                 run.failed(error)
 

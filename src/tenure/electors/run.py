@@ -38,21 +38,21 @@ class ElectorRun(Generic[T]):
         listeners: notified of each event.
 
     Attributes:
-        strategic: whether this is a strategic election, in which a run can be skipped even though the lease is free.
+        is_strategic: whether this is a strategic election, in which a run can be skipped even though the lease is free.
         cancelled_on_loss: whether the elector cancelled the work because the lease was lost.
-        refused: the error to raise because the action returned an unsuitable value, such as a coroutine.
-        given_up: the exception with which the caller was cancelled or interrupted.
+        result_error: the error to raise because the action returned an unsuitable value, such as a coroutine.
+        given_up: the CancelledError or KeyboardInterrupt that interrupted the caller.
     """
 
     # Class-level defaults keep construction cheap, since most runs only change a few of these.
     lease: AnyLease | None = None
     holder: str | None = None
-    strategic = False
+    is_strategic = False
     begun = False
     released = False
     cancelled_on_loss = False
-    refused: UsageError | None = None
-    given_up: BaseException | None = None
+    result_error: UsageError | None = None
+    interruption: BaseException | None = None
     error: BaseException | None = None
     _lost: bool | None = None
 
@@ -70,7 +70,7 @@ class ElectorRun(Generic[T]):
     def skipped(self) -> None:
         """Record that the lease was not granted."""
         if self._report is not None:
-            self._report.settled("on_skipped", reason="not_elected" if self.strategic else "held")
+            self._report.settled("on_skipped", reason="not_elected" if self.is_strategic else "held")
 
     def acquire_failed(self, error: BaseException) -> None:
         """Record that acquiring the lease raised ``error``."""
@@ -96,10 +96,10 @@ class ElectorRun(Generic[T]):
         if self._report is not None and isinstance(error, Exception):
             self._report.raised(error)
 
-    def gave_up(self, error: BaseException) -> None:
+    def note_interruption(self, error: BaseException) -> None:
         """Record that the caller was cancelled. Only the first cancellation is kept."""
-        if self.given_up is None:
-            self.given_up = error
+        if self.interruption is None:
+            self.interruption = error
 
     @property
     def lost(self) -> bool:
@@ -115,7 +115,7 @@ class ElectorRun(Generic[T]):
             mark_if_interrupted(self.error, self.lease)
         report, self._report = self._report, None
         if report is not None and self.lease is not None:
-            error = self.refused or self.error
+            error = self.result_error or self.error
             if self.lost and isinstance(error, (LeaseLostError, asyncio.CancelledError)):
                 # These exceptions are only the action's reaction to the lost lease, so they are not reported as
                 # failures.
@@ -129,7 +129,7 @@ class ElectorRun(Generic[T]):
             return Outcome.NOT_STARTED
         if lost:
             return Outcome.LOST
-        if self.refused is not None:
+        if self.result_error is not None:
             return Outcome.FAILED
         if self.error is None:
             return Outcome.COMPLETED if self._values else Outcome.CANCELLED
@@ -143,13 +143,13 @@ class ElectorRun(Generic[T]):
             BaseException: the caller's cancellation, or an exception from the action that is not an ``Exception``, such
                 as ``KeyboardInterrupt``. These are never wrapped in a result.
         """
-        if self.given_up is not None:
+        if self.interruption is not None:
             # The action may have raised an error of its own when it was cancelled. Keep it as the cause.
-            raise self.given_up from (self.error if isinstance(self.error, Exception) else None)
-        if self.refused is not None:
-            raise self.refused
+            raise self.interruption from (self.error if isinstance(self.error, Exception) else None)
+        if self.result_error is not None:
+            raise self.result_error
         if self.lease is None:
-            return Skipped("not_elected" if self.strategic and self.holder is None else "held", self.holder)
+            return Skipped("not_elected" if self.is_strategic and self.holder is None else "held", self.holder)
         error = self.error
         if self.cancelled_on_loss and isinstance(error, asyncio.CancelledError):
             error = None
@@ -170,7 +170,13 @@ class ElectorRun(Generic[T]):
             LeaseLostError: the lease was lost before the action ended.
             BaseException: the exception of the action, or the caller's cancellation.
         """
-        if self._values and self.error is None and self.given_up is None and self.refused is None and not self.lost:
+        if (
+            self._values
+            and self.error is None
+            and self.interruption is None
+            and self.result_error is None
+            and not self.lost
+        ):
             return self._values[0]
         result = self.result()
         if isinstance(result, ActionFailed):

@@ -106,7 +106,7 @@ class AsyncLeaderElector(AsyncState):
                 if inspect.isawaitable(awaitable):
                     run.completed(await awaitable)
                 else:
-                    run.refused = not_awaitable(action, awaitable)
+                    run.result_error = not_awaitable(action, awaitable)
 
         await lead(run, self._acquire, work, cancels=self._cancels)
         return run
@@ -179,7 +179,7 @@ class AsyncLeading(Generic[L]):
         except BaseException:
             self._abort()
             raise
-        if error is None or cancelled_on_loss or run.given_up is not None:
+        if error is None or cancelled_on_loss or run.interruption is not None:
             run.value()
 
     def _abort(self) -> None:

@@ -32,7 +32,7 @@ class ThreadFuture(concurrent.futures.Future[T]):
         self._settled = False
 
     @property
-    def given_up(self) -> bool:
+    def _cancel_requested(self) -> bool:
         """Whether cancellation has been requested."""
         return self._cancel_requested
 

@@ -124,7 +124,7 @@ class ThreadLeaderElector(BackgroundMixin):
             try:
                 with exit_forked_child():
                     value = action_context.run(call)
-                run.refused = check_returned(call, value)
+                run.result_error = check_returned(call, value)
                 run.completed(value)
             except BaseException as error:
                 run.failed(error)

@@ -159,7 +159,7 @@ class CandidateMixin(ElectorBase):
 
     def _new_run(self, name: str) -> ElectorRun[Any]:
         run = super()._new_run(name)
-        run.strategic = True
+        run.is_strategic = True
         return run
 
 

@@ -159,7 +159,7 @@ class Invocation:
             self.shielded = False
 
     @property
-    def given_up(self) -> bool:
+    def is_abandoned(self) -> bool:
         """Whether the call timed out or its run was cancelled. Any other task cancellation is treated like a crash."""
         return self.withdrawn and isinstance(self.outcome, EndAttempt)
 

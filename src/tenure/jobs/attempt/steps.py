@@ -369,7 +369,7 @@ class Steps:
             await call.record(None)
             raise
         except asyncio.CancelledError:
-            if invocation.given_up:
+            if invocation.is_abandoned:
                 await call.report(None)
             raise
         if found := await uncommitted(blocks=storage.blocks):
@@ -447,7 +447,7 @@ class Steps:
         except Exception as error:
             value = MissingResult.temporary(options.name, describe(error))
         except asyncio.CancelledError:
-            if invocation.given_up:
+            if invocation.is_abandoned:
                 await call.record_duplicate_if_late(None)
             raise
         await call.record_duplicate_if_late(None)
