@@ -260,7 +260,7 @@ class AsyncJobs:
 
         A call that has not returned after half a second is abandoned, as it would be after a ``timeout``, so it may
         overlap with the job's next run. The cancelled run still shows any step whose outcome is unknown. Items that
-        were split off from a loop are separate runs and are not cancelled.
+        were split off from a loop into their own runs are not cancelled.
 
         Raises:
             UsageError: the run does not exist or has already finished.

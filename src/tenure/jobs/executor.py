@@ -152,7 +152,7 @@ def _is_paused(job: Definition, run: StoredRun) -> bool:
 
 
 async def _verify_origin(job: Definition, run: StoredRun) -> Disposition | None:
-    """Discard a scheduled run or split-off item that was recreated by a stale worker.
+    """Discard a scheduled run, or a loop item split off into its own run, if a stale worker recreated it.
 
     A worker that freezes just before creating a run can later recreate one that has long since been finished and
     deleted. This is detectable because a sweep deletes a split-off item only after its loop, and never deletes the

@@ -307,7 +307,7 @@ def _retrying(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         if run.state != "waiting":
             # Losing a worker once is normal, and the attempt that takes over may legitimately take a long time.
             return run.current.attempts > 2
-        # A split-off item's first retry may be late only because its loop is still busy with other items.
+        # If an item was moved to its own run, its first retry may be late just because its loop is still busy.
         return not (run.parent in healthy_loops and run.current.attempts <= 1 and (run.wake_at or 0.0) <= now)
 
     repeated = list(filter(is_repeated, failing))

@@ -165,8 +165,8 @@ class StoredRun(Stored):
     Every write is conditional on the record's previous version.
 
     Attributes:
-        instance: a random id that distinguishes this run from earlier runs with the same id. Split-off items inherit
-            it.
+        instance: a random id that distinguishes this run from earlier runs with the same id. Loop items that are
+            split off into their own runs inherit it.
         version: the highest job version that has submitted or worked on the run.
         entry: the key of the queue entry that workers use to find the run. None once it has finished.
         first_revision: the version with which the record was created. Filled in when it is first read.

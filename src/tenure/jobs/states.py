@@ -128,7 +128,7 @@ def position(run: StoredRun) -> Item | None:
 
 
 def item_id(run: StoredRun, item: Item) -> str:
-    """Return the run id that an item gets if it is split off from the loop."""
+    """Return the run id that an item gets if it is split off from the loop into its own run."""
     return f"{run.id}:{item_text(item)}"
 
 

@@ -76,7 +76,7 @@ class RunState:
         due: when a delayed or waiting run becomes ready.
         traceback: the files, lines and functions of the last failed attempt. It is kept even if a later attempt
             succeeds.
-        items: for a loop, the number of items recorded as processed, including those that were split off.
+        items: for a loop, the number of items recorded as processed, including those split off into their own runs.
     """
 
     job: str

@@ -26,7 +26,7 @@ FAILED_RUNS_KEPT: Final = 500
 ARCHIVE_AFTER_ATTEMPTS: Final = 500
 # When this fraction of the backend's capacity is used, all jobs are swept early, before new runs are rejected.
 EARLY_SWEEP_THRESHOLD: Final = 0.5
-# A listing that starts this long after a loop has finished is guaranteed to include the loop's split-off items.
+# A listing that starts this long after a loop has finished includes every item that the loop moved to its own run.
 SETTLED_S: Final = 5.0
 
 
@@ -96,7 +96,7 @@ async def sweep(job: Definition, storage: JobStorage) -> None:
         if await storage.discard(run) and run.parent is None:
             loops.discard(run.instance)
 
-    # Delete loops before their split-off items, because ``_verify_origin`` relies on that order.
+    # Delete a loop before the runs created for its items, because ``_verify_origin`` relies on that order.
     await storage.for_each([each for each in found.unwanted if each[0].parent is None], delete)
     await storage.for_each([each for each in found.unwanted if each[0].parent is not None], delete)
     if job.stopping.is_set():
@@ -115,7 +115,7 @@ class _ScanResult(NamedTuple):
 
     Attributes:
         unwanted: the finished runs to delete, each with a flag for whether its id must be archived.
-        loops: the instance ids of the loops that have split off items.
+        loops: the instance ids of the loops that have split off items into their own runs.
         entries: the ids of the unfinished runs, keyed by queue entry.
     """
 

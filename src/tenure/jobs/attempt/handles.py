@@ -26,7 +26,7 @@ class _RunBase(Generic[L]):
     def id(self) -> str:
         """The run id as a string. For a scheduled run, this is its scheduled time in UTC.
 
-        An item that was split off from a loop still sees the id of the loop's run.
+        An item that was split off from a loop into its own run still sees the id of the loop's run.
         """
         return self._invocation.run.parent or self._invocation.run.id
 

@@ -31,11 +31,11 @@ from tenure.jobs.values import Item, as_item, item_text
 PAUSE_AFTER_MISSES: Final = (10, 20, 40, 80, 160)
 PAUSE_EVERY_MISSES: Final = 100
 PAUSE_MAX_S: Final = 60.0
-# How often a loop checks whether to release the job's resources so that its split-off items can be retried.
+# How often a loop checks whether to release the job's resources, so that items moved to their own runs can be retried.
 YIELD_AFTER_S: Final = 15.0
 # The number of items by which a loop's stored record can lag behind its worker.
 UNRECORDED_ITEMS: Final = 2
-# An item is split off after this many rate-limited attempts, so that it cannot block the other items.
+# An item is moved to its own run after this many rate-limited attempts, so that it cannot block the other items.
 THROTTLED_ATTEMPTS: Final = 3
 # A loop that is waiting for its rate limit checks for a pause or shutdown at this interval.
 WAIT_SLICE_S: Final = 0.2
@@ -191,7 +191,7 @@ class Loop:
         self._claim.check()
 
     async def _yield_resources(self) -> bool:
-        """End the attempt to release the job's resources if split-off items are due.
+        """End the attempt to release the job's resources if items that were moved to their own runs are due.
 
         Returns True while items in progress still have to finish first. The check runs just before an item starts and
         never triggers for the first item, so every attempt makes progress and respects ``item_rate``.
@@ -303,13 +303,13 @@ class Loop:
             self._space.free(work.item)
 
     async def _keep_in_loop(self, work: Work, ended: EndAttempt) -> None:
-        """Raise if an unfinished item should stay in the loop for the next attempt instead of being split off."""
+        """Raise if an unfinished item should stay in the loop for the next attempt instead of moving to its own run."""
         if ended.transition.event == "cancelled":
             raise ended
         # If the claim was lost, the item probably failed for that reason, so the failure must not count against it.
         self._claim.check()
         if self._run.split is not None:
-            # The record can hold only one pending split-off item, and the previous one has no run of its own yet.
+            # Only one item at a time can be moved to its own run, and the previous item's run does not exist yet.
             raise EndAttempt(states.handed_back(self._run))
         if ended.retry_after is not None and ended.transition.state == "waiting" and work.attempts < THROTTLED_ATTEMPTS:
             await self._supervisor.notify_failure(work, ended)

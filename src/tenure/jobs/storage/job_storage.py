@@ -307,7 +307,7 @@ class JobStorage(BackendAccess):
         return self._entries(f"{keys.QUEUE}{job}/" if job else keys.QUEUE)
 
     async def has_due_item(self, job: str, version: int) -> bool:
-        """Return whether the first page of the queue has a split-off item that this job version can start now."""
+        """Return whether the queue's first page has an item moved to its own run that ``version`` can start now."""
         async for entries, _ in self.queue(job):
             runs = [each.run for each in entries if each.run.parent is not None and each.run.version <= version]
             return any((run.wake_at or 0.0) <= self.now() for run in runs)
