@@ -31,11 +31,6 @@ class ThreadFuture(concurrent.futures.Future[T]):
         self._cancel_requested = False
         self._settled = False
 
-    @property
-    def _cancel_requested(self) -> bool:
-        """Whether cancellation has been requested."""
-        return self._cancel_requested
-
     def cancel(self) -> bool:
         """Request cancellation of the run. The future becomes cancelled once the run has stopped.
 
