@@ -277,6 +277,6 @@ def test_list_says_how_many_split_off_items_are_still_open(tmp_path: Path, jobs:
 
 
 @pytest.mark.fast
-@pytest.mark.parametrize(("ending", "printed"), [("", "."), (".", "."), ("?", "?")])
+@pytest.mark.parametrize(("ending", "printed"), [("", ";"), (".", "."), ("?", "?")])
 def test_hint_follows_a_single_punctuation_mark(ending: str, printed: str) -> None:
     assert str(tenure.Unavailable(f"no answer{ending}", "try again")) == f"no answer{printed} try again"

@@ -33,7 +33,7 @@ def without(package: str, code: str) -> subprocess.CompletedProcess[str]:
 def test_import_error_names_the_extra(code: str) -> None:
     package, extra = USES[code]
     done = without(package, f"try:\n    {code}\nexcept ImportError as error:\n    print(error)")
-    assert done.stdout == f"the package {package} is not installed. install it with: pip install 'tenure[{extra}]'\n", (
+    assert done.stdout == f"the package {package} is not installed; install it with: pip install 'tenure[{extra}]'\n", (
         done.stderr
     )
 

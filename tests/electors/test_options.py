@@ -107,5 +107,5 @@ def test_elector_rejects_invalid_coordinator(elector: Any) -> None:
 
 
 def test_error_shows_range_in_whole_seconds() -> None:
-    with pytest.raises(UsageError, match=r"wait_time=2592001 s is out of range\. pass 0 to 2592000 seconds"):
+    with pytest.raises(UsageError, match=r"wait_time=2592001 s is out of range; pass 0 to 2592000 seconds"):
         ElectionOptions(wait_time=2592001)

@@ -22,7 +22,7 @@ def test_smaller_token_is_rejected() -> None:
     gate.check("stock", 7)
     gate.check("stock", 9)
     with pytest.raises(
-        FencedError, match=r"'stock' rejected token 8 because it has already seen token 9\. stop this work"
+        FencedError, match=r"'stock' rejected token 8 because it has already seen token 9; stop this work"
     ):
         gate.check("stock", 8)
     assert gate.largest("stock") == 9

@@ -105,7 +105,7 @@ def test_command_without_backend_names_missing_setting(project: Path) -> None:
     command = start(project, "", "django", "import_stock")
     _, stderr = command.communicate(timeout=30)
     assert command.returncode == 69
-    assert stderr.startswith("CommandError: TENURE_CONNECT is not set. ")
+    assert stderr.startswith("CommandError: TENURE_CONNECT is not set; ")
 
 
 LATE = """

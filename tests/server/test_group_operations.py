@@ -83,7 +83,7 @@ def test_outcomes_map_to_replies_and_errors() -> None:
         assert answer == [Status.REFUSED, "it cannot be", "do this", again]
         error = refusal(answer, "members add h:1")
         assert type(error) is kind
-        assert str(error) == "members add h:1: it cannot be. do this"
+        assert str(error) == "members add h:1: it cannot be; do this"
         assert error.applied == "no"
     assert answers_of(Log(ChangeOutcome("unsure")), Op.MEMBER_ADD, "h:1", ID) == [Status.UNSURE]
 

@@ -179,7 +179,7 @@ def test_the_command_line_adds_removes_and_transfers(tmp_path: Path) -> None:
             eventually(lambda: not newcomer.alive, READY_WITHIN_S, "the removed node stops")
             done = run(group, "members", "remove", first)
             assert done.returncode == 2
-            assert f"members remove {first}: {first} is the last member. a Raft group cannot be empty" in done.stderr
+            assert f"members remove {first}: {first} is the last member; a Raft group cannot be empty" in done.stderr
             assert run(group, "transfer").returncode == 2
             group.nodes[0].stop()
             offline = ["recover", "--listen", first, "--single", "--data-dir", str(group.nodes[0].data_dir), "--json"]
