@@ -234,8 +234,8 @@ def busy(load: float) -> str:
     if load < BUSY_LOAD:
         return "The machine was otherwise idle."
     return (
-        f"**The machine was busy** (load up to {load:.0f}) during the measurements, so the ranges are wide. "
-        "This slows a replicated group more than a single server."
+        f"The load average was high when some parts began (load up to {load:.0f}). "
+        "It includes the benchmarks that ran just before them."
     )
 
 

@@ -39,9 +39,7 @@ def test_row_rejects_stale_token(db: sqlite3.Connection) -> None:
     write(20, 7)
     write(21, 7)
     write(30, 9)
-    with pytest.raises(
-        FencedError, match=r"'stock': the write with token 7 did not change any row; .* stop this work"
-    ):
+    with pytest.raises(FencedError, match=r"'stock': the write with token 7 did not change any row; .* stop this work"):
         write(22, 7)
     assert amount(db) == 30
     write(31, 9)
