@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import os
 import queue
 import signal
 import threading
@@ -131,11 +132,18 @@ def _on_stop_signal(stop: Callable[[], object]) -> Iterator[None]:
         if this_process() is process:
             stop()
         else:
-            # This code is running in a child process that a job forked. Use the original handler, because
-            # ``multiprocessing`` stops its workers with SIGTERM.
-            signal.signal(number, previous_handlers[signal.Signals(number)])
+            # The signal reached a forked child before its fork hooks had run.
+            restore()
             signal.raise_signal(number)
 
+    def restore() -> None:
+        for number, handler in previous_handlers.items():
+            if signal.getsignal(number) is handle:
+                signal.signal(number, handler)
+
+    # A child that a job forks needs the original handlers, because ``multiprocessing`` stops it with SIGTERM. Waiting
+    # for ``handle`` is not enough: from Python 3.13 on, a busy child of a non-main thread may never run it.
+    os.register_at_fork(after_in_child=restore)
     try:
         for number in previous_handlers:
             signal.signal(number, handle)

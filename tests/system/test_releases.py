@@ -125,7 +125,7 @@ def test_group_is_updated_node_by_node(tmp_path: Path) -> None:
         last.kill()
         shutil.rmtree(last.data_dir)
         update.restart(last, {})
-        advice = f"writes {FORMAT_LEVEL + 1}: update {last.address}"
+        advice = f"uses level {FORMAT_LEVEL + 1}: upgrade {last.address}"
         eventually(lambda: all(advice in node.log() for node in group.nodes), WITHIN_S, "all nodes say what to do")
         update.restart(last, newer)
         assert update.level_with_leader(last) == FORMAT_LEVEL + 1

@@ -127,10 +127,15 @@ def test_worker_that_a_served_job_forks_ends_on_term(group: NodeGroup) -> None:
     program = """
         def forks(_):
             forking = multiprocessing.get_context("fork")
-            ready = forking.Event()
-            worker = forking.Process(target=lambda: (ready.set(), [threading.Event().wait(0.05) for _ in range(1000)]))
+            rounds = forking.RawValue("q")
+            def compute():
+                # It makes no system call that the signal could interrupt.
+                while True:
+                    rounds.value += 1
+            worker = forking.Process(target=compute)
             worker.start()
-            ready.wait()
+            while not rounds.value:
+                threading.Event().wait(0.01)
             worker.terminate()
             worker.join(10)
             print("begun" if worker.exitcode == -signal.SIGTERM else worker.kill(), flush=True)
