@@ -138,9 +138,9 @@ def member(value: object) -> str:
 
 def change_members(node_id: object, add: bool, change_id: bytes) -> Operation[None]:
     """Return the operation that adds or removes a member. ``change_id`` makes retries idempotent."""
-    verb, code = ("add", Op.MEMBER_ADD) if add else ("remove", Op.MEMBER_REMOVE)
+    action, code = ("add", Op.MEMBER_ADD) if add else ("remove", Op.MEMBER_REMOVE)
     address = member(node_id)
-    return Operation(f"members {verb} {address}", (int(code), address, change_id), nothing, changes=True)
+    return Operation(f"members {action} {address}", (int(code), address, change_id), nothing, changes=True)
 
 
 def transfer(to: object) -> Operation[None]:

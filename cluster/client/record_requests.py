@@ -83,7 +83,7 @@ def write(dispatcher: Dispatcher, wanted: Write) -> Operation[Record | bool]:
         version = replies.number(reply, 1)
         return version > 0 if value is None else Record(value, version, replies.number(reply, 2) or None)
 
-    verb, code, values = ("delete", Op.RECORD_DELETE, ()) if value is None else ("put", Op.RECORD_PUT, (value,))
+    action, code, values = ("delete", Op.RECORD_DELETE, ()) if value is None else ("put", Op.RECORD_PUT, (value,))
     frame = (
         int(code),
         dispatcher.new_id(),
@@ -92,4 +92,4 @@ def write(dispatcher: Dispatcher, wanted: Write) -> Operation[Record | bool]:
         *((b"", 0) if lease is None else lease.key),
         expected_version,
     )
-    return Operation(f"{verb} {key.decode()!r}", frame, result, changes=True, request=WriteRequest)
+    return Operation(f"{action} {key.decode()!r}", frame, result, changes=True, request=WriteRequest)

@@ -111,8 +111,8 @@ def write_file(path: str, data: bytes) -> None:
 
     The file is readable only by its owner. Raises OSError.
     """
-    beside = f"{path}.{os.getpid()}.new"
-    fd = os.open(beside, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    temporary = f"{path}.{os.getpid()}.new"
+    fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         file = RealFile(fd)
         try:
@@ -120,9 +120,9 @@ def write_file(path: str, data: bytes) -> None:
             file.datasync()
         finally:
             file.close()
-        os.replace(beside, path)
+        os.replace(temporary, path)
     except BaseException:
-        os.unlink(beside)
+        os.unlink(temporary)
         raise
     sync_directory(os.path.dirname(os.path.abspath(path)))
 
@@ -205,9 +205,9 @@ def refuse_interrupted_recovery(directory: str) -> None:
     Starting with an empty state would be unsafe, because the node could grant leases that are still held.
     """
     path = resolved_path(directory)
-    beside = [each for each in (path + BEFORE_RECOVERY_SUFFIX, path + RECOVERED_SUFFIX) if os.path.isdir(each)]
-    if beside and not _has_node_data(path):
-        raise _interrupted(path, beside)
+    leftovers = [each for each in (path + BEFORE_RECOVERY_SUFFIX, path + RECOVERED_SUFFIX) if os.path.isdir(each)]
+    if leftovers and not _has_node_data(path):
+        raise _interrupted(path, leftovers)
 
 
 def _has_node_data(path: str) -> bool:
@@ -219,8 +219,8 @@ def _has_node_data(path: str) -> bool:
     return True
 
 
-def _interrupted(path: str, beside: list[str]) -> CoordinationError:
-    if len(beside) > 1:
+def _interrupted(path: str, leftovers: list[str]) -> CoordinationError:
+    if len(leftovers) > 1:
         # A recovery never starts if either of these directories exists. If both exist, it was interrupted between its
         # two renames.
         return CoordinationError(
@@ -228,12 +228,12 @@ def _interrupted(path: str, beside: list[str]) -> CoordinationError:
             "an earlier recovery was interrupted",
             f"move {path!r} away if it exists, then rename {path + RECOVERED_SUFFIX!r} to {path!r}",
         )
-    then = "start the node" if beside[0] == path + RECOVERED_SUFFIX else "recover again"
+    then = "start the node" if leftovers[0] == path + RECOVERED_SUFFIX else "recover again"
     return CoordinationError(
-        f"{os.path.join(path, META)!r} is missing, but {beside[0]!r} exists: "
+        f"{os.path.join(path, META)!r} is missing, but {leftovers[0]!r} exists: "
         "an earlier recovery was interrupted, or this node's data was deleted afterward",
-        f"if you deleted the data on purpose, move {beside[0]!r} away; "
-        f"otherwise move {path!r} away if it exists, rename {beside[0]!r} to {path!r}, and {then}",
+        f"if you deleted the data on purpose, move {leftovers[0]!r} away; "
+        f"otherwise move {path!r} away if it exists, rename {leftovers[0]!r} to {path!r}, and {then}",
     )
 
 

@@ -39,7 +39,7 @@ def read_directory(disk: Disk, directory: str) -> StoppedNodeData:
         check_files(found)
     if found.state is None or not found.state.joined:
         text = f"data directory {directory!r} does not belong to a node that has joined a Raft group"
-        raise UsageError(text, "Pass the data directory of a node that was a member of the group")
+        raise UsageError(text, "pass the data directory of a node that was a member of the group")
     return StoppedNodeData(found.state, entries_kept(found), found.snapshot)
 
 
@@ -56,7 +56,7 @@ def begin_directory(env: Env, directory: str, state: PersistentState, snapshot: 
             if disk.listdir():
                 text = f"data directory {directory!r} is not empty"
                 raise UsageError(
-                    text, "Use an empty or new directory, because the files in this one may still be needed"
+                    text, "use an empty or new directory, because the files in this one may still be needed"
                 )
             _write_files(env, disk, state, snapshot)
     finally:

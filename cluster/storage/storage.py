@@ -84,7 +84,7 @@ def open_storage(
         CoordinationError: a disk operation failed or the disk is full.
     """
     if durability not in DURABILITIES:
-        raise UsageError(f"durability {durability!r} is unknown", f"Choose one of {', '.join(DURABILITIES)}")
+        raise UsageError(f"durability {durability!r} is unknown", f"choose one of {', '.join(DURABILITIES)}")
     if directory is None or durability == "memory":
         meta = Meta(None, PersistentState(incarnation=env.entropy(INCARNATION_BYTES)))
         return Storage(meta, Journal(MemoryLog(), meta), MemorySnapshots(env), lambda: True)
@@ -122,7 +122,7 @@ def open_disk(env: Env, directory: str) -> Disk:
         return env.disk(directory)
     except BlockingIOError as error:
         text = f"data directory {directory!r} is in use by another node"
-        raise UsageError(text, "Stop the other node, or use a separate directory for this one") from error
+        raise UsageError(text, "stop the other node, or use a separate directory for this one") from error
     except OSError as error:
         raise _explain(error, directory) from error
 

@@ -24,15 +24,15 @@ from tenure.electors.latch import LeaderLatch
 _POLL_S: Final = 0.5
 
 
-def serve(*things: object) -> None:
-    """Start ``things``, block until SIGTERM or Ctrl-C, and then close them in reverse order.
+def serve(*services: object) -> None:
+    """Start ``services``, block until SIGTERM or Ctrl-C, and then close them in reverse order.
 
     Shutdown is graceful: jobs and schedules stop starting new runs and items, work in progress finishes, and its leases
     are released. The previous signal handlers are restored before shutdown begins, so a second SIGTERM terminates the
     process immediately.
 
     Args:
-        things: jobs, schedules, supervisors and latches. Pass a latch as ``(latch, "name")``, or start it yourself.
+        services: jobs, schedules, supervisors and latches. Pass a latch as ``(latch, "name")``, or start it yourself.
             Objects that are already running are only closed. You can also pass a coordinator or an elector; put it
             first so that it is closed last.
 
@@ -40,38 +40,38 @@ def serve(*things: object) -> None:
         UsageError: not called from the main thread, or an object is unsupported, requires ``tenure.aio.serve``, is
             closed, or was started before a fork. Nothing was started.
     """
-    services = [_Service(thing) for thing in things]
-    for each in services:
+    managed = [_Service(each) for each in services]
+    for each in managed:
         if each.is_async:
-            raise UsageError(f"{type(each.thing).__name__} needs an event loop", "await tenure.aio.serve(…) instead")
+            raise UsageError(f"{type(each.target).__name__} needs an event loop", "await tenure.aio.serve(…) instead")
     # SimpleQueue.put is safe to call from a signal handler, whereas Event.set takes a lock and could deadlock.
     signals: queue.SimpleQueue[None] = queue.SimpleQueue()
     with contextlib.ExitStack() as stack, _on_stop_signal(lambda: signals.put(None)):
-        for each in services:
+        for each in managed:
             each.start()
-            stack.callback(each.thing.close)
-        for each in services:
+            stack.callback(each.target.close)
+        for each in managed:
             stack.callback(each.stop_new_runs)
         while True:
             with contextlib.suppress(queue.Empty):
                 return signals.get(timeout=_POLL_S)
 
 
-async def serve_async(*things: object) -> None:
+async def serve_async(*services: object) -> None:
     """The asyncio version of ``tenure.serve``. It accepts blocking objects too, and closes them all if cancelled."""
-    services = [_Service(thing) for thing in things]
+    managed = [_Service(each) for each in services]
     loop = asyncio.get_running_loop()
     stop: asyncio.Future[None] = loop.create_future()
     async with contextlib.AsyncExitStack() as stack:
         with _on_stop_signal(lambda: loop.call_soon_threadsafe(stop.cancel)):
-            for each in services:
+            for each in managed:
                 if inspect.isawaitable(starting := each.start()):
                     await starting
                 if each.is_async:
-                    stack.push_async_callback(each.thing.close)
+                    stack.push_async_callback(each.target.close)
                 else:
-                    stack.push_async_callback(asyncio.to_thread, each.thing.close)
-            for each in services:
+                    stack.push_async_callback(asyncio.to_thread, each.target.close)
+            for each in managed:
                 stack.callback(each.stop_new_runs)
             while not stop.done():
                 await asyncio.wait({stop}, timeout=_POLL_S)
@@ -81,35 +81,35 @@ class _Service:
     """Starts and stops one of the objects passed to ``serve``. Raises UsageError for an unsupported object."""
 
     def __init__(self, given: object) -> None:
-        thing, *name = given if isinstance(given, tuple) and len(given) == 2 else (given,)
-        self.thing: Any = thing
+        target, *name = given if isinstance(given, tuple) and len(given) == 2 else (given,)
+        self.target: Any = target
         self._name: list[object] = name
-        is_latch = isinstance(thing, (LeaderLatch, AsyncLeaderLatch))
-        close = getattr(thing, "close", None)
-        if isinstance(thing, type) or not callable(close) or (self._name and not is_latch):
+        is_latch = isinstance(target, (LeaderLatch, AsyncLeaderLatch))
+        close = getattr(target, "close", None)
+        if isinstance(target, type) or not callable(close) or (self._name and not is_latch):
             raise UsageError(
                 f"serve cannot run {type(given).__name__}", 'pass jobs, schedules, supervisors, or (latch, "name")'
             )
-        if is_latch and not self._name and not getattr(thing, "started", False):
+        if is_latch and not self._name and not getattr(target, "started", False):
             raise UsageError("serve got a latch without a lease name", 'pass (latch, "name"), or start the latch first')
-        if getattr(thing, "_started_in", None) not in (None, this_process()):
+        if getattr(target, "_started_in", None) not in (None, this_process()):
             raise UsageError(
-                f"this {type(thing).__name__} was started in the parent process", "start it after the fork, not before"
+                f"this {type(target).__name__} was started in the parent process", "start it after the fork, not before"
             )
-        if getattr(thing, "closed", False) is True:
+        if getattr(target, "closed", False) is True:
             raise UsageError(
-                f"this {type(thing).__name__} or its coordinator is closed", "call serve before you close it"
+                f"this {type(target).__name__} or its coordinator is closed", "call serve before you close it"
             )
         self.is_async = inspect.iscoroutinefunction(close)
 
     def start(self) -> object:
-        if self._name or (hasattr(self.thing, "start") and not getattr(self.thing, "started", False)):
-            return self.thing.start(*self._name)
+        if self._name or (hasattr(self.target, "start") and not getattr(self.target, "started", False)):
+            return self.target.start(*self._name)
         return None
 
     def stop_new_runs(self) -> None:
-        if hasattr(self.thing, "_stop_new_runs"):
-            self.thing._stop_new_runs()
+        if hasattr(self.target, "_stop_new_runs"):
+            self.target._stop_new_runs()
 
 
 @contextlib.contextmanager

@@ -130,8 +130,8 @@ def test_backoff_grows_with_outage_and_has_jitter() -> None:
 def test_new_call_shortens_backoff() -> None:
     search = new_search()
     last, _ = attempts(search, 0.0, 300.0)[-1]
-    assert search.hurry(last)
-    assert not search.hurry(last + 0.1), "further calls must not speed up the search again"
+    assert search.shorten_backoff(last)
+    assert not search.shorten_backoff(last + 0.1), "further calls must not speed up the search again"
     assert not attempts(search, last, last + SEARCH_AGAIN_MIN_S - 0.01)
     assert {address for _, address in attempts(search, last, last + SEARCH_AGAIN_MIN_S + 0.01)} == set(NODES)
 

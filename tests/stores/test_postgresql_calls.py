@@ -16,7 +16,7 @@ import pytest
 
 import tenure
 from tenure.stores.providers import postgresql
-from tenure.stores.providers.postgresql.batch import Batch
+from tenure.stores.providers.postgresql.batch import RequestBatch
 from tenure.stores.store import Read, Store, Swap
 from tests.stores.support_postgresql import TIMEOUT_S, DurablePostgres, document, opened, put, stopped
 from tests.stores.support_servers import PgBouncer, running
@@ -117,7 +117,7 @@ def test_client_that_does_not_read_its_reply_holds_no_row_lock(
 ) -> None:
     put(store, "r/large", document(value=b"x" * 200_000))
     version = put(store, "n/a")
-    batch = Batch([Swap("n/a", version, document()), *[Read("r/large")] * 63])
+    batch = RequestBatch([Swap("n/a", version, document()), *[Read("r/large")] * 63])
     session.pgconn.send_query_params(postgresql._BATCH.encode(), [store.namespace.encode(), batch.encoded, b"t", b"1s"])
     eventually(lambda: store.read("n/a", TIMEOUT_S).version != version, TIMEOUT_S, "the swap is committed")
     put(store, "n/a")

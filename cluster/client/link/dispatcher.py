@@ -265,7 +265,7 @@ class Dispatcher(CallLoop, LinkOwner):
         self._deadlines.set(request, deadline)
         self._queue(request)
         if not (self.link.leading or request.background):
-            self.link.hurry()
+            self.link.shorten_backoff()
 
     def withdraw(self, request: Request) -> None:
         """Stop retrying a request. If it is in flight, its reply will be ignored."""

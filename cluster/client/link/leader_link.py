@@ -118,9 +118,9 @@ class LeaderLink:
             self._healthy_at = self._led_at = self._env.clock()
             self._arm_tick_timer()
 
-    def hurry(self) -> None:
+    def shorten_backoff(self) -> None:
         """Shorten the search's backoff, because a new call has started while no leader is known."""
-        if self._search.hurry(self._env.clock()):
+        if self._search.shorten_backoff(self._env.clock()):
             self._search_now()
 
     def restart_search(self) -> None:
@@ -304,8 +304,8 @@ class LeaderLink:
     def _failed(self, address: str, error: Exception) -> None:
         self._dials.pop(address, None)
         kind = type(error) if isinstance(error, CoordinationError) else None
-        said = error.detail if isinstance(error, CoordinationError) else getattr(error, "strerror", None)
-        text = said or str(error) or type(error).__name__
+        detail = error.detail if isinstance(error, CoordinationError) else getattr(error, "strerror", None)
+        text = detail or str(error) or type(error).__name__
         logger.debug("link.dial_failed address=%s reason=%s", address, text)
         self._search.failed(
             address, text, kind, self._env.clock(), scouting=self.connection is not None and not self.leading

@@ -66,7 +66,7 @@ class LeaderSearch:
         self._order.sort(key=lambda address: (self._never_reached(address), address == lost))
         self._try_all(now)
 
-    def hurry(self, now: float) -> bool:
+    def shorten_backoff(self, now: float) -> bool:
         """Cut a long backoff short for a new call, and return whether the next attempt was moved forward."""
         if now - self._last_at > PAUSE_MAX_S:
             self.begin(now)

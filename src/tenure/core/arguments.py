@@ -70,7 +70,8 @@ def names(values: Iterable[str]) -> tuple[bytes, ...]:
     if not 1 <= len(checked) <= ACQUIRE_ALL_MAX_NAMES:
         raise UsageError(f"names has {len(checked)} entries", f"pass 1 to {ACQUIRE_ALL_MAX_NAMES} names")
     if len(set(checked)) != len(checked):
-        raise UsageError("names contains duplicates", "pass each name only once")
+        repeated = max(checked, key=checked.count).decode()
+        raise UsageError(f"names contains {repeated!r} more than once", "pass each name only once")
     return checked
 
 
@@ -209,7 +210,9 @@ def metadata(value: object) -> bytes:
     if value is None:
         return b""
     if not isinstance(value, Mapping) or not all(isinstance(key, str) for key in value):
-        raise UsageError("metadata must be a mapping with string keys", "its values must be JSON-serializable")
+        raise UsageError(
+            f"metadata must be a mapping with string keys, got {shown(value)}", "its values must be JSON-serializable"
+        )
     try:
         data = _metadata_json(dict(value))
     except (TypeError, ValueError, RecursionError) as error:

@@ -99,7 +99,7 @@ class AsyncJobs:
                 are still stored.
         """
         if state is not None and state not in get_args(State):
-            raise UsageError(f"state must be one of {', '.join(get_args(State))}, got {state!r}", "pass one of these")
+            raise UsageError(f"state must be one of {', '.join(get_args(State))}, got {state!r}")
         storage, runs = self._storage, list[StoredRun]()
         if state in ("done", "cancelled"):
             for job in sorted(await storage.read_all(Registration)) if name is None else [job_name(name)]:
@@ -246,7 +246,8 @@ class AsyncJobs:
         assert run.owner is not None
         if run.single_attempt:
             raise UsageError(
-                f"{run.job!r} is a schedule, so its runs are never retried", "use run_now to start a new run"
+                f"{run.job!r} was declared with @scheduled, so its runs are never retried",
+                "use run_now to start a new run",
             )
         storage = self._storage
         if not await has_ended(storage, run.owner):

@@ -140,7 +140,7 @@ class Plan:
         if (every is None) == (cron is None):
             raise UsageError("a schedule needs either every= or cron=", "pass exactly one of them")
         if catch_up not in get_args(CatchUp):
-            raise UsageError(f'catch_up must be "latest", "none" or "all", got {catch_up!r}', "pass one of these")
+            raise UsageError(f'catch_up must be "latest", "none" or "all", got {catch_up!r}')
         self.every_ms = (
             None
             if every is None

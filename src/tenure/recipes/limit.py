@@ -56,7 +56,8 @@ class _Electors(Generic[E]):
     def current(self) -> E:
         if self._too_large_for_a_store and not self._coordinator.promises.raft_group:
             raise UsageError(
-                f"on a store, a Limit with per= allows at most {STORE_RATE_MAX} calls per period",
+                f"on a store, a Limit with per= allows at most {STORE_RATE_MAX} calls per period, "
+                f"got at_most={self._plain.options.max_leaders}",
                 "choose a shorter period, such as at_most=100, per=360 for 1,000 an hour",
             )
         return (

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote, unquote, unquote_plus
 
+from tenure.core import arguments
 from tenure.core.errors import UsageError
 from tenure.stores.store import MAX_CONNECTIONS, Store
 
@@ -153,10 +154,14 @@ def find(url: str, namespace: str | None = None) -> Target:
     namespace = tenure_params.get("namespace", NAMESPACE) if namespace is None else namespace
     if not isinstance(namespace, str) or not re.fullmatch(r"[a-z0-9][a-z0-9_-]{0,39}", namespace):
         raise UsageError(
-            "invalid namespace", "use 1 to 40 characters from a-z 0-9 _ -, starting with a letter or digit"
+            f"invalid namespace {_shown(namespace)}",
+            "use 1 to 40 characters from a-z 0-9 _ -, starting with a letter or digit",
         )
     if tenure_params.get("clocks", "both") not in ("both", "none"):
-        raise UsageError("invalid value for the URL parameter clocks", "use clocks=both or clocks=none")
+        raise UsageError(
+            f"invalid value {_shown(tenure_params['clocks'])} for the URL parameter clocks",
+            "use clocks=both or clocks=none",
+        )
     rest = scheme + base[len(scheme) :] + ("?" + "&".join(adapter_params) if adapter_params else "")
     # An "@" in the query string suggests a password that is not percent-encoded, so only the scheme is safe to show.
     shown = f"{scheme}:" if "@" in query else f"{scheme}://{base.rpartition('@')[2]}" if "@" in base else base
@@ -182,11 +187,18 @@ def _with_encoded_password(url: str) -> str:
     return password[1] + encoded + url[password.end() :]
 
 
+def _shown(value: object) -> str:
+    """Format a parameter's value for an error, unless a mistyped URL may have put a password into it."""
+    return "(hidden)" if re.search("[@=:]", str(value)) else arguments.shown(value)
+
+
 def _max_connections(text: str | None) -> int:
     if text is None:
         return MAX_CONNECTIONS
     if not re.fullmatch(r"[1-9]\d{0,8}", text):
-        raise UsageError("max_connections must be an integer of at least 1", f"the default is {MAX_CONNECTIONS}")
+        raise UsageError(
+            f"max_connections must be an integer of at least 1, got {_shown(text)}", f"the default is {MAX_CONNECTIONS}"
+        )
     return int(text)
 
 
@@ -195,7 +207,7 @@ def _grace_s(text: str | None) -> float:
         return GRACE_S
     if not re.fullmatch(r"\d+(\.\d+)?", text) or not (float(text) == 0 or 0.5 <= float(text) <= GRACE_MAX_S):
         raise UsageError(
-            "invalid value for the URL parameter grace",
+            f"invalid value {_shown(text)} for the URL parameter grace",
             f"use 0.5 to {GRACE_MAX_S:g} seconds, or 0 to disable the grace period",
         )
     return float(text)

@@ -12,7 +12,7 @@ def loader(module: str, exports: Mapping[str, str]) -> Callable[[str], object]:
     """Return a module-level ``__getattr__`` that imports names, and a package's submodules, on first access.
 
     Args:
-        homes: maps each module below ``tenure`` to the space-separated names that it defines. ``public=own`` exports
+        exports: maps each module below ``tenure`` to the space-separated names that it defines. ``public=own`` exports
             ``own`` under the name ``public``.
     """
     found = {

@@ -26,7 +26,7 @@ class CallName:
     """Builds the lease name for each call of one decorated function.
 
     Args:
-        naming: a string, optionally with format fields, or a function that takes the call's arguments.
+        source: a string, optionally with format fields, or a function that takes the call's arguments.
         function: the decorated function.
         check: raises an exception if a name is invalid.
 

@@ -17,6 +17,7 @@ from json import dumps
 from types import FrameType
 from typing import Any, Final, NamedTuple
 
+from tenure.core.arguments import shown
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
 from tenure.jobs import states
@@ -176,7 +177,9 @@ class Steps:
         name, do, key_ttl, lookup, repeat_after, retry_on, connection, unknown = request
         job, rejection = self.invocation.job, self.invocation.rejection
         if not isinstance(name, str) or not 0 < len(name) <= STEP_NAME_MAX:
-            raise rejection(f"the name of a step must be a string of 1 to {STEP_NAME_MAX} characters")
+            raise rejection(
+                f"the name of a step must be a string of 1 to {STEP_NAME_MAX} characters, got {shown(name)}"
+            )
         for option in unknown:
             raise rejection(f"step {name!r} has no option {option}=: {REMOVED.get(option, 'see run.step')}")
         if name in self._reached:
@@ -192,7 +195,10 @@ class Steps:
             )
         kinds = tuple(retry_on) if isinstance(retry_on, (tuple, list)) else (retry_on,)
         if not all(isinstance(each, type) and issubclass(each, Exception) for each in kinds):
-            raise rejection(f"step {name!r}: retry_on must be exception classes, such as (ConnectionRefusedError,)")
+            raise rejection(
+                f"step {name!r}: retry_on must be exception classes, such as (ConnectionRefusedError,), "
+                f"got {shown(retry_on)}"
+            )
         try:
             ttl = FOREVER_S if key_ttl == math.inf else seconds(key_ttl, "key_ttl")
             repeat_after_s = None if repeat_after is None else seconds(repeat_after, "repeat_after")

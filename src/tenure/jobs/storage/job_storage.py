@@ -389,7 +389,7 @@ class JobStorage(BackendAccess):
             return False
         return True
 
-    # Resolutions and duplicates.
+    # Decisions about in-doubt steps, and records of steps that may have run twice.
 
     async def resolution(self, run: StoredRun, key: str, token: int) -> Resolution | None:
         return await self._read(Resolution, keys.resolution_key(run, key, token))

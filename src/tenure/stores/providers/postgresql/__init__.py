@@ -18,7 +18,7 @@ from tenure.core.limits import FIRST_PAGE
 from tenure.core.promises import Promises
 from tenure.stores.connections import Connections, timeout_per_host
 from tenure.stores.providers.postgresql import epoch, schema, settings
-from tenure.stores.providers.postgresql.batch import Batch
+from tenure.stores.providers.postgresql.batch import RequestBatch
 from tenure.stores.providers.postgresql.connection import Cancelled, PostgresConnection, RolledBack, Rows, parse_url
 from tenure.stores.providers.postgresql.outbox import PostgresOutbox
 from tenure.stores.providers.postgresql.unconfirmed import Unconfirmed
@@ -266,7 +266,7 @@ class PostgresStore(Store):
         return answer
 
     def _many(self, requests: Sequence[Read | Swap], deadline: float, row_wait: str) -> list[Answer]:
-        batch, read_at = Batch(requests), time.monotonic()
+        batch, read_at = RequestBatch(requests), time.monotonic()
         while (reply := self._send(batch, deadline, row_wait)) is None:
             self._run(epoch.ESTABLISH, deadline)
         answers, commit_level = batch.decode(reply)
@@ -290,7 +290,7 @@ class PostgresStore(Store):
             self._unconfirmed.replicated(unconfirmed, read_at)
         return answers
 
-    def _send(self, batch: Batch, deadline: float, row_wait: str) -> bytes | None:
+    def _send(self, batch: RequestBatch, deadline: float, row_wait: str) -> bytes | None:
         """Return the procedure's reply, or None if it did nothing because the epoch must be established first."""
         writes = self._unconfirmed.add(batch.durable)
         try:

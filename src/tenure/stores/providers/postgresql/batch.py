@@ -20,7 +20,7 @@ _RECORD: Final = b"\x1e"
 _FIELD: Final = b"\x1f"
 
 
-class Batch:
+class RequestBatch:
     """The requests of one procedure call. They are sent in key order, so that two batches cannot deadlock.
 
     Attributes:
