@@ -7,6 +7,7 @@ import functools
 import itertools
 import json
 import math
+import threading
 from dataclasses import replace
 from typing import Any
 
@@ -514,6 +515,9 @@ async def _never(key: str) -> None:
         (lambda run: run.step("a", _never), "tenure.aio.job"),
         (lambda run: run.step("a", "charged"), "take the key"),
         (lambda run: run.step("a", lambda: None), "take the key"),
+        (lambda run: run.step("a", lambda customer, key: None), "take the key"),
+        (lambda run: run.step("a", functools.partial(lambda customer: None, "ada")), "take the key"),
+        (lambda run: run.step("a", threading.Event().set), "take the key"),
         (lambda run: run.step("a", kill, repeat_after=5), "without lookup"),
         (lambda run: (run.step(name, kill) for name in "a"), "generator"),
     ],

@@ -91,9 +91,21 @@ async def apply_resolutions(invocation: Invocation, default: Resolution | None =
 
 def _takes_key(function: object) -> bool:
     """Check that ``function`` accepts the key, because a TypeError from the call would leave the step in doubt."""
-    if inspect.isfunction(function):
-        return bool(function.__code__.co_argcount or function.__code__.co_flags & inspect.CO_VARARGS)
-    return callable(function)
+    if not callable(function):
+        return False
+    # A decorator may supply some of the arguments, so the signature of the function that it wraps proves nothing.
+    if hasattr(function, "__signature__"):
+        return True
+    try:
+        signature = inspect.signature(function, follow_wrapped=False)
+    except (TypeError, ValueError):
+        # Many built-in functions have no signature.
+        return True
+    try:
+        signature.bind("key")
+    except TypeError:
+        return False
+    return True
 
 
 class StepRequest(NamedTuple):
