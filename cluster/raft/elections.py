@@ -100,7 +100,7 @@ class Elections(ElectionsFields):
         self._round += 1
         self._runtime.update_role()
 
-    # hazard: stickiness
+    # Implements the "stickiness" safeguard, which is listed in docs/raft.md.
     def _has_leader(self) -> bool:
         """Return whether this node must withhold its vote because the current leader may still be alive.
 
@@ -140,7 +140,7 @@ class Elections(ElectionsFields):
             self._runtime.send(peer.id, m.encode(m.LEADER_ENDED, term))
         self.campaign()
 
-    # hazard: stickiness
+    # Implements the "stickiness" safeguard, which is listed in docs/raft.md.
     def _in_quiet_period(self) -> bool:
         """Return whether this node started too recently to vote or to start an election.
 
@@ -183,7 +183,7 @@ class Elections(ElectionsFields):
         else:
             self._start_election(forced)
 
-    # hazard: prevote
+    # Implements the "prevote" safeguard, which is listed in docs/raft.md.
     def _needs_pre_vote(self, forced: bool) -> bool:
         """Return whether to check with a pre-vote that this node could win, before it increments its term.
 
@@ -244,7 +244,7 @@ class Elections(ElectionsFields):
             self._engine.vote_received(peer.node, message[1])
             self._runtime.update_role()
 
-    # hazard: voteid
+    # Implements the "voteid" safeguard, which is listed in docs/raft.md.
     def _is_first_vote(self, peer: Peer, term: int) -> bool:
         """Record the vote, and return whether it is the peer's first vote in the current term.
 
@@ -311,7 +311,7 @@ class Elections(ElectionsFields):
             self._round += 1
             self.postpone()
 
-    # hazard: unlisted
+    # Implements the "unlisted" safeguard, which is listed in docs/raft.md.
     def _needed_log(self, candidate: Peer) -> tuple[int, int]:
         """Return the term and index of the last entry that a candidate must have to get this node's vote.
 

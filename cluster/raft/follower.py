@@ -85,12 +85,12 @@ class FollowerLog:
         engine.election_deadline = now + elections.timeout_s
         return True
 
-    # hazard: stepdown
+    # Implements the "stepdown" safeguard, which is listed in docs/raft.md.
     def _reject_stale_leader(self, peer: Peer, sent: float) -> None:
         """Send the current term to a stale leader, so that it steps down. pysyncobj would not respond."""
         self.answer(peer, sent, self._log.commit_index, False)
 
-    # hazard: trim
+    # Implements the "trim" safeguard, which is listed in docs/raft.md.
     def _merge_entries(self, prev: int, prev_term: int, entries: Sequence[Any]) -> int | None:
         """Merge entries that do not directly follow the end of the log, removing only those that conflict.
 
@@ -135,7 +135,7 @@ class FollowerLog:
         self._journal.deleteEntriesFrom(index - self._log.first)
         self._members.cut(index)
 
-    # hazard: backtrack
+    # Implements the "backtrack" safeguard, which is listed in docs/raft.md.
     def _resume_after(self, term: int, prev: int) -> int:
         """After a mismatch at ``prev``, return an index at which the logs are certain to match.
 
@@ -160,7 +160,7 @@ class FollowerLog:
             log.commit_index = index
             log.apply()
 
-    # hazard: snapcommit
+    # Implements the "snapcommit" safeguard, which is listed in docs/raft.md.
     def _verified_commit_index(self, leader_commit: int, verified: int) -> int:
         """Limit the leader's commit index to the entries that are known to match the leader's log.
 

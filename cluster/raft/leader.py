@@ -218,7 +218,7 @@ class Replication(ReplicationFields):
                     m.append_frame(self._engine.term, peer.sent_at, last, last_term, self._log.commit_index, ()),
                 )
 
-    # hazard: checkquorum
+    # Implements the "checkquorum" safeguard, which is listed in docs/raft.md.
     def lost_majority(self, now: float) -> bool:
         """Return whether the leader must step down because no majority responded for an election timeout.
 
@@ -256,7 +256,7 @@ class Replication(ReplicationFields):
             self.replicate(peer)
         self._forget_match(peer)
 
-    # hazard: asksanew
+    # Implements the "asksanew" safeguard, which is listed in docs/raft.md.
     def _forget_match(self, peer: Peer) -> None:
         """Reset the match index, because a member can reconnect without the last entries it acknowledged.
 
@@ -348,7 +348,7 @@ class Replication(ReplicationFields):
             self.replicate(peer)
         self.on_answer(peer)
 
-    # hazard: forward
+    # Implements the "forward" safeguard, which is listed in docs/raft.md.
     def _acknowledged(self, peer: Peer, index: int) -> None:
         """Advance the follower's match index without changing its next index.
 
@@ -358,7 +358,7 @@ class Replication(ReplicationFields):
         """
         peer.matches(index)
 
-    # hazard: backtrack
+    # Implements the "backtrack" safeguard, which is listed in docs/raft.md.
     def _is_stale_rejection(self, peer: Peer, sent: float) -> bool:
         """Return whether the rejected append was sent before the last rewind.
 

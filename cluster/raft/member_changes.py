@@ -208,7 +208,7 @@ class MemberChanges(MemberChangesFields):
     def _must_wait(self) -> bool:
         return self._leader.paused or self._is_uncommitted() or self._is_new_leader()
 
-    # hazard: oneatatime
+    # Implements the "oneatatime" safeguard, which is listed in docs/raft.md.
     def _is_uncommitted(self) -> bool:
         """Return whether the previous change is still uncommitted, in which case the next one must wait.
 
@@ -217,7 +217,7 @@ class MemberChanges(MemberChangesFields):
         """
         return self._members.lists[-1].index > self._log.commit_index
 
-    # hazard: owntermfirst
+    # Implements the "owntermfirst" safeguard, which is listed in docs/raft.md.
     def _is_new_leader(self) -> bool:
         """Return whether this leader has yet to commit an entry from its own term, in which case changes must wait.
 

@@ -63,7 +63,7 @@ class Members(MembersFields):
 
     # Startup.
 
-    # hazard: keepsmembers
+    # Implements the "keepsmembers" safeguard, which is listed in docs/raft.md.
     def _lists_at_start(self) -> list[MemberList]:
         """Load the member lists from the log. The newest list takes effect even if it is uncommitted.
 

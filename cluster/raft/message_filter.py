@@ -20,7 +20,7 @@ class MessageFilter(MessageFilterFields):
         self._leader = leader
         self._newest: tuple[int, float] = (0, -inf)
 
-    # hazard: oneconn
+    # Implements the "oneconn" safeguard, which is listed in docs/raft.md.
     def is_from_current_connection(self, peer: Peer, message: list[Any]) -> bool:
         """Return whether a message belongs to the peer's current connection and arrived in order.
 
@@ -42,12 +42,12 @@ class MessageFilter(MessageFilterFields):
             return False
         return True
 
-    # hazard: stepdown
+    # Implements the "stepdown" safeguard, which is listed in docs/raft.md.
     def shows_later_term(self, message: list[Any]) -> bool:
         """Return whether a response has a higher term, which makes this node step down. pysyncobj ignores this case."""
         return message[0] in m.ANSWERS and message[1] > self._engine.term
 
-    # hazard: ackterm
+    # Implements the "ackterm" safeguard, which is listed in docs/raft.md.
     def is_from_current_term(self, message: list[Any]) -> bool:
         """Return False for a response from another term, or to a message sent before this node became the leader.
 

@@ -316,7 +316,7 @@ class RaftNode:
         if not late and self._changes.current is None:
             self._transfer.transfer_if_disk_stalled(now)
 
-    # hazard: latetimers
+    # Implements the "latetimers" safeguard, which is listed in docs/raft.md.
     def _is_late(self, lateness_s: float) -> bool:
         """Return whether the timer fired so late that the sockets must be read before acting on a timeout.
 

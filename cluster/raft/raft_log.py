@@ -96,7 +96,7 @@ class RaftLog(RaftLogFields):
         self._apply_later = False
         self.apply()
 
-    # hazard: poison
+    # Implements the "poison" safeguard, which is listed in docs/raft.md.
     def _apply_command(self, index: int, term: int, command: bytes) -> None:
         """Apply one command, and stop the node if the command fails or the state machine does not recognize it.
 

@@ -40,7 +40,7 @@ HOLD_FACTOR: Final = 4
 """Snapshot transfers can delay log compaction until the log reaches this multiple of ``compact_bytes``."""
 
 
-# hazard: startup
+# Implements the "startup" safeguard, which is listed in docs/raft.md.
 def restore(runtime: Runtime) -> tuple[int, MemberList | None]:
     """Load the newest snapshot, and keep the log entries that follow it.
 
@@ -393,7 +393,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
         arrived, self._arrived, self._incoming = bytes(self._arrived), bytearray(), None
         self._install(peer, sent, identity, arrived)
 
-    # hazard: snapseq
+    # Implements the "snapseq" safeguard, which is listed in docs/raft.md.
     def _collect(self, identity: Identity, offset: int, data: bytes) -> None:
         """Accept a chunk only if it has the next expected offset. A chunk of another snapshot restarts the transfer.
 
@@ -405,7 +405,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
         if offset == len(self._arrived) and offset + len(data) <= identity.size:
             self._arrived += data
 
-    # hazard: snapkeep
+    # Implements the "snapkeep" safeguard, which is listed in docs/raft.md.
     def _is_obsolete(self, index: int) -> bool:
         """Return whether a snapshot at ``index`` is already covered by committed entries and must not be installed."""
         return index <= self._log.commit_index
@@ -444,7 +444,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
         done = partial(self._runtime.guard, self._saved, identity, peer, peer.connected_at, self._engine.term, sent)
         self._runtime.storage.snapshots.save(index, identity.term, data, done)
 
-    # hazard: failstop
+    # Implements the "failstop" safeguard, which is listed in docs/raft.md.
     def _load(self, identity: Identity, data: bytes) -> bool:
         """Load a received snapshot into the state machine, and return whether that succeeded.
 
@@ -484,7 +484,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
         self._follower.on_progress()
         self._runtime.update_role()
 
-    # hazard: snapkeep
+    # Implements the "snapkeep" safeguard, which is listed in docs/raft.md.
     def _trim_log(self, index: int, term: int) -> None:
         """Trim the log up to the snapshot, and keep the later entries if they are consistent with it.
 

@@ -84,7 +84,7 @@ cdef class Batch:
     cdef readonly bytes batch
     cdef readonly Py_ssize_t count
     cdef ReplyTo *_to  # one per operation, in order
-    # number of consecutive groups of operations from one connection; an upper bound on connections
+    # The number of groups of consecutive operations from one connection, which is at least the number of connections.
     cdef Py_ssize_t _runs
 
     def __cinit__(self):

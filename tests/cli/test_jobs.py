@@ -169,7 +169,7 @@ def test_resolve_all_applies_only_to_given_step(tenure_coordinator: tenure.Coord
     )
     assert {job.run(id, step).state for id, step in (("a", "mail"), ("b", "charge"), ("c", "mail"))} == {"in_doubt"}
     assert "either run ids or --all" in jobs("resolve cli-doubts --done", 2)
-    assert "not in doubt about step 'mail'" in jobs("resolve cli-doubts b --step mail --done", 2)
+    assert "step 'mail' of run 'b' is not in doubt" in jobs("resolve cli-doubts b --step mail --done", 2)
     assert jobs("resolve cli-doubts --all --step mail --done --json") == {"resolved": ["a", "c"], "errors": {}}
     assert [job.run(id, "unused").state for id in "abc"] == ["done", "in_doubt", "done"]
 

@@ -213,7 +213,7 @@ def test_docs_list_hazards_that_simulation_does_not_detect() -> None:
 @pytest.mark.fast
 def test_hazard_labels_match_tests_and_docs() -> None:
     code = "".join(read(path) for path in files("cluster/raft") if path.endswith(".py"))
-    assert set(re.findall(r"# hazard: (\w+)\n", code)) == set(HAZARDS)
+    assert set(re.findall(r'# Implements the "(\w+)" safeguard', code)) == set(HAZARDS)
     table = read("docs/raft.md").partition("| Code | Hazard |")[2]
     assert all(f"`{hazard}`" in table for hazard in HAZARDS)
 

@@ -1,6 +1,6 @@
 """Raft node variants in which individual functions are replaced by pysyncobj's behavior or by a deliberate bug.
 
-Each function in ``cluster/raft/`` that has a ``# hazard: NAME`` comment is a safeguard against a known problem in
+Each function in ``cluster/raft/`` whose comment names a safeguard protects against a known problem in
 pysyncobj. ``HAZARDS`` maps each name to the replacements that disable the safeguard.
 """
 

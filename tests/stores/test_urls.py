@@ -88,7 +88,7 @@ def test_at_sign_outside_the_password_is_kept(url: str) -> None:
 def test_max_connections_must_be_at_least_one() -> None:
     assert lookup.find("redis://host?max_connections=1").store().max_connections == 1
     for value in ("0", "-1", "1.5", ""):
-        with pytest.raises(tenure.UsageError, match="at least 1"):
+        with pytest.raises(tenure.UsageError, match=f"at least 1, got {value!r}"):
             lookup.find(f"redis://host?max_connections={value}")
 
 

@@ -150,9 +150,9 @@ def resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
     for run in runs:
         # For a run that is not in doubt, the only valid use is to supply a result that could not be stored.
         if run.id not in calls and (args.result is None or args.token is not None):
-            about = "" if args.step is None else f" about step {args.step!r}"
+            step = "" if args.step is None else f"step {args.step!r} of "
             hint = "nothing was changed; to supply a missing result, pass --step, --done and --result"
-            raise UsageError(f"run {run.id!r} is not in doubt{about}", hint)
+            raise UsageError(f"{step}run {run.id!r} is not in doubt", hint)
 
     def command(run: RunState) -> Awaitable[None]:
         token = calls[run.id].token if run.id in calls and args.token is None else args.token

@@ -174,7 +174,7 @@ class AsyncJobs:
 
         Raises:
             UsageError: the run is not in doubt.
-            VersionConflictError: the run is now in doubt about a different call, or the call has already been resolved
+            VersionConflictError: a different call of the run is now in doubt, or the call has already been resolved
                 differently.
         """
         if arguments.flag(done, "done") and arguments.flag(new_key, "new_key"):
@@ -197,12 +197,12 @@ class AsyncJobs:
             )
         if step not in (None, call.step):
             raise UsageError(
-                f"run {id!r} is in doubt about step {call.step!r}, not {step!r}",
+                f"the in-doubt step of run {id!r} is {call.step!r}, not {step!r}",
                 f"check whether step {call.step!r} took effect, and resolve that step",
             )
         if token not in (None, call.token):
             raise VersionConflictError(
-                f"run {id!r} is in doubt about the call with token {call.token}, not {token}",
+                f"the in-doubt call of run {id!r} has token {call.token}, not {token}",
                 f"check whether that call took effect, then pass token={call.token}",
             )
         requested = Resolution(done, "operator", max(storage.clocks()), stored, new_key=new_key)

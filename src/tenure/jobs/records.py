@@ -183,9 +183,9 @@ class StoredRun(Stored):
         work: the work in progress, never empty. A loop has one element for each item in progress, in ascending order. A
             cancelled run keeps the steps that it had started, without their results.
         after: the highest item that has ended. Lower items may still be in ``work``.
-        split: an item that is being split off, and whose own record may not exist yet.
-        misses: the number of consecutive items that were split off.
-        items, items_split: how many items the loop has processed, and how many of those were split off.
+        split: an item that is being moved into its own run, whose record may not exist yet.
+        misses: the number of consecutive items that failed and were moved into their own runs.
+        items, items_split: how many items the loop has processed, and how many of those got their own runs.
         began, attempt_began, ended: the start of the first attempt, the start of the latest attempt, and the time at
             which the run finished.
         node_id, token: the worker and fencing token of the latest attempt.

@@ -230,7 +230,7 @@ async def _start(job: Definition, worker: Worker, resources: Sequence[AnyLease],
         if refusal is None and previous.wake_at is None:
             return await attempt(job, worker, previous, resources)
         if refusal is None or refusal.owner is not None:
-            # The previous run is waiting for its split-off items, or its worker still holds its lease.
+            # The previous run still has items that are being retried, or its worker still holds its lease.
             return Disposition("not_now")
         if previous.unverified:
             # Mark the previous run as verified now, because ``_verify_origin`` only accepts the newest run.

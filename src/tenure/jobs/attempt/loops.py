@@ -351,7 +351,7 @@ class Loop:
                 break
             if found is not None and not found.finished:
                 raise self._rejection(
-                    f"cannot split off an item, because an unfinished run already has the id {found.id!r}: "
+                    f"cannot move a loop item into its own run, because an unfinished run has the id {found.id!r}: "
                     "retry when that run has finished"
                 )
             # The existing record is left over from an earlier loop with the same id, so overwrite it.
@@ -367,7 +367,7 @@ class Loop:
         if misses in PAUSE_AFTER_MISSES or (beyond > 0 and beyond % PAUSE_EVERY_MISSES == 0):
             pauses = sum(misses >= each for each in PAUSE_AFTER_MISSES) + max(0, beyond) // PAUSE_EVERY_MISSES
             until = storage.now() + min(PAUSE_MAX_S, self._job.retry.delay(pauses, storage.random()))
-            raise EndAttempt(states.postponed(self._run, f"{misses} items in a row were split off", until))
+            raise EndAttempt(states.postponed(self._run, f"{misses} consecutive items failed", until))
 
 
 def _precedence(ending: EndAttempt | ClaimLost) -> tuple[bool, bool, float]:
