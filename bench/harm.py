@@ -187,7 +187,7 @@ CASES: list[tuple[str, str, Callable[[str], Worker], Stage, str]] = [
 def both_work(worker: Callable[[str], Worker], stage: Stage, variant: str) -> str:
     with stage(variant) as scene:
         first, second = worker(scene.first), worker(scene.second)
-        eventually(first.take, 20.0, "A holds the name")
+        eventually(first.take, 20.0, "A holds the lease")
         scene.fault()
         until, began, both_s, both = time.monotonic() + WATCHED_S, 0.0, 0.0, False
         while time.monotonic() < until:

@@ -23,7 +23,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from bench.periodic.jobs import EVERY_S, JOBS, LEASE_S, TURN_S, WORK_S
-from bench.report import ROOT, argument_parser, say, surroundings
+from bench.report import ROOT, argument_parser, print_line, surroundings
 from tenure.testing import NodeGroup, free_ports
 
 MACHINES = 3
@@ -176,7 +176,7 @@ def count(lines: Iterable[tuple[str, float, int]], begin_s: float, ticks: int) -
         if what != "started":
             by_job[int(what)].append(at)
     once = more = lost = 0
-    dues = []
+    due_times = []
     for job in range(JOBS):
         first = begin_s + job * EVERY_S
         expected = len(range(job, ticks, JOBS))
@@ -193,10 +193,10 @@ def count(lines: Iterable[tuple[str, float, int]], begin_s: float, ticks: int) -
         lost += expected - len(turns[1:])
         for at, later in pairwise([*(turn[0] for turn in turns), end]):
             passed = max(1, round((later - at) / TURN_S))
-            dues += [at + number * TURN_S for number in range(1, passed + 1)]
+            due_times += [at + number * TURN_S for number in range(1, passed + 1)]
     end_s = begin_s + ticks * EVERY_S
     seen = sorted([*(at for each in by_job.values() for at in each), end_s + TURN_S / 2])
-    return Count(once, more, lost, max(seen[bisect_left(seen, due)] - due for due in dues if due < end_s))
+    return Count(once, more, lost, max(seen[bisect_left(seen, due)] - due for due in due_times if due < end_s))
 
 
 def start_redis(directory: Path, stack: ExitStack) -> str:
@@ -252,7 +252,7 @@ def run_library(
                 # Kill at a random moment between two ticks.
                 kill_s = begin_s + (kills + 1) * options.kill_every + chance.random() * EVERY_S
                 if kills % 5 == 0:
-                    say(
+                    print_line(
                         f"{LIBRARIES[library]}: {(time.time() - begin_s) / EVERY_S:.0f} of {options.ticks} ticks",
                         sys.stderr,
                     )
@@ -289,17 +289,19 @@ def main() -> None:
         parser.error("redis-server is not on the PATH. Debian and conda-forge have a package of this name")
     if options.keep:
         options.keep.mkdir(parents=True)
-    say("| | once | more than once | never | longest pause | kills |\n|---|---|---|---|---|---|")
+    print_line("| | once | more than once | never | longest pause | kills |\n|---|---|---|---|---|---|")
     with ExitStack() as stack:
         directory = options.keep or Path(stack.enter_context(tempfile.TemporaryDirectory()))
         for library in libraries:
             with ExitStack() as stores:
-                say("\n".join(run_library(library, options.form or list(FORMS), options, directory.absolute(), stores)))
+                print_line(
+                    "\n".join(run_library(library, options.form or list(FORMS), options, directory.absolute(), stores))
+                )
     version = subprocess.run(["redis-server", "--version"], capture_output=True, text=True, check=True).stdout.split()[
         2
     ]
     for name, value in surroundings(PACKAGES).items():
-        say(f"\n{name}: {value}" + (f", Redis server {version[2:]}" if name == "versions" else ""))
+        print_line(f"\n{name}: {value}" + (f", Redis server {version[2:]}" if name == "versions" else ""))
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("uvloop", "pysyncobj", "msgpack", "cython")
 
 
-def say(text: str, file: TextIO = sys.stdout) -> None:
+def print_line(text: str, file: TextIO = sys.stdout) -> None:
     file.write(text + "\n")
     file.flush()
 

@@ -21,7 +21,7 @@ def decided_losses(coordinator: tenure.Coordinator) -> tuple[Loss, ...]:
             found.append(backend.run(backend.losses(PATIENCE_S)))
         return bool(found)
 
-    eventually(decided, PATIENCE_S, "the losses are decided")
+    eventually(decided, PATIENCE_S, "the backend has determined its losses")
     assert backend.known_losses() == found[0]
     return found[0]
 

@@ -19,7 +19,7 @@ from bench.billing.director import Director
 from bench.billing.service import Payments
 from bench.billing.workers import WORKERS
 from bench.peers import install, servers
-from bench.report import argument_parser, say
+from bench.report import argument_parser, print_line
 from tenure.jobs import RunState
 from tenure.testing import NodeGroup, free_ports
 from tests.support_postgres import running_postgres
@@ -119,11 +119,11 @@ def draw(director: Director, charged: int, end: str = "") -> None:
 
 def direct(director: Director) -> tuple[list[RunState], bool]:
     """Run until the work finishes or stalls. Return the runs in doubt, and whether all other runs finished."""
-    charged, moved_at, next_look = 0, time.monotonic(), 0.0
+    charged, moved_at, next_poll = 0, time.monotonic(), 0.0
     while (now := time.monotonic()) < moved_at + director.options.patience:
         director.step()
-        if now >= next_look:
-            next_look = now + 0.5
+        if now >= next_poll:
+            next_poll = now + 0.5
             if len(director.service.charges) > charged:
                 charged, moved_at = len(director.service.charges), now
                 draw(director, charged)
@@ -131,11 +131,11 @@ def direct(director: Director) -> tuple[list[RunState], bool]:
                 draw(director, charged, "\n")
                 return doubts, True
         time.sleep(0.01)
-    say(f"\nno customer was charged for {director.options.patience} s", sys.stderr)
+    print_line(f"\nno customer was charged for {director.options.patience} s", sys.stderr)
     left = list(director.coordinator.jobs.runs("billing")) if director.coordinator else []
     for run in left:
         if run.state != "in_doubt":
-            say(str(run), sys.stderr)
+            print_line(str(run), sys.stderr)
     return [run for run in left if run.state == "in_doubt"], False
 
 
@@ -143,7 +143,7 @@ def percentiles(seconds: list[float]) -> str:
     return " and ".join(f"{seconds[int(len(seconds) * share)]:.2f} s" for share in (0.5, 0.99)) if seconds else "none"
 
 
-def judge(director: Director, doubts: list[RunState], seconds: float) -> bool:
+def report_results(director: Director, doubts: list[RunState], seconds: float) -> bool:
     """Print the results, and return whether the guarantees held."""
 
     def column(query: str) -> list[Any]:
@@ -190,7 +190,7 @@ def judge(director: Director, doubts: list[RunState], seconds: float) -> bool:
         "time": f"{seconds:.0f} s",
         "load average": f"{os.getloadavg()[1]:.1f}",
     }
-    say("\n".join(f"{name}: {value}" for name, value in figures.items()))
+    print_line("\n".join(f"{name}: {value}" for name, value in figures.items()))
     return not (any(harm.values()) or (found.in_doubt and keys))
 
 
@@ -231,7 +231,7 @@ def main() -> int:
         began = time.monotonic()
         with closing(Director(options, service, database, group, directory / "workers.log")) as director:
             doubts, ended = direct(director)
-        kept = judge(director, doubts, time.monotonic() - began)
+        kept = report_results(director, doubts, time.monotonic() - began)
         return 0 if kept and ended else 1
 
 

@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 from bench.peers import install
-from bench.report import ROOT, say, surroundings
+from bench.report import ROOT, print_line, surroundings
 
 ROWS = {
     "tenure, three nodes": [],
@@ -26,7 +26,7 @@ PATIENCE_S = 20
 
 def run(*arguments: str) -> dict[str, str]:
     """Run the benchmark and return its figures. The exit status is ignored, because duplicates are a valid result."""
-    say(" ".join(["python -m bench.billing", *arguments]), sys.stderr)
+    print_line(" ".join(["python -m bench.billing", *arguments]), sys.stderr)
     done = subprocess.run(
         [sys.executable, "-m", "bench.billing", *arguments], cwd=ROOT, stdout=subprocess.PIPE, text=True, check=False
     )
@@ -87,7 +87,7 @@ def main() -> None:
         for name, cells in speeds(options).items():
             table[name] += cells
     lines = [f"| {' | '.join([name, *cells])} |" for name, cells in table.items()]
-    say(
+    print_line(
         "\n".join(
             [
                 lines[0],

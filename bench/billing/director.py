@@ -21,7 +21,7 @@ import psycopg
 
 import tenure
 from bench.billing.service import Payments
-from bench.billing.shop import AT_ONCE, Shop
+from bench.billing.shop import CONCURRENCY, Shop
 from bench.billing.workers import WORKERS, Worker, Workers
 from tenure.jobs import RunState
 from tenure.testing import NodeGroup
@@ -73,7 +73,7 @@ class Director:
 
     def _plan(self) -> list[tuple[float, Event]]:
         options = self.options
-        tenants, concurrent = (WORKERS * AT_ONCE,) * 2 if options.calm else (TENANTS, CONCURRENT_TENANTS)
+        tenants, concurrent = (WORKERS * CONCURRENCY,) * 2 if options.calm else (TENANTS, CONCURRENT_TENANTS)
         events: list[tuple[float, Event]] = []
         for tenant in range(tenants):
             ids = range(options.items * tenant // tenants + 1, options.items * (tenant + 1) // tenants + 1)

@@ -18,7 +18,7 @@ import psycopg
 from bench.billing.cut_off import Network
 
 # The number of loops that one worker runs concurrently.
-AT_ONCE = 4
+CONCURRENCY = 4
 # A worker's threads share this many database connections, because the server does not allow one per thread.
 CONNECTIONS = 8
 _mine = threading.local()

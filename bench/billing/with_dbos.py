@@ -10,7 +10,7 @@ import time
 
 from dbos import DBOS, SetWorkflowID
 
-from bench.billing.shop import AT_ONCE, Shop
+from bench.billing.shop import CONCURRENCY, Shop
 
 
 def work(shop: Shop) -> None:
@@ -40,7 +40,7 @@ def work(shop: Shop) -> None:
 
     workflow = DBOS.workflow()(bill)
     DBOS.launch()
-    queue = DBOS.register_queue("tenants", worker_concurrency=AT_ONCE)
+    queue = DBOS.register_queue("tenants", worker_concurrency=CONCURRENCY)
     while True:
         for tenant in shop.sql("SELECT id FROM tenants WHERE NOT submitted"):
             with SetWorkflowID(f"tenant-{tenant}"):

@@ -11,7 +11,7 @@ import time
 
 import redis
 
-from bench.billing.shop import AT_ONCE, Shop
+from bench.billing.shop import CONCURRENCY, Shop
 
 # The default polling interval of a blocking ``Lock``.
 SLEEP_S = 0.1
@@ -45,6 +45,6 @@ def work(shop: Shop) -> None:
                     logging.getLogger(__name__).warning("tenant %d: %r", tenant, error)
             time.sleep(SLEEP_S)
 
-    for _ in range(AT_ONCE - 1):
+    for _ in range(CONCURRENCY - 1):
         threading.Thread(target=loop, daemon=True).start()
     loop()

@@ -6,14 +6,14 @@ import time
 from functools import partial
 
 import tenure
-from bench.billing.shop import AT_ONCE, Shop
+from bench.billing.shop import CONCURRENCY, Shop
 from tenure.jobs import Run
 
 
 def work(shop: Shop) -> None:
     coordinator = tenure.connect(shop.connect, wait=False)
     job = partial(
-        tenure.job, coordinator, version=shop.release, lease_time=shop.lease, concurrency=AT_ONCE, backoff=(0.1, 1)
+        tenure.job, coordinator, version=shop.release, lease_time=shop.lease, concurrency=CONCURRENCY, backoff=(0.1, 1)
     )
     key_ttl = 24 * 3600 if shop.keys else 0
 

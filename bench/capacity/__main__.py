@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from bench.capacity import archive, costs, model, simulation
 from bench.peers.page import IMAGES, fill, rows
-from bench.report import ROOT, argument_parser, say
+from bench.report import ROOT, argument_parser, print_line
 
 PAGE: Final = ROOT / "docs" / "capacity.md"
 TOLERANCE: Final = 0.25
@@ -30,7 +30,7 @@ redis-server and matplotlib.
 
 
 def progress(line: str) -> None:
-    say(line, sys.stderr)
+    print_line(line, sys.stderr)
 
 
 def deviations(checked: Iterable[costs.Cost]) -> list[str]:
@@ -130,7 +130,7 @@ def main() -> int:
     for name in [chosen] if chosen else parts:
         sections, found = parts[name]()
         PAGE.write_text(fill(PAGE.read_text(), sections))
-        say("\n\n".join([*sections.values(), *found]))
+        print_line("\n\n".join([*sections.values(), *found]))
         problems += found
     return 1 if problems else 0
 

@@ -16,7 +16,7 @@ import psycopg
 
 import tenure
 from bench.orders.shop import ROLLED_BACK_EVERY, TABLES
-from bench.report import ROOT, argument_parser, say
+from bench.report import ROOT, argument_parser, print_line
 from tests.support_cluster import free_ports
 from tests.support_postgres import running_postgres
 
@@ -98,7 +98,7 @@ def disturb(options: argparse.Namespace, db: Any, coordinator: tenure.Coordinato
         if (kills := processes.kills.total()) < options.kills:
             if receipts >= KILLED_UNTIL * expected * (kills + 1) / options.kills:
                 processes.kill_one(chance)
-                say(f"kill {kills + 1} of {options.kills}, after {receipts} of {expected} receipts", sys.stderr)
+                print_line(f"kill {kills + 1} of {options.kills}, after {receipts} of {expected} receipts", sys.stderr)
         elif not (
             processes.alive("submitter") or column(db, "SELECT id FROM tenure_outbox") or list(coordinator.jobs.runs())
         ):
@@ -143,9 +143,9 @@ def main() -> int:
         figures = {"orders": options.orders, "committed": len(column(db, "SELECT id FROM orders"))}
     figures |= {f"killed {kind}s": count for kind, count in sorted(processes.kills.items())}
     figures |= {"seconds": round(time.monotonic() - began), **faults}
-    say("\n".join(f"  {name}: {number}" for name, number in figures.items()))
+    print_line("\n".join(f"  {name}: {number}" for name, number in figures.items()))
     passed = not any(faults.values()) and processes.kills.total() == options.kills
-    say("PASSED" if passed else "FAILED")
+    print_line("PASSED" if passed else "FAILED")
     return 0 if passed else 1
 
 

@@ -16,7 +16,7 @@ from bench.peers import install, page
 from bench.peers.page import GROUPS, PARTS, About, Group, Results, server_of
 from bench.peers.servers import SYSTEMS, Leader, version
 from bench.peers.users import WARM_UP_S
-from bench.report import ROOT, argument_parser, say, surroundings
+from bench.report import ROOT, argument_parser, print_line, surroundings
 
 ROUNDS = 5
 SECONDS = 1.0
@@ -54,10 +54,10 @@ def measure(group: Group, system: str, leader: Leader, seconds: float) -> page.F
     try:
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=MEASURED_WITHIN_S, check=True)
     except subprocess.TimeoutExpired:
-        say(f"{group.title}, {system}: no result within {MEASURED_WITHIN_S} s", sys.stderr)
+        print_line(f"{group.title}, {system}: no result within {MEASURED_WITHIN_S} s", sys.stderr)
         return None
     except subprocess.CalledProcessError as error:
-        say(f"{group.title}, {system}: {error.stderr.strip().splitlines()[-1]}", sys.stderr)
+        print_line(f"{group.title}, {system}: {error.stderr.strip().splitlines()[-1]}", sys.stderr)
         return None
     figures: page.Figures = json.loads(done.stdout)
     return figures
@@ -92,7 +92,7 @@ def run_round(number: int, groups: list[Group], leaders: dict[str, Leader], seco
                 page.duration(figures["p50_us"]) if group.client == "waits" else f"{figures['per_s']:,.0f}"
             )
             line += f"  {system} {shown or 'failed'}"
-        say(line, sys.stderr)
+        print_line(line, sys.stderr)
 
 
 def flush_us(directory: Path) -> float:
@@ -117,7 +117,7 @@ def run_part(part: str, peers: list[str], rounds: int, seconds: float) -> tuple[
         temporary = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tenure-peers-")))
         for server in needed:
             if server.removesuffix("-durable") not in set(PEERS) - set(peers):
-                say(f"starting {server}", sys.stderr)
+                print_line(f"starting {server}", sys.stderr)
                 (temporary / server).mkdir()
                 leaders[server] = stack.enter_context(SYSTEMS[server](temporary / server))
         about["servers"] = ", ".join(version(server, leaders[server]) for server in peers if server in leaders)
@@ -125,7 +125,7 @@ def run_part(part: str, peers: list[str], rounds: int, seconds: float) -> tuple[
         if any(group.distant for group in groups):
             about["round trip"] = f"{measured_round_trip_s(page.ROUND_TRIP_S) * 1000:.2f} ms"
         if "zookeeper" in leaders and seconds == SECONDS:
-            say("warm-up round for ZooKeeper's JIT compiler", sys.stderr)
+            print_line("warm-up round for ZooKeeper's JIT compiler", sys.stderr)
             run_round(0, groups, {"zookeeper": leaders["zookeeper"]}, 3 * seconds, {})
         for number in range(rounds):
             run_round(number, groups, leaders, seconds, results)
@@ -147,7 +147,7 @@ def main() -> None:
     if counts and options.part and SAVED.exists():
         results, about = json.loads(SAVED.read_text())
     try:
-        say("installing missing dependencies", sys.stderr)
+        print_line("installing missing dependencies", sys.stderr)
         install.libraries(modules=install.STORE_CLIENTS if options.part == ["stores"] else install.CLIENTS)
         for part in options.part or PARTS:
             rounds, seconds = (STORE_ROUNDS, STORE_SECONDS) if part == "stores" else (ROUNDS, SECONDS)
@@ -160,7 +160,7 @@ def main() -> None:
     except install.CannotInstall as reason:
         raise SystemExit(f"python -m bench.peers: {reason}") from None
     parts = page.parts(results, about)
-    say("\n\n".join(parts.values()))
+    print_line("\n\n".join(parts.values()))
     if counts:
         # The other sections share one description of the machine, so write them only once all their parts have run.
         complete = about.keys() >= set(PARTS) - {"stores"}

@@ -52,7 +52,7 @@ def find(addresses: Sequence[str], leads: Callable[[str], bool]) -> str:
     """Wait until ``leads`` is true for one of the addresses, and return that address."""
     found: list[str] = []
 
-    def look() -> bool:
+    def find_leader() -> bool:
         for address in addresses:
             try:
                 if leads(address):
@@ -62,7 +62,7 @@ def find(addresses: Sequence[str], leads: Callable[[str], bool]) -> str:
                 continue
         return False
 
-    eventually(look, READY_WITHIN_S, f"a leader among {', '.join(addresses)}")
+    eventually(find_leader, READY_WITHIN_S, f"a leader among {', '.join(addresses)}")
     return found[0]
 
 

@@ -71,7 +71,7 @@ def after_kill(system: str, address: str, prefix: str, count: int) -> float:
             stack.enter_context(subprocess.Popen([*command, name], stdin=subprocess.PIPE, stdout=subprocess.PIPE))
             for name in names
         ]
-        assert all(holder.stdout and holder.stdout.readline() for holder in holders), "a holder has ended"
+        assert all(holder.stdout and holder.stdout.readline() for holder in holders), "a holder has exited"
         return median(threads.map(takeover, waiters, names, holders, delays))
 
 

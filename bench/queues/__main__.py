@@ -17,7 +17,7 @@ from bench.peers import install
 from bench.queues.loops import measure_loops
 from bench.queues.measure import RESUME_WITHIN_S, Bench
 from bench.queues.setting import Setting
-from bench.report import argument_parser, columns, say, surroundings
+from bench.report import argument_parser, columns, print_line, surroundings
 from tests.stores.support_postgresql import DurablePostgres
 
 LIBRARIES = ("tenure", "tenure-step", "procrastinate", "pgqueuer", "dbos")
@@ -119,20 +119,20 @@ def main() -> None:
     with DurablePostgres().running() as server:
         for library in options.only:
             if row := measure(library, server, options):
-                say(f"{library}: {', '.join(row.values())}", sys.stderr)
+                print_line(f"{library}: {', '.join(row.values())}", sys.stderr)
                 rows[library] = row
         if "billing" in options.parts:
             rates = bill(server, options)
         if "loop" in options.parts and "tenure" in options.only:
             for line in measure_loops(server.new_database(), options.items, options.item_concurrency):
-                say(f"one loop, {line}")
+                print_line(f"one loop, {line}")
     if rows:
         head = ["", *next(iter(rows.values()))]
-        say("\n".join(columns(head, [[library, *row.values()] for library, row in rows.items()])))
+        print_line("\n".join(columns(head, [[library, *row.values()] for library, row in rows.items()])))
     for name, rate in rates.items():
         ratio = f" ({rate / rates['dbos']:.2f} times DBOS)" if name != "dbos" and "dbos" in rates else ""
-        say(f"billing items per second, {name}: {rate:.0f}{ratio}")
-    say("\n".join(f"{name}: {text}" for name, text in about.items()))
+        print_line(f"billing items per second, {name}: {rate:.0f}{ratio}")
+    print_line("\n".join(f"{name}: {text}" for name, text in about.items()))
 
 
 if __name__ == "__main__":

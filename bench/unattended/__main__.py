@@ -13,7 +13,7 @@ from pathlib import Path
 
 from bench.billing.service import Payments
 from bench.billing.workers import WORKERS
-from bench.report import argument_parser, say
+from bench.report import argument_parser, print_line
 from bench.unattended.application import NightlyShop
 from bench.unattended.stores import STORES, Fault
 from bench.unattended.trial import Halted, Trial
@@ -102,8 +102,8 @@ def go_through(trial: Trial, store: str, faults: dict[str, Fault]) -> None:
         fault(trial)
         trial.await_new_order()
         took = time.monotonic() - began
-        say(f"recovered after {took:.1f} s, {len(trial.service.charges)} charges so far", sys.stderr)
-    say(f"{store}: waiting for the remaining work", sys.stderr)
+        print_line(f"recovered after {took:.1f} s, {len(trial.service.charges)} charges so far", sys.stderr)
+    print_line(f"{store}: waiting for the remaining work", sys.stderr)
     trial.drain()
 
 
@@ -131,14 +131,16 @@ def run(store: str, options: argparse.Namespace, directory: Path) -> bool:
         try:
             go_through(trial, store, COMMON | servers.faults())
         except Halted as error:
-            say("the work has stopped", sys.stderr)
+            print_line("the work has stopped", sys.stderr)
             halts.append(str(error))
-        figures, wrong = trial.judge()
-    say("\n".join(f"  {name}: {number}" for name, number in figures.items()))
+        figures, wrong = trial.evaluate()
+    print_line("\n".join(f"  {name}: {number}" for name, number in figures.items()))
     if wrong := halts + wrong:
-        say("\n  ".join([f"{store}: FAILED", *wrong]))
+        print_line("\n  ".join([f"{store}: FAILED", *wrong]))
     else:
-        say(f"{store}: PASSED. Nothing happened twice, nothing was lost, and no step with a key needed an operator.")
+        print_line(
+            f"{store}: PASSED. Nothing happened twice, nothing was lost, and no step with a key needed an operator."
+        )
     return not wrong
 
 

@@ -152,7 +152,7 @@ class Trial:
         problems = [problem for problem in jobs.problems() if problem.id != "orders:in_doubt"]
         return problems, [run for run in jobs.runs("orders") if not _is_interrupted_receipt(run)]
 
-    def judge(self) -> tuple[dict[str, int], list[str]]:
+    def evaluate(self) -> tuple[dict[str, int], list[str]]:
         """Return the figures and a list of failures."""
         with tenure.connect(self.shop.connect) as coordinator:
             problems, runs = self._unexpected(coordinator)

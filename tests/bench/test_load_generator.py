@@ -59,15 +59,15 @@ def test_held_max_limits_the_number_of_leases() -> None:
 
 
 @pytest.mark.parametrize(
-    ("leading", "status", "says"),
+    ("leading", "status", "message"),
     [
         (False, 0, "not the Raft leader"),
         (True, 32, "acquire answered with status 32"),
         (True, 1, "acquire answered with status 1"),
     ],
 )
-def test_error_reply_aborts_the_run(leading: bool, status: int, says: str) -> None:
-    with FakeNode(leading=leading, status=status) as node, pytest.raises(RuntimeError, match=says):
+def test_error_reply_aborts_the_run(leading: bool, status: int, message: str) -> None:
+    with FakeNode(leading=leading, status=status) as node, pytest.raises(RuntimeError, match=message):
         run_load(node.address, 2, 2, [("acquire", 100)])
 
 

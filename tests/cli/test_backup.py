@@ -23,14 +23,14 @@ pytestmark = [pytest.mark.fast, pytest.mark.usefixtures("restore_logging")]
 
 def test_inspect_prints_backup_summary(saved: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["snapshot", "inspect", str(saved), "--json"], prog="tenure") == 0
-    said = json.loads(capsys.readouterr().out)
+    output = json.loads(capsys.readouterr().out)
     expected = {
         "index": 12, "term": 3, "members": list(MEMBERS), "leases": 1, "sessions": 0, "records": 0,
         "longest_lease": 6.0, "size": saved.stat().st_size,
         "cluster_id": (b"c" * 16).hex(), "next_token": (1_700_000_000 << 21) + 1,
         "node_id": MEMBERS[1], "made_at": 1_700_000_000,
     }  # fmt: skip
-    assert {key: said[key] for key in expected} == expected
+    assert {key: output[key] for key in expected} == expected
     assert run(["snapshot", "inspect", str(saved)], prog="tenure") == 0
     text = capsys.readouterr().out
     assert "2023-11-14 22:13:20 UTC by 127.0.0.1:7102" in text
@@ -76,19 +76,19 @@ def test_invalid_file_gives_one_line_error(
         path.write_bytes(data)
     for call in (["inspect", str(path)], ["restore", str(path), *GROUP, "--data-dir", str(tmp_path / "made")]):
         assert run(["snapshot", *call], prog="tenure") in (1, 2)
-        said = capsys.readouterr()
-        assert is_one_line(said.err), said.err
-        assert message in said.err
-        assert str(path) in said.err
+        output = capsys.readouterr()
+        assert is_one_line(output.err), output.err
+        assert message in output.err
+        assert str(path) in output.err
     assert not (tmp_path / "made").exists()
 
 
 def test_corruption_and_truncation_are_detected_at_every_offset() -> None:
     data = encode(backup())
     for at in range(len(data)):
-        spoiled = bytearray(data)
-        spoiled[at] ^= 0x10
-        for bad in (bytes(spoiled), data[:at]):
+        corrupted = bytearray(data)
+        corrupted[at] ^= 0x10
+        for bad in (bytes(corrupted), data[:at]):
             with pytest.raises(Exception, match=r"x.file (is|has)"):
                 decode(bad, "x.file")
 
@@ -97,13 +97,13 @@ def test_restore_creates_usable_data_directory(
     saved: Path, tmp_path: Path, env: RealEnv, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(["snapshot", "restore", str(saved), *GROUP, "--json"], prog="tenure") == 0
-    said = json.loads(capsys.readouterr().out)
-    assert (said["wait"], said["members"], said["index"]) == (6.0, list(MEMBERS), 12)
+    output = json.loads(capsys.readouterr().out)
+    assert (output["wait"], output["members"], output["index"]) == (6.0, list(MEMBERS), 12)
     directory = tmp_path / "tenure-data" / MEMBERS[0]
-    assert said["data_dir"] == str(directory.relative_to(tmp_path))
+    assert output["data_dir"] == str(directory.relative_to(tmp_path))
     assert directory.stat().st_mode & 0o777 == 0o700
     storage = open_storage(env, str(directory), "fsync")
-    assert storage.meta.cluster_id.hex() == said["cluster_id"] != (b"c" * 16).hex()
+    assert storage.meta.cluster_id.hex() == output["cluster_id"] != (b"c" * 16).hex()
     assert not storage.meta.joined
     storage.close()
 
@@ -142,9 +142,9 @@ def test_usage_error_prints_one_line_and_exits_2(
     saved: Path, arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run(arguments, prog="tenure") == 2
-    said = capsys.readouterr().err
-    assert is_one_line(said), said
-    assert message in said
+    output = capsys.readouterr().err
+    assert is_one_line(output), output
+    assert message in output
 
 
 def test_help_lists_actions_and_each_has_an_example(capsys: pytest.CaptureFixture[str]) -> None:

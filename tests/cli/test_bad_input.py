@@ -105,7 +105,7 @@ def restore_process_state() -> Iterator[None]:
     found = {number: signal.getsignal(number) for number in signals}
     for number, handler in signals.items():
         signal.signal(number, handler)
-    assert found == signals, "a command that ended leaves the signals as they were"
+    assert found == signals, "a finished command must restore the signal handlers"
 
 
 @pytest.mark.fast
@@ -125,7 +125,7 @@ def test_usage_error_prints_one_line_and_exits_2(
     assert is_one_line(err), err
     assert word in err
     assert out == ""
-    assert not list(tmp_path.iterdir()), "nothing was made"
+    assert not list(tmp_path.iterdir()), "no files may be created"
 
 
 @pytest.mark.parametrize(("arguments", "word"), [USAGE_ERRORS[1], USAGE_ERRORS[20], USAGE_ERRORS[31]])
@@ -242,7 +242,7 @@ def test_peer_from_another_cluster_is_rejected_on_both_sides(tmp_path: Path) -> 
         try:
             leader = group.leader()
             for node in (leader, foreign):
-                eventually(lambda node=node: REFUSAL in node.log(), 20.0, f"{node.address} says why")  # type: ignore[misc]
+                eventually(lambda node=node: REFUSAL in node.log(), 20.0, f"{node.address} logs the refusal")  # type: ignore[misc]
         finally:
             foreign.kill()
         assert "Traceback" not in foreign.log()

@@ -78,7 +78,7 @@ def test_busy_group_gets_full_load_only_with_in_use_flag(group: NodeGroup, measu
 def test_interrupted_bench_releases_its_leases(group: NodeGroup, tmp_path: Path) -> None:
     process = start(["bench", "--connect", group.endpoints, "--in-use"], tmp_path)
     with tenure.connect(group.endpoints) as coordinator:
-        eventually(lambda: bool(list(coordinator.leases("tenure-bench/"))), 20.0, "it holds a name")
+        eventually(lambda: bool(list(coordinator.leases("tenure-bench/"))), 20.0, "the benchmark holds a lease")
         process.send_signal(signal.SIGINT)
         _, stderr = process.communicate(timeout=20)
         assert process.returncode == 130, stderr

@@ -45,7 +45,7 @@ def test_sigterm_stops_command_running_as_pid_1(command: list[str], tmp_path: Pa
                 os.kill(int(child), signal.SIGTERM)
             return outside.poll() is not None
 
-        eventually(ended, 30, "it ends")
+        eventually(ended, 30, "the process exits")
         assert outside.returncode == 128 + signal.SIGTERM
         assert time.monotonic() - begun < 30
     finally:

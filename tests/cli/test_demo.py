@@ -54,9 +54,9 @@ def test_every_customer_is_charged_once_through_both_kills(tmp_path: Path, scrat
     assert (summary["ok"], summary["once"], summary["twice"], summary["missed"]) == (True, 60, 0, 0)
     assert summary["repeats"] >= 1
     assert set(summary["takeover_ms"]) == {"raft_leader_killed", "worker_killed"}
-    for told in ("Killing the Raft leader", "is back", "resumes at customer 40, with the same idempotency key"):
-        assert told in result.stderr
-    assert "\x1b" not in result.stderr, "plain where it is no terminal"
+    for expected in ("Killing the Raft leader", "is back", "resumes at customer 40, with the same idempotency key"):
+        assert expected in result.stderr
+    assert "\x1b" not in result.stderr, "no escape codes unless stderr is a terminal"
     assert list(tmp_path.iterdir()) == []
     assert processes_of(tmp_path) == []
 
@@ -71,13 +71,13 @@ def test_demo_on_store_serves_dashboard_and_removes_its_namespace(tmp_path: Path
     ) as demo:
         try:
             assert demo.stdout is not None
-            told = "".join(itertools.takewhile(lambda line: "Ctrl-C" not in line, iter(demo.stdout.readline, "")))
-            assert "charged once:  10 of 10" in told, demo.communicate()
-            page = re.findall(r"http://\S+", told)[0]
+            output = "".join(itertools.takewhile(lambda line: "Ctrl-C" not in line, iter(demo.stdout.readline, "")))
+            assert "charged once:  10 of 10" in output, demo.communicate()
+            page = re.findall(r"http://\S+", output)[0]
             eventually(
                 lambda: "export-orders" in httpx.get(f"{page}/api/jobs", timeout=30).text,
                 30.0,
-                "the page lists the jobs",
+                "the dashboard lists the jobs",
             )
             demo.send_signal(signal.SIGINT)
             assert demo.wait(30) == 0
@@ -102,6 +102,6 @@ def test_interrupted_demo_cleans_up(tmp_path: Path, scratch: dict[str, str], num
     finally:
         demo.kill()
         demo.communicate()
-    eventually(lambda: processes_of(tmp_path) == [], 10.0, "its nodes and workers ended")
+    eventually(lambda: processes_of(tmp_path) == [], 10.0, "the demo's nodes and workers have exited")
     if number != signal.SIGKILL:
         assert list(tmp_path.iterdir()) == []

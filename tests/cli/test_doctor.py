@@ -52,8 +52,8 @@ def test_a_healthy_group_has_no_findings() -> None:
     ],
 )
 def test_each_node_problem_is_found(changes: dict[str, Any], severity: str, text: str) -> None:
-    ((told, what),) = found(changes)
-    assert told == severity
+    ((reported, what),) = found(changes)
+    assert reported == severity
     assert text in what
 
 
@@ -92,9 +92,9 @@ def test_doctor_examines_a_real_group(tmp_path: Path) -> None:
         assert all(holders)
         killed = group.followers()[0]
         killed.kill()
-        said = "\n".join(texts())
-        assert f"node {killed.address} is not responding" in said
-        assert "short: the lease time is shorter than 3 s" in said
-        assert "pool is held by workers with different versions: 1.4.1, 1.4.2" in said
+        output = "\n".join(texts())
+        assert f"node {killed.address} is not responding" in output
+        assert "short: the lease time is shorter than 3 s" in output
+        assert "pool is held by workers with different versions: 1.4.1, 1.4.2" in output
         shown = command(["doctor", "--connect", group.endpoints], tmp_path).stdout
         assert f"error: node {killed.address} is not responding\n    start it" in shown

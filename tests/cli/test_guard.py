@@ -133,7 +133,7 @@ def test_term_then_kill_before_the_deadline(guarded: Make) -> None:
     run.ready()
     assert run.report("ending") == "lease"
     assert run.report("exited") == "137"
-    assert boot_clock() < run.deadline, "dead before the deadline"
+    assert boot_clock() < run.deadline, "the command must exit before the deadline"
     assert not group_lives(pid)
 
 
@@ -142,7 +142,7 @@ def test_command_that_handles_sigterm_is_not_killed(guarded: Make) -> None:
     run.ready()
     assert run.report("exited") == "3"
     assert b"heard" in run.output.read_bytes()
-    assert boot_clock() < run.deadline - 0.1, "it was not the KILL"
+    assert boot_clock() < run.deadline - 0.1, "the command must exit before SIGKILL is due"
 
 
 def test_deadline_can_be_extended(guarded: Make) -> None:
@@ -192,7 +192,7 @@ def test_descendant_in_another_process_group_is_killed(guarded: Make, lease_s: f
     run = guarded("sh", "-c", 'timeout 100 sh -c "$1"; exit 1', "sh", IGNORES_TERM, lease_s=lease_s, grace=0.2)
     pid = run.pid
     run.ready()
-    assert len(set((guard_program.running(pid) or {}).values())) == 2, "the case is one"
+    assert len(set((guard_program.running(pid) or {}).values())) == 2, "the test requires two process groups"
     if why == "signal":
         run.send("end 15")
     assert run.report("ending") == why
@@ -221,7 +221,7 @@ def test_slow_proc_scan_does_not_delay_kill(guarded: Make) -> None:
     run = guarded("sh", "-c", IGNORES_TERM, lease_s=6.0, term_lead=4.0, kill_lead=0.6, grace=30.0, program=slow)
     pid = run.pid
     run.ready()
-    eventually(lambda: not guard_program.running(pid), 10.0, "the end of the command")
+    eventually(lambda: not guard_program.running(pid), 10.0, "the command exits")
     assert boot_clock() < run.deadline
 
 
@@ -263,20 +263,20 @@ def test_exit_is_not_reported_while_unkillable_process_runs(guarded: Make, ends:
     if ends:
         os.kill(survivor, signal.SIGKILL)
         assert run.report("exited") == "4"
-        assert boot_clock() < run.deadline, "it was waited for"
+        assert boot_clock() < run.deadline, "the guard reports as soon as the survivor exits"
     else:
         assert run.report("outlived") == "4"
-        assert boot_clock() >= run.deadline, "the name can be kept taken until then"
+        assert boot_clock() >= run.deadline, "the guard must wait for the survivor until the deadline"
 
 
-@pytest.mark.parametrize("told", [None, {}], ids=["nothing", "not of this one"])
+@pytest.mark.parametrize("visible", [None, {}], ids=["no proc", "process hidden"])
 @pytest.mark.shows("I8")
 def test_guard_falls_back_to_process_group_when_proc_is_hidden(
-    told: dict[int, int] | None, monkeypatch: pytest.MonkeyPatch
+    visible: dict[int, int] | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With ``hidepid`` (systemd's ``ProtectProc=``), /proc hides a program that is executable but not readable."""
-    monkeypatch.setattr(guard_program, "running", lambda session: told)
-    monkeypatch.setattr(guard_program, "proc_hides_processes", lambda: told is not None)
+    monkeypatch.setattr(guard_program, "running", lambda session: visible)
+    monkeypatch.setattr(guard_program, "proc_hides_processes", lambda: visible is not None)
     with subprocess.Popen(["sleep", "100"], start_new_session=True) as process:
         assert guard_program.session_is_alive(process.pid)
         guard_program.signal_all(process.pid, signal.SIGKILL)
@@ -326,7 +326,7 @@ def assert_stops_by_deadline(run: Guarded) -> None:
     run.close_control()
     assert run.report("ending") == "orphaned"
     assert run.report("exited") == "143"
-    assert boot_clock() < run.deadline, "dead before the deadline"
+    assert boot_clock() < run.deadline, "the command must exit before the deadline"
     assert not group_lives(pid)
     assert run.process.wait(10) == 0
 

@@ -129,7 +129,7 @@ def test_a_second_contender_exits_75_and_names_the_holder(locks: Locks, coordina
     assert second.returncode == 75
     assert second.stdout == ""
     assert is_one_line(second.stderr)
-    assert str(first.pid) in second.stderr, "hostname:pid of the first"
+    assert str(first.pid) in second.stderr, "the message must name the holder's pid"
     assert str(holder_token(coordinator, "busy")) in second.stderr
 
 
@@ -157,7 +157,7 @@ def test_sigterm_stops_command_and_releases_lease_within_a_second(
     eventually(lambda: lines(tmp_path / "pid"), 10.0)
     first.terminate()
     lease = coordinator.acquire("nightly", lease_time=5.0, wait_time=1.0)
-    assert lease is not None, "free within a second"
+    assert lease is not None, "the lock must be free within a second"
     lease.release()
     assert first.wait(5) == 143
     assert not group_lives(int(lines(tmp_path / "pid")[0]))
@@ -191,7 +191,7 @@ def test_interrupted_wait_leaves_queue(locks: Locks, coordinator: api.Coordinato
     eventually(lambda: coordinator.state("queue").waiters == 0, 5.0)
     lease.release()
     again = coordinator.acquire("queue", lease_time=1.0)
-    assert again is not None, "the one that gave up was not granted it"
+    assert again is not None, "a waiter that gave up must not get the lease"
     again.release()
 
 
@@ -317,7 +317,7 @@ def last_beat_and_next_start(locks: Locks, tmp_path: Path, name: str, signum: in
     last = float(lines(beats)[-1])
     started = float((tmp_path / "second").read_text())
     if signum == signal.SIGSTOP:
-        assert first.wait(10) != 0, "a run that was cut short is no success"
+        assert first.wait(10) != 0, "an interrupted run must not report success"
     return last, started, signaled_at
 
 
@@ -331,7 +331,7 @@ def test_command_of_paused_lock_dies_before_next_starts(locks: Locks, tmp_path: 
 def test_command_dies_when_lock_is_killed(locks: Locks, tmp_path: Path) -> None:
     last, started, signaled_at = last_beat_and_next_start(locks, tmp_path, "killed", signal.SIGKILL)
     assert last < started
-    assert last - signaled_at < 1.0, "not at the deadline, but at once"
+    assert last - signaled_at < 1.0, "the command must stop immediately, not at the deadline"
 
 
 def test_revoked_lease_stops_command(locks: Locks, coordinator: api.Coordinator, tmp_path: Path) -> None:
@@ -367,7 +367,7 @@ def test_revoked_lease_stops_command_when_stderr_is_unwritable(
         result = tenure(["revoke", f"unheard-{reader}"], tmp_path, env={"TENURE_CONNECT": locks.endpoints})
         assert result.returncode == 0, result.stderr
         lease = coordinator.acquire(f"unheard-{reader}", lease_time=1.0, wait_time=15.0)
-        assert lease is not None, "given back once the command was dead"
+        assert lease is not None, "the lease is released after the command exits"
         count = len(lines(beats))
         lease.release()
         assert first.wait(15) == 143

@@ -90,7 +90,7 @@ def test_options_come_from_the_environment(tmp_path: Path) -> None:
         assert process.wait(10) == 0
     assert lines
     assert {"time", "level", "logger", "event"} <= set(lines[0])
-    assert not list(tmp_path.iterdir()), "ephemeral keeps nothing"
+    assert not list(tmp_path.iterdir()), "an ephemeral node stores nothing"
 
 
 def test_node_accepts_only_clients_with_correct_secret(tmp_path: Path) -> None:
@@ -119,26 +119,26 @@ def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeGroup]:
         yield group
 
 
-@pytest.mark.parametrize("told", ["--single", "--peers"])
+@pytest.mark.parametrize("option", ["--single", "--peers"])
 @pytest.mark.shows("I1")
-def test_stored_membership_overrides_command_line(tmp_path: Path, told: str) -> None:
+def test_stored_membership_overrides_command_line(tmp_path: Path, option: str) -> None:
     with NodeGroup(tmp_path) as group:
         node = group.nodes[0]
         node.kill()
         (port,) = free_ports(1)
-        peers = [] if told == "--single" else [f"{group.nodes[1].address},127.0.0.1:{port}"]
-        process = start(["node", "--listen", node.address, "--data-dir", str(node.data_dir), told, *peers], tmp_path)
+        peers = [] if option == "--single" else [f"{group.nodes[1].address},127.0.0.1:{port}"]
+        process = start(["node", "--listen", node.address, "--data-dir", str(node.data_dir), option, *peers], tmp_path)
         try:
             assert process.stderr is not None
-            said = next(line for line in iter(process.stderr.readline, "") if "raft.members_kept" in line)
-            assert all(member.address in said for member in group.nodes), said
+            log_line = next(line for line in iter(process.stderr.readline, "") if "raft.members_kept" in line)
+            assert all(member.address in log_line for member in group.nodes), log_line
             members = {member.address for member in group.nodes}
 
             def has_rejoined() -> bool:
                 found = json.loads(tenure(["status", "--connect", node.address, "--json"], tmp_path).stdout or "{}")
                 return bool(found) and found["has_quorum"] and {each["node_id"] for each in found["members"]} == members
 
-            eventually(has_rejoined, 20.0, "it is a member of its group as before")
+            eventually(has_rejoined, 20.0, "the node is still a member of its group")
         finally:
             process.terminate()
             process.communicate(timeout=20)
@@ -159,7 +159,7 @@ def test_empty_node_with_different_peers_adopts_group_membership(tmp_path: Path)
                 found = json.loads(tenure(["status", "--connect", node.address, "--json"], tmp_path).stdout or "{}")
                 return bool(found) and found["has_quorum"] and {each["node_id"] for each in found["members"]} == members
 
-            eventually(has_rejoined, 30.0, "it counts the members of its group, and nobody else")
+            eventually(has_rejoined, 30.0, "the node counts only the members of its group")
         finally:
             process.terminate()
             process.communicate(timeout=20)
@@ -318,7 +318,7 @@ def test_revoke_frees_lease_immediately_only_with_force(group: NodeGroup, tmp_pa
         assert lease is not None
         marked = tenure(["revoke", "revoked", "--connect", group.endpoints, "--json"], tmp_path)
         assert json.loads(marked.stdout) == {"name": "revoked", "revoked": 1}
-        eventually(lambda: lease.confidence == "lost", 5.0, "its holder is told")
+        eventually(lambda: lease.confidence == "lost", 5.0, "the holder is notified")
         assert coordinator.acquire("revoked", lease_time=1.0) is None
         freed = tenure(["revoke", "revoked", "--connect", group.endpoints, "--force"], tmp_path)
         assert freed.stdout == "1 lease of revoked revoked\n"
@@ -330,7 +330,7 @@ def test_revoke_frees_lease_immediately_only_with_force(group: NodeGroup, tmp_pa
 def test_status_without_majority_exits_69(tmp_path: Path) -> None:
     with NodeGroup(tmp_path) as group:
         alive, *others = group.nodes
-        eventually(lambda: getattr(alive.status(), "cluster_id", ""), 20.0, "it knows its group")
+        eventually(lambda: getattr(alive.status(), "cluster_id", ""), 20.0, "the node knows its group id")
         for node in others:
             node.kill()
 
@@ -338,16 +338,14 @@ def test_status_without_majority_exits_69(tmp_path: Path) -> None:
             result = tenure(["status", "--connect", alive.address, "--timeout", "2"], tmp_path)
             return result.returncode == 69
 
-        eventually(unavailable, 15.0, "the node alone says that it has no majority")
+        eventually(unavailable, 15.0, "the remaining node reports that it has no majority")
         text = tenure(["status", "--connect", alive.address, "--timeout", "2"], tmp_path)
         assert "quorum        no" in text.stdout or is_one_line(text.stderr)
         known = text.stdout.splitlines()[0]
         alive.kill()
         alive.start()
         text = tenure(["status", "--connect", alive.address, "--timeout", "20"], tmp_path)
-        assert text.stdout.splitlines()[0] == known, (
-            "a node that was started again knows its group, although nobody leads it"
-        )
+        assert text.stdout.splitlines()[0] == known, "a restarted node knows its group even without a leader"
 
 
 def test_full_stderr_pipe_does_not_block_node(tmp_path: Path) -> None:
@@ -399,7 +397,9 @@ def test_node_serves_when_stdout_is_unwritable(tmp_path: Path, trouble: str) -> 
             assert lease is not None
             lease.release()
             # The node prints its "ready" line shortly after a Raft leader is elected, so make another request.
-            eventually(lambda: coordinator.acquire("another", lease_time=0.1) is not None, 5.0, "it serves on")
+            eventually(
+                lambda: coordinator.acquire("another", lease_time=0.1) is not None, 5.0, "the node keeps serving"
+            )
         process.send_signal(signal.SIGTERM)
         assert process.wait(20) == 0, (tmp_path / "log").read_text()
     finally:

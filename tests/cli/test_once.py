@@ -43,8 +43,8 @@ def machine(tenure_group: NodeGroup, tmp_path: Path) -> Machine:
 def test_concurrent_calls_run_command_once_and_all_succeed(machine: Machine) -> None:
     started = [machine.start("schema-v3", then="sleep 0.3") for _ in range(4)]
     # On a busy machine, the other processes wait long enough to print a "waiting for" message.
-    said = "".join(process.communicate(timeout=30)[1] for process in started)
-    assert [line for line in said.splitlines() if not line.startswith("tenure: waiting for ")] == []
+    output = "".join(process.communicate(timeout=30)[1] for process in started)
+    assert [line for line in output.splitlines() if not line.startswith("tenure: waiting for ")] == []
     assert [process.returncode for process in started] == [0] * 4
     assert len(machine.ran()) == 1
     # A later call does not run the command.
@@ -61,7 +61,7 @@ def test_failed_command_is_run_again_by_next_call(machine: Machine) -> None:
 
 def test_next_call_takes_over_when_first_is_killed(machine: Machine) -> None:
     first = machine.start("dies", "--lease-time", "1", then="sleep 60")
-    eventually(lambda: len(machine.ran()) == 1, 20.0, "the first one runs")
+    eventually(lambda: len(machine.ran()) == 1, 20.0, "the first command runs")
     second = machine.start("dies", "--lease-time", "1")
     first.kill()
     first.communicate()
@@ -74,7 +74,7 @@ def test_next_call_takes_over_when_first_is_killed(machine: Machine) -> None:
 
 def test_waiting_call_names_holder_and_exits_75_on_timeout(machine: Machine) -> None:
     first = machine.start("slow", then="sleep 60")
-    eventually(lambda: len(machine.ran()) == 1, 20.0, "the first one runs")
+    eventually(lambda: len(machine.ran()) == 1, 20.0, "the first command runs")
     late = machine.run("slow", "--timeout", "1.5")
     assert late.returncode == 75
     waits, over = late.stderr.splitlines()
@@ -89,7 +89,7 @@ def test_exit_0_after_sigterm_does_not_count_as_done(machine: Machine) -> None:
     """Many programs exit with 0 after a graceful shutdown, but an interrupted migration must still be completed."""
     script = f"trap 'exit 0' TERM; echo ready >> {machine.log}; while :; do sleep 0.05; done"
     first = machine.start("graceful", "--lease-time", "1", then=script)
-    eventually(lambda: "ready" in machine.ran(), 20.0, "the first one runs")
+    eventually(lambda: "ready" in machine.ran(), 20.0, "the first command runs")
     first.terminate()
     first.communicate(timeout=30)
     assert first.returncode == 128 + 15
@@ -100,7 +100,7 @@ def test_exit_0_after_sigterm_does_not_count_as_done(machine: Machine) -> None:
 def test_history_records_outcome_of_each_command(machine: Machine) -> None:
     assert machine.run("tried", then="exit 3").returncode == 3
     stopped = machine.start("tried", "--lease-time", "1", then="sleep 60")
-    eventually(lambda: len(machine.ran()) == 2, 20.0, "the second one runs")
+    eventually(lambda: len(machine.ran()) == 2, 20.0, "the second command runs")
     stopped.terminate()
     stopped.communicate(timeout=30)
     assert machine.run("tried").returncode == 0
@@ -135,7 +135,7 @@ def test_lease_is_released_after_error_before_command_starts(machine: Machine) -
         held = coordinator.acquire("odd-later")
         assert held is not None
         waits = machine.start("odd-later")
-        eventually(lambda: coordinator.state("odd-later").waiters == 1, 20.0, "it waits")
+        eventually(lambda: coordinator.state("odd-later").waiters == 1, 20.0, "the command is queued")
         coordinator.records.put("once/odd-later", b"?")
         held.release()
         waits.communicate(timeout=30)
@@ -166,7 +166,7 @@ def test_ephemeral_nodes_are_refused_unless_allowed(tmp_path: Path) -> None:
 def test_sigterm_stops_waiting_call(machine: Machine) -> None:
     with api.connect(machine.env["TENURE_CONNECT"]) as coordinator, api.LeaderElector(coordinator).leading("taken"):
         waits = machine.start("taken")
-        eventually(lambda: coordinator.state("taken").waiters == 1, 20.0, "it waits")
+        eventually(lambda: coordinator.state("taken").waiters == 1, 20.0, "the command is queued")
         waits.terminate()
         waits.communicate(timeout=30)
     assert waits.returncode == 128 + 15

@@ -89,9 +89,9 @@ def test_error_on_full_pipe_is_written_later_without_blocking() -> None:
         fill(write)
         report_error(ValueError("late"), 1)
         assert not background_stderr.finish(0.02)
-        heard = b""
-        while not heard.endswith(b"tenure: late\n"):
-            heard += os.read(read, 1 << 16)
+        received = b""
+        while not received.endswith(b"tenure: late\n"):
+            received += os.read(read, 1 << 16)
 
 
 def test_report_error_does_not_raise_without_usable_stderr(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,7 +100,7 @@ def test_report_error_does_not_raise_without_usable_stderr(monkeypatch: pytest.M
     with os.fdopen(write, "w") as stream:
         monkeypatch.setattr(sys, "stderr", stream)
         report_error(ValueError("the reader is gone"), 1)
-        assert background_stderr.finish(10.0), "given up"
+        assert background_stderr.finish(10.0), "the writer must give up instead of blocking"
     report_error(ValueError("closed"), 1)
     monkeypatch.setattr(sys, "stderr", None)
     report_error(ValueError("never was"), 1)
@@ -113,14 +113,14 @@ def test_output_queue_is_bounded_and_counts_dropped_lines() -> None:
         own = BackgroundWriter()
         for number in range(LINES_MAX + 3):
             own.write(f"<{number}>\n")
-        heard = b""
-        while f"<{LINES_MAX - 1}>\n".encode() not in heard:
-            heard += os.read(read, 1 << 16)
+        received = b""
+        while f"<{LINES_MAX - 1}>\n".encode() not in received:
+            received += os.read(read, 1 << 16)
         assert own.finish(10.0)
         own.write("<again>\n")
-        while not heard.endswith(b"<again>\n"):
-            heard += os.read(read, 1 << 16)
+        while not received.endswith(b"<again>\n"):
+            received += os.read(read, 1 << 16)
         # The writer thread may already have taken one line off the queue.
-        assert heard.splitlines()[-2].decode() in [
+        assert received.splitlines()[-2].decode() in [
             f"tenure: {count} lines were dropped because the output was not being read" for count in (2, 3)
         ]

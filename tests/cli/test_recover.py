@@ -59,17 +59,17 @@ def test_recover_is_dry_run_without_yes(
     before = {path.name: path.read_bytes() for path in directory.iterdir()}
     call = ["recover", "--listen", MEMBERS[0], "--single", "--data-dir", "data"]
     assert run(call, prog="tenure") == 0
-    said = capsys.readouterr().out
-    assert "up to index 4 of term 3" in said
-    assert f"in a group of {', '.join(MEMBERS)}, 127.0.0.1:7104" in said, (
-        "the members are those that the log names last"
+    output = capsys.readouterr().out
+    assert "up to index 4 of term 3" in output
+    assert f"in a group of {', '.join(MEMBERS)}, 127.0.0.1:7104" in output, (
+        "the members come from the latest list in the log"
     )
-    assert "may be lost" in said
-    assert "nothing was changed; run the command again with --yes" in said
+    assert "may be lost" in output
+    assert "nothing was changed; run the command again with --yes" in output
     assert {path.name: path.read_bytes() for path in directory.iterdir()} == before
     assert run([*call, "--yes", "--json"], prog="tenure") == 0
-    told = json.loads(capsys.readouterr().out)
-    assert (told["done"], told["wait"], told["members"]) == (True, 8.0, [MEMBERS[0]])
+    summary = json.loads(capsys.readouterr().out)
+    assert (summary["done"], summary["wait"], summary["members"]) == (True, 8.0, [MEMBERS[0]])
     kept = tmp_path / "data.before-recover"
     assert {path.name: path.read_bytes() for path in kept.iterdir()} == before
     storage = open_storage(env, str(directory), "process")
@@ -95,9 +95,9 @@ def test_log_that_conflicts_with_snapshot_is_not_recovered(
     disk.close()
     call = ["recover", "--listen", MEMBERS[0], "--single", "--data-dir", str(directory), "--json"]
     assert run(call, prog="tenure") == 0
-    said = json.loads(capsys.readouterr().out)
-    assert said["found"] == {"index": 2, "last_term": 5, "surely_committed": 2, "members": list(MEMBERS)}
-    assert said["wait"] < 8.0, "the lease was of an entry that does not count"
+    result = json.loads(capsys.readouterr().out)
+    assert result["found"] == {"index": 2, "last_term": 5, "surely_committed": 2, "members": list(MEMBERS)}
+    assert result["wait"] < 8.0, "a lease from a discarded entry must not extend the wait"
 
 
 def test_recover_with_peers_saves_state_for_other_nodes(
@@ -131,12 +131,12 @@ def test_suggested_restore_command_gives_same_cluster_id(
     monkeypatch.chdir(tmp_path)
     write_survivor(env, tmp_path / "data")
     assert run(["recover", *GROUP, "--data-dir", "data", "--save", "for-others", *longest, "--yes"], prog="tenure") == 0
-    said = capsys.readouterr().out
-    (restore,) = re.findall(r"^next +run '(.*?)'", said, re.MULTILINE)
+    output = capsys.readouterr().out
+    (restore,) = re.findall(r"^next +run '(.*?)'", output, re.MULTILINE)
     other = ["--listen", MEMBERS[1], "--peers", ",".join(MEMBERS), "--data-dir", "second"]
     assert run([*restore.split(), *other], prog="tenure") == 0
     of_one, of_another = (
-        re.findall(r"^cluster id +(\w+)", text, re.MULTILINE) for text in (said, capsys.readouterr().out)
+        re.findall(r"^cluster id +(\w+)", text, re.MULTILINE) for text in (output, capsys.readouterr().out)
     )
     assert of_one == of_another
 
@@ -177,9 +177,9 @@ def test_an_interrupted_recover_is_explained(tmp_path: Path, env: RealEnv, capsy
     directory.rename(tmp_path / "data.before-recover")
     call = ["recover", "--listen", MEMBERS[0], "--single", "--data-dir", str(directory), "--yes"]
     assert run(call, prog="tenure") == 1
-    said = capsys.readouterr().err
-    assert is_one_line(said)
-    assert "was interrupted" in said
+    output = capsys.readouterr().err
+    assert is_one_line(output)
+    assert "was interrupted" in output
 
 
 @pytest.mark.parametrize("given", ["data", "data/", "./elsewhere/../data//", "link", "link/"])
@@ -211,12 +211,12 @@ def test_unmovable_directory_is_rejected_before_any_change(
 
     monkeypatch.setattr("tenure.cluster.platform.files.os.rename", busy)
     call = ["recover", *GROUP, "--data-dir", "data", "--save", "for-others"]
-    assert run(call, prog="tenure") == 0, "what it has is told all the same"
+    assert run(call, prog="tenure") == 0, "the report must work even if the directory cannot be renamed"
     capsys.readouterr()
     assert run([*call, "--yes"], prog="tenure") == 2
-    said = capsys.readouterr().err
-    assert is_one_line(said)
-    assert f"{str(directory)!r} cannot be replaced: it is a mount point" in said
+    output = capsys.readouterr().err
+    assert is_one_line(output)
+    assert f"{str(directory)!r} cannot be replaced: it is a mount point" in output
     assert sorted(tmp_path.rglob("*")) == before
 
 
@@ -251,9 +251,9 @@ def test_node_refuses_to_start_after_interrupted_recover(
     # This address cannot be bound, so a node that wrongly continued would exit instead of hanging the test.
     call = ["node", "--listen", "192.0.2.1:7101", "--insecure", "--single", "--data-dir", f"{directory}{end}"]
     assert run(call, prog="tenure") == 1
-    said = capsys.readouterr().err
-    assert is_one_line(said)
-    assert "was interrupted" in said
+    output = capsys.readouterr().err
+    assert is_one_line(output)
+    assert "was interrupted" in output
     assert run(["recover", "--listen", MEMBERS[0], "--single", "--data-dir", f"{directory}{end}"], prog="tenure") == 1
     assert "was interrupted" in capsys.readouterr().err
     assert is_untouched(directory)
@@ -338,14 +338,14 @@ def test_node_starting_between_renames_refuses_to_start(
             rename(old, new)
             return
 
-        def look(path: str) -> None:
+        def intercept(path: str) -> None:
             monkeypatch.setattr(
                 "tenure.cluster.platform.files.refuse_interrupted_recovery", refuse_interrupted_recovery
             )
             refuse_interrupted_recovery(path)
             rename(old, new)
 
-        monkeypatch.setattr("tenure.cluster.platform.files.refuse_interrupted_recovery", look)
+        monkeypatch.setattr("tenure.cluster.platform.files.refuse_interrupted_recovery", intercept)
         with pytest.raises(CoordinationError, match="was interrupted"):
             snapshot_of(env, directory)
 

@@ -38,7 +38,7 @@ class SecuredGroup:
         self.everything = self._secrets("all", *SECRETS)
         self.operator = self._secrets("operator", "client", "admin")
         self.user = self._secrets("user", "client")
-        self.said: list[str] = []
+        self.outputs: list[str] = []
         access: dict[str, Any] = {"secret": {"client": SECRETS["client"]}, "tls": self.client}
         secured = [
             "--secret-file",
@@ -62,7 +62,7 @@ class SecuredGroup:
         at = arguments.index("--") if "--" in arguments else len(arguments)
         line = [*arguments[:at], "--connect", self.group.endpoints, *more, *arguments[at:]]
         result = tenure(line, self.directory)
-        self.said += [result.stdout, result.stderr]
+        self.outputs += [result.stdout, result.stderr]
         return result.returncode, result.stdout, result.stderr
 
 
@@ -122,7 +122,7 @@ def test_no_secret_and_no_key_is_in_any_log_or_error(secured_group: SecuredGroup
     hidden = [*SECRETS.values(), *(secret.encode().hex() for secret in SECRETS.values()), "hunter2", *keys]
     logs = [node.log() for node in secured_group.group.nodes]
     assert all("handshake.refused" in log for log in logs) or len("".join(logs)) > 1000
-    for text in (*logs, *secured_group.said):
+    for text in (*logs, *secured_group.outputs):
         assert not [secret for secret in hidden if secret in text]
         assert "Traceback" not in text
 

@@ -122,7 +122,7 @@ class ServerEnd:
         self.address = address
         self.hello = hello
         self.client = ClientEnd(cluster.env, hello, self)
-        self.heard = 0
+        self.last_rid = 0
         self.open = True
         self._tail = b""
 
@@ -134,7 +134,7 @@ class ServerEnd:
         while len(buffer) >= at + 4 and len(buffer) >= (end := at + 4 + int.from_bytes(buffer[at : at + 4], "big")):
             rid, epoch, op = unpack(buffer[at + 4 : end])
             at = end
-            self.heard = rid
+            self.last_rid = rid
             self.cluster.read(Request(self, rid, epoch, op, self.cluster.env.clock()))
         self._tail = buffer[at:]
 
@@ -404,7 +404,7 @@ class FakeCluster:
             if late or not taken.intersection(names):
                 answer = self.apply(op)
                 if late or answer[0] != Status.HELD:
-                    request.conn.send([request.rid, answer, request.conn.heard], waiter.late_s)
+                    request.conn.send([request.rid, answer, request.conn.last_rid], waiter.late_s)
                     continue
             taken.update(names)
             left.append(waiter)

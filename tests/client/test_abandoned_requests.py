@@ -270,7 +270,7 @@ def test_acquire_all_rejected_on_retry_keeps_no_lease(gone: bool) -> None:
         else:
             assert await asked is None
         await world.advance(20)
-        assert (await world.aio.state("a")).status == "free", "nobody holds it"
+        assert (await world.aio.state("a")).status == "free", "the lease has no holder"
         await keep.release()
         await other.aio.close(limit=0)
 

@@ -81,7 +81,7 @@ def test_close_notifies_the_holder_and_waits_for_its_release() -> None:
 @pytest.mark.parametrize(
     ("auto_extend", "idle_s", "held_s", "stalled_s"),
     [(False, 0, 78, 0), (True, 98, 0, 0), (False, 0, 0, 0.7), (True, 0, 0, 0.7)],
-    ids=["nearly over", "session nearly over", "stalled", "stalled, with a session"],
+    ids=["lease nearly expired", "session nearly expired", "stalled", "stalled, with a session"],
 )
 @pytest.mark.shows("C9")
 def test_close_waits_for_holder_despite_expiry_checks(

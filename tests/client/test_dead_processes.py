@@ -154,7 +154,7 @@ with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as met:
 @pytest.mark.parametrize(
     "program",
     [FAMILY, LATE, ALONE, RUNNING_AWAY],
-    ids=["family", "older child", "nobody else there yet", "running away"],
+    ids=["descendants", "older child", "child started before connecting", "repeatedly forking child"],
 )
 def test_child_processes_inherit_mark(program: str) -> None:
     subprocess.run([sys.executable, "-c", program], env=environ(), check=True, timeout=60)

@@ -49,10 +49,10 @@ def test_a_candidate_that_is_not_elected_waits_for_its_turn() -> None:
         assert await world.aio.acquire_elected("job", FIFO, wait_time=1.5, claim_timeout=1) is None
         assert 1.5 <= world.now - began < 1.7
         lease = await world.aio.acquire_elected("job", FIFO, wait_time=1.5, claim_timeout=1)
-        assert lease is not None, "the turns go on from one call to the next"
+        assert lease is not None, "the election must continue across calls"
         assert 2.0 <= world.now - began < 2.1
         await lease.release()
-        assert await world.aio.acquire_elected("job", FIFO, claim_timeout=1) is None, "another election"
+        assert await world.aio.acquire_elected("job", FIFO, claim_timeout=1) is None, "a new election has started"
 
     simulate(scenario)
 
@@ -79,7 +79,7 @@ def test_a_candidate_waits_for_the_holder() -> None:
         first = await world.aio.acquire("job", lease_time=60)
         assert first is not None
         assert await world.aio.acquire_elected("job", FIFO, wait_time=0.5) is None
-        assert not world.cluster.of(Op.ELECT), "a name that is held is not claimed"
+        assert not world.cluster.of(Op.ELECT), "a held lease must not be claimed"
         asked = asyncio.ensure_future(world.aio.acquire_elected("job", FIFO, wait_time=5))
         await world.advance(1.3)
         released = world.now
@@ -103,7 +103,7 @@ def test_events_of_other_names_do_not_wake_a_waiting_candidate() -> None:
             lease = await other.aio.acquire(f"job{number}", lease_time=1)
             assert lease is not None
             await world.advance(0.1)
-        assert len(world.cluster.of(Op.CANDIDATES)) <= 12, "once a second"
+        assert len(world.cluster.of(Op.CANDIDATES)) <= 12, "about one poll per second"
         asked.cancel()
         with pytest.raises(asyncio.CancelledError):
             await asked

@@ -83,22 +83,22 @@ def test_indeterminate_resume_frees_lease() -> None:
     simulate(scenario)
 
 
-@pytest.mark.parametrize("verb", ["export", "resume"])
+@pytest.mark.parametrize("method", ["export", "resume"])
 @pytest.mark.parametrize("after_s", [0.0, 0.0005, 0.0015, 0.0025])
 @pytest.mark.shows("rule 5")
-def test_a_cancelled_caller_leaves_no_lease(verb: str, after_s: float) -> None:
+def test_a_cancelled_caller_leaves_no_lease(method: str, after_s: float) -> None:
     async def scenario(world: World) -> None:
         lease = await held(world)
         calls: dict[str, Coroutine[Any, Any, object]] = {"export": lease.export()}
-        if verb == "resume":
+        if method == "resume":
             calls["resume"] = world.aio.resume(await calls["export"])  # type: ignore[arg-type]
-        work = asyncio.ensure_future(outcome_of(calls[verb]))
+        work = asyncio.ensure_future(outcome_of(calls[method]))
         await world.advance(after_s)
         work.cancel()
         outcome = await work
         if isinstance(outcome, AsyncLease):
             await outcome.release()
-        if isinstance(outcome, BaseException) and holder(world) and verb == "resume" and after_s == 0:
+        if isinstance(outcome, BaseException) and holder(world) and method == "resume" and after_s == 0:
             return  # Nothing was sent, so the exported string is still valid.
         if not isinstance(outcome, str):
             await world.until(lambda: not holder(world))

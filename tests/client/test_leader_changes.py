@@ -169,7 +169,7 @@ def test_errors_name_unreachable_nodes_with_their_reasons() -> None:
 @pytest.mark.parametrize(
     ("answer", "within_s"),
     [([int(Status.CLOSING)], 0.3), ([int(Status.NOT_LEADER), "", 0], 1.3)],
-    ids=["stops", "knows no successor"],
+    ids=["leader shuts down", "next leader unknown"],
 )
 def test_backoff_is_reset_for_each_leader_change(answer: list[Any], within_s: float, seed: int) -> None:
     async def scenario(world: World) -> None:
@@ -246,7 +246,7 @@ def test_a_session_is_opened_by_the_new_cluster_if_the_old_one_is_gone() -> None
         lease = task.result()
         assert lease is not None
         await world.advance(7)
-        assert lease.confidence == "held", "it is renewed"
+        assert lease.confidence == "held", "the lease is renewed"
         assert await lease.release() is True
 
     simulate(scenario)

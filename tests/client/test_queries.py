@@ -75,7 +75,7 @@ def test_leases_come_page_by_page_without_gaps_or_repeats() -> None:
         found = [info async for info in world.aio.leases("job/")]
         names = [info.name for info in found]
         assert names == [f"job/{n:06}" for n in range(count)]
-        assert len(world.cluster.of(Op.LEASES)) == 4 + 2, "the first pages are empty: the table sorts"
+        assert len(world.cluster.of(Op.LEASES)) == 4 + 2, "the first pages are empty while the table is sorting"
         assert found[0].metadata == {"n": 1}
         assert (found[0].lease_time, found[0].max_leaders, found[0].session, found[0].revoked) == (60.0, 1, 0, False)
         assert len([info async for info in world.aio.leases()]) == count + 1

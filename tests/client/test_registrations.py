@@ -30,7 +30,7 @@ def test_a_candidacy_is_renewed_and_keeps_its_counters() -> None:
         await lease.release(Outcome.COMPLETED)
         await world.advance(30)
         assert len(world.cluster.of(Op.CANDIDATE_REGISTER)) == 1
-        assert 28 <= len(world.cluster.of(Op.CANDIDATE_REFRESH_ALL)) <= 31, "each third of its time"
+        assert 28 <= len(world.cluster.of(Op.CANDIDATE_REFRESH_ALL)) <= 31, "one refresh per third of the TTL"
         (info,) = await world.aio.candidates("job")
         assert (info.rank, info.success_count, info.registered_at) == (3, 1, before.infos[0].registered_at)
         candidacy.close()
@@ -212,9 +212,9 @@ def test_closing_the_coordinator_ends_candidacies() -> None:
 )
 def test_a_bad_candidate_is_refused_before_anything_is_sent(info: Any, message: str) -> None:
     async def scenario(world: World) -> None:
-        for verb in (world.aio.register_candidate, world.aio.keep_candidate):
+        for method in (world.aio.register_candidate, world.aio.keep_candidate):
             with pytest.raises(UsageError, match=message):
-                await verb("job", info)
+                await method("job", info)
         assert not world.cluster.seen
 
     simulate(scenario)

@@ -132,7 +132,7 @@ def test_a_blocking_call_on_the_io_thread_is_refused(coordinator: Coordinator) -
             found.append("refused")
 
     lease.lost.on_set(on_io_thread)
-    eventually(lambda: len(found) == 5, 3, "the refusals")
+    eventually(lambda: len(found) == 5, 3, "all five calls are refused")
 
 
 @pytest.mark.slow
@@ -251,7 +251,7 @@ def test_grant_for_closed_loop_is_abandoned(coordinator: Coordinator) -> None:
     eventually(
         lambda: not coordinator.state("job").leader and not coordinator.state("job").waiters,
         3,
-        "the grant is given back",
+        "the lease is released",
     )
     # The task will never finish, so suppress asyncio's warning about it.
     task._log_destroy_pending = False  # type: ignore[attr-defined]
@@ -272,12 +272,12 @@ def test_grant_undelivered_when_loop_closes_is_abandoned(coordinator: Coordinato
     assert first is not None
     first.release()
     # The result is scheduled on a loop that is not running, and that is then closed.
-    eventually(lambda: counts(coordinator).get("leases") == len(names), 2, "the grant is here")
+    eventually(lambda: counts(coordinator).get("leases") == len(names), 2, "the grant has arrived")
     loop.close()
     for blocker in others:
         assert blocker is not None
         blocker.release()
-    eventually(lambda: not counts(coordinator), 3, "the grants are given back")
+    eventually(lambda: not counts(coordinator), 3, "the leases are released")
     assert all(coordinator.state(name).leader is None for name in names)
     for task, coroutine in zip(tasks, coroutines, strict=True):
         # The task will never finish, so suppress asyncio's warning about it.
@@ -311,7 +311,7 @@ def test_unreferenced_coordinator_stops_when_idle() -> None:
     assert lease is not None
     assert lease.release()
     del lease
-    eventually(lambda: len(threads()) <= before, 10, "its thread has ended")
+    eventually(lambda: len(threads()) <= before, 10, "the thread has exited")
 
 
 @pytest.mark.slow
@@ -323,7 +323,7 @@ def test_unreferenced_coordinator_keeps_renewing_leases() -> None:
     first = lease.deadline()
     del opened
     gc.collect()
-    eventually(lambda: lease.deadline() > first + 1.5, 10, "it is renewed")
+    eventually(lambda: lease.deadline() > first + 1.5, 10, "the lease is renewed")
     lease.mark_released()
     dispatcher.post(held.remove, lease)
     eventually(lambda: dispatcher.stopped, 10, "nothing is held any more")

@@ -80,7 +80,7 @@ def test_iteration_blocks_until_event_or_close(coordinator: Coordinator) -> None
     thread = threading.Thread(target=lambda: notified.extend(watch))
     thread.start()
     hold(coordinator, "job")
-    eventually(lambda: len(notified) == 2, what="both events")
+    eventually(lambda: len(notified) == 2, what="both events arrive")
     watch.close()
     watch.close()
     thread.join(10)
@@ -97,7 +97,7 @@ def test_two_threads_share_a_watch_and_each_event_goes_to_one_of_them(coordinato
         begun = watch.sequence
         for number in range(50):
             hold(coordinator, f"job/{number}")
-        eventually(lambda: len(notified) == 100, 20, "every event")
+        eventually(lambda: len(notified) == 100, 20, "every event arrives")
         assert sorted(notified) == list(range(begun + 1, begun + 101))
     for thread in threads:
         thread.join(10)
@@ -117,7 +117,7 @@ def test_closing_coordinator_ends_watches() -> None:
 
     thread = threading.Thread(target=step)
     thread.start()
-    eventually(lambda: raft_of(coordinator).dispatcher.open_calls, what="it waits")
+    eventually(lambda: raft_of(coordinator).dispatcher.open_calls, what="the watch request is pending")
     coordinator.close()
     thread.join(10)
     assert len(errors) == 1
@@ -172,7 +172,7 @@ def test_next_times_out_while_another_thread_is_waiting(coordinator: Coordinator
         second.join(10)
         assert found == [None]
         hold(coordinator, "job")
-        eventually(lambda: len(notified) == 2, what="both events, for the first")
+        eventually(lambda: len(notified) == 2, what="the first watcher receives both events")
     first.join(10)
     assert not first.is_alive()
 
@@ -195,7 +195,7 @@ def test_unreferenced_watch_withdraws_its_request(coordinator: Coordinator) -> N
     assert counts(coordinator)["attempts"] == 1
     del watch
     gc.collect()
-    eventually(lambda: not counts(coordinator), what="its request is withdrawn")
+    eventually(lambda: not counts(coordinator), what="the watch request is cancelled")
 
 
 def test_extensions_are_reported_on_request(coordinator: Coordinator) -> None:

@@ -161,7 +161,7 @@ class PlainBackend(Backend):
         ]  # fmt: skip
 
     def state(self, name: bytes, consistent: bool, timeout_s: float) -> Step:
-        def look() -> LeaderGroupState:
+        def read_state() -> LeaderGroupState:
             now = datetime.now(timezone.utc)
             leaders = tuple(
                 LeaderInfo(each.node_id, each.token, each.slot, now - timedelta(seconds=each.age), each.expires_in)
@@ -171,7 +171,7 @@ class PlainBackend(Backend):
             free = None if limit is None else max(0, limit - len(self._slots[name]))
             return LeaderGroupState(name.decode(), name.decode(), limit, len(leaders), free, leaders, 0)
 
-        return Step(self.loop, look)
+        return Step(self.loop, read_state)
 
     def leases(self, prefix: bytes, cursor: Any, timeout_s: float) -> Step:
         names = sorted(name for name in list(self._slots) if name.startswith(prefix))

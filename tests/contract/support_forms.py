@@ -22,7 +22,7 @@ class Work:
     """An action that signals when it starts, and blocks until the test calls ``finish`` or ``fail``.
 
     Args:
-        stubborn: whether the action ignores cancellation and keeps running.
+        ignore_cancel: whether the action ignores cancellation and keeps running.
     """
 
     def __init__(self, *, ignore_cancel: bool = False) -> None:

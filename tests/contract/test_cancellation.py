@@ -28,11 +28,13 @@ def test_cancelled_wait_leaves_queue(pair: CoordinatorPair, form: Form, name: st
     work = Work()
     call = form.start(pair.other, name, work, wait_time=20)
     if form.queues:
-        eventually(lambda: form.call(pair.one, "state", name, consistent=True).waiters == 1, what="one waiter")
+        eventually(
+            lambda: form.call(pair.one, "state", name, consistent=True).waiters == 1, what="one client is waiting"
+        )
     call.cancel()
     with pytest.raises(asyncio.CancelledError):
         call.result()
-    eventually(lambda: form.call(pair.one, "state", name, consistent=True).waiters == 0, what="no waiter")
+    eventually(lambda: form.call(pair.one, "state", name, consistent=True).waiters == 0, what="no client is waiting")
     form.on(holder, "release")
     assert form.is_free(pair.one, name)
     assert work.calls == 0

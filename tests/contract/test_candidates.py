@@ -31,7 +31,7 @@ def test_candidate_is_visible_to_all_clients_until_unregistered(pair: Coordinato
     assert (a.last_start, a.last_completion, a.success_count, a.failure_count) == (None, None, 0, 0)
     assert a.registered_at <= b.registered_at <= view.cluster_time
     form.call(pair.other, "register_candidate", name, CandidateInfo("b"), 60)
-    assert form.call(pair.one, "candidates", name).revision == view.revision, "a refresh is no change"
+    assert form.call(pair.one, "candidates", name).revision == view.revision, "a refresh must not count as a change"
     form.call(pair.other, "unregister_candidate", name, "a")
     after = form.call(pair.one, "candidates", name)
     assert ([info.node_id for info in after], after.revision > view.revision) == (["b"], True)

@@ -130,7 +130,7 @@ def test_expired_lease_is_lost_and_cannot_be_extended(pair: CoordinatorPair, for
     with pytest.raises(LeaseLostError, match=name):
         lease.check()
     assert form.on(lease, "extend", 30) == NotHeld()
-    eventually(lambda: form.is_free(pair.other, name), what="the name is free")
+    eventually(lambda: form.is_free(pair.other, name), what="the lock is free")
 
 
 @pytest.mark.shows("C1")

@@ -54,7 +54,7 @@ def test_lost_majority_raises_and_leaves_name_free(group: NodeGroup, form: Form,
         group.wait_ready()
         # The timed-out requests are cancelled in the background, so they must not end up holding a lease.
         eventually(
-            lambda: all(form.is_free(coordinator, each[0]) for each in asked), within_s=10, what="the names are free"
+            lambda: all(form.is_free(coordinator, each[0]) for each in asked), within_s=10, what="the locks are free"
         )
     assert work.calls == 0
 

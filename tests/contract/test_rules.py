@@ -74,7 +74,9 @@ def test_waiter_runs_after_holder_releases(pair: CoordinatorPair, form: Form, na
     first.wait_started()
     waiting = form.start(pair.other, name, second, wait_time=20)
     if form.queues:
-        eventually(lambda: form.call(pair.one, "state", name, consistent=True).waiters == 1, what="one waiter")
+        eventually(
+            lambda: form.call(pair.one, "state", name, consistent=True).waiters == 1, what="one client is waiting"
+        )
     assert not waiting.done
     first.finish("first")
     assert waiting.result() == "second"
@@ -132,7 +134,7 @@ def test_expired_lease_returns_lease_lost_or_raises(pair: CoordinatorPair, form:
     for each in (work, plain):
         each.wait_started()
         eventually(each.lease.lost.is_set, what="the lease is lost")
-    eventually(lambda: form.is_free(pair.other, name), what="the name is free")
+    eventually(lambda: form.is_free(pair.other, name), what="the lock is free")
     work.finish("late")
     assert lost(call) == ("late", None, work.lease.token, LossReason.EXPIRED)
     plain.fail(error)

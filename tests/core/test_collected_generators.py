@@ -45,7 +45,7 @@ async def many_in_a_task(coordinator: Coordinator) -> Any:
 
 
 def no_name_is_held(coordinator: Coordinator) -> None:
-    eventually(lambda: not list(coordinator.leases()), 5, "all names are free")
+    eventually(lambda: not list(coordinator.leases()), 5, "all locks are free")
 
 
 def on_io_thread(coordinator: Coordinator, work: Callable[[], object]) -> None:

@@ -202,7 +202,7 @@ def test_interrupt_anywhere_in_client_leaves_no_lease(
             where = interrupted_at(at, functools.partial(run, coordinator, calls), (TENURE,), anywhere=False)
             if not where:
                 break
-            eventually(functools.partial(is_free, coordinator), what=f"the name is free, point {at}, {where}")
+            eventually(functools.partial(is_free, coordinator), what=f"the lock is free, point {at}, {where}")
             assert len(calls) <= 1
             assert not raft_of(coordinator).held.leases
             eventually(
@@ -255,7 +255,7 @@ def test_task_interrupted_right_after_grant_leaves_no_lease(operation: str) -> N
             assert lease is not None
             what = lease.export()
         assert interrupted_at(1, lambda: asyncio.run(getattr(coordinator.aio, operation)(what)), (f"{CORE}/lease.py",))
-        eventually(functools.partial(is_free, coordinator), what="the name is free")
+        eventually(functools.partial(is_free, coordinator), what="the lock is free")
 
 
 @pytest.mark.parametrize("make_loop", [asyncio.new_event_loop, new_loop])

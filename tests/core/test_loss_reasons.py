@@ -136,9 +136,9 @@ def test_paused_process_reports_pause_as_reason(group: NodeGroup) -> None:
         holder.stdin.flush()
         eventually(lambda: time.monotonic() > stopped + 2.5)
         os.kill(holder.pid, signal.SIGCONT)
-        said = holder.stdout.readline()
-        assert said.startswith("<LossReason.PAUSED: 'paused'> last renewed "), said
-        assert "this process was paused for 2." in said
+        output = holder.stdout.readline()
+        assert output.startswith("<LossReason.PAUSED: 'paused'> last renewed "), output
+        assert "this process was paused for 2." in output
 
 
 FORKED = """

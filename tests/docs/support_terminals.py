@@ -95,6 +95,6 @@ class Reader(ExitStack):
 
 def the_one_of(processes: list[Terminal], text: str) -> Terminal:
     """Wait until a process has printed ``text``, check that no other one has, and return it."""
-    eventually(lambda: any(text in process.printed() for process in processes), 40.0, f"one prints {text!r}")
+    eventually(lambda: any(text in process.printed() for process in processes), 40.0, f"a process prints {text!r}")
     (one,) = (process for process in processes if text in process.printed())
     return one

@@ -80,7 +80,7 @@ def test_cancel_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
         assert shop.stripe.hanging.wait(60)
         (hung,) = jobs.runs("billing")
         jobs.cancel("billing", hung.id)
-        eventually(lambda: "job.abandoned" in worker.printed(), 60, "the worker gives up the call")
+        eventually(lambda: "job.abandoned" in worker.printed(), 60, "the worker abandons the call")
         assert jobs.run("billing", hung.id).doubt is not None
         jobs.run_now("billing")
         # The new run has new keys, so it charges the first customer again.

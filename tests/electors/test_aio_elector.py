@@ -117,7 +117,7 @@ def test_action_does_not_start_if_lease_is_already_lost() -> None:
     coordinator.grant_lost_leases = True
 
     async def never() -> None:
-        raise AssertionError("it ran")
+        raise AssertionError("the action must not run")
 
     async def main() -> None:
         assert await elector.run_if_leader_result("job", never) == lost_run(None, None, 1)

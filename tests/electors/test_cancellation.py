@@ -121,7 +121,7 @@ def test_cancellation_at_any_point_leaks_nothing_on_real_coordinator(
             state = await coordinator.aio.state("job", consistent=True)
             while (state.leader or state.waiters) and time.monotonic() < until:
                 state = await coordinator.aio.state("job", consistent=True)
-            assert (state.leader, state.waiters) == (None, 0), f"turn {at}"
+            assert (state.leader, state.waiters) == (None, 0), f"iteration {at}"
 
     with tenure.local() as coordinator:
         asyncio.run(main(coordinator))

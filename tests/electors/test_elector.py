@@ -213,7 +213,7 @@ def test_nested_call_is_skipped_and_outer_lease_stays_current() -> None:
     _, elector = make_elector()
 
     def inner() -> None:
-        raise AssertionError("it ran")
+        raise AssertionError("the action must not run")
 
     def outer() -> tuple[object, Any]:
         skipped = elector.run_if_leader("job", inner)
@@ -232,7 +232,7 @@ def test_skipped_names_holder_unless_lookup_fails(monkeypatch: pytest.MonkeyPatc
         coordinator.state_error = Unavailable("no majority")
         assert elector.run_if_leader_result("job", int) == Skipped("held", None)
     with elector.leading("job"), pytest.raises(NotLeaderError, match="'job'"), elector.leading("job"):
-        raise AssertionError("it ran")
+        raise AssertionError("the action must not run")
 
 
 def test_optional_yields_none_and_releases_nothing() -> None:

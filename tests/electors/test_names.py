@@ -174,8 +174,8 @@ def test_invalid_node_id_is_rejected_without_acquiring(kind: Any, tenure_local: 
     def broken() -> str:
         raise LookupError("no identity")
 
-    unshowable: list[Any] = ["", "x" * 256, "a\nb", 7]
-    for wrong in unshowable:
+    invalid_names: list[Any] = ["", "x" * 256, "a\nb", 7]
+    for wrong in invalid_names:
         with pytest.raises(UsageError, match="node_id"):
             lease_seen_by(kind(tenure_local, ElectionOptions(node_id=itertools.repeat(wrong).__next__)), "job")
     with pytest.raises(LookupError, match="no identity"):

@@ -83,7 +83,7 @@ def test_signal_stops_work_and_then_releases_lease(
         program.process.send_signal(number)
         program.wait_for("ended")
         lease = node.coordinator.acquire(name, wait_time=1)
-        assert lease is not None, "the name was not free within a second"
+        assert lease is not None, "the lock was not free within a second"
         assert program.process.wait(ENDS_WITHIN_S) in (143, -signal.SIGINT, 1)
         lease.release()
         assert_only_the_interrupt(program.stderr_text(), number)

@@ -15,20 +15,20 @@ import tenure
 import tenure.electors
 
 
-def _say(**found: Any) -> None:
+def _print_json(**found: Any) -> None:
     sys.stdout.write(json.dumps(found) + "\n")
     sys.stdout.flush()
 
 
 def work() -> None:
-    _say(token=cast(tenure.Lease, tenure.current_lease()).token)
+    _print_json(token=cast(tenure.Lease, tenure.current_lease()).token)
     try:
         sys.stdin.readline()
         cast(tenure.Lease, tenure.current_lease()).check()
     except tenure.LeaseLostError:
-        _say(check="raised")
+        _print_json(check="raised")
         raise
-    _say(check="passed")
+    _print_json(check="passed")
 
 
 async def async_work() -> None:
@@ -59,7 +59,7 @@ FORMS = {"blocking": blocking, "asyncio": on_a_loop}
 
 def main() -> None:
     endpoints, name, lease_s, form = sys.argv[1:]
-    _say(outcome=FORMS[form](endpoints, name, float(lease_s)))
+    _print_json(outcome=FORMS[form](endpoints, name, float(lease_s)))
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ from tests.faults.support_store import StoreClient
 RECORD = "checkpoint"
 
 
-def _say(**found: Any) -> None:
+def _print_json(**found: Any) -> None:
     sys.stdout.write(json.dumps(found) + "\n")
     sys.stdout.flush()
 
@@ -42,14 +42,14 @@ def main() -> None:
         coordinator.records.put(RECORD, b"first", lease=lease)
         values = [store.read(lease.token) or 0 for store in stores]
         lease.check()
-        _say(token=lease.token, confidence=lease.confidence, values=values)
+        _print_json(token=lease.token, confidence=lease.confidence, values=values)
         if not sys.stdin.readline():
             return
         confidence = lease.confidence
         check = _is_refused(lease.check)
         put = _is_refused(lambda: coordinator.records.put(RECORD, b"stale", lease=lease))
         took = [store.write(lease.token, value + 1) for store, value in zip(stores, values, strict=True)]
-        _say(confidence=confidence, check_refused=check, put_refused=put, took=took, released=lease.release())
+        _print_json(confidence=confidence, check_refused=check, put_refused=put, took=took, released=lease.release())
 
 
 if __name__ == "__main__":

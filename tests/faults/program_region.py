@@ -14,7 +14,7 @@ import tenure
 from tenure.core.runtime.env import boot_clock
 
 LEASE_S = 10.0
-LOOK_S = 0.02
+CHECK_INTERVAL_S = 0.02
 SHORT_RUN_S = 0.05
 
 
@@ -29,7 +29,7 @@ def compete(coordinator: tenure.Coordinator, name: str, hold_s: float, log: int)
             at = granted = boot_clock()
             while at - granted < hold_s and not lease.lost.is_set():
                 os.write(log, f"{name} {lease.token} {asked} {at}\n".encode())
-                lease.lost.wait(LOOK_S)
+                lease.lost.wait(CHECK_INTERVAL_S)
                 at = boot_clock()
             lease.release()
 

@@ -40,7 +40,7 @@ NAMES = ("mutex", "plain", "fenced")
 
 
 @dataclass
-class Verdict:
+class SoakResult:
     """The result of a soak. It passed if ``violations`` is empty."""
 
     violations: list[str] = field(default_factory=list)
@@ -48,7 +48,7 @@ class Verdict:
     counts: Counter[tuple[str, str]] = field(default_factory=Counter)
     unsupported: list[str] = field(default_factory=list)
     grants: int = 0
-    looks: int = 0
+    lease_checks: int = 0
     increments: int = 0
     refused: int = 0
     lost: int = 0
@@ -60,7 +60,7 @@ class Verdict:
             f"{sum(self.counts.values())} faults:",
             *faults,
             *(f"  unavailable on this machine: {reason}" for reason in self.unsupported),
-            f"{len(self.history)} events, {self.grants} grants, {self.looks} lease checks",
+            f"{len(self.history)} events, {self.grants} grants, {self.lease_checks} lease checks",
             f"counter with fencing: {self.increments} increments, {self.refused} writes rejected",
             f"counter without fencing: {self.lost} increments lost (allowed)",
         ]
@@ -72,13 +72,13 @@ def _log(text: str) -> None:
     sys.stderr.flush()
 
 
-def _equip(injector: FaultInjector, directory: Path, stack: ExitStack, verdict: Verdict) -> None:
+def _equip(injector: FaultInjector, directory: Path, stack: ExitStack, result: SoakResult) -> None:
     """Give each node a small disk and an adjustable wall clock, if this machine supports them."""
     disks = {}
     for node in injector.group.nodes:
         disk = SmallDisk(node.data_dir, DISK_BYTES)
         if not disk.mount():
-            verdict.unsupported.append(f"disk full: {disk.why_not}")
+            result.unsupported.append(f"disk full: {disk.why_not}")
             break
         stack.callback(disk.close)
         disks[node] = disk
@@ -90,7 +90,7 @@ def _equip(injector: FaultInjector, directory: Path, stack: ExitStack, verdict: 
     for number in range(len(injector.group.nodes)):
         clock = wall_clock(directory / f"clock-{number}")
         if isinstance(clock, str):
-            verdict.unsupported.append(f"wall clocks set: {clock}")
+            result.unsupported.append(f"wall clocks set: {clock}")
             return
         clocks.append(clock)
     injector.clocks = clocks
@@ -113,18 +113,18 @@ def _grants(member: WorkerProcess) -> int:
     return sum(event_log.read_text().count('"grants": [[') for event_log in member.event_logs)
 
 
-def soak(directory: Path, seconds: float, seed: int) -> Verdict:
+def soak(directory: Path, seconds: float, seed: int) -> SoakResult:
     """Run the soak. Unexpected exits, hangs, starved workers and an invalid history all count as violations."""
     rng = random.Random(seed)
-    verdict = Verdict()
+    result = SoakResult()
     with ExitStack() as stack:
         stores = {name: stack.enter_context(Store(name, fenced=name == "fenced").running()) for name in NAMES[1:]}
         group = LinkedGroup(directory)
         workers = _workers(group, directory, stores)
         injector = FaultInjector(group, workers, NAMES, rng)
-        verdict.counts = injector.counts
-        _equip(injector, directory, stack, verdict)
-        for reason in verdict.unsupported:
+        result.counts = injector.counts
+        _equip(injector, directory, stack, result)
+        for reason in result.unsupported:
             _log(f"unavailable on this machine: {reason}")
         stack.enter_context(group)
         try:
@@ -136,11 +136,11 @@ def soak(directory: Path, seconds: float, seed: int) -> Verdict:
                 for member in workers:
                     member.end()
         except AssertionError as error:
-            verdict.violations.append(f"{error}\n{group.logs()}")
-    if not verdict.violations:
-        verdict.violations += uncovered(injector, seconds)
-    _judge(verdict, workers, stores)
-    return verdict
+            result.violations.append(f"{error}\n{group.logs()}")
+    if not result.violations:
+        result.violations += uncovered(injector, seconds)
+    _evaluate(result, workers, stores)
+    return result
 
 
 def uncovered(injector: FaultInjector, seconds: float) -> list[str]:
@@ -151,13 +151,13 @@ def uncovered(injector: FaultInjector, seconds: float) -> list[str]:
 
 
 def _run(injector: FaultInjector, until: float) -> None:
-    begun = told = time.monotonic()
+    begun = reported_at = time.monotonic()
     while time.monotonic() < until:
         injector.one_round(until)
-        if time.monotonic() - told >= PROGRESS_EVERY_S:
-            told = time.monotonic()
+        if time.monotonic() - reported_at >= PROGRESS_EVERY_S:
+            reported_at = time.monotonic()
             grants = sum(_grants(member) for member in injector.workers)
-            _log(f"{told - begun:.0f} s, {sum(injector.counts.values())} faults, {grants} grants")
+            _log(f"{reported_at - begun:.0f} s, {sum(injector.counts.values())} faults, {grants} grants")
 
 
 def _wait_for_grants(workers: list[WorkerProcess]) -> None:
@@ -165,18 +165,18 @@ def _wait_for_grants(workers: list[WorkerProcess]) -> None:
     eventually(
         lambda: all(_grants(member) > before[member] for member in workers),
         SERVED_WITHIN_S,
-        "every worker is served\n" + "\n".join(member.said() for member in workers),
+        "every worker is served\n" + "\n".join(member.output() for member in workers),
     )
 
 
-def _judge(verdict: Verdict, workers: list[WorkerProcess], stores: dict[str, Store]) -> None:
-    verdict.history = merged(event_logs(workers), stores["fenced"].events)
-    verdict.violations += check(verdict.history)
-    verdict.grants = sum(_grants(member) for member in workers)
-    verdict.looks = sum(event["kind"] == "look" for event in verdict.history)
-    verdict.increments = sum(event["took"] for event in stores["fenced"].events)
-    verdict.refused = len(stores["fenced"].events) - verdict.increments
-    verdict.lost = len(lost_increments(stores["plain"].events))
+def _evaluate(result: SoakResult, workers: list[WorkerProcess], stores: dict[str, Store]) -> None:
+    result.history = merged(event_logs(workers), stores["fenced"].events)
+    result.violations += check(result.history)
+    result.grants = sum(_grants(member) for member in workers)
+    result.lease_checks = sum(event["kind"] == "look" for event in result.history)
+    result.increments = sum(event["took"] for event in stores["fenced"].events)
+    result.refused = len(stores["fenced"].events) - result.increments
+    result.lost = len(lost_increments(stores["plain"].events))
 
 
 def main() -> int:
@@ -190,11 +190,11 @@ def main() -> int:
     seed = random.SystemRandom().randrange(1 << 31) if args.seed is None else args.seed
     _log(f"seed {seed}, {args.minutes:g} minutes")
     with tempfile.TemporaryDirectory(prefix="tenure-soak-") as directory:
-        verdict = soak(Path(directory), 60.0 * args.minutes, seed)
-    sys.stdout.write("".join(f"{line}\n" for line in verdict.lines()))
-    if not verdict.violations:
+        result = soak(Path(directory), 60.0 * args.minutes, seed)
+    sys.stdout.write("".join(f"{line}\n" for line in result.lines()))
+    if not result.violations:
         return 0
-    save(verdict.history, args.history)
+    save(result.history, args.history)
     sys.stdout.write(f"history saved to {args.history}; to recheck it: python -m tests.history {args.history}\n")
     return 1
 

@@ -15,7 +15,7 @@ import tenure
 from tenure.core.runtime.env import boot_clock
 from tests.history.recorder import Record, Recorder, load
 
-LOOK_TAKES_S = 0.005
+CHECK_DURATION_MAX_S = 0.005
 """This must be below the checker's tolerance, because the checker compares the remaining time across lease checks."""
 
 _NUMBERS_MAX = 1_000
@@ -44,12 +44,12 @@ class EventLog(Recorder):
         self._lines = _Lines(path)
         self.events = self._lines
 
-    def look_at(self, process: str, lease: tenure.Lease) -> bool:
+    def poll_lease(self, process: str, lease: tenure.Lease) -> bool:
         """Return whether the holder still considers the lease held, and log the result."""
         at = boot_clock()
         held = lease.confidence != "lost"
         left = lease.remaining()
-        if boot_clock() - at <= LOOK_TAKES_S:
+        if boot_clock() - at <= CHECK_DURATION_MAX_S:
             self.events.append(
                 {"at": at, "kind": "look", "process": process, "token": lease.token, "held": held, "left": left}
             )

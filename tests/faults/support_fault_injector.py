@@ -32,7 +32,7 @@ FOLLOWER = "follower"
 ROLES = (LEADER, FOLLOWER)
 ALL_KILLED = "all nodes killed"
 WORKER_STOPPED = "worker stopped"
-LOOKS_MAX = 30
+POLLS_MAX = 30
 STEPS_S = (-3600, 0, 3600)
 
 
@@ -147,7 +147,7 @@ class FaultInjector:
                 self._ended(node)
         for member in self.workers:
             if not member.alive:
-                raise UnexpectedExit(f"{member.me} exited unexpectedly\n{member.said()}")
+                raise UnexpectedExit(f"{member.me} exited unexpectedly\n{member.output()}")
 
     def _ended(self, node: NodeProcess) -> None:
         """Restart a node that exited because its disk was full, which may happen one round late. Otherwise fail."""
@@ -185,7 +185,7 @@ class FaultInjector:
         """Return the node id of a current holder, or None if there is none or the group is unavailable."""
         assert self.asking is not None
         with contextlib.suppress(tenure.CoordinationError):
-            for _ in range(LOOKS_MAX):
+            for _ in range(POLLS_MAX):
                 state = self.asking.state(self._rng.choice(self._names), timeout=1.0)
                 if state.leader is not None:
                     return state.leader.node_id

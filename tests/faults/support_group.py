@@ -74,7 +74,7 @@ def own_status(node: NodeProcess, within_s: float = STATUS_WITHIN_S) -> Any:
     return None
 
 
-def said(node: NodeProcess) -> Any:
+def status_of(node: NodeProcess) -> Any:
     """Like ``own_status``, but fail the test and show the node's log if there is no reply."""
     status = own_status(node)
     assert status is not None, f"{node.address} does not reply, alive: {node.alive}\n{node.log()}"

@@ -77,10 +77,10 @@ class WorkerProcess:
         try:
             status = self._process.wait(ENDS_WITHIN_S)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"{self.me} hangs\n{self.said()}") from None
-        assert status == 0, f"{self.me} exited with status {status}\n{self.said()}"
+            raise AssertionError(f"{self.me} hangs\n{self.output()}") from None
+        assert status == 0, f"{self.me} exited with status {status}\n{self.output()}"
 
-    def said(self) -> str:
+    def output(self) -> str:
         return (self._directory / f"{self.me}.err").read_text(errors="replace")[-3000:]
 
 

@@ -17,13 +17,13 @@ from tests.support_cluster import NodeGroup
 # Enough for two preallocated journal segments, but not for a third.
 DISK_BYTES = 20 << 20
 METADATA = {"note": "m" * 4000}
-LEASES_AT_ONCE = 400
+LEASES_PER_BATCH = 400
 ROUNDS_MAX = 30
 
 
 async def _grants(coordinator: tenure.Coordinator, turn: int) -> dict[str, int]:
     """Acquire many leases concurrently, and return the tokens of those that were confirmed."""
-    names = [f"load-{turn}-{number}" for number in range(LEASES_AT_ONCE)]
+    names = [f"load-{turn}-{number}" for number in range(LEASES_PER_BATCH)]
     asked = (coordinator.aio.acquire(name, lease_time=3600.0, metadata=METADATA) for name in names)
     found = await asyncio.gather(*asked, return_exceptions=True)
     for each in found:
@@ -48,10 +48,10 @@ def test_leader_with_full_disk_exits_and_rejoins(tmp_path: Path) -> None:
         turns = iter(range(1, ROUNDS_MAX))
         while full.alive:
             acknowledged |= asyncio.run(_grants(coordinator, next(turns)))
-        said = full.log()
-        assert "No space left on device" in said.splitlines()[-1]
-        assert said.splitlines()[-1].startswith("tenure: ")
-        assert "Traceback" not in said
+        log = full.log()
+        assert "No space left on device" in log.splitlines()[-1]
+        assert log.splitlines()[-1].startswith("tenure: ")
+        assert "Traceback" not in log
 
         after = coordinator.acquire("after", lease_time=3600.0)
         assert after is not None, "the other nodes continue"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tests.faults.support_group import LinkedGroup, said, wait
+from tests.faults.support_group import LinkedGroup, status_of, wait
 from tests.support import eventually
 
 LEASE_S = 1.0
@@ -30,7 +30,7 @@ def test_reads_by_a_lagging_follower(tmp_path: Path) -> None:
                 lease = writer.acquire("job", lease_time=60.0)
                 assert lease is not None
                 written = writer.records.put("last", str(turn).encode(), lease=lease)
-                lagged += said(lagging).applied_index < said(leader).applied_index
+                lagged += status_of(lagging).applied_index < status_of(leader).applied_index
                 assert reader.records.get("last") == written
                 state = reader.state("job", consistent=True)
                 assert state.leader is not None

@@ -11,14 +11,14 @@ import pytest
 
 import tenure
 from tenure.core.runtime.env import boot_clock
-from tests.faults.support_group import LinkedGroup, caught_up, said
+from tests.faults.support_group import LinkedGroup, caught_up, status_of
 from tests.support import eventually
 
 VALUE = bytes(60_000)
 RECORDS = 1_000
 # More writes than the log retains, so the follower needs a snapshot.
 WRITES = 1_800
-AT_ONCE = 16
+BATCH_SIZE = 16
 STATE_BYTES = RECORDS * len(VALUE)
 BYTES_PER_S = 6e6
 TRANSFER_WITHIN_S = 120.0
@@ -40,8 +40,8 @@ def memory_bytes(pid: int) -> int:
 
 
 async def _write(coordinator: tenure.Coordinator) -> None:
-    for first in range(0, WRITES, AT_ONCE):
-        keys = [f"state/{number % RECORDS}" for number in range(first, first + AT_ONCE)]
+    for first in range(0, WRITES, BATCH_SIZE):
+        keys = [f"state/{number % RECORDS}" for number in range(first, first + BATCH_SIZE)]
         await asyncio.gather(*(coordinator.aio.records.put(key, VALUE) for key in keys))
 
 
@@ -52,7 +52,7 @@ def test_large_snapshot_resumes_after_the_link_breaks(tmp_path: Path) -> None:
         away.kill()
         asyncio.run(_write(coordinator))
         eventually(lambda: "raft.compacted" in leader.log(), 60.0, "the log is compacted")
-        term = said(leader).term
+        term = status_of(leader).term
         memory_before = memory_bytes(leader.pid)
         carried_before = group.links.carried[leader.address, away.address]
         group.links.throttle(leader.address, away.address, BYTES_PER_S)
@@ -88,7 +88,7 @@ def test_large_snapshot_resumes_after_the_link_breaks(tmp_path: Path) -> None:
         assert sent < 1.4 * STATE_BYTES, f"{sent} bytes were sent, so the transfer restarted instead of resuming"
         assert slowest_s < SERVED_WITHIN_S, f"others waited for {slowest_s:.2f} s"
         assert memory - memory_before < STATE_BYTES + MORE_MEMORY_BYTES, f"{memory - memory_before} bytes more"
-        assert said(leader).term == term, "there must be no election"
+        assert status_of(leader).term == term, "there must be no election"
     sys.stderr.write(
         f"{sent / 1e6:.0f} MB in {boot_clock() - begun:.1f} s, slowest grant {slowest_s:.2f} s, "
         f"leader's memory +{(memory - memory_before) / 1e6:.0f} MB\n"

@@ -8,7 +8,7 @@ import pytest
 
 import tenure
 from tenure.core.runtime.env import boot_clock
-from tests.faults.support_group import NODE_PORT, NamespaceGroup, follows, leads, said, wait
+from tests.faults.support_group import NODE_PORT, NamespaceGroup, follows, leads, status_of, wait
 from tests.faults.support_netns import Network, inside, network
 from tests.support import eventually
 from tests.support_cluster import NodeProcess
@@ -38,11 +38,13 @@ def test_leader_link_goes_down_and_up_again(tmp_path: Path) -> None:
         assert other.token > lease.token
         assert lease.confidence == "held"
         new = next(node for node in others if leads(node))
-        term = said(new).term
+        term = status_of(new).term
         net.plug(machine)
         eventually(lambda: follows(old), 30.0, f"the old leader is back\n{group.logs()}")
         wait(2 * ELECTION_S)
-        assert [said(node).term for node in group.nodes] == [term] * 3, "a returning node must not depose the leader"
+        assert [status_of(node).term for node in group.nodes] == [term] * 3, (
+            "a returning node must not depose the leader"
+        )
         assert leads(new)
         assert coordinator.acquire("job") is None
         assert other.release()
@@ -81,7 +83,9 @@ def test_client_quickly_finds_the_new_leader_behind_mapped_ports(tmp_path: Path)
                     assert boot_clock() - began < 1.8
                     old.start()
                     eventually(
-                        lambda: coordinator.status().has_quorum and _all_connected(coordinator), 30.0, "all are back"
+                        lambda: coordinator.status().has_quorum and _all_connected(coordinator),
+                        30.0,
+                        "all nodes have rejoined",
                     )
         finally:
             for node in nodes.values():

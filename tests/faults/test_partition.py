@@ -16,7 +16,7 @@ import tenure.errors
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.runtime.env import boot_clock
 from tests.faults.support_frame_client import REFUSALS, FrameClient, acquire, wait_for
-from tests.faults.support_group import LinkedGroup, follows, leads, said, wait
+from tests.faults.support_group import LinkedGroup, follows, leads, status_of, wait
 from tests.faults.support_links import CLIENT
 from tests.support import eventually
 from tests.support_cluster import NodeProcess
@@ -26,7 +26,7 @@ ELECTION_S = 1.2
 LONGEST_S = 2 * ELECTION_S
 # Allows for a busy machine. The simulation checks the exact bound.
 SLACK_S = 3.0
-TRIES = 3
+ATTEMPTS = 3
 READ_REQUESTS = (
     acquire("remembered", b"q"),
     wait_for(10, acquire("remembered", b"r")),
@@ -85,13 +85,13 @@ def test_isolated_leader_steps_down_and_serves_nothing(group: LinkedGroup) -> No
             assert lease.confidence == "held"
             other = elsewhere.acquire("other", lease_time=60.0)
             assert other is not None
-            before = said(new[0])
+            before = status_of(new[0])
             group.links.heal()
             eventually(lambda: follows(old), 20.0, "the old leader is back")
             wait(LONGEST_S)
-            after = said(new[0])
+            after = status_of(new[0])
             assert (after.role, after.term) == ("leader", before.term), "a returning node must not depose the leader"
-            assert [said(node).term for node in group.nodes] == 3 * [before.term]
+            assert [status_of(node).term for node in group.nodes] == 3 * [before.term]
             assert other.release()
         assert lease.release()
 
@@ -112,7 +112,7 @@ def test_partitioned_holder_learns_why_it_lost_its_lease(group: LinkedGroup) -> 
 @pytest.mark.shows("E2")
 def test_isolated_leader_serves_no_reads_before_it_steps_down(group: LinkedGroup) -> None:
     """One election timeout after the partition, the node still considers itself the leader but must not reply."""
-    for _ in range(TRIES):
+    for _ in range(ATTEMPTS):
         answers = _answers_without_a_majority(group)
         if answers:
             break
@@ -154,12 +154,12 @@ def _status(asking: FrameClient) -> dict[str, Any]:
 @pytest.mark.shows("E3")
 def test_node_that_receives_nothing_does_not_depose_the_leader(group: LinkedGroup) -> None:
     leader = group.leader()
-    before = said(leader)
+    before = status_of(leader)
     deaf = group.other_than(leader)[0]
     for node in group.other_than(deaf):
         group.links.block(node.address, deaf.address)
     wait(1.5 * LONGEST_S)
     group.links.heal()
     eventually(lambda: follows(deaf), 20.0, "the node follows the leader again")
-    after = said(leader)
+    after = status_of(leader)
     assert (after.role, after.term) == ("leader", before.term)

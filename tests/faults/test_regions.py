@@ -11,7 +11,7 @@ import pytest
 import tenure
 from tenure.cluster.embedded import ELECTIONS
 from tenure.core.runtime.env import boot_clock
-from tests.faults.support_group import LinkedGroup, said
+from tests.faults.support_group import LinkedGroup, status_of
 
 ONE_WAY_S = 0.05
 ROUNDS = 20
@@ -32,7 +32,7 @@ def test_a_group_in_three_regions(tmp_path: Path) -> None:
         kept = coordinator.acquire("kept", lease_time=600.0)
         assert kept is not None
         leader = group.leader()
-        term = said(leader).term
+        term = status_of(leader).term
         took_s = []
         for _ in range(ROUNDS):
             begun = boot_clock()
@@ -40,7 +40,7 @@ def test_a_group_in_three_regions(tmp_path: Path) -> None:
             took_s.append(boot_clock() - begun)
             assert lease is not None
             assert lease.release()
-        assert said(leader).term == term, f"there must be no election\n{group.logs()}"
+        assert status_of(leader).term == term, f"there must be no election\n{group.logs()}"
         assert min(took_s) >= 2 * ONE_WAY_S, "a grant takes a round trip to a majority"
 
         leader.kill()

@@ -14,13 +14,13 @@ LONG_S = 600.0
 
 
 def _soak(directory: Path, seconds: float, seed: int) -> None:
-    verdict = soak(directory, seconds, seed)
-    if verdict.violations:
+    result = soak(directory, seconds, seed)
+    if result.violations:
         history = directory / "history.jsonl"
-        save(verdict.history, history)
-        pytest.fail("\n".join([*verdict.lines(), f"to recheck: python -m tests.history {history}"]))
-    assert verdict.grants > 0
-    assert verdict.increments > 0
+        save(result.history, history)
+        pytest.fail("\n".join([*result.lines(), f"to recheck: python -m tests.history {history}"]))
+    assert result.grants > 0
+    assert result.increments > 0
 
 
 @pytest.mark.timeout(400)

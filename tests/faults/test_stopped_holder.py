@@ -36,7 +36,7 @@ class Holder:
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
 
-    def says(self) -> dict[str, Any]:
+    def read_result(self) -> dict[str, Any]:
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
         assert line, "the holder exited without printing a result"
@@ -85,7 +85,7 @@ def test_holder_paused_past_its_lease_is_fenced(tmp_path: Path) -> None:
             "program_holder", [group.endpoints, NAME, LEASE_S, plain.port, fenced.port], tmp_path / "holder.err"
         ) as stale,
     ):
-        before = stale.says()
+        before = stale.read_result()
         assert before["confidence"] != "lost"
         assert before["values"] == [0, 0]
         stale.stop()
@@ -100,12 +100,12 @@ def test_holder_paused_past_its_lease_is_fenced(tmp_path: Path) -> None:
         assert found.value == b"first"
         written = coordinator.records.put(RECORD, b"second", lease=successor)
         stale.resume()
-        after = stale.says()
-        assert after["confidence"] == "lost", "its first statement finds the lease lost"
+        after = stale.read_result()
+        assert after["confidence"] == "lost", "the resumed holder immediately finds the lease lost"
         assert after["check_refused"], "check() raises"
         assert after["put_refused"]
-        assert coordinator.records.get(RECORD) == written, "its write of the record changes nothing"
-        assert not after["released"], "its release frees nothing"
+        assert coordinator.records.get(RECORD) == written, "the stale holder's write has no effect"
+        assert not after["released"], "the stale holder's release has no effect"
         assert after["took"] == [True, False], "only the fenced counter rejects the late write"
         state = coordinator.state(NAME, consistent=True)
         assert state.leader is not None
@@ -126,7 +126,7 @@ def test_check_raises_immediately_after_a_pause_past_the_lease(tmp_path: Path) -
         for form in FORMS:
             arguments = [group.endpoints, form, LEASE_S, form]
             stale[form] = stack.enter_context(holder("program_action", arguments, tmp_path / f"{form}.err"))
-            tokens[form] = stale[form].says()["token"]
+            tokens[form] = stale[form].read_result()["token"]
         for action in stale.values():
             action.stop()
         for form, action in stale.items():
@@ -134,8 +134,8 @@ def test_check_raises_immediately_after_a_pause_past_the_lease(tmp_path: Path) -
             assert successor is not None
             assert successor.token > tokens[form]
             action.resume()
-            assert action.says() == {"check": "raised"}
-            assert action.says() == {"outcome": "LeaseLost"}
+            assert action.read_result() == {"check": "raised"}
+            assert action.read_result() == {"outcome": "LeaseLost"}
             state = coordinator.state(form, consistent=True)
             assert state.leader is not None
             assert state.leader.token == successor.token

@@ -13,7 +13,7 @@ import tenure
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.runtime.env import boot_clock
 from tests.faults.support_frame_client import REFUSALS, FrameClient, acquire, wait_for
-from tests.faults.support_group import caught_up, follows, leads, said, wait
+from tests.faults.support_group import caught_up, follows, leads, status_of, wait
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 
@@ -39,7 +39,7 @@ def group(started: NodeGroup) -> Iterator[NodeGroup]:
 
 
 def _terms(group: NodeGroup) -> dict[str, tuple[str, int]]:
-    return {node.address: (said(node).role, said(node).term) for node in group.nodes}
+    return {node.address: (status_of(node).role, status_of(node).term) for node in group.nodes}
 
 
 @pytest.mark.shows("B2", "E3", "I1", "I4")
@@ -64,7 +64,7 @@ def test_request_queued_at_a_paused_leader_is_not_granted(group: NodeGroup) -> N
         assert taken is not None
         assert taken.token > token
         new = next(node for node in others if leads(node))
-        term = said(new).term
+        term = status_of(new).term
         old.resume()
         answers = [late.answer(number) for number in sent]
         assert {answer[0] for answer in answers} <= REFUSALS, answers
@@ -82,7 +82,7 @@ def test_request_queued_at_a_paused_leader_is_not_granted(group: NodeGroup) -> N
 @pytest.mark.shows("E3")
 def test_paused_follower_causes_no_outage_and_no_election(group: NodeGroup) -> None:
     leader = group.leader()
-    before = said(leader)
+    before = status_of(leader)
     sleeper = group.followers()[0]
     with tenure.connect(leader.address, timeout=SETTLED_WITHIN_S) as coordinator:
         sleeper.pause()

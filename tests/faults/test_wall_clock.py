@@ -9,7 +9,7 @@ import pytest
 
 import tenure
 from tests.faults.support_event_log import merged
-from tests.faults.support_group import said
+from tests.faults.support_group import status_of
 from tests.faults.support_machine import WallClock, forget_faketime, wall_clock
 from tests.faults.support_workers import WorkerProcess, event_logs, running_workers
 from tests.history.checker import check
@@ -30,7 +30,7 @@ def wait_for_grants(worker: WorkerProcess, when: str) -> None:
         return worker.event_logs[0].read_text().count('"grants": [[')
 
     seen = count()
-    eventually(lambda: count() > seen + 2, 20.0, f"grants continue {when}\n{worker.said()}")
+    eventually(lambda: count() > seen + 2, 20.0, f"grants continue {when}\n{worker.output()}")
 
 
 @pytest.mark.shows("B1", "B3", "I3")
@@ -55,7 +55,7 @@ def test_wall_clock_jumps_have_no_effect(tmp_path: Path) -> None:
             pids += [worker.pid, *(node.pid for node in group.nodes)]
             lease = coordinator.acquire("long", lease_time=LEASE_S)
             assert lease is not None
-            term = said(group.leader()).term
+            term = status_of(group.leader()).term
             for step in STEPS:
                 for clock, ahead_s in zip(clocks, step, strict=True):
                     clock.set(ahead_s)
@@ -64,7 +64,7 @@ def test_wall_clock_jumps_have_no_effect(tmp_path: Path) -> None:
                 assert state.leader is not None
                 assert state.leader.token == lease.token
                 assert LEASE_S - GONE_S < state.leader.expires_in <= LEASE_S
-            assert said(group.leader()).term == term, "there must be no election"
+            assert status_of(group.leader()).term == term, "there must be no election"
             worker.end()
             assert lease.release()
     assert not check(merged(event_logs([worker])))

@@ -68,7 +68,7 @@ class Worker:
 
     def _keep_checking(self, lease: tenure.Lease, lease_s: float) -> None:
         for _ in range(self._rng.randint(1, 6)):
-            if not self._event_log.look_at(self._args.me, lease):
+            if not self._event_log.poll_lease(self._args.me, lease):
                 return
             if self._rng.random() < 0.2:
                 self._extend(lease, self._rng.choice([None, 2 * lease_s]))
@@ -77,7 +77,7 @@ class Worker:
     def _increment(self, lease: tenure.Lease, store: StoreClient) -> None:
         value = store.read(lease.token)
         self._pause(self._rng.expovariate(1 / 0.01))
-        if value is not None and self._event_log.look_at(self._args.me, lease):
+        if value is not None and self._event_log.poll_lease(self._args.me, lease):
             # This is the race that fencing guards against: the process can be paused between the check and the write.
             self._pause(self._rng.choice([0.0, 0.0, 0.0, 0.1]))
             store.write(lease.token, value + 1)

@@ -29,7 +29,8 @@ class Target:
         seeds: returns valid inputs for the initial corpus.
         read: passes bytes to the parser and returns a value that classifies the result. It catches the errors that the
             parser may raise for bad input, so any exception counts as a bug.
-        mend: repairs the checksums of a mutated input, so that the code behind them is reached. None if there are none.
+        fix_checksums: repairs the checksums of a mutated input, so that the code behind them is reached. None if there
+            are none.
         watched: the modules whose line coverage is traced.
     """
 

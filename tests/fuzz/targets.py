@@ -187,12 +187,12 @@ def _read_request(data: bytes) -> object:
 def _script(secret: str | None) -> list[bytes]:
     """Return the messages of a successful handshake, in the order they are sent."""
     one, two = _dialer(secret), _acceptor(secret)
-    said = [one.start()]
+    transcript = [one.start()]
     while not one.done:
-        said.append(two.receive(said[-1]) or b"")
-        if (reply := one.receive(said[-1])) is not None:
-            said.append(reply)
-    return said
+        transcript.append(two.receive(transcript[-1]) or b"")
+        if (reply := one.receive(transcript[-1])) is not None:
+            transcript.append(reply)
+    return transcript
 
 
 def _dialer(secret: str | None) -> DialerHandshake:
@@ -208,24 +208,24 @@ _SCRIPTS = {secret: _script(secret) for secret in (SECRET, None)}
 
 
 def _handshakes() -> list[bytes]:
-    return [payload for said in _SCRIPTS.values() for payload in said] + [pack(["error", "secret", "no"])]
+    return [payload for transcript in _SCRIPTS.values() for payload in transcript] + [pack(["error", "secret", "no"])]
 
 
 def _read_handshake(data: bytes) -> object:
     """Feed the input to both sides at every step of the handshake, with and without a secret."""
     answers = []
-    for secret, said in _SCRIPTS.items():
-        for step in range(len(said)):
+    for secret, transcript in _SCRIPTS.items():
+        for step in range(len(transcript)):
             one, two = _dialer(secret), _acceptor(secret)
-            # said[0] and said[2] are for the acceptor, said[1] and said[3] for the dialer.
+            # Messages 0 and 2 are for the acceptor, 1 and 3 for the dialer.
             side: DialerHandshake | AcceptorHandshake = one if step % 2 else two
-            for payload in said[step % 2 : step : 2]:
+            for payload in transcript[step % 2 : step : 2]:
                 side.receive(payload)
             try:
                 side.receive(data)
                 answers.append(side.done)
                 # A client that does not know the secret must not be accepted.
-                assert side is one or secret is None or not two.done or data in said
+                assert side is one or secret is None or not two.done or data in transcript
             except Refused as refused:
                 answers.append(refused.code == "protocol")
     return tuple(answers)

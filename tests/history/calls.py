@@ -31,10 +31,10 @@ class Hold:
 
     Attributes:
         asked: when acquire was called, which is the earliest possible time of the grant.
-        told: when acquire returned, which is the latest possible time of the grant. Infinite if no client received it.
+        received_at: when acquire returned, the latest possible time of the grant. Infinite if no client received it.
         held_at: the last time at which the holder considered the lease valid.
         over_at: when its release was confirmed, after which the slot was certainly free.
-        looks: the holder's lease checks, as (time, held, seconds left).
+        lease_checks: the holder's lease checks, as (time, held, seconds left).
     """
 
     name: str
@@ -42,11 +42,11 @@ class Hold:
     token: int
     process: str
     asked: float
-    told: float
+    received_at: float
     max_leaders: int = 1
     held_at: float = -inf
     over_at: float = inf
-    looks: list[tuple[float, bool, float]] = field(default_factory=list)
+    lease_checks: list[tuple[float, bool, float]] = field(default_factory=list)
 
 
 class Malformed(ValueError):
@@ -98,7 +98,7 @@ def read_holds(calls: dict[int, Call], events: Iterable[Record]) -> tuple[dict[i
     for event in events:
         if event["kind"] == "look" and event["token"] in holds:
             hold = holds[event["token"]]
-            hold.looks.append((event["at"], event["held"], event["left"]))
+            hold.lease_checks.append((event["at"], event["held"], event["left"]))
             if event["held"]:
                 hold.held_at = max(hold.held_at, event["at"])
     return holds, wrong

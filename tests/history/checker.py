@@ -54,7 +54,7 @@ def tokens_increase(holds: Iterable[Hold]) -> list[str]:
     """Check I2: a request sent after another grant was received gets a higher token, whatever the lease name."""
     wrong = []
     newest = 0
-    order = [(hold.asked, 1, hold.token) for hold in holds] + [(hold.told, 0, hold.token) for hold in holds]
+    order = [(hold.asked, 1, hold.token) for hold in holds] + [(hold.received_at, 0, hold.token) for hold in holds]
     for at, asks, token in sorted(order):
         if asks and token <= newest:
             wrong.append(f"token {token} was requested at {at:.4f}, after token {newest} had been received (I2)")
@@ -68,7 +68,7 @@ def deadlines_hold(holds: Iterable[Hold]) -> list[str]:
     wrong = []
     for hold in holds:
         until, lost = -inf, False
-        for at, held, left in hold.looks:
+        for at, held, left in hold.lease_checks:
             if held and lost:
                 wrong.append(f"token {hold.token} was lost, and held again at {at:.4f}")
             if held and at + left < until - CLOCK_SLACK_S * max(1.0, left):
@@ -91,12 +91,12 @@ def exclusive(holds: Sequence[Hold]) -> list[str]:
                 f"slot {later.slot} of {later.name!r} was granted despite max_leaders={later.max_leaders} (I1)"
             )
         for earlier in holds[:position]:
-            if earlier.slot == later.slot and earlier.held_at > later.told:
+            if earlier.slot == later.slot and earlier.held_at > later.received_at:
                 wrong.append(
                     f"slot {later.slot} of {later.name!r}: token {earlier.token} was held at {earlier.held_at:.4f}, "
-                    f"after {later.process} received token {later.token} at {later.told:.4f} (I8)"
+                    f"after {later.process} received token {later.token} at {later.received_at:.4f} (I8)"
                 )
-        beside = [earlier for earlier in holds[:position] if earlier.held_at > later.told]
+        beside = [earlier for earlier in holds[:position] if earlier.held_at > later.received_at]
         limit = min(hold.max_leaders for hold in (later, *beside))
         if len(beside) >= limit:
             wrong.append(
@@ -117,10 +117,10 @@ def too_late(holds: Sequence[Hold], calls: Iterable[Call]) -> list[str]:
         if hold is None:
             continue
         for later in holds:
-            if later.slot == hold.slot and later.token > hold.token and later.told < call.began:
+            if later.slot == hold.slot and later.token > hold.token and later.received_at < call.began:
                 wrong.append(
                     f"slot {hold.slot} of {hold.name!r}: {call.op} of token {hold.token} at {call.began:.4f} "
-                    f"succeeded after {later.process} received token {later.token} at {later.told:.4f} (I4)"
+                    f"succeeded after {later.process} received token {later.token} at {later.received_at:.4f} (I4)"
                 )
                 break
     return wrong
@@ -174,7 +174,7 @@ def _one_slot(
     now = -inf
     for hold in holds:
         mine = seen.get((slot, hold.token), [])
-        granted_by = min([hold.told, *(read.ended for read in mine)])
+        granted_by = min([hold.received_at, *(read.ended for read in mine)])
         granted = max(now, hold.asked)
         if granted > granted_by:
             wrong.append(

@@ -38,9 +38,9 @@ def _versions(key: str, writes: Sequence[Call], reads: Sequence[Call], wrong: li
     """Return the version of each value that is known to have been written, and add contradictions to ``wrong``."""
     by_value = {write.about["value"]: write for write in writes}
     versions: dict[str, int] = {}
-    told = [(write.about["value"], write.found["version"], write) for write in writes if write.result == "ok"]
-    told += [(read.found["value"], read.found["version"], read) for read in reads if read.found["version"]]
-    for value, version, call in told:
+    observed = [(write.about["value"], write.found["version"], write) for write in writes if write.result == "ok"]
+    observed += [(read.found["value"], read.found["version"], read) for read in reads if read.found["version"]]
+    for value, version, call in observed:
         written = by_value.get(value)
         if written is None:
             wrong.append(f"record {key!r}: {call.process} read {value!r}, which was never written")

@@ -51,7 +51,7 @@ class Recorder:
         """Record that the group was restored from a backup."""
         self.events.append({"at": self._clock(), "kind": "restored"})
 
-    def look(self, process: str, token: int, held: bool, left: float) -> None:
+    def check_lease(self, process: str, token: int, held: bool, left: float) -> None:
         self.events.append(
             {"at": self._clock(), "kind": "look", "process": process, "token": token, "held": held, "left": left}
         )

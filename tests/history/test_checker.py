@@ -53,7 +53,7 @@ class HistoryBuilder(Recorder):
 
 def one_after_the_other(t: HistoryBuilder) -> None:
     t.grant("a", 1)
-    t.look("a", 1, True, 9.0)
+    t.check_lease("a", 1, True, 9.0)
     t.read([0, 1])
     t.release("a", 1)
     t.read()
@@ -63,17 +63,17 @@ def one_after_the_other(t: HistoryBuilder) -> None:
 
 def lost_then_taken(t: HistoryBuilder) -> None:
     t.grant("a", 1)
-    t.look("a", 1, True, 2.0)
+    t.check_lease("a", 1, True, 2.0)
     waiting = t.asks("b")
-    t.look("a", 1, False, 0.0)
+    t.check_lease("a", 1, False, 0.0)
     t.gets(waiting, 2)
 
 
 def two_slots(t: HistoryBuilder) -> None:
     t.grant("a", 1, 0, max_leaders=2)
     t.grant("b", 2, 1, max_leaders=2)
-    t.look("a", 1, True, 9.0)
-    t.look("b", 2, True, 9.0)
+    t.check_lease("a", 1, True, 9.0)
+    t.check_lease("b", 2, True, 9.0)
     t.read([0, 1], [1, 2])
 
 
@@ -97,7 +97,7 @@ def a_read_beside_a_release(t: HistoryBuilder) -> None:
     t.returned(release, "ok")
 
 
-def told_too_late_and_asked_again(t: HistoryBuilder) -> None:
+def late_reply_then_retry(t: HistoryBuilder) -> None:
     first = t.asks("a")
     t.read([0, 1])
     t.grant("b", 2)
@@ -125,14 +125,14 @@ def too_late_and_refused(t: HistoryBuilder) -> None:
 GOOD: list[Scenario] = [
     too_late_and_refused,
     one_after_the_other, lost_then_taken, two_slots, unknown_may_hold, refused_by_a_waiter, a_read_beside_a_release,
-    told_too_late_and_asked_again, increments_one_by_one,
+    late_reply_then_retry, increments_one_by_one,
 ]  # fmt: skip
 
 
-def two_at_once(t: HistoryBuilder) -> None:
+def two_concurrent_holders(t: HistoryBuilder) -> None:
     t.grant("a", 1)
     t.grant("b", 2)
-    t.look("a", 1, True, 5.0)
+    t.check_lease("a", 1, True, 5.0)
 
 
 def earlier_token_later(t: HistoryBuilder) -> None:
@@ -161,15 +161,15 @@ def extended_after_its_successor(t: HistoryBuilder) -> None:
 def over_the_limit(t: HistoryBuilder) -> None:
     t.grant("a", 1, 0, max_leaders=1)
     t.grant("b", 2, 1, max_leaders=2)
-    t.look("a", 1, True, 5.0)
+    t.check_lease("a", 1, True, 5.0)
 
 
 def three_where_one_asked_for_two(t: HistoryBuilder) -> None:
     t.grant("a", 1, 1, max_leaders=3)
     t.grant("b", 2, 2, max_leaders=3)
     t.grant("c", 3, 0, max_leaders=2)
-    t.look("a", 1, True, 5.0)
-    t.look("b", 2, True, 5.0)
+    t.check_lease("a", 1, True, 5.0)
+    t.check_lease("b", 2, True, 5.0)
 
 
 def slot_beyond_the_limit(t: HistoryBuilder) -> None:
@@ -178,14 +178,14 @@ def slot_beyond_the_limit(t: HistoryBuilder) -> None:
 
 def shortened(t: HistoryBuilder) -> None:
     t.grant("a", 1)
-    t.look("a", 1, True, 9.0)
-    t.look("a", 1, True, 2.0)
+    t.check_lease("a", 1, True, 9.0)
+    t.check_lease("a", 1, True, 2.0)
 
 
 def held_after_loss(t: HistoryBuilder) -> None:
     t.grant("a", 1)
-    t.look("a", 1, False, 0.0)
-    t.look("a", 1, True, 1.0)
+    t.check_lease("a", 1, False, 0.0)
+    t.check_lease("a", 1, True, 1.0)
 
 
 def stale_read(t: HistoryBuilder) -> None:
@@ -212,7 +212,7 @@ def reads_that_go_back(t: HistoryBuilder) -> None:
 def read_misses_holder(t: HistoryBuilder) -> None:
     t.grant("a", 1)
     t.read()
-    t.look("a", 1, True, 3.0)
+    t.check_lease("a", 1, True, 3.0)
 
 
 def read_of_unknown_token(t: HistoryBuilder) -> None:
@@ -236,7 +236,7 @@ def overwritten_increment(t: HistoryBuilder) -> None:
 
 
 BAD: dict[Scenario, str] = {
-    two_at_once: "I8",
+    two_concurrent_holders: "I8",
     earlier_token_later: "I2",
     token_of_another_name_reused: "I2",
     released_after_its_successor: "I4",
@@ -273,7 +273,7 @@ def test_invalid_history_is_detected(scenario: Scenario) -> None:
 
 def test_history_survives_save_and_load(tmp_path: Path) -> None:
     builder = HistoryBuilder()
-    two_at_once(builder)
+    two_concurrent_holders(builder)
     recorder.save(builder.events, tmp_path / "history.jsonl")
     assert recorder.load(tmp_path / "history.jsonl") == builder.events
 

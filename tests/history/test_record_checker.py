@@ -55,7 +55,7 @@ def unknown_and_seen_later(t: HistoryBuilder) -> None:
     t.get("b1", 4)
 
 
-def two_at_once(t: HistoryBuilder) -> None:
+def two_concurrent_writes(t: HistoryBuilder) -> None:
     first, second = t.puts("a", "a1"), t.puts("b", "b1")
     reading = t.call("r", "get", ["key"])
     t.returned(first, "ok", version=7)
@@ -72,7 +72,7 @@ def refused(t: HistoryBuilder) -> None:
     t.get("c1", 9)
 
 
-GOOD: list[Scenario] = [one_after_the_other, unknown_and_seen_later, two_at_once, refused]
+GOOD: list[Scenario] = [one_after_the_other, unknown_and_seen_later, two_concurrent_writes, refused]
 
 
 def stale_read(t: HistoryBuilder) -> None:

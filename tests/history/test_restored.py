@@ -37,7 +37,7 @@ def test_holder_may_be_invisible_after_a_restore(restored: bool) -> None:
     if restored:
         recorder.restored()
     recorder.returned(recorder.call("b", "read", ["job"]), "ok", slots=[])
-    recorder.look("a", 7, True, 5.0)
+    recorder.check_lease("a", 7, True, 5.0)
     assert bool(check(recorder.events)) is not restored
 
 
@@ -56,5 +56,5 @@ def test_read_may_miss_a_holder_only_after_a_restore(restored: str, excused: boo
     recorder.returned(recorder.call("b", "read", ["job"]), "ok", slots=[])
     if restored == "after it":
         recorder.restored()
-    recorder.look("a", 7, True, 5.0)
+    recorder.check_lease("a", 7, True, 5.0)
     assert (not check(recorder.events)) is excused

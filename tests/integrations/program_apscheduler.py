@@ -27,7 +27,7 @@ def added() -> None:
         file.write(f"{os.getpid()}\n")
 
 
-def say(line: str) -> None:
+def print_line(line: str) -> None:
     sys.stdout.write(line + "\n")
     sys.stdout.flush()
 
@@ -40,7 +40,7 @@ def schedule(scheduler: BackgroundScheduler | AsyncIOScheduler, job: object) -> 
     scheduler.add_jobstore("sqlalchemy", url=f"sqlite:///{DATABASE}", engine_options={"connect_args": {"timeout": 30}})
     scheduler.start()
     scheduler.add_job(job, "interval", seconds=float(EVERY), id="tick", replace_existing=True, coalesce=False)
-    say(str(os.getpid()))
+    print_line(str(os.getpid()))
 
 
 def background() -> None:
@@ -49,7 +49,7 @@ def background() -> None:
         schedule(scheduler, tick)
         for _ in sys.stdin:
             scheduler.add_job(added, "date", id="added")
-            say("added by leader" if scheduler.is_leader else "added by follower")
+            print_line("added by leader" if scheduler.is_leader else "added by follower")
         scheduler.shutdown()
 
 

@@ -96,7 +96,7 @@ class Servers:
         return (self._directory / "log").read_text()
 
     def wait_for(self, text: str) -> None:
-        eventually(lambda: text in self.log(), 40.0, f"the log says {text!r}")
+        eventually(lambda: text in self.log(), 40.0, f"the log contains {text!r}")
 
     def leaders(self) -> set[int]:
         """Return the pids of the processes that print "prices refreshed" from now on (see ``with_pid_output``)."""
@@ -129,6 +129,6 @@ def run_documented_example(page: str, directory: Path, line: str) -> None:
     patient = program.replace("time.sleep(3)", "while not __import__('os').path.exists('may-end'): time.sleep(0.02)")
     with Servers(directory, {"program.py": patient}, TENURE_CONNECT="sqlite:///tenure.db") as servers:
         process = servers.start("python -u program.py")
-        eventually(lambda: servers.log().count(line) >= 2, 40.0, "it runs twice")
+        eventually(lambda: servers.log().count(line) >= 2, 40.0, "the job runs twice")
         (directory / "may-end").touch()
         assert process.wait(30) == 0

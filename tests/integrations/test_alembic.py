@@ -108,7 +108,7 @@ def test_next_replica_finishes_migration_after_first_is_killed(replicas: Replica
         eventually(lambda: replicas.calls() == 1, 20.0, "alembic runs")
         second = replicas.start("schema-interrupted")
         waits = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
-        eventually(lambda: connection.execute(waits).fetchone()[0] == 1, 20.0, "the migration is in the middle")
+        eventually(lambda: connection.execute(waits).fetchone()[0] == 1, 20.0, "the migration is in progress")
         first.end(signal.SIGKILL)
     assert_started(second)
     assert replicas.calls() == 2

@@ -109,7 +109,7 @@ def test_job_added_by_follower_is_run_by_leader(tenure_group: NodeGroup, tmp_pat
         follower.stdin.flush()
         assert follower.stdout.readline() == "added by follower\n"
         ran = Path(f"{processes.file}.added")
-        eventually(ran.exists, 10.0, "the leader runs it")
+        eventually(ran.exists, 10.0, "the leader runs the job")
         assert ran.read_text().split() == [str(first.pid)]
     finally:
         with suppress(OSError):
@@ -130,7 +130,7 @@ def test_finished_job_leaves_no_record(tmp_path: Path) -> None:
         for _ in range(3):
             scheduler.add_job("os:getpid")
         scheduler.start()
-        eventually(lambda: len(ran) == 3 and not scheduler.get_jobs(), 10.0, "all have run")
+        eventually(lambda: len(ran) == 3 and not scheduler.get_jobs(), 10.0, "all jobs have run")
         scheduler.shutdown()
         assert not list(coordinator.records.list())
 
@@ -180,10 +180,10 @@ def test_job_due_during_shutdown_is_left_to_next_leader(tmp_path: Path) -> None:
     with tenure.local() as coordinator:
         first = start()
         first.add_job(slow_job, "date", id="slow")
-        eventually(lambda: first.get_job("slow") is None, 10.0, "it was handed out")
+        eventually(lambda: first.get_job("slow") is None, 10.0, "the job is dispatched")
         due = time.time() + 1
         first.add_job(note, "date", run_date=datetime.fromtimestamp(due, timezone.utc))
-        eventually(lambda: time.time() > due - 0.5, 10.0, "the scheduler waits for that time")
+        eventually(lambda: time.time() > due - 0.5, 10.0, "the scheduler waits for the scheduled time")
         closing = threading.Thread(target=first.shutdown)
         closing.start()
         eventually(lambda: time.time() > due, 10.0, "the second job is due")
@@ -191,7 +191,7 @@ def test_job_due_during_shutdown_is_left_to_next_leader(tmp_path: Path) -> None:
         closing.join()
         assert NOTED == []
         second = start()
-        eventually(lambda: NOTED == ["late"], 10.0, "the next leader runs it")
+        eventually(lambda: NOTED == ["late"], 10.0, "the next leader runs the job")
         second.shutdown()
 
 
@@ -204,7 +204,7 @@ def test_job_runs_once_when_reply_to_record_write_is_lost(monkeypatch: pytest.Mo
         ran: list[int] = []
         scheduler.add_job(ran.append, "date", args=[1], id="once")
         scheduler.start()
-        eventually(lambda: not scheduler.get_jobs(), 10.0, "it is over")
+        eventually(lambda: not scheduler.get_jobs(), 10.0, "no jobs remain")
         scheduler.shutdown()
         assert ran == [1]
 
@@ -225,11 +225,11 @@ def test_only_a_running_scheduler_leads() -> None:
         paused, running = (BackgroundScheduler(coordinator=coordinator) for _ in range(2))
         paused.start(paused=True)
         running.start()
-        eventually(lambda: running.is_leader, 10.0, "the running one leads")
+        eventually(lambda: running.is_leader, 10.0, "the running scheduler leads")
         assert not coordinator.state("apscheduler").waiting
         paused.resume()
         running.pause()
-        eventually(lambda: paused.is_leader, 10.0, "the one that was resumed leads")
+        eventually(lambda: paused.is_leader, 10.0, "the resumed scheduler leads")
         paused.shutdown()
         running.shutdown()
 
@@ -248,11 +248,11 @@ def test_leader_whose_store_or_executor_fails_steps_down(fault: str, monkeypatch
         first, second = (BackgroundScheduler(coordinator=coordinator, refresh=0.05) for _ in range(2))
         first.add_job(int, "interval", seconds=0.05, id="job")
         first.start()
-        eventually(lambda: first.is_leader, 10.0, "the first one leads")
+        eventually(lambda: first.is_leader, 10.0, "the first scheduler leads")
         second.start()
-        eventually(lambda: coordinator.state("apscheduler").waiting, 10.0, "the second one waits")
+        eventually(lambda: coordinator.state("apscheduler").waiting, 10.0, "the second scheduler waits")
         monkeypatch.setattr((first._executors if fault == "submit_job" else first._jobstores)["default"], fault, broken)
-        eventually(lambda: second.is_leader, 10.0, "the second one leads")
+        eventually(lambda: second.is_leader, 10.0, "the second scheduler leads")
         first.shutdown()
         second.shutdown()
 
@@ -270,7 +270,7 @@ def test_lease_is_held_until_running_jobs_finish(stop: str) -> None:
         scheduler.pause() if stop == "pause" else scheduler.shutdown(wait=False)
         assert coordinator.acquire("apscheduler", wait_time=0.2) is None
         may_end.set()
-        eventually(lambda: coordinator.state("apscheduler").leader is None, 10.0, "the name is released")
+        eventually(lambda: coordinator.state("apscheduler").leader is None, 10.0, "the lease is released")
         if scheduler.running:
             scheduler.shutdown()
 
@@ -333,7 +333,7 @@ def test_long_job_does_not_block_others_after_store_error_or_pause(
             assert not scheduler.is_leader
             may_end.set()
             await asyncio.to_thread(
-                eventually, lambda: coordinator.state("apscheduler").leader is None, 5.0, "the name is released"
+                eventually, lambda: coordinator.state("apscheduler").leader is None, 5.0, "the lease is released"
             )
         finally:
             may_end.set()
@@ -359,10 +359,10 @@ def test_claimed_but_undispatched_run_goes_to_next_leader(monkeypatch: pytest.Mo
             next_run_time=first.get_job("once").trigger.run_date,
         )
         first.start()
-        eventually(lambda: list(coordinator.records.list("apscheduler/")), 10.0, "the run is written down")
+        eventually(lambda: list(coordinator.records.list("apscheduler/")), 10.0, "the run is recorded")
         first.shutdown()
         second.start()
-        eventually(lambda: not second.get_jobs(), 10.0, "it is over")
+        eventually(lambda: not second.get_jobs(), 10.0, "no jobs remain")
         second.shutdown()
         assert len(ran) == 1
 
@@ -387,7 +387,7 @@ def test_record_of_a_removed_job_is_deleted(tmp_path: Path, monkeypatch: pytest.
         for store in ("default", "shared"):
             scheduler.add_job("os:getpid", "interval", seconds=0.05, id="job", jobstore=store)
         scheduler.start()
-        eventually(lambda: len(list(coordinator.records.list("apscheduler/"))) == 2, 10.0, "both have run")
+        eventually(lambda: len(list(coordinator.records.list("apscheduler/"))) == 2, 10.0, "both jobs have run")
         scheduler.remove_all_jobs()
         monkeypatch.setattr(apscheduler, "SWEEP_S", 0.1)
         # The in-memory job's record must stay, because other processes may still have their own copy of that job.

@@ -137,7 +137,7 @@ def started(scheduler: Any, kind: str) -> Iterator[None]:
     thread = threading.Thread(target=(lambda: asyncio.run(on_a_loop())) if kind == "AsyncIO" else scheduler.start)
     thread.start()
     try:
-        eventually(lambda: scheduler.running, 10.0, "it has started")
+        eventually(lambda: scheduler.running, 10.0, "the scheduler has started")
         if kind == "Background":
             thread.join()
         yield
@@ -190,7 +190,7 @@ class History:
 
         while True:
             scheduler.wakeup()
-            eventually(settled, 10.0, "all that is due has run")
+            eventually(settled, 10.0, "all due jobs have run")
             if following() > until:
                 break
             self.clock.move_to(following())
@@ -264,7 +264,7 @@ def test_next_leader_does_not_repeat_in_memory_jobs(kind: str, clock: Any, tmp_p
         second = history.make(release)
         leading = started(first, kind)
         leading.__enter__()
-        eventually(lambda: first.is_leader, 10.0, "the first one leads")
+        eventually(lambda: first.is_leader, 10.0, "the first scheduler leads")
         with started(second, kind):
             history.run(first, SPRING + timedelta(seconds=82))
             leading.__exit__(None, None, None)
@@ -275,7 +275,7 @@ def test_next_leader_does_not_repeat_in_memory_jobs(kind: str, clock: Any, tmp_p
             assert ran[10:] == ["interval"]
 
 
-@pytest.mark.parametrize(("options", "runs"), [({}, 1), ({"misfire_grace_time": 2}, 0)], ids=["default", "given"])
+@pytest.mark.parametrize(("options", "runs"), [({}, 1), ({"misfire_grace_time": 2}, 0)], ids=["default", "explicit"])
 def test_run_delayed_by_failover_misfires_only_with_explicit_grace_time(
     options: dict[str, int], runs: int, clock: Any, tmp_path: Path
 ) -> None:

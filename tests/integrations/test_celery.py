@@ -184,7 +184,9 @@ def test_leader_without_its_broker_steps_down_and_loses_no_task(monkeypatch: pyt
         first.app.conf.broker_write_url = f"amqp://127.0.0.1:{free_ports(1)[0]}"
         later = first.app.now() + timedelta(hours=1)
         monkeypatch.setattr(Celery, "now", lambda app: later)
-        eventually(lambda: first.tick() > 0 and coordinator.state("celery-beat").leader is None, 5.0, "it steps down")
+        eventually(
+            lambda: first.tick() > 0 and coordinator.state("celery-beat").leader is None, 5.0, "the leader steps down"
+        )
         first.tick()
         eventually(lambda: second.tick() > 0, 5.0, "the second beat has sent what was due")
         assert sent == [second]
@@ -199,7 +201,7 @@ def test_sigterm_releases_beat_lease(command: str, beats: Beats, tenure_group: N
     terminal = beats.reader.start(
         f"TENURE_CONNECT={tenure_group.endpoints} exec celery -A app {command} {scheduler} -l info"
     )
-    eventually(lambda: "Sending due task tick" in terminal.printed(), 30.0, "it sends")
+    eventually(lambda: "Sending due task tick" in terminal.printed(), 30.0, "beat sends a task")
     with tenure.connect(tenure_group.endpoints) as coordinator, coordinator.watch("celery-beat") as changes:
         terminal.process.terminate()
         assert getattr(next(changes), "reason", "") == "completed"

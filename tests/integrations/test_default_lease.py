@@ -60,7 +60,7 @@ def test_default_lease_is_shared_and_renewed(way: str, tenure_fake: FakeCoordina
 
     with WAYS[way](tenure_fake, work):
         try:
-            eventually(leads, 20.0, "it leads")
+            eventually(leads, 20.0, "the process becomes the leader")
             tenure_fake.clock.advance(3 * RENEWED_LEASE_S)
             assert (leases[0].lease_time, leases[0].confidence) == (RENEWED_LEASE_S, "held")
         finally:

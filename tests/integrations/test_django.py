@@ -140,9 +140,9 @@ def test_the_database_refuses_a_late_write(project: Path) -> None:
 
 
 def test_the_site_starts_without_nodes(project: Path) -> None:
-    lonely = start(project, f"127.0.0.1:{free_ports(1)[0]}", "wsgi")
-    assert lonely.communicate(timeout=30)[0] == ""
-    assert lonely.returncode == 0
+    unconnected = start(project, f"127.0.0.1:{free_ports(1)[0]}", "wsgi")
+    assert unconnected.communicate(timeout=30)[0] == ""
+    assert unconnected.returncode == 0
 
 
 # The function runs until the test creates the file "may-end". It needs the thread pool during shutdown.
@@ -230,7 +230,7 @@ def test_schedules_run_in_web_workers_and_finish_before_worker_exits(
             eventually(
                 lambda: len({line.split()[2] for line in runs.read_text().splitlines()}) > 1,
                 30.0,
-                "the next worker goes on",
+                "the next worker takes over",
             )
             server.terminate()
         server.wait(30)
@@ -357,7 +357,7 @@ def test_development_setup_uses_project_database_and_time_zone(project: Path) ->
         stock = "from shop.models import Stock; Stock.objects.create(amount=0)"
         servers.run("python manage.py migrate --run-syncdb")
         servers.run(f"python manage.py shell -c '{stock}'")
-        assert not (project / "db.sqlite3-tenure").exists(), "these start nothing"
+        assert not (project / "db.sqlite3-tenure").exists(), "management commands must not start tenure"
         worker = servers.start(typed("docs/integrations/django.md", "tenure work"))
         assert servers.leaders() == {worker.pid}
         servers.run("python manage.py tenure jobs run reorder")

@@ -35,7 +35,7 @@ def serve(servers: Servers, command: str, connect: str) -> str:
     port = free_ports(1)[0]
     servers.start(f"TENURE_CONNECT={connect} {command.replace('PORT', str(port))}")
     url = f"http://127.0.0.1:{port}"
-    eventually(lambda: status(f"{url}/openapi.json") == 200, 30.0, "it serves")
+    eventually(lambda: status(f"{url}/openapi.json") == 200, 30.0, "the server is up")
     return url
 
 
@@ -50,7 +50,7 @@ def test_development_setup_runs_job_once_and_shows_it_in_dashboard(tmp_path: Pat
         eventually(
             lambda: status(f"{url}/") == 200 and "billing" in httpx.get(f"{url}/api/jobs").text,
             30.0,
-            "the page shows the job",
+            "the dashboard shows the job",
         )
         servers.run("TENURE_CONNECT=sqlite:///tenure.db python -m tenure jobs run billing")
         eventually(lambda: len(mail.mails) >= 3, 40.0, "the invoices arrive")
@@ -113,7 +113,7 @@ def test_leader_runs_in_one_worker_and_fails_over_after_kill(
         os.kill(first, signal.SIGKILL)
         (second,) = servers.leaders()
         assert second != first
-        eventually(lambda: status(f"{url}/readyz") == 200, 10.0, "it is ready")
+        eventually(lambda: status(f"{url}/readyz") == 200, 10.0, "the server is ready")
 
 
 def test_work_runs_inside_custom_lifespan(tmp_path: Path) -> None:
@@ -137,7 +137,7 @@ def test_request_is_redirected_to_leader(tenure_group: NodeGroup, tmp_path: Path
         def leaders() -> list[str]:
             return [url for url in both if httpx.post(url + path).status_code == 200]
 
-        eventually(lambda: len(leaders()) == 1, 20.0, "one of them leads")
+        eventually(lambda: len(leaders()) == 1, 20.0, "one worker leads")
         (leading,) = leaders()
         assert httpx.get(f"{leading}/healthz").json() == {"leads": ["prices"]}
         (other,) = set(both) - {leading}

@@ -63,7 +63,7 @@ def test_only_run_and_work_commands_start_jobs(tmp_path: Path) -> None:
         assert "cleanup" in servers.run("flask --app shop tenure jobs list --json")
         assert servers.stop() == [0]
         server = servers.start(f"flask run --port {port}")
-        eventually(lambda: sign_up(port), 30.0, "it serves")
+        eventually(lambda: sign_up(port), 30.0, "the server is up")
         assert servers.leaders() == {server.pid}
 
 

@@ -93,10 +93,10 @@ def test_scheduler_waits_for_lock_and_then_sends(
     other_machine = tenure_coordinator.acquire(name, lease_time=60, wait_time=20)
     assert other_machine is not None
     terminal = reader.start(line)
-    eventually(lambda: tenure_coordinator.state(name).waiting, 30.0, "the line waits")
+    eventually(lambda: tenure_coordinator.state(name).waiting, 30.0, "the command is queued")
     other_machine.release()
     with redis.Redis("127.0.0.1", reader.ports[0]) as broker:
         eventually(lambda: broker.exists(key), 30.0, "a task is sent")
     assert tenure_coordinator.state(name).leader is not None
     terminal.end()
-    eventually(lambda: tenure_coordinator.state(name).leader is None, 5.0, "TERM frees the name")
+    eventually(lambda: tenure_coordinator.state(name).leader is None, 5.0, "SIGTERM releases the lease")

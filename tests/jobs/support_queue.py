@@ -105,7 +105,7 @@ def workers(target: str, count: int, make: Callable[[tenure.Coordinator], list[A
             jobs = make(stack.enter_context(tenure.connect(target)))
             for job in jobs:
                 stack.enter_context(job)
-        eventually(lambda: len(client.jobs.state(jobs[-1].name).workers) == count, 60, "all workers have signed on")
+        eventually(lambda: len(client.jobs.state(jobs[-1].name).workers) == count, 60, "all workers have registered")
         yield client
 
 

@@ -100,10 +100,10 @@ class Shop:
         explicit = self._kind in ("asyncpg", "sqlite", "aiosqlite") or self._kind.endswith("autocommit")
         await self.execute(db, "BEGIN" if explicit else "SELECT 1")
 
-    async def end(self, db: Any, verb: str) -> None:
-        """End the transaction. ``verb`` is ``"commit"`` or ``"rollback"``."""
+    async def end(self, db: Any, method: str) -> None:
+        """End the transaction. ``method`` is ``"commit"`` or ``"rollback"``."""
         explicit = self._kind == "asyncpg" or self._kind.endswith("autocommit")
-        await (self.execute(db, verb) if explicit else awaited(getattr(db, verb)()))
+        await (self.execute(db, method) if explicit else awaited(getattr(db, method)()))
 
     @contextlib.asynccontextmanager
     async def connect(self) -> AsyncIterator[Any]:

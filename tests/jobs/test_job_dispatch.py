@@ -198,7 +198,7 @@ def test_job_acquires_two_busy_resources_and_can_close_while_waiting(
         with busy[0], busy[1], tenure.job(coordinator, "both", resources=["a", "b"])(use_both) as both:
             both.submit("first")
             assert done.wait(20)
-            assert left[0] > 10, "it did not wait for the end of the backlog"
+            assert left[0] > 10, "the run must not wait for the whole backlog"
             holder = coordinator.acquire("b", wait_time=20)
             assert holder is not None
             both.submit("second")

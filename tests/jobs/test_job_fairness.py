@@ -102,7 +102,7 @@ def test_always_due_schedule_does_not_starve_queued_runs(tenure_fake: FakeCoordi
         ([[(0, 100)], [(101 + OVERDUE_S, math.inf)]], True),
         ([[(0, 50), (50, 100), (100, math.inf)]], True),
     ],
-    ids=["in line", "the resource was free", "starved"],
+    ids=["queued", "the resource was free", "starved"],
 )
 def test_waiting_behind_other_jobs_is_not_overdue(competitors: Any, late: bool) -> None:
     job = JobStatus(

@@ -29,7 +29,7 @@ EVENTS: dict[Event, Callable[[StoredRun], Transition]] = {
     "postponed": lambda run: states.postponed(run, "reason", NOW + 1),
     "handed_back": states.handed_back,
     "abandoned": states.abandoned,
-    "resolved": lambda run: states.resolved(run, [Resolution(True, "operator", NOW)]) or pytest.fail("it wakes"),
+    "resolved": lambda run: states.resolved(run, [Resolution(True, "operator", NOW)]) or pytest.fail("must resume"),
     "retried": states.retried,
     "requeued": states.requeued,
     "cancelled": lambda run: states.cancelled(),

@@ -187,12 +187,12 @@ def test_overruled_call_is_reported_as_duplicate_despite_timeout(
 
     expire = Invocation.expire_if_overdue
 
-    def expire_and_tell(invocation: Invocation) -> None:
+    def expire_and_notify(invocation: Invocation) -> None:
         expire(invocation)
         if invocation.withdrawn:
             timed_out.set()
 
-    monkeypatch.setattr(Invocation, "expire_if_overdue", expire_and_tell)
+    monkeypatch.setattr(Invocation, "expire_if_overdue", expire_and_notify)
     asyncio.run(job.run("a"))
     assert [each.step for each in tenure_fake.jobs.duplicates()] == ["mail"]
 
@@ -216,9 +216,9 @@ def test_cancel_unblocks_hung_job_and_keeps_showing_the_call(
     coordinator: tenure.Coordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch, notified: bool
 ) -> None:
     if not notified:
-        heard = JobDispatcher._on_message
+        on_message = JobDispatcher._on_message
         monkeypatch.setattr(
-            JobDispatcher, "_on_message", lambda self, text: text.startswith("cancel") or heard(self, text)
+            JobDispatcher, "_on_message", lambda self, text: text.startswith("cancel") or on_message(self, text)
         )
         monkeypatch.setattr("tenure.jobs.worker.dispatcher.POLL_S", 0.05)
         monkeypatch.setattr(supervisor, "CANCEL_POLL_S", 0.05)

@@ -160,12 +160,12 @@ def test_error_in_a_step_rolls_back_and_is_retried(shop: Shop, fake: FakeCoordin
 
 
 @every_kind
-@pytest.mark.parametrize("verb", ["commit", "rollback"])
-def test_step_that_ends_its_own_transaction_fails_the_run(shop: Shop, fake: FakeCoordinator, verb: str) -> None:
+@pytest.mark.parametrize("method", ["commit", "rollback"])
+def test_step_that_ends_its_own_transaction_fails_the_run(shop: Shop, fake: FakeCoordinator, method: str) -> None:
     async def function(run: Any, db: Any) -> None:
         async def do() -> None:
             await shop.credit(db)
-            await shop.end(db, verb)
+            await shop.end(db, method)
 
         await shop.step(run, do, connection=db)
 
@@ -444,12 +444,12 @@ def test_autocommit_and_the_transaction_of_a_test_are_not_refused(
 # The outbox.
 
 
-def submit(shop: Shop, job: Any, id: str, verb: str = "commit", **options: Any) -> None:
+def submit(shop: Shop, job: Any, id: str, method: str = "commit", **options: Any) -> None:
     async def place_order() -> None:
         async with shop.connect() as db:
             await shop.begin(db)
             assert await awaited(job.submit(id, "Zoë", connection=db, **options)) is True
-            await shop.end(db, verb)
+            await shop.end(db, method)
 
     shop.do(place_order())
 
@@ -464,8 +464,8 @@ def move(store: tenure.Coordinator) -> None:
 @pytest.mark.shows("K32")
 def test_run_exists_only_if_its_transaction_commits(shop: Shop, store: tenure.Coordinator) -> None:
     job = crediting(shop, store)
-    for id, verb in (("kept", "commit"), ("undone", "rollback"), ("kept", "commit")):
-        submit(shop, job, id, verb)
+    for id, method in (("kept", "commit"), ("undone", "rollback"), ("kept", "commit")):
+        submit(shop, job, id, method)
     move(store)
     assert [run.id for run in store.jobs.runs("job")] == ["kept"]
     assert stored(store, "kept").args == ["Zoë"]

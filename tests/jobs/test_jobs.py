@@ -191,17 +191,17 @@ def test_close_stops_a_loop_after_its_current_item_and_leaves_no_doubt(coordinat
     assert set(service.effects.values()) == {1}
 
 
-@pytest.mark.parametrize(("verb", "state"), [("pause", "ready"), ("cancel", "cancelled")])
-def test_operator_stops_a_running_loop(coordinator: tenure.Coordinator, verb: str, state: str) -> None:
+@pytest.mark.parametrize(("command", "state"), [("pause", "ready"), ("cancel", "cancelled")])
+def test_operator_stops_a_running_loop(coordinator: tenure.Coordinator, command: str, state: str) -> None:
     @tenure.job(coordinator, "job", each=lambda run, after: [(after or 0) + 1], **QUICK)
     def endless(run: Run, item: int) -> None:
         if item == 3:
-            coordinator.jobs.pause("job") if verb == "pause" else coordinator.jobs.cancel("job", "night")
+            coordinator.jobs.pause("job") if command == "pause" else coordinator.jobs.cancel("job", "night")
 
     stopped = endless.run("night")
     assert stopped.state == state
     assert endless.run("night") == stopped
-    assert states(coordinator) == ({"night": "ready"} if verb == "pause" else {})
+    assert states(coordinator) == ({"night": "ready"} if command == "pause" else {})
 
 
 def test_asyncio_job_behaves_like_blocking_job(coordinator: tenure.Coordinator) -> None:

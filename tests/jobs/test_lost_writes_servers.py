@@ -18,7 +18,7 @@ from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_redis import download_backup, follow, sentinel_url, watched
 from tests.stores.support_servers import Redis
 from tests.support_cluster import NodeGroup
-from tests.system.test_backup import said
+from tests.system.test_backup import run_json
 
 pytestmark = [pytest.mark.shows("K13"), pytest.mark.timeout(240)]
 
@@ -96,7 +96,7 @@ def settle_doubts(shop: Shop) -> None:
 
 def check_unkeyed_step_is_refused(url: str) -> None:
     with tenure.connect(url, namespace="other") as coordinator:
-        until(lambda: coordinator.promises.records == "may_lose_writes", "the store says that it may lose writes")
+        until(lambda: coordinator.promises.records == "may_lose_writes", "the store reports that it may lose writes")
         job = stepping(coordinator, pytest.fail)
         until(lambda: job.run("a").state == "failed", "the run has failed")
         assert "could happen twice" in str(coordinator.jobs.run("job", "a").error)
@@ -163,7 +163,10 @@ def test_switchover_to_a_synchronous_standby_is_trusted_if_a_worker_survives(
 ) -> None:
     with DurablePostgres(server).running() as standby:
         server.set("synchronous_standby_names", "*")
-        until(lambda: server.execute("SELECT sync_state FROM pg_stat_replication") == [("sync",)], "it is synchronous")
+        until(
+            lambda: server.execute("SELECT sync_state FROM pg_stat_replication") == [("sync",)],
+            "the standby is synchronous",
+        )
         shop, url = Shop(), url_of_both(server, standby)
 
         def switch() -> None:
@@ -187,7 +190,10 @@ def test_failover_to_an_asynchronous_standby(server: DurablePostgres, survivor: 
 
         def fall_behind() -> None:
             ((written,),) = server.execute("SELECT pg_current_wal_lsn()::text")
-            until(lambda: standby.execute(f"SELECT pg_last_wal_replay_lsn() >= '{written}'")[0][0], "it has caught up")
+            until(
+                lambda: standby.execute(f"SELECT pg_last_wal_replay_lsn() >= '{written}'")[0][0],
+                "the standby has caught up",
+            )
             standby.set("primary_conninfo", "")
             until(lambda: not server.execute("SELECT pid FROM pg_stat_replication"), "the standby is disconnected")
 
@@ -332,7 +338,7 @@ def test_backup_of_a_raft_group(tmp_path: Path, restored: bool) -> None:
         (node,) = group.nodes
 
         def back_up() -> None:
-            said(["snapshot", "save", "backup", "--connect", group.endpoints], tmp_path)
+            run_json(["snapshot", "save", "backup", "--connect", group.endpoints], tmp_path)
 
         def restart() -> None:
             if not restored:
@@ -341,7 +347,7 @@ def test_backup_of_a_raft_group(tmp_path: Path, restored: bool) -> None:
             if restored:
                 node.data_dir = tmp_path / "restored"
                 where = ["--listen", node.address, "--single", "--data-dir", str(node.data_dir)]
-                said(["snapshot", "restore", "backup", *where], tmp_path)
+                run_json(["snapshot", "restore", "backup", *where], tmp_path)
             group.start()
             group.wait_ready()
 

@@ -138,7 +138,7 @@ def test_jitter_delays_the_start_of_a_run(tenure_fake: FakeCoordinator, monkeypa
     with times.periodic(jitter=10) as schedule:
         served = schedule._served
         assert served is not None
-        eventually(lambda: 0 < served._tick_at < math.inf, PATIENCE_S, "the worker waits for the next time")
+        eventually(lambda: 0 < served._tick_at < math.inf, PATIENCE_S, "the worker waits for the next scheduled time")
         # The clock is one second past a scheduled time.
         tenure_fake.clock.advance(PERIOD + 3.9)
         assert (times.ran, served.busy) == ([], 0)
@@ -195,7 +195,7 @@ def test_returning_future_or_coroutine_fails_the_run(tenure_fake: FakeCoordinato
     future: Future[None] = Future()
 
     async def coroutine(due: datetime) -> None:
-        raise AssertionError("it ran without a lease")
+        raise AssertionError("the job ran without a lease")
 
     @functools.wraps(coroutine)
     def wrapped(due: datetime) -> Any:

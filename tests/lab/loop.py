@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     Ts = TypeVarTuple("Ts")
 
-STEPS_AT_ONCE_MAX = 1_000_000
+STEPS_PER_INSTANT_MAX = 1_000_000
 """More callbacks than this without the clock advancing are treated as an endless loop."""
 
 
@@ -63,7 +63,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._soon: deque[_Handle] = deque()
         self._later: list[tuple[float, int, _Handle]] = []
         self.numbers = itertools.count()
-        self._at_once = 0
+        self._steps_this_instant = 0
 
     def time(self) -> float:
         return self._now
@@ -132,11 +132,11 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 raise RuntimeError("the simulation is deadlocked: no callbacks or timers are scheduled")
             if later[0][0] > self._now:
                 self._now = later[0][0]
-                self._at_once = 0
+                self._steps_this_instant = 0
         while later and later[0][0] <= self._now:
             soon.append(heappop(later)[2])
-        self._at_once += len(soon)
-        if self._at_once > STEPS_AT_ONCE_MAX:
+        self._steps_this_instant += len(soon)
+        if self._steps_this_instant > STEPS_PER_INSTANT_MAX:
             raise RuntimeError(
                 f"the simulation is stuck in an endless loop at {self._now:.4f} s, in {soon[0]._callback}"
             )

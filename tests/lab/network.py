@@ -78,7 +78,7 @@ class End(asyncio.Transport):
         protocol.connection_made(self)
 
     def arrived(self, data: bytes | None) -> None:
-        self._network.heard[(self._back.source.name, self._back.target.name)] = self._network.loop.time()
+        self._network.last_received_at[(self._back.source.name, self._back.target.name)] = self._network.loop.time()
         if self._closed:
             return
         if self._paused:
@@ -158,7 +158,7 @@ class Network:
     """The connections between all hosts.
 
     Attributes:
-        heard: maps (source, target) to the last time that the target received data from the source.
+        last_received_at: maps (source, target) to the last time that the target received data from the source.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, rng: random.Random) -> None:
@@ -168,7 +168,7 @@ class Network:
         self._cuts: collections.Counter[tuple[str, str]] = collections.Counter()
         self._slow: dict[tuple[str, str], float] = {}
         self._ends: list[tuple[End, End]] = []
-        self.heard: dict[tuple[str, str], float] = {}
+        self.last_received_at: dict[tuple[str, str], float] = {}
 
     def is_cut(self, source: Host, target: Host) -> bool:
         return self._cuts.get((source.name, target.name), 0) > 0

@@ -86,37 +86,37 @@ def messages(bomb: Path, rng: random.Random) -> list[bytes]:
     """Return malicious payloads to send in place of a handshake."""
     pickles = [pickle.dumps(Bomb(bomb), protocol) for protocol in (0, 2, 5)]
     hello = ["tenure", 2, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1]
-    said = [*pickles, *map(frame, pickles), *(frame(pack([*hello[:7], {"info": bad}])) for bad in pickles)]
-    said += [frame(b"\xc7" + bytes([len(bad) & 0xFF]) + b"\x01" + bad) for bad in pickles]
-    said += [
+    payloads = [*pickles, *map(frame, pickles), *(frame(pack([*hello[:7], {"info": bad}])) for bad in pickles)]
+    payloads += [frame(b"\xc7" + bytes([len(bad) & 0xFF]) + b"\x01" + bad) for bad in pickles]
+    payloads += [
         b"\xff\xff\xff\xff",
         b"\xff\xff\xff\xff" * 1000,
         b"\0\0\0\0" * 1000,
         frame(b"\xdd\xff\xff\xff\xff"),
         frame(b"\x91" * 3000),
     ]
-    said += [frame(pack(hello)) * 20]
-    said += [frame(pack(["tenure", 2, "peer", *hello[3:]])), b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x40\0" * 100]
-    return said + [rng.randbytes(rng.choice((1, 5, 100, 5000))) for _ in range(20)]
+    payloads += [frame(pack(hello)) * 20]
+    payloads += [frame(pack(["tenure", 2, "peer", *hello[3:]])), b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x40\0" * 100]
+    return payloads + [rng.randbytes(rng.choice((1, 5, 100, 5000))) for _ in range(20)]
 
 
-def send_garbage(address: str, said: bytes) -> socket.socket:
+def send_garbage(address: str, payload: bytes) -> socket.socket:
     """Connect and send data without waiting for a reply."""
     caller = call(address)
     with suppress(ConnectionError):
-        caller.sendall(said)
+        caller.sendall(payload)
     return caller
 
 
-def send_and_read(address: str, said: bytes) -> bytes:
+def send_and_read(address: str, payload: bytes) -> bytes:
     """Send data, and return everything that the node sends until it closes. Raises TimeoutError if it stays open."""
-    heard = b""
+    received = b""
     with call(address) as caller, suppress(ConnectionError):
-        caller.sendall(said)
+        caller.sendall(payload)
         caller.shutdown(socket.SHUT_WR)
         while more := caller.recv(65536):
-            heard += more
-    return heard
+            received += more
+    return received
 
 
 def non_reading(address: str, number: int, pages: int) -> socket.socket:
@@ -145,12 +145,12 @@ def half_open(address: str) -> socket.socket:
     return caller
 
 
-def refusal_of(heard: bytes) -> str:
+def refusal_of(received: bytes) -> str:
     """Return the code of the last error frame in the data, or an empty string."""
     code = ""
-    while len(heard) >= 4 and len(heard) >= 4 + int.from_bytes(heard[:4], "big"):
-        size = int.from_bytes(heard[:4], "big")
-        message = unpack(heard[4 : 4 + size])
+    while len(received) >= 4 and len(received) >= 4 + int.from_bytes(received[:4], "big"):
+        size = int.from_bytes(received[:4], "big")
+        message = unpack(received[4 : 4 + size])
         code = message[1] if message[0] == "error" else code
-        heard = heard[4 + size :]
+        received = received[4 + size :]
     return code

@@ -78,7 +78,7 @@ def test_push_immediately_after_welcome_is_not_lost() -> None:
         connection, _ = task.result()
         data: list[bytes] = []
         connection.on_data = data.append
-        await until(lambda: b"".join(data) == b"first words", "all of it")
+        await until(lambda: b"".join(data) == b"first words", "all data arrives")
         connection.close()
         await until(lambda: node.ends, "noticed")
         await node.stop()
@@ -207,11 +207,11 @@ def test_connection_limit_rejects_clients_but_not_peers(monkeypatch: pytest.Monk
         await two.net.start()
         await until(lambda: one.is_up(two.address), "the peer is accepted despite the client limit")
         kept[0][0].close()
-        await until(lambda: len(one.ends) == 1, "one has left")
+        await until(lambda: len(one.ends) == 1, "one client has disconnected")
         connection, _, _ = await opened(env, one.address)
         connection.close()
         kept[1][0].close()
-        await until(lambda: len(one.ends) == 3, "all have left")
+        await until(lambda: len(one.ends) == 3, "all clients have disconnected")
         await one.stop()
         await two.stop()
 
@@ -228,14 +228,14 @@ def test_a_client_that_does_not_read_is_closed_at_the_limit(
         (node,) = await mesh(env, 1)
         lazy = Raw(node.address)
         await lazy.shake(client())
-        await until(lambda: node.clients, "let in")
+        await until(lambda: node.clients, "the client is accepted")
         connection, other = node.clients[0], await opened(env, node.address)
         for _ in range(500):
             connection.write(bytes(100_000))
         await until(lambda: node.ends, "closed")
         assert "is not reading" in node.ends[0]
         other[0].write(b"still served")
-        await until(lambda: other[1] == [b"still served"], "others go on")
+        await until(lambda: other[1] == [b"still served"], "other clients are still served")
         other[0].close()
         lazy.close()
         await until(lambda: len(node.ends) == 2, "gone")
@@ -254,7 +254,7 @@ def test_many_replies_to_a_client_that_has_gone_log_nothing(plain: bool, caplog:
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
         await raw.shake(client())
-        await until(lambda: node.clients, "let in")
+        await until(lambda: node.clients, "the client is accepted")
         # With a linger time of 0, closing the socket resets the connection.
         raw.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         raw.close()
@@ -305,7 +305,7 @@ def test_a_reply_to_a_client_that_has_reset_raises_no_sigpipe(plain: bool) -> No
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
         await raw.shake(client())
-        await until(lambda: node.clients, "let in")
+        await until(lambda: node.clients, "the client is accepted")
         node.clients[0].write(b"an earlier reply")
         raw.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         raw.close()
@@ -328,7 +328,7 @@ def test_nothing_is_sent_after_partially_dropped_frame() -> None:
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
         await raw.shake(client())
-        await until(lambda: node.clients, "let in")
+        await until(lambda: node.clients, "the client is accepted")
         theirs: Any = node.clients[0]
         theirs.write(b"a")
         failing = Mock(send=Mock(side_effect=OSError(errno.ENOBUFS, "No buffer space available")))

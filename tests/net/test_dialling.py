@@ -77,17 +77,17 @@ def test_forked_child_does_not_keep_connection_open() -> None:
         server = await loop.create_server(Accepting, "127.0.0.1", 0)
         port = server.sockets[0].getsockname()[1]
         transport, _ = await RealEnv(loop).dial(Address("127.0.0.1", port), asyncio.Protocol, 5.0)
-        until, told = os.pipe()
+        until, write_end = os.pipe()
         child = os.fork()
         if not child:
-            os.close(told)
+            os.close(write_end)
             os.read(until, 1)
             os._exit(0)
         try:
             transport.abort()
             await asyncio.wait_for(ended.wait(), 10)
         finally:
-            os.close(told)
+            os.close(write_end)
             os.close(until)
             await loop.run_in_executor(None, os.waitpid, child, 0)
         server.close()

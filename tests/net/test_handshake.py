@@ -74,10 +74,10 @@ def refusals(one: DialerHandshake, two: AcceptorHandshake) -> tuple[Refused, Ref
         try:
             payload = sides[turn].receive(payload) or b""
         except Refused as refused:
-            with pytest.raises(Refused) as heard:
+            with pytest.raises(Refused) as peer_refusal:
                 sides[1 - turn].receive(refused.error_message or b"")
-            assert heard.value.error_message is None, "a refusal is not answered"
-            return (heard.value, refused) if turn == 0 else (refused, heard.value)
+            assert peer_refusal.value.error_message is None, "a refusal is not answered"
+            return (peer_refusal.value, refused) if turn == 0 else (refused, peer_refusal.value)
         turn = 1 - turn
 
 

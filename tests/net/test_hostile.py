@@ -70,7 +70,9 @@ def test_malicious_first_messages_are_rejected(tmp_path: Path) -> None:
     with NodeGroup(tmp_path, size=1) as group:
         (node,) = group.nodes
         codes = [
-            refusal_of(send_and_read(node.address, said)) for said in messages(bomb, random.Random(6)) if len(said) >= 4
+            refusal_of(send_and_read(node.address, payload))
+            for payload in messages(bomb, random.Random(6))
+            if len(payload) >= 4
         ]
         assert set(codes) <= {"protocol", "member", "identity", "tls", ""}
         assert codes.count("protocol") + codes.count("tls") > len(codes) * 3 // 4
@@ -140,9 +142,9 @@ def _run_attack(legitimate: LegitimateClient, group: NodeGroup, attack: Connecti
 
 
 def _start_attacks(attack: ConnectionFlood, address: str, number: int, bomb: Path) -> None:
-    said = messages(bomb, random.Random(number))
+    payloads = messages(bomb, random.Random(number))
     attack.flood(
-        "garbage", [functools.partial(send_garbage, address, text) for text in said], GARBAGE_PER_S, GARBAGE_PER_S
+        "garbage", [functools.partial(send_garbage, address, text) for text in payloads], GARBAGE_PER_S, GARBAGE_PER_S
     )
     attack.drip(address, DRIPS)
     for index in range(NON_READING):
@@ -175,7 +177,7 @@ class LegitimateClient:
         self._began = self._cpu_times()
         self._before = {node.address: sockets_of(node.pid) for node in group.nodes}
 
-    def stand(self) -> bool:
+    def saturated(self) -> bool:
         """Return whether every node is close to its limit of unauthenticated connections."""
         return all(sockets_of(node.pid) - self._before[node.address] >= STANDING for node in self._group.nodes)
 
@@ -186,9 +188,9 @@ class LegitimateClient:
         until = boot_clock() + GRANTS_WITHIN_S
         while counted < GRANTS:
             assert boot_clock() < until, f"only {counted} of {len(took)} grants were made under full load"
-            stood = self.stand()
+            was_saturated = self.saturated()
             took.append(self._grant(f"{name}/{len(took)}", new=len(took) % 2 == 1))
-            counted += stood and self.stand()
+            counted += was_saturated and self.saturated()
         return took
 
     def skip_reason(self) -> str:

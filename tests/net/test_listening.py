@@ -199,9 +199,9 @@ def ports_are_free_for_all() -> bool:
 @pytest.mark.slow
 @pytest.mark.skipif(ports_are_free_for_all(), reason="on this machine any user may have any port")
 def test_privileged_port_raises_usage_error() -> None:
-    said = run_unprivileged(PRIVILEGED_PORT)
-    assert "127.0.0.1:1" in said
-    assert "permission denied" in said
+    output = run_unprivileged(PRIVILEGED_PORT)
+    assert "127.0.0.1:1" in output
+    assert "permission denied" in output
 
 
 def test_port_in_use_raises_and_closes_other_listeners() -> None:

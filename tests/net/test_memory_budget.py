@@ -91,7 +91,7 @@ def test_slow_readers_are_closed_when_total_exceeds_budget(
         non_reading = [Raw(node.address) for _ in range(8)]
         for number, raw in enumerate(non_reading):
             await raw.shake(client(f"deaf:{number}"))
-        await until(lambda: len(node.clients) == 8, "they are in")
+        await until(lambda: len(node.clients) == 8, "the connections are accepted")
         reader: list[bytes] = []
         connection, _ = await open_client(env, Address.parse(node.address), client(), SECRET, 8.0)
         connection.on_data = reader.append
@@ -101,7 +101,7 @@ def test_slow_readers_are_closed_when_total_exceeds_budget(
                 if server_end.reason is None:
                     server_end.write(bytes(MIB // (1 if number < 4 else 16)))
             assert node.net._output._total <= 16 * MIB
-        await until(lambda: len(node.ends) >= 2, "some are closed")
+        await until(lambda: len(node.ends) >= 2, "some connections are closed")
         assert all("bytes for unread replies" in end for end in node.ends)
         heavy, light = node.clients[:4], node.clients[4:8]
         assert any(end.reason for end in heavy)
@@ -111,7 +111,7 @@ def test_slow_readers_are_closed_when_total_exceeds_budget(
         for raw in non_reading:
             raw.close()
         connection.close()
-        await until(lambda: len(node.ends) == 9, "all gone")
+        await until(lambda: len(node.ends) == 9, "all connections are closed")
         assert node.net._output._total == 0
         assert await is_served(env, node)
         await node.stop()
@@ -135,16 +135,16 @@ def test_closed_connection_counts_until_buffer_is_flushed(plain: bool, monkeypat
         for number in range(1, 7):
             non_reading.append(Raw(node.address))
             await non_reading[-1].shake(client(f"deaf:{number}"))
-            await until(lambda number=number: len(node.clients) == number, "it is in")  # type: ignore[misc]
+            await until(lambda number=number: len(node.clients) == number, "the client is accepted")  # type: ignore[misc]
             node.clients[-1].write(bytes(12 * MIB))
             node.clients[-1].close("protocol error")
-            await until(lambda number=number: len(node.ends) == number, "it is over")  # type: ignore[misc]
+            await until(lambda number=number: len(node.ends) == number, "the connection is closed")  # type: ignore[misc]
             sockets: list[Any] = list(node.net._open_sockets._transports)
             assert sum(transport.get_write_buffer_size() for transport in sockets) <= 16 * MIB
         assert node.net._output._total > 0
         for raw in non_reading:
             raw.close()
-        await until(lambda: not node.net._open_sockets, "all gone")
+        await until(lambda: not node.net._open_sockets, "all connections are closed")
         assert node.net._output._total == 0
         await node.stop()
 

@@ -32,8 +32,8 @@ def test_data_is_delivered_in_order_and_asynchronously() -> None:
         for number in range(100):
             near.write(bytes([number]))
         far.write(b"back")
-        assert not near_data, "never inside the write"
-        assert not far_data, "never inside the write"
+        assert not near_data, "data must not be delivered during write()"
+        assert not far_data, "data must not be delivered during write()"
         await until(lambda: far_data and near_data, "delivered")
         assert b"".join(far_data) == bytes(range(100))
         assert near_data == [b"back"]
@@ -74,11 +74,11 @@ def test_data_is_buffered_until_callbacks_are_set() -> None:
             turned = True
 
         env.call_later(0.01, turn)
-        await until(lambda: turned, "some turns of the loop")
+        await until(lambda: turned, "the event loop has run a few iterations")
         data: list[bytes] = []
         far.on_data = data.append
         near.write(b"bird")
-        await until(lambda: b"".join(data) == b"early bird", "all of it, in order")
+        await until(lambda: b"".join(data) == b"early bird", "all data arrives in order")
         near.close()
         await until(lambda: far.on_closed is not None, "closed")
         ends: list[str] = []

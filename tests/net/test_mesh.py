@@ -34,7 +34,7 @@ def test_three_nodes_connect_and_exchange_frames(plain: bool, secret: bytes | No
             for other in nodes:
                 if other is not node:
                     want = [b"first", b"to all from " + other.address.encode()]
-                    await until(lambda n=node, o=other, w=want: n.frames(o.address) == w, "both frames, in order")  # type: ignore[misc]
+                    await until(lambda n=node, o=other, w=want: n.frames(o.address) == w, "both frames arrive in order")  # type: ignore[misc]
         for node in nodes:
             await node.stop()
         assert all(not node.net.connected() for node in nodes)
@@ -51,7 +51,7 @@ def test_large_and_small_frames_come_whole_and_in_order() -> None:
         ]
         for payload in payloads:
             assert nodes[0].net.send(nodes[1].address, payload)
-        await until(lambda: nodes[1].frames(nodes[0].address) == payloads, "all of them")
+        await until(lambda: nodes[1].frames(nodes[0].address) == payloads, "all frames arrive")
         for node in nodes:
             await node.stop()
 
@@ -79,7 +79,10 @@ def test_a_node_that_comes_back_is_connected_again() -> None:
         for gone in range(3):
             await nodes[gone].stop()
             name = nodes[gone].address
-            await until(lambda n=name: not any(n in node.net.connected() for node in nodes), "its end is noticed")  # type: ignore[misc]
+            await until(
+                lambda n=name: not any(n in node.net.connected() for node in nodes),  # type: ignore[misc]
+                "the peers notice the stopped node",
+            )
             nodes[gone] = Node(env, name, [node.address for node in nodes])
             await nodes[gone].net.start()
             await formed(nodes)
@@ -107,7 +110,7 @@ def test_peers_connect_when_only_higher_id_can_dial(monkeypatch: pytest.MonkeyPa
         await formed([one, two])
         assert two.net.send(low, b"up")
         assert one.net.send(high, b"down")
-        await until(lambda: one.frames(high) and two.frames(low), "frames both ways")
+        await until(lambda: one.frames(high) and two.frames(low), "frames arrive in both directions")
         await one.stop()
         await two.stop()
 
@@ -277,10 +280,10 @@ def test_unreachable_peers_are_logged_once_and_block_nothing(
             await node.net.start()
         await formed(nodes)
         links = [nodes[0].net._links[peer].dialer for peer in (names[2], broken)]
-        await until(lambda: all(link._misses >= 4 for link in links), "several tries")
+        await until(lambda: all(link._misses >= 4 for link in links), "several connection attempts fail")
         for peer in (names[2], broken):
-            said = [record for record in caplog.records if f"peer={peer} " in record.getMessage()]
-            assert 1 <= len(said) <= 2, "each node logs it once"
+            logged = [record for record in caplog.records if f"peer={peer} " in record.getMessage()]
+            assert 1 <= len(logged) <= 2, "each node logs it once"
         for node in nodes:
             await node.stop()
 
@@ -318,7 +321,7 @@ def test_pings_keep_an_idle_mesh_together(monkeypatch: pytest.MonkeyPatch) -> No
         nodes = await mesh(env, 3)
         await formed(nodes)
         began = env.clock()
-        await until(lambda: env.clock() - began > 0.8, "a while")
+        await until(lambda: env.clock() - began > 0.8, "0.8 s pass")
         stories = [[entry[0] for entry in node.events] for node in nodes]
         assert stories == [["up", "up"]] * 3, "nothing delivered, nothing lost"
         for node in nodes:

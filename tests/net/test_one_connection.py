@@ -186,7 +186,7 @@ def test_simultaneous_dials_leave_one_connection_oneconn(plain: bool) -> None:
                     assert one is other or one.net.send(other.address, b"x")
             await until(
                 lambda n=nodes: all(len(one.frames(two.address)) == 1 for one in n for two in n if one is not two),  # type: ignore[misc]
-                "what was sent came through the one that survived",
+                "the frames arrive on the surviving connection",
             )
             assert all(len([entry for entry in node.events if entry[0] == "down"]) <= 1 for node in nodes), "flapping"
             for node in nodes:
@@ -206,13 +206,13 @@ def test_connection_not_chosen_is_closed_oneconn() -> None:
         first, second = Raw(high), Raw(high)
         for raw in (first, second):
             await raw.shake(Hello("peer", low, b"L" * 16, info={"boot": b"one"}))
-        assert not node.events, "nothing was decided yet"
+        assert not node.events, "no connection has been chosen yet"
         await second.send(PING + frame(b"second"))
-        await until(lambda: node.frames(low) == [b"second"], "the chosen one is used")
+        await until(lambda: node.frames(low) == [b"second"], "the chosen connection is used")
         # The dialer considers this handshake complete, so the node must close without sending an error message.
         assert await first.read() == b""
         await second.send(frame(b"more"))
-        await until(lambda: node.frames(low) == [b"second", b"more"], "it stays")
+        await until(lambda: node.frames(low) == [b"second", b"more"], "the chosen connection stays open")
         assert [entry[0] for entry in node.events] == ["up", "frame", "frame"]
         first.close()
         second.close()
@@ -233,9 +233,9 @@ def test_newer_connection_awaiting_confirmation_stays_open_oneconn() -> None:
         for raw in (older, younger):
             await raw.shake(Hello("peer", low, b"L" * 16, info={"boot": b"one"}))
         await older.send(PING + frame(b"older"))
-        await until(lambda: node.frames(low) == [b"older"], "the older one is used for now")
+        await until(lambda: node.frames(low) == [b"older"], "the older connection is used at first")
         await younger.send(PING + frame(b"younger"))
-        await until(lambda: node.frames(low) == [b"older", b"younger"], "then the younger one")
+        await until(lambda: node.frames(low) == [b"older", b"younger"], "the newer connection takes over")
         while await older.read():
             pass
         assert [entry[0] for entry in node.events] == ["up", "frame", "down", "up", "frame"]

@@ -31,7 +31,7 @@ async def is_served(env: RealEnv, node: Node) -> bool:
     await until(lambda: data == [b"hello"], "an honest client is served")
     ends = len(node.ends)
     connection.close()
-    await until(lambda: len(node.ends) > ends, "it has left")
+    await until(lambda: len(node.ends) > ends, "the client has disconnected")
     return True
 
 
@@ -54,11 +54,11 @@ HOSTILE = {
 @pytest.mark.parametrize("role", ["client", "peer"])
 def test_unauthenticated_hello_uses_bounded_memory(role: str) -> None:
     own = Hello("peer", "10.0.0.2:7101", b"N" * 16)
-    told: list[Hello] = []
+    hellos: list[Hello] = []
 
     def accepting() -> AcceptorHandshake:
         welcome = Welcome(own.node_id, b"", 0, "")
-        return AcceptorHandshake(own, Secrets.of(b"s" * 16), bytes(NONCE_BYTES), told.append, lambda hello: welcome)
+        return AcceptorHandshake(own, Secrets.of(b"s" * 16), bytes(NONCE_BYTES), hellos.append, lambda hello: welcome)
 
     waiting = [accepting() for _ in range(10)]
     hello = Hello(role, "10.0.0.1:7101", b"I" * 16, info={"peers": [[] for _ in range(11_000)]})
@@ -73,7 +73,7 @@ def test_unauthenticated_hello_uses_bounded_memory(role: str) -> None:
     dialer, acceptor = DialerHandshake(hello, b"s" * 16, b"n" * NONCE_BYTES), accepting()
     acceptor.receive(dialer.receive(acceptor.receive(dialer.start()) or b"") or b"")
     # A client's info is discarded. A peer's info is decoded once it has authenticated.
-    assert [each.info for each in told] == [hello.info if role == "peer" else {}]
+    assert [each.info for each in hellos] == [hello.info if role == "peer" else {}]
 
 
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])
@@ -144,7 +144,7 @@ def test_idle_connection_times_out(monkeypatch: pytest.MonkeyPatch, caplog: pyte
         (node,) = await mesh(env, 1)
         began = env.clock()
         silent = [Raw(node.address) for _ in range(20)]
-        await until(lambda: len(node.net._pending_handshakes) == 20, "they are in")
+        await until(lambda: len(node.net._pending_handshakes) == 20, "the connections are accepted")
         for raw in silent:
             assert await raw.read() == b""
             raw.close()
@@ -182,8 +182,11 @@ def test_idle_connection_flood_evicts_oldest(monkeypatch: pytest.MonkeyPatch, ca
         flood = []
         for number in range(60):
             flood.append(Raw(node.address))
-            await until(lambda n=number: len(node.net._pending_handshakes) == min(n + 1, 20), "they are in")  # type: ignore[misc]
-        assert await flood[0].read() == b"", "the oldest is closed"
+            await until(
+                lambda n=number: len(node.net._pending_handshakes) == min(n + 1, 20),  # type: ignore[misc]
+                "the connections are accepted",
+            )
+        assert await flood[0].read() == b"", "the oldest connection is closed"
         connection.write(b"still here")
         await until(lambda: data == [b"still here"], "the authenticated client is still connected")
         assert await is_served(env, node)
@@ -206,9 +209,9 @@ def test_a_client_with_the_node_id_of_a_peer_leaves_nothing_behind() -> None:
         await node.net.start()
         raw = Raw(mine)
         await raw.shake(client(peer))
-        await until(lambda: len(node.clients) == 1, "it is served")
+        await until(lambda: len(node.clients) == 1, "the client is accepted")
         raw.close()
-        await until(lambda: len(node.ends) == 1, "it has left")
+        await until(lambda: len(node.ends) == 1, "the client has disconnected")
         assert not node.net._links[peer].claims
         await node.stop()
 
@@ -220,7 +223,7 @@ def test_remote_error_cannot_inject_log_lines(caplog: pytest.LogCaptureFixture) 
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
         await raw.send(frame(pack(["error", "x\nCRITICAL raft.stopped\x1b[2J", "y\nCRITICAL raft.stopped\x1b[2J"])))
-        await until(lambda: "handshake.refused" in caplog.text, "it is noted")
+        await until(lambda: "handshake.refused" in caplog.text, "the refusal is logged")
         raw.close()
         await node.stop()
 
@@ -231,19 +234,19 @@ def test_remote_error_cannot_inject_log_lines(caplog: pytest.LogCaptureFixture) 
 
 def test_log_throttle_limits_repeated_and_distinct_messages() -> None:
     now = 0.0
-    complaints = LogThrottle(lambda: now)
-    assert complaints.should_log(("secret", "a"))
-    assert not complaints.should_log(("secret", "a"))
-    assert sum(complaints.should_log(("secret", str(number))) for number in range(1000)) == DISTINCT_MESSAGES_MAX - 1
+    throttle = LogThrottle(lambda: now)
+    assert throttle.should_log(("secret", "a"))
+    assert not throttle.should_log(("secret", "a"))
+    assert sum(throttle.should_log(("secret", str(number))) for number in range(1000)) == DISTINCT_MESSAGES_MAX - 1
     now = REPEAT_INTERVAL_S
-    assert complaints.should_log(("secret", "a"))
-    assert not complaints.should_log(("secret", "a"))
+    assert throttle.should_log(("secret", "a"))
+    assert not throttle.should_log(("secret", "a"))
 
 
 def test_removal_is_accepted_only_from_authenticated_peer() -> None:
     async def work(env: RealEnv) -> None:
         mine, other = addresses(2)
-        told: list[str] = []
+        removals: list[str] = []
         refusal = frame(pack(["error", "removed", "so it is"]))
         impostor = socket.create_server(("127.0.0.1", Address.parse(other).port))
 
@@ -256,18 +259,18 @@ def test_removal_is_accepted_only_from_authenticated_peer() -> None:
                 caller.close()
 
         one = Node(env, mine, [mine, other])
-        one.net.on_removed = lambda peer, text: told.append(f"{peer} says {text}")
+        one.net.on_removed = lambda peer, text: removals.append(f"{peer} says {text}")
         await one.net.start()
         # By the time the node dials again, it has read the first rejection.
         await asyncio.wait_for(asyncio.to_thread(lie), 8.0)
         impostor.close()
-        believed, told[:] = list(told), []
+        believed, removals[:] = list(removals), []
         peer = Node(env, other, accept=lambda hello: ("removed", "so it is"))
         await peer.net.start()
-        await until(lambda: bool(told), "the real peer is believed")
+        await until(lambda: bool(removals), "the real peer's removal report is accepted")
         await one.stop()
         await peer.stop()
         assert not believed
-        assert told[0] == f"{other} says so it is"
+        assert removals[0] == f"{other} says so it is"
 
     run(work)

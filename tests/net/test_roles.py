@@ -120,7 +120,7 @@ def test_a_file_holds_one_secret_or_one_for_each_role() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "complaint"),
+    ("text", "message"),
     [
         (b"", "f: the secret is 0 bytes long"),
         (b"hunter2 hunter2", "f: the secret is 15 bytes long"),
@@ -137,10 +137,10 @@ def test_a_file_holds_one_secret_or_one_for_each_role() -> None:
     ],
 )
 @pytest.mark.shows("G3")
-def test_invalid_secret_file_is_rejected_without_revealing_it(text: bytes, complaint: str) -> None:
+def test_invalid_secret_file_is_rejected_without_revealing_it(text: bytes, message: str) -> None:
     with pytest.raises(UsageError) as caught:
         parse_secrets(text, "f")
-    assert complaint in str(caught.value)
+    assert message in str(caught.value)
     assert "hunter2" not in str(caught.value)
     assert "hunter2" not in repr(Secrets.of("hunter2"))
 

@@ -82,7 +82,7 @@ def test_the_caller_gets_its_reply_and_the_io_thread_does_not_wake(pair: tuple[S
 @pytest.mark.parametrize(
     "data",
     [reply(7), reply(7) + reply(NUMBER), reply(NUMBER) + reply(7), reply(NUMBER)[:5], reply(NUMBER, b"x" * 2000)],
-    ids=["a reply to another", "another first", "another after it", "a part of it", "a long one"],
+    ids=["other reply", "other reply first", "other reply last", "partial reply", "long reply"],
 )
 def test_unexpected_data_goes_to_io_thread(pair: tuple[SharedSocket, socket.socket], data: bytes) -> None:
     shared, theirs = pair
@@ -223,7 +223,7 @@ def test_a_forked_child_keeps_no_copy_of_the_connection() -> None:
         if not child:
             os._exit(stat.S_ISSOCK(os.fstat(connection._socket.fd).st_mode))
         _, status = await asyncio.to_thread(os.waitpid, child, 0)
-        assert status == 0, "the node would not notice the end of the parent"
+        assert status == 0, "the node would not notice the parent's exit"
         connection.close()
         await until(lambda: node.ends, "closed")
         await node.stop()

@@ -80,10 +80,10 @@ def test_peers_and_clients_communicate_over_tls(credentials: dict[str, Credentia
         one, two = nodes[0], nodes[2]
         assert one.net.send(two.address, b"a" * BIG)
         assert two.net.send(one.address, b"b" * BIG)
-        await until(lambda: two.frames(one.address) == [b"a" * BIG], "it arrives")
-        await until(lambda: one.frames(two.address) == [b"b" * BIG], "it arrives")
+        await until(lambda: two.frames(one.address) == [b"a" * BIG], "the frame arrives")
+        await until(lambda: one.frames(two.address) == [b"b" * BIG], "the frame arrives")
         await is_served(env, one, credentials["client"])
-        await until(lambda: one.ends == ["closed by the other side"], "the client's end is seen")
+        await until(lambda: one.ends == ["closed by the other side"], "the client's disconnect is noticed")
         for node in nodes:
             await node.stop()
 
@@ -116,8 +116,8 @@ def test_bad_certificate_is_reported_on_both_sides(
 
     with caplog.at_level(logging.INFO, "tenure.cluster.net"):
         run(work, plain=plain)
-    said = [record.getMessage() for record in caplog.records if record.name == "tenure.cluster.net.node_network"]
-    assert any(re.search(CALLERS[how][1], line) for line in said), said
+    logged = [record.getMessage() for record in caplog.records if record.name == "tenure.cluster.net.node_network"]
+    assert any(re.search(CALLERS[how][1], line) for line in logged), logged
 
 
 @pytest.mark.shows("G6")
@@ -289,25 +289,25 @@ def test_handshake_relayed_between_tls_connections_is_rejected(
 
 
 @pytest.mark.parametrize(
-    "said",
+    "payload",
     [
         b"\x16" * (TLS_HANDSHAKE_MAX_BYTES + 1),
         bytes.fromhex("16030100c8010000c40303") + bytes(500),
         b"GET / HTTP/1.1\r\n\r\n",
         b"\x16",
     ],
-    ids=["too much", "garbage", "http", "one byte"],
+    ids=["oversized", "garbage", "http", "one byte"],
 )
 @pytest.mark.shows("G5")
 def test_garbage_before_tls_is_closed(
-    said: bytes, credentials: dict[str, Credentials], monkeypatch: pytest.MonkeyPatch
+    payload: bytes, credentials: dict[str, Credentials], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tenure.cluster.net.pending_handshakes.HANDSHAKE_TIMEOUT_S", 0.3)
 
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, tls=credentials["node"])
         raw = Raw(node.address)
-        await raw.send(said)
+        await raw.send(payload)
         while await raw.read():
             pass
         raw.close()
@@ -375,10 +375,10 @@ def test_files_that_cannot_be_used_are_named(files: dict[str, Tls], tmp_path: Pa
 
 
 @pytest.mark.parametrize(
-    ("host", "secure", "is_said"), [("0.0.0.0", False, True), ("0.0.0.0", True, False), (HOST, False, False)]
+    ("host", "secure", "is_logged"), [("0.0.0.0", False, True), ("0.0.0.0", True, False), (HOST, False, False)]
 )
 def test_secret_without_tls_logs_warning(
-    host: str, secure: bool, is_said: bool, credentials: dict[str, Credentials], caplog: pytest.LogCaptureFixture
+    host: str, secure: bool, is_logged: bool, credentials: dict[str, Credentials], caplog: pytest.LogCaptureFixture
 ) -> None:
     async def work(env: RealEnv) -> None:
         (name,) = addresses(1)
@@ -388,29 +388,29 @@ def test_secret_without_tls_logs_warning(
         await node.stop()
 
     run(work)
-    assert ("wire.open" in caplog.text) is is_said
+    assert ("wire.open" in caplog.text) is is_logged
 
 
 def test_tls_client_never_falls_back_to_plaintext(credentials: dict[str, Credentials]) -> None:
     """Otherwise a man-in-the-middle could strip TLS by replying in plaintext."""
 
     async def work(env: RealEnv) -> None:
-        heard: list[bytes] = []
+        received: list[bytes] = []
 
         class Downgrader(asyncio.Protocol):
             def connection_made(self, transport: Any) -> None:
                 transport.write(frame(pack(["10.0.0.2:7101", b"", b"N" * 16, b"n" * 32, b"", {}])))
 
             def data_received(self, data: bytes) -> None:
-                heard.append(data)
+                received.append(data)
 
         server = await asyncio.get_running_loop().create_server(Downgrader, HOST, 0)
         at = Address(HOST, server.sockets[0].getsockname()[1])
         with pytest.raises(AuthenticationError, match="does not use TLS"):
             await open_client(env, at, client(), None, 5.0, credentials["client"])
         server.close()
-        assert b"tenure" not in b"".join(heard)
-        assert all(data[:2] == b"\x16\x03" for data in heard)
+        assert b"tenure" not in b"".join(received)
+        assert all(data[:2] == b"\x16\x03" for data in received)
 
     run(work)
 

@@ -345,15 +345,15 @@ def test_events_of_collected_electors_are_delivered_in_order_and_flushed() -> No
     class Slow(RecordingListener):
         def __init__(self) -> None:
             super().__init__()
-            self.at_once = self.most = 0
+            self.concurrent = self.most = 0
             self.go = threading.Event()
 
         def on_elected(self, event: ElectionEvent) -> None:
-            self.at_once += 1
-            self.most = max(self.most, self.at_once)
+            self.concurrent += 1
+            self.most = max(self.most, self.concurrent)
             self.go.wait(20)
             super().on_elected(event)
-            self.at_once -= 1
+            self.concurrent -= 1
 
     slow = Slow()
     with tenure.local() as coordinator:

@@ -144,7 +144,7 @@ def test_latch_callback_that_raises_is_counted_while_the_latch_leads() -> None:
 
 def test_metrics_declare_labels_and_reject_unknown_ones() -> None:
     kinds = {**COUNTERS, **HISTOGRAMS}
-    assert all(labels[0] in ("name", "job_name") and says.endswith(".") for labels, says in kinds.values())
+    assert all(labels[0] in ("name", "job_name") and help_text.endswith(".") for labels, help_text in kinds.values())
     metrics = MemoryMetrics()
     with pytest.raises(UsageError, match="held_seconds"):
         metrics.observed("elections")

@@ -18,9 +18,9 @@ class PendingOutcome(list[ChangeOutcome]):
         return self[0].kind if self else "open"
 
 
-def change(w: World, leader: str, verb: str, name: str, request: bytes = b"") -> PendingOutcome:
+def change(w: World, leader: str, operation: str, name: str, request: bytes = b"") -> PendingOutcome:
     result = PendingOutcome()
-    w[leader].raft.change_members(verb == "add", name, request or f"{verb} {name}".encode(), result.append)
+    w[leader].raft.change_members(operation == "add", name, request or f"{operation} {name}".encode(), result.append)
     w[leader].env.run_soon()
     return result
 

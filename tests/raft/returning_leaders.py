@@ -14,7 +14,7 @@ class LeaderReturns(Changes):
 
     Attributes:
         stalled: for each sender and receiver, the time until which messages are delayed.
-        apart: the pairs of nodes that cannot connect to each other.
+        partitioned: the pairs of nodes that cannot connect to each other.
     """
 
     stalled: dict[tuple[str, str], float]

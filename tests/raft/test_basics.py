@@ -55,8 +55,8 @@ def test_log_is_compacted_in_slices_and_stays_consistent(monkeypatch: pytest.Mon
     monkeypatch.setattr(snapshots, "DROP_SLICE_ENTRIES", 10)
     w = World("ABC", tail_bytes=9)
     w.form("A")
-    said = [f"x{number:02}" for number in range(50)]
-    for command in said:
+    proposed = [f"x{number:02}" for number in range(50)]
+    for command in proposed:
         w.propose("A", command)
     w.heartbeat("A", "BC")
     raft, env, journal = w["A"].raft, w["A"].env, w["A"].storage.journal
@@ -76,7 +76,7 @@ def test_log_is_compacted_in_slices_and_stays_consistent(monkeypatch: pytest.Mon
     w.restart("A", "BC")
     w.elect("A", "BC")
     w.heartbeat("A", "BC")
-    assert commands(w["A"].machine) == said
+    assert commands(w["A"].machine) == proposed
     w.propose("A", "y00")
     w.heartbeat("A", "BC")
     w.compact("A")

@@ -34,7 +34,7 @@ def test_added_node_learns_members_and_counts_toward_quorum() -> None:
     w.isolate("C")
     w.propose("A", "y0")
     exchange(w, "A", "D")
-    assert b"y0" not in w.checker.acked, "two of four"
+    assert b"y0" not in w.checker.acked, "two of four is not a majority"
     exchange(w, "A", "BD")
     assert b"y0" in w.checker.acked
     assert not w.checker.violations
@@ -81,21 +81,21 @@ def test_reconnecting_new_node_causes_one_log_scan() -> None:
         w.deliver_all("D", "A")
         exchange(w, "A", "BC", 1)
         w.deliver_all("A", "D")
-    looks: list[int] = []
-    look = w["A"].raft._members.lists_in_log
+    scans: list[int] = []
+    original = w["A"].raft._members.lists_in_log
 
     def counted(after: int) -> list[MemberList]:
-        looks.append(after)
-        return look(after)
+        scans.append(after)
+        return original(after)
 
     w["A"].raft._members.lists_in_log = counted  # type: ignore[method-assign]
     w.link("A", "D")
     exchange(w, "A", "BC", 20)
     assert result.kind == "open", "D has joined, but its replies are still in flight"
-    assert len(looks) == 1, "the log may be long, so it must not be scanned for each reply"
+    assert len(scans) == 1, "the log may be long, so it must not be scanned for each reply"
     exchange(w, "A", "BCD")
     assert result.kind == "done"
-    assert len(looks) == 2, "the log is scanned once more before D is added"
+    assert len(scans) == 2, "the log is scanned once more before D is added"
 
 
 def add_with_latency(latency_s: float) -> PendingOutcome:
@@ -207,8 +207,8 @@ def test_rejected_changes_give_a_reason() -> None:
         ("add", "B"): "B is already a member",
         ("remove", "X"): "X is not a member",
     }
-    for (verb, name), text in answers.items():
-        outcome = change(w, "A", verb, name)[0]
+    for (operation, name), text in answers.items():
+        outcome = change(w, "A", operation, name)[0]
         assert (outcome.kind, outcome.text, outcome.again) == ("refused", text, False)
     one = World("A", single=True)
     one.tick("A", 0.001)

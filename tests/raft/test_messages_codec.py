@@ -70,8 +70,8 @@ def test_decode_rejects_truncated_padded_and_mistyped_messages(message: list[Any
     with pytest.raises(ValueError, match="has 1 trailing bytes"):
         _peer.decode(payload + b"\0")
     for at, field in enumerate(message):
-        wrongs: tuple[Any, ...] = (None, "text", -1, [], {}, b"x", 0.5, True, 1 << 63)
-        for wrong in wrongs:
+        invalid_values: tuple[Any, ...] = (None, "text", -1, [], {}, b"x", 0.5, True, 1 << 63)
+        for wrong in invalid_values:
             if type(wrong) is not type(field):
                 with pytest.raises(ValueError, match="Raft message"):
                     _peer.decode(pack([*message[:at], wrong, *message[at + 1 :]]))

@@ -291,7 +291,7 @@ def test_leadership_is_transferred_to_named_member() -> None:
     w.propose("A", "x0")
     assert w["A"].raft._transfer.start("C")
     assert w["A"].raft.propose(b"x1") is None, "proposals are rejected during a transfer"
-    assert not w["A"].raft._transfer.start("B"), "one at a time"
+    assert not w["A"].raft._transfer.start("B"), "only one transfer may run at a time"
     for _ in range(4):
         for one, other in ("AC", "CA", "AB", "BA", "CB", "BC"):
             w.deliver_all(one, other)

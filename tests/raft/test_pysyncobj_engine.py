@@ -72,14 +72,14 @@ def test_nodes_on_different_threads_are_isolated() -> None:
     seen: dict[str, set[float]] = {"one": set(), "two": set()}
     barrier = threading.Barrier(2)
 
-    def look(name: str) -> None:
+    def read_clock(name: str) -> None:
         for _ in range(200):
             barrier.wait()
             pysyncobj_engine.run_in_engine(
                 None, lambda: clocks[name], lambda: seen[name].add(pysyncobj.syncobj.monotonicTime())
             )
 
-    threads = [threading.Thread(target=look, args=(name,)) for name in clocks]
+    threads = [threading.Thread(target=read_clock, args=(name,)) for name in clocks]
     for thread in threads:
         thread.start()
     for thread in threads:

@@ -74,7 +74,7 @@ def test_stale_vote_does_not_reset_duplicate_detection_election_safety() -> None
     assert (early, late) == ([VOTE, 1], [VOTE, 2])
     for sender, vote in (("B", late), ("C", early), ("B", late)):
         w.inject(sender, "A", encode(*vote))
-        assert not a.raft.is_leader, "two of five"
+        assert not a.raft.is_leader, "two of five is not a majority"
 
 
 def s18_deaf_follower(variant: Variant) -> int:
@@ -177,13 +177,13 @@ def test_no_vote_within_minimum_timeout_of_leader_contact() -> None:
     config = w["B"].raft._runtime.config
     w.tick("A")
     w.deliver_all("A", "B")
-    heard = w.now
-    for at, answered in ((heard + config.election_min_s - 0.001, 0), (heard + config.election_min_s, 1)):
+    last_contact = w.now
+    for at, answered in ((last_contact + config.election_min_s - 0.001, 0), (last_contact + config.election_min_s, 1)):
         w.now = at
         w.inject("C", "B", encode(PRE_VOTE, 1, 7, 100, 1))
         assert len(w.pending("B", "C")) == answered
         w.lose("B", "C")
-    w.now = heard + config.election_min_s - 0.001
+    w.now = last_contact + config.election_min_s - 0.001
     w.inject("C", "B", encode(REQUEST_VOTE, 2, 100, 1, False))
     assert w["B"].raft.term == 1, "B must not even adopt the higher term"
     w.inject("C", "B", encode(REQUEST_VOTE, 2, 100, 1, True))

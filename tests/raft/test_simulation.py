@@ -206,8 +206,8 @@ def test_docs_list_hazards_that_simulation_does_not_detect() -> None:
     found = {variant.name for variant, _, _ in BROKEN}
     rest = {hazard for hazard in HAZARDS if f"without {hazard}" not in found}
     assert rest == {"asksanew", "oneatatime", "prevote", "checkquorum"}
-    said = read("docs/raft.md").partition("any single safeguard, except for")[2].partition("\n")[0]
-    assert all(f"`{each}`" in said for each in rest)
+    documented = read("docs/raft.md").partition("any single safeguard, except for")[2].partition("\n")[0]
+    assert all(f"`{each}`" in documented for each in rest)
 
 
 @pytest.mark.fast

@@ -71,7 +71,7 @@ def test_keys_are_rebalanced_when_processes_or_keys_change(coordinator: tenure.C
     with first:
         eventually(lambda: service.keys_of("first") == wanted, 20.0, "the first process serves all keys")
         with second:
-            eventually(lambda: len(service.keys_of("second")) == 4, 20.0, "each serves half of them")
+            eventually(lambda: len(service.keys_of("second")) == 4, 20.0, "each process serves half of the keys")
             wanted.discard("tenant-0")
             wanted.add("tenant-new")
             eventually(

@@ -95,11 +95,15 @@ def test_second_backup_is_rejected_until_first_is_idle(monkeypatch: pytest.Monke
         backups = Backups(env, lambda: lambda: b"state", lambda: NODE_STATUS)
         first = asyncio.ensure_future(get_chunk(backups, b"", 0))
         await asyncio.sleep(0)
-        assert await get_chunk(backups, b"", 0) == [Status.OVERLOADED, "BACKUPS_MAX"], "the first is being created"
+        assert await get_chunk(backups, b"", 0) == [Status.OVERLOADED, "BACKUPS_MAX"], (
+            "the first backup is being created"
+        )
         _, backup_id, size, offset, data = await first
         assert (size, offset) == (len(data), 0)
         assert b"joining node" not in data, "a joining node is not a member"
-        assert await get_chunk(backups, b"another", 0) == [Status.OVERLOADED, "BACKUPS_MAX"], "the first is being read"
+        assert await get_chunk(backups, b"another", 0) == [Status.OVERLOADED, "BACKUPS_MAX"], (
+            "the first backup is being read"
+        )
         assert await get_chunk(backups, backup_id, 10) == [Status.OK, backup_id, size, 10, data[10:]]
         monkeypatch.setattr(backups_module, "IDLE_S", 0.0)
         _, other_id, _, offset, _ = await get_chunk(backups, backup_id[::-1], 10)

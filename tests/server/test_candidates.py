@@ -35,7 +35,7 @@ def test_candidates_reply_lists_candidates_and_lease_state() -> None:
         token = (await raw.ask(elect(b"t" * 16, revision, 1)))[1]
         _, now, newest, last_token, free_in, _, event, (row,) = await raw.ask(READ_CANDIDATES)
         assert (newest, last_token, 59_000 < free_in <= 60_000) == (token, token, True)
-        assert event == before[6] + 1, "the grant"
+        assert event == before[6] + 1, "the grant adds one event"
         assert (row[:2], row[4:], 0 <= row[2] <= row[3] <= now) == ([b"test:1", b"info"], [None, 0, 0], True)
 
     run_on_node(scenario)
@@ -88,15 +88,15 @@ def test_burst_of_large_candidate_reads_is_throttled_without_disconnect(monkeypa
         slow = SlowLog(node)
         node.log.propose = slow.propose  # type: ignore[method-assign]
         node.log.has_fresh_majority = lambda: False  # type: ignore[method-assign]
-        looks = reader.send(*[READ_CANDIDATES] * 60)
+        reads = reader.send(*[READ_CANDIDATES] * 60)
         for _ in range(20):
             await turns()
         for _ in range(2):
             await slow.apply_next()
         assert not reader.ended
-        good = sum(reader.answers[number][0] == Status.OK for number in looks)
+        good = sum(reader.answers[number][0] == Status.OK for number in reads)
         refusal = [Status.OVERLOADED, "CANDIDATE_REPLIES_UNSENT_MAX_BYTES"]
-        assert good + sum(reader.answers[number] == refusal for number in looks) == 60
+        assert good + sum(reader.answers[number] == refusal for number in reads) == 60
         assert CANDIDATE_REPLIES_UNSENT_MAX_BYTES // (70 * CANDIDATE_INFO_MAX_BYTES) <= good < 60
         (again,) = reader.send(READ_CANDIDATES)
         await slow.apply_next()

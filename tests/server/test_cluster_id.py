@@ -23,20 +23,20 @@ class Recorded(LocalLog):
         return super().propose(command)
 
 
-def server_of(env: RealEnv, commands: list[bytes], told: list[bytes]) -> Server:
+def server_of(env: RealEnv, commands: list[bytes], reported_ids: list[bytes]) -> Server:
     server = Server(env, new_cluster_id=lambda: b"the cluster's id", peers_wall_s=env.wall)
-    server.on_cluster_id = told.append
+    server.on_cluster_id = reported_ids.append
     server.bind(Recorded(server, commands))
     return server
 
 
 @pytest.mark.shows("E4")
 def test_each_node_learns_cluster_id_exactly_once() -> None:
-    async def tell() -> None:
+    async def main() -> None:
         env = RealEnv(asyncio.get_running_loop())
         commands: list[bytes] = []
-        told: tuple[list[bytes], ...] = ([], [], [])
-        leader, follower, newcomer = (server_of(env, commands, heard) for heard in told)
+        reported_ids: tuple[list[bytes], ...] = ([], [], [])
+        leader, follower, newcomer = (server_of(env, commands, ids) for ids in reported_ids)
         try:
             leader.role_changed(True, 1, "local")
             for _ in range(20):
@@ -45,10 +45,10 @@ def test_each_node_learns_cluster_id_exactly_once() -> None:
                 follower.apply(index, 1, command)
             newcomer.restore(leader.freeze()()[:])
             newcomer.restore(leader.freeze()()[:])
-            assert told == ([b"the cluster's id"],) * 3
+            assert reported_ids == ([b"the cluster's id"],) * 3
         finally:
             for server in (leader, follower, newcomer):
                 server.close()
             env.close()
 
-    asyncio.run(asyncio.wait_for(tell(), 5))
+    asyncio.run(asyncio.wait_for(main(), 5))

@@ -260,12 +260,12 @@ def test_after_batch_callback_runs_when_batch_becomes_empty(
         first.acquire(MINE)
         await turns()
         assert batcher.queue.queued == 1
-        told: list[bool] = []
-        assert batcher.after_batch(lambda: told.append(True))
+        called: list[bool] = []
+        assert batcher.after_batch(lambda: called.append(True))
         first.close()
         await turns()
-        assert (batcher.queue.queued, told, seals) == (0, [], [None])
+        assert (batcher.queue.queued, called, seals) == (0, [], [None])
         type(batcher)._seal(batcher)
-        assert told == [True]
+        assert called == [True]
 
     run_on_node(scenario)

@@ -234,19 +234,19 @@ class WatchHarness:
     def __init__(self) -> None:
         self.loop = Loop()
         self.events = EventHistory(1)
-        self.told: dict[int, list[Any]] = {}
+        self.replies: dict[int, list[Any]] = {}
         self.watches = WatchHandler(self.loop, self.events, self._reply)  # type: ignore[arg-type]
-        self.looks = 0
+        self.scans = 0
         page = self.events.page
 
         def counted(*args: Any, **kwargs: Any) -> Any:
-            self.looks += 1
+            self.scans += 1
             return page(*args, **kwargs)
 
         self.events.page = counted  # type: ignore[method-assign]
 
     def _reply(self, number: int, rid: int, answer: bytes) -> None:
-        self.told[rid] = unpack(answer)
+        self.replies[rid] = unpack(answer)
 
     def ask(self, rid: int, prefix: bytes, *, after: int = 0) -> bytes | None:
         return self.watches.watch(1, rid, *watch(after, prefix, watch_id=rid.to_bytes(16, "big"))[1:])
@@ -260,18 +260,18 @@ def test_watches_on_same_prefix_share_one_scan_and_are_answered_in_slices() -> N
     handler = WatchHarness()
     for rid in range(1, 101):
         assert handler.ask(rid, b"mine/") is None
-    handler.looks = 0
+    handler.scans = 0
     handler.happen(b"yours/1")
     while handler.loop.turn():
         pass
-    assert (handler.looks, handler.told) == (1, {})
+    assert (handler.scans, handler.replies) == (1, {})
     handler.happen(b"mine/1")
     turns_taken = 0
     while handler.loop.turn():
         turns_taken += 1
-    assert (handler.looks, turns_taken >= 10) == (2, True)
-    assert list(handler.told) == list(range(1, 101))
-    assert all(answer[:3] == [Status.OK, 1, 2] for answer in handler.told.values())
+    assert (handler.scans, turns_taken >= 10) == (2, True)
+    assert list(handler.replies) == list(range(1, 101))
+    assert all(answer[:3] == [Status.OK, 1, 2] for answer in handler.replies.values())
     assert len(handler.watches) == 0
 
 
@@ -285,7 +285,7 @@ def test_new_watch_does_not_repeat_or_hide_pending_events() -> None:
     handler.happen(b"mine/2")
     while handler.loop.turn():
         pass
-    assert {rid: (answer[1], [row[2] for row in answer[3]]) for rid, answer in handler.told.items()} == {
+    assert {rid: (answer[1], [row[2] for row in answer[3]]) for rid, answer in handler.replies.items()} == {
         1: (1, [b"mine/1"]),
         2: (3, [b"mine/2"]),
     }
@@ -297,11 +297,11 @@ def test_events_for_canceled_watch_are_discarded() -> None:
     assert handler.watches.watch(1, 2, *watch(0, watch_id=b"w" * 16)[1:]) is None
     handler.happen(b"a")
     handler.watches.cancel(1, b"w" * 16)
-    assert handler.told.pop(2) == [Status.CANCELLED]
+    assert handler.replies.pop(2) == [Status.CANCELLED]
     assert handler.watches.watch(1, 3, *watch(1, watch_id=b"w" * 16)[1:]) is None
     while handler.loop.turn():
         pass
-    assert list(handler.told) == [1]
+    assert list(handler.replies) == [1]
     handler.watches.drop_connection(1)
     assert len(handler.watches) == 0
 

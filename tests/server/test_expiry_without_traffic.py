@@ -27,7 +27,7 @@ def test_expired_lease_reads_as_free_before_sweep(monkeypatch: pytest.MonkeyPatc
             assert coordinator.acquire(name, lease_time=1.5) is not None
         assert coordinator.acquire("job") is None, "the lease is still held"
         applied_ms = node.server.table.time_ms
-        eventually(lambda: coordinator.state("other").leader is None, 10.0, "the later of the two is shown as free")
+        eventually(lambda: coordinator.state("other").leader is None, 10.0, "the later lease has expired")
         assert [lease.name for lease in coordinator.leases()] == []
         assert node.server.table.time_ms == applied_ms, "the reads were served without applying a batch"
         assert coordinator.state("job", consistent=True).leader is None

@@ -150,7 +150,7 @@ def test_burst_of_listings_is_bounded_and_does_not_starve_others() -> None:
         greedy.send(*[leases()] * (2 * PAGES_QUEUED_MAX))
         assert (await other.ask(acquire(b"o" * 16)))[0] == Status.OK
         read = [answer for answer in greedy.answers.values() if answer[0] == Status.OK]
-        assert len(read) < PAGES_QUEUED_MAX // 2, "served before all the pages"
+        assert len(read) < PAGES_QUEUED_MAX // 2, "the other client must not wait for all page requests"
         for _ in range(10 * PAGES_QUEUED_MAX):
             if len(greedy.answers) == 2 * PAGES_QUEUED_MAX:
                 break

@@ -36,7 +36,9 @@ def test_large_state_reads_do_not_starve_other_clients() -> None:
         await turns()
         numbers = greedy.send(*[[int(Op.STATE), b"job", True]] * 100)
         assert (await other.ask(acquire(b"o" * 16, name=b"other")))[0] == Status.OK
-        assert sum(number in greedy.answers for number in numbers) < 20, "served before all the states"
+        assert sum(number in greedy.answers for number in numbers) < 20, (
+            "the other client must not wait for all state requests"
+        )
         await until(lambda: bool(greedy.ended) or all(number in greedy.answers for number in numbers))
         assert not greedy.ended, "too many replies in one iteration overflowed the output buffer"
         assert {len(greedy.answers[number][2]) for number in numbers} == {300}
@@ -68,8 +70,8 @@ def test_clients_share_one_time_slice_round_robin(
             before = asked
             await asyncio.sleep(0)
             assert asked - before <= 2
-            told = [len(raw.answers) for raw in crowd]
-            assert max(told) - min(told) <= 2, "no client may be starved by another"
+            reply_counts = [len(raw.answers) for raw in crowd]
+            assert max(reply_counts) - min(reply_counts) <= 2, "no client may be starved by another"
         await until(lambda: all(len(raw.answers) == 3 for raw in crowd))
 
     run_on_node(scenario)
@@ -136,13 +138,13 @@ def test_deferred_rejections_are_sent_in_slices(monkeypatch: pytest.MonkeyPatch)
         numbers = crowd.send(*[acquire(b"c%015d" % number) for number in range(100)])
         await until(lambda: len(node.server.batcher._waiting_callbacks) == 100)
         await turns()
-        told = [0]
+        reply_counts = [0]
         commit()
         for _ in range(1000):
             await asyncio.sleep(0)
-            told.append(sum(number in crowd.answers for number in numbers))
-        assert max(now - before for before, now in itertools.pairwise(told)) <= 2
-        assert told[-1] == 100
+            reply_counts.append(sum(number in crowd.answers for number in numbers))
+        assert max(now - before for before, now in itertools.pairwise(reply_counts)) <= 2
+        assert reply_counts[-1] == 100
         assert {crowd.answers[number][0] for number in numbers} == {Status.HELD}
 
     run_on_node(scenario)
@@ -313,13 +315,13 @@ def test_deferred_candidate_reads_are_answered_in_slices(monkeypatch: pytest.Mon
         numbers = greedy.send(*[[int(Op.CANDIDATES), b"job"]] * 50)
         await until(lambda: node.server.batcher.queue.queued + len(node.server.batcher._tickets) >= 50)
         await turns()
-        told = [0]
+        reply_counts = [0]
         for _ in range(1000):
             commit()
             await asyncio.sleep(0)
-            told.append(sum(number in greedy.answers for number in numbers))
-        assert told[-1] == 50
-        assert max(now - before for before, now in itertools.pairwise(told)) <= 2
+            reply_counts.append(sum(number in greedy.answers for number in numbers))
+        assert reply_counts[-1] == 50
+        assert max(now - before for before, now in itertools.pairwise(reply_counts)) <= 2
 
     run_on_node(scenario)
 
@@ -336,19 +338,19 @@ def test_extension_does_not_recheck_waiters(monkeypatch: pytest.MonkeyPatch) -> 
             [int(Op.WAIT), 60_000, [int(Op.ACQUIRE_ALL), b"w" * 16, names, 60_000, 1, 0, 0, b"t", b""]]
         )
         await turns()
-        looked: list[bytes] = []
+        checked: list[bytes] = []
         handler = node.server.waits
         original = handler.free_in_s
 
         def asked(waiter: QueuedAcquire, name: bytes) -> float:
-            looked.append(name)
+            checked.append(name)
             return original(waiter, name)
 
         monkeypatch.setattr(handler, "free_in_s", asked)
         for at, name in enumerate(names):
             assert (await holder.ask([int(Op.EXTEND), b"h%015d" % at, name, tokens[at], 120_000]))[0] == Status.OK
         await turns()
-        assert not looked
+        assert not checked
         for at, name in enumerate(names):
             assert (await holder.ask([int(Op.RELEASE), b"h%015d" % at, name, tokens[at], 0]))[0] == Status.OK
         await until(lambda: waiting[0] in other.answers)
@@ -366,11 +368,11 @@ def test_revoking_leader_group_sends_one_broadcast(monkeypatch: pytest.MonkeyPat
         broadcast: list[bytes] = []
         original = node.server.connections.broadcast
 
-        def told(data: bytes) -> None:
+        def record_broadcast(data: bytes) -> None:
             broadcast.append(data)
             original(data)
 
-        monkeypatch.setattr(node.server.connections, "broadcast", told)
+        monkeypatch.setattr(node.server.connections, "broadcast", record_broadcast)
         greedy.connection.hello = dataclasses.replace(greedy.connection.hello, role="admin")
         for session in node.server.connections._by_number.values():
             session.connection.hello = dataclasses.replace(session.connection.hello, role="admin")

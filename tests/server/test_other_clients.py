@@ -58,11 +58,11 @@ def test_no_reply_leaks_key_of_another_client() -> None:
         holder.records.put("job", b"value", lease=lease)
         dispatcher: Any = raft_of(holder).dispatcher
 
-        async def look() -> bytes:
+        async def run_queries() -> bytes:
             other = await Client(dispatcher.link._connector.node, OTHER).open()
             return pack([await other.answer(other.ask([int(code), *arguments])) for code, *arguments in QUERIES])
 
-        seen = asyncio.run_coroutine_threadsafe(look(), dispatcher._env._loop).result(10)
+        seen = asyncio.run_coroutine_threadsafe(run_queries(), dispatcher._env._loop).result(10)
         assert b"value" in seen
         assert dispatcher.new_id()[:CLIENT_KEY_BYTES] not in seen
 

@@ -76,7 +76,7 @@ def acquisition(acq_id: bytes, name: bytes = NAME) -> list[Any]:
 
 
 def run_on_node(scenario: Callable[[LocalNode], Coroutine[Any, Any, None]]) -> None:
-    async def tell() -> None:
+    async def main() -> None:
         env = RealEnv(asyncio.get_running_loop())
         node = LocalNode(env)
         try:
@@ -87,7 +87,7 @@ def run_on_node(scenario: Callable[[LocalNode], Coroutine[Any, Any, None]]) -> N
             node.close()
             env.close()
 
-    asyncio.run(tell())
+    asyncio.run(main())
 
 
 @pytest.mark.shows("I5")

@@ -47,7 +47,7 @@ class Host:
         self.free_at: dict[bytes, float] = {}
         self.silent: set[int] = set()
         self.proposed: list[QueuedAcquire] = []
-        self.told: list[tuple[str, QueuedAcquire]] = []
+        self.notifications: list[tuple[str, QueuedAcquire]] = []
 
     def alive(self, waiter: QueuedAcquire) -> bool:
         return waiter.number not in self.silent
@@ -59,10 +59,10 @@ class Host:
         self.proposed.append(waiter)
 
     def unresponsive(self, waiter: QueuedAcquire) -> None:
-        self.told.append(("unresponsive", waiter))
+        self.notifications.append(("unresponsive", waiter))
 
     def timed_out(self, waiter: QueuedAcquire) -> None:
-        self.told.append(("timed out", waiter))
+        self.notifications.append(("timed out", waiter))
 
 
 class Bench:
@@ -122,7 +122,7 @@ def test_timed_out_waiter_is_notified_and_removed(bench: Bench) -> None:
     bench.host.free_at[b"job"] = 100.0
     waiter = bench.arrive(b"job", wait_s=2.0)
     bench.env.run_until(2.0)
-    assert bench.host.told == [("timed out", waiter)]
+    assert bench.host.notifications == [("timed out", waiter)]
     bench.env.run_until(2.0)
     assert bench.queues.count == 0
     assert not bench.waited
@@ -132,10 +132,10 @@ def test_timed_out_waiter_is_notified_and_removed(bench: Bench) -> None:
 def test_timeout_during_proposal_waits_for_outcome(bench: Bench) -> None:
     waiter = bench.arrive(b"job", wait_s=1.0)
     bench.env.run_until(2.0)
-    assert bench.host.told == []
+    assert bench.host.notifications == []
     bench.queues.refused(waiter)
     bench.env.turn()
-    assert bench.host.told == [("timed out", waiter)]
+    assert bench.host.notifications == [("timed out", waiter)]
 
 
 @pytest.mark.shows("A1")
@@ -145,7 +145,7 @@ def test_unresponsive_waiter_is_not_proposed(bench: Bench) -> None:
     bench.host.silent.add(1)
     bench.env.run_until(3.0)
     assert bench.host.proposed == [live]
-    assert bench.host.told == [("unresponsive", silent)]
+    assert bench.host.notifications == [("unresponsive", silent)]
 
 
 @pytest.mark.shows("C4")
@@ -236,7 +236,7 @@ def test_unresponsive_waiters_are_dropped_in_slices(bench: Bench, monkeypatch: p
     pending = bench.env.pending()
     bench.queues.freed([b"a"])
     for dropped in range(1, 21):
-        assert bench.host.told == [("unresponsive", waiter) for waiter in silent[:dropped]]
+        assert bench.host.notifications == [("unresponsive", waiter) for waiter in silent[:dropped]]
         assert bench.host.proposed == []
         assert bench.env.pending() <= pending, "only one recheck is scheduled at a time"
         bench.env.turn()
@@ -250,10 +250,10 @@ def test_simultaneous_timeouts_are_handled_in_slices(bench: Bench, monkeypatch: 
     waiters = [bench.arrive(b"a", wait_s=2.0) for _ in range(20)]
     bench.env.loop.move_to(2.0)
     for _ in range(30):
-        before = len(bench.host.told)
+        before = len(bench.host.notifications)
         bench.env.turn()
-        assert len(bench.host.told) - before <= 1
-    assert bench.host.told == [("timed out", waiter) for waiter in waiters]
+        assert len(bench.host.notifications) - before <= 1
+    assert bench.host.notifications == [("timed out", waiter) for waiter in waiters]
     assert bench.env.pending() == 0
 
 
@@ -264,7 +264,7 @@ def test_no_timeout_for_waiter_granted_or_removed_after_deadline(bench: Bench, m
     granted, _, drained = [bench.arrive(b"a", conn=conn, wait_s=2.0) for conn in (1, 2, 3)]
     bench.env.loop.move_to(2.0)
     bench.env.turn()
-    assert bench.host.told == []
+    assert bench.host.notifications == []
     bench.host.free_at[b"a"] = 0.0
     bench.queues.freed([b"a"])
     assert bench.host.proposed == [granted]
@@ -272,7 +272,7 @@ def test_no_timeout_for_waiter_granted_or_removed_after_deadline(bench: Bench, m
     bench.env.turn()
     assert bench.queues.drain() == [granted, drained]
     bench.env.run_until(3.0)
-    assert bench.host.told == []
+    assert bench.host.notifications == []
 
 
 @pytest.mark.shows("C4")
@@ -288,4 +288,4 @@ def test_early_timer_still_times_out_waiter(bench: Bench) -> None:
     bench.env.loop.move_to(0.9998)
     bench.queues.refused(waiter)
     bench.env.run_until(2.0)
-    assert bench.host.told == [("timed out", waiter)]
+    assert bench.host.notifications == [("timed out", waiter)]

@@ -73,13 +73,13 @@ def test_node_with_invalid_wall_clock_stops_with_message(tmp_path: Path) -> None
     async def begin(wall_s: float) -> tuple[list[str], bool, bool]:
         env = RealEnv(asyncio.get_running_loop())
         env.wall = lambda: wall_s
-        said: list[str] = []
+        errors: list[str] = []
         config = NodeConfig(Address.parse(f"unix:{tmp_path}/node"), single=True, ephemeral=True)
-        node = await Node.start(env, config, said.append)
+        node = await Node.start(env, config, errors.append)
         try:
             with pytest.raises(CoordinationError, match="Correct this machine's clock"):
                 await node.ready(10.0)
-            return said, node.server.batcher.serving, bool(node._storage.meta.joined)
+            return errors, node.server.batcher.serving, bool(node._storage.meta.joined)
         finally:
             node.close()
             await node.net.wait_closed()
@@ -115,13 +115,13 @@ def test_member_with_invalid_wall_clock_joins_after_correction(wall_s: float) ->
     assert all(begins < group.server(name).table.next_token < begins + (60 << 21) for name in "ABC")
 
 
-@pytest.mark.parametrize("said", [2**63, 2**64 - 1, WALL_MAX_MS + 1, -1, -(2**63)])
+@pytest.mark.parametrize("peer_ms", [2**63, 2**64 - 1, WALL_MAX_MS + 1, -1, -(2**63)])
 @pytest.mark.shows("I2")
-def test_invalid_peer_time_does_not_affect_tokens(said: int) -> None:
+def test_invalid_peer_time_does_not_affect_tokens(peer_ms: int) -> None:
     group = Group()
     hello = group["B"].hello()
     group["A"].raft._members.peers["B"].hello = Hello(
-        "peer", "B", hello.incarnation, hello.cluster_id, {**hello.info, "wall_ms": said}
+        "peer", "B", hello.incarnation, hello.cluster_id, {**hello.info, "wall_ms": peer_ms}
     )
     group.form("A")
     group.heartbeat("A", "BC", 6)
@@ -130,17 +130,17 @@ def test_invalid_peer_time_does_not_affect_tokens(said: int) -> None:
     assert begins < group.server("A").table.next_token < begins + (60 << 21)
 
 
-@pytest.mark.parametrize("said", [WALL_MAX_MS - 2_999, 2**63, -1, -(2**63)])
+@pytest.mark.parametrize("peer_ms", [WALL_MAX_MS - 2_999, 2**63, -1, -(2**63)])
 @pytest.mark.shows("I2")
-def test_peers_wall_ms_ignores_out_of_range_time(said: int) -> None:
+def test_peers_wall_ms_ignores_out_of_range_time(peer_ms: int) -> None:
     w = World("ABC")
     hello = w["B"].hello()
     w["A"].raft._members.peers["B"].hello = Hello(
-        "peer", "B", hello.incarnation, hello.cluster_id, {**hello.info, "wall_ms": said}
+        "peer", "B", hello.incarnation, hello.cluster_id, {**hello.info, "wall_ms": peer_ms}
     )
     w.now += 3.0
     assert w["A"].raft.peers_wall_ms() == int((1_700_000_000.0 + w.now) * 1000)
-    if said > 0:
+    if peer_ms > 0:
         peer: Any = w["A"].raft._members.peers["B"]
         peer.hello.info["wall_ms"] = WALL_MAX_MS - 3_000
         assert w["A"].raft.peers_wall_ms() == WALL_MAX_MS
@@ -155,7 +155,7 @@ def _nothing_else(group: Group) -> None:
 
 
 @pytest.mark.parametrize(
-    ("cluster_id", "meanwhile", "says"),
+    ("cluster_id", "meanwhile", "message"),
     [
         (b"c" * 16, _clock_was_set, "Correct this machine's clock"),
         (b"too short", _nothing_else, f"the INIT operation failed with status {int(Status.INVALID)}"),
@@ -163,7 +163,7 @@ def _nothing_else(group: Group) -> None:
 )
 @pytest.mark.shows("I2")
 def test_leader_that_cannot_initialize_table_stops(
-    cluster_id: bytes, meanwhile: Callable[[Group], None], says: str
+    cluster_id: bytes, meanwhile: Callable[[Group], None], message: str
 ) -> None:
     group = Group(cluster_id)
     meanwhile(group)
@@ -171,7 +171,7 @@ def test_leader_that_cannot_initialize_table_stops(
         # A wins the election, but stops before `elect` returns.
         group.elect("A", "BC")
     (why,) = group["A"].fatal
-    assert says in why
+    assert message in why
     assert not group.server("A").batcher.serving
     assert not group["A"].raft.is_leader
     assert not group["B"].fatal + group["C"].fatal, "the other nodes keep running and can take over"

@@ -40,10 +40,10 @@ class Outcome:
 def play(seed: int, seconds: float, nodes: int, history: str, work: str) -> Outcome:
     """Run one seed. If it fails, the traceback is returned in ``Outcome.failure``."""
     try:
-        verdict = run(seed, seconds, nodes, history=Path(history.format(seed=seed)) if history else None, work=work)
+        result = run(seed, seconds, nodes, history=Path(history.format(seed=seed)) if history else None, work=work)
     except Exception:
         return Outcome(seed, failure=traceback.format_exc())
-    return Outcome(seed, verdict.seconds, dict(verdict.counts), verdict.fingerprint)
+    return Outcome(seed, result.seconds, dict(result.counts), result.fingerprint)
 
 
 def played(job: dict[str, Any]) -> dict[str, Any]:
@@ -155,7 +155,7 @@ def record_outcomes(
     campaign: Campaign, found: Iterator[Outcome], seconds: float, nodes: int, work: str, until: float
 ) -> None:
     """Record outcomes until there are no more or ``until`` has passed, printing failures and progress."""
-    began = told = time.monotonic()
+    began = reported_at = time.monotonic()
     seeds, simulated = 0, 0.0
     for outcome in found:
         campaign.add(outcome)
@@ -166,8 +166,8 @@ def record_outcomes(
                 f"{outcome.failure}"
             )
             sys.stdout.flush()
-        if now - told >= PROGRESS_S:
-            told = now
+        if now - reported_at >= PROGRESS_S:
+            reported_at = now
             sys.stderr.write(campaign.progress(seeds, simulated, now - began))
         if now >= until:
             return

@@ -231,11 +231,11 @@ class Faults:
             node, lambda disk: disk.failing.update({kind: OSError(errno.EIO, "Input/output error")})
         )
 
-    async def _disk_refuses(self, node: SimNode, spoil: Callable[..., object]) -> None:
+    async def _disk_refuses(self, node: SimNode, damage: Callable[..., object]) -> None:
         """Make a node's disk fail for a while. The node stops itself and is restarted until the disk works again."""
         node.host.disk_faulty = True
         for disk in node.host.disks.values():
-            spoil(disk)
+            damage(disk)
         await self._for(0.8)
         for disk in node.host.disks.values():
             disk.capacity_bytes = 1 << 62

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 ASKED_S = 3.0
 POLL_S = 0.02
-TRIES = 4
+ATTEMPTS = 4
 SETTLED_S = 30.0
 REPLACED_MAX = 2
 """The most nodes to replace in one run, so that the clients still know the address of a remaining node."""
@@ -35,9 +35,9 @@ class Change:
     def address(self) -> str:
         return f"{self.node.name}:7001"
 
-    async def ask(self, tries: int) -> bool:
-        """Send the request to the current Raft leader up to ``tries`` times, and return whether it succeeded."""
-        for _ in range(tries):
+    async def ask(self, attempts: int) -> bool:
+        """Send the request to the current Raft leader up to ``attempts`` times, and return whether it succeeded."""
+        for _ in range(attempts):
             leader = self.world.leader()
             if leader is None or leader.node is None:
                 await asyncio.sleep(0.1)
@@ -75,7 +75,7 @@ async def replace_member(world: World, count: Count) -> None:
     count("member added", world.leader())
     world.nodes.append(newcomer)
     adding = Change(world, newcomer, add=True)
-    if not await adding.ask(TRIES):
+    if not await adding.ask(ATTEMPTS):
         world.open_changes.append(adding)
         return
     leader = world.leader()
@@ -85,7 +85,7 @@ async def replace_member(world: World, count: Count) -> None:
     count("member removed", victim)
     removing = Change(world, victim, add=False)
     victim.leaving = True
-    if await removing.ask(TRIES):
+    if await removing.ask(ATTEMPTS):
         _gone(world, victim)
     else:
         world.open_changes.append(removing)
@@ -110,8 +110,8 @@ async def finish(world: World) -> None:
                 change.node.wipe()
                 await restarted(change.node)
             if world.loop.time() > until:
-                verb = "added" if change.add else "removed"
-                raise Violation(f"{change.node.name} was still not {verb} {SETTLED_S:g} s after the last fault")
+                action = "added" if change.add else "removed"
+                raise Violation(f"{change.node.name} was still not {action} {SETTLED_S:g} s after the last fault")
         if not change.add:
             _gone(world, change.node)
     world.open_changes.clear()

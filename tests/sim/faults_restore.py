@@ -50,9 +50,9 @@ def _is_whole(world: World) -> bool:
 def _backup(node: SimNode) -> Backup:
     """Return the backup that ``snapshot save`` would take from this node."""
     assert node.node is not None
-    said, state = node.node.raft.status(), node.node.server.freeze()()[:]
-    members = tuple(member["node_id"] for member in said["members"])
-    return Backup(node.host.rng.randbytes(16), 0, node.name, said["applied_index"], said["term"], members, state)
+    status, state = node.node.raft.status(), node.node.server.freeze()()[:]
+    members = tuple(member["node_id"] for member in status["members"])
+    return Backup(node.host.rng.randbytes(16), 0, node.name, status["applied_index"], status["term"], members, state)
 
 
 def _replace(world: World, backup: Backup) -> None:

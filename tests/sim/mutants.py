@@ -233,7 +233,7 @@ def _any_epoch(original: Any) -> Any:
     return answer
 
 
-def _replaced_is_heard(original: Any) -> Any:
+def _replaced_is_served(original: Any) -> Any:
     def add(self: Any, connection: Any) -> None:
         self._by_client.pop(connection.hello.incarnation, None)
         original(self, connection)
@@ -268,9 +268,9 @@ def unsealed_is_kept() -> Iterator[None]:
 
 def _from_memory(original: Any) -> Any:
     def after_log(self: Any, number: int, rid: int, read: Callable[[], bytes | None]) -> None:
-        said = read()
-        if said is not None:
-            self.reply(number, rid, said)
+        reading = read()
+        if reading is not None:
+            self.reply(number, rid, reading)
 
     return after_log
 
@@ -319,7 +319,7 @@ MUTANTS: dict[str, Mutant] = {
     "retry answered without remaining": _table(RetryWithoutRemaining),
     "tokens used again after a restart": _table(TokensReusedAfterRestore),
     "requests of another epoch accepted": replaced(RequestHandler, "_answer", _any_epoch),
-    "replaced connection heard": replaced(ClientConnections, "add", _replaced_is_heard),
+    "replaced connection heard": replaced(ClientConnections, "add", _replaced_is_served),
     "unsealed requests of a gone connection kept": unsealed_is_kept,
     "queue kept after the reign": replaced(Batcher, "close", _queue_kept_after_stepdown),
     "waiter proposed unheard": replaced(WaitHandler, "alive", lambda original: lambda self, waiter: True),

@@ -12,7 +12,7 @@ from tests.sim.mutants import Mutant, replaced
 from tests.sim.work_deaths import DoomedWorker
 
 
-def _at_once(original: Any) -> Any:
+def _search_immediately(original: Any) -> Any:
     """Look for a dead client's leases before its last requests have been applied."""
     return lambda self, client, rid, client_id: self._search(client.number, rid, client_id, b"", 0)
 
@@ -38,7 +38,7 @@ MUTANTS: dict[str, Mutant] = {
     "children of a dead process forgotten": replaced(
         DoomedWorker, "may_be_reported_at", lambda original: lambda self: self.died_at
     ),
-    "leases of the dead ended before their last requests": replaced(EndedClientHandler, "end", _at_once),
+    "leases of the dead ended before their last requests": replaced(EndedClientHandler, "end", _search_immediately),
     "requests of the dead still served": replaced(ClientConnections, "drop_client", _still_served),
     "living node reported as dead": replaced(work_deaths, "has_ended", lambda original: lambda node, process: True),
     "any node's end taken for the leader's": replaced(Elections, "node_ended", _any_key),

@@ -21,7 +21,7 @@ def _another_id(original: Any) -> Any:
     return operation
 
 
-def _at_once(original: Any) -> Any:
+def _read_unconfirmed(original: Any) -> Any:
     """Serve record reads from memory without confirming that the node is still the Raft leader."""
     return lambda self, client, rid, key: self._record(client, key)
 
@@ -31,7 +31,7 @@ MUTANTS: dict[str, Mutant] = {
     "record written under a token that is over": lambda: in_place(TokenUnchecked),
     "retried write of a record applied again": lambda: in_place(RetryIsAppliedAgain),
     "retried write of a record under another id": replaced(WriteRequest, "operation", _another_id),
-    "record read without a fresh majority": replaced(RecordHandler, "get", _at_once),
+    "record read without a fresh majority": replaced(RecordHandler, "get", _read_unconfirmed),
 }
 WORK_OF: dict[str, str] = dict.fromkeys(list(MUTANTS)[2:], "records")
 """The mutants that are only detected by the ``records`` workload."""

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 RESTART_S = 1.0
-HEARD_SLACK_S = 0.1
+SILENCE_SLACK_S = 0.1
 
 
 class SimNode:
@@ -110,7 +110,7 @@ class SimNode:
             return propose(command)
 
         def granting(waiter: Any) -> None:
-            self._see(lambda: self._heard(unpack(waiter.operation)))
+            self._see(lambda: self._check_recent_contact(unpack(waiter.operation)))
             grant(waiter)
 
         for owner, name, hook in (
@@ -139,12 +139,12 @@ class SimNode:
             if other.node.raft.has_fresh_majority():
                 raise Violation(f"{self.name} leads in term {term} while {other.name} may still answer from memory")
 
-    def _heard(self, operation: list[Any]) -> None:
+    def _check_recent_contact(self, operation: list[Any]) -> None:
         """Check that the node has recently heard from the client of a waiter that it proposes."""
         client = operation[7].decode()
-        heard_at = self.world.network.heard.get((client, self.name), 0.0)
+        heard_at = self.world.network.last_received_at.get((client, self.name), 0.0)
         silent_s = self.world.loop.time() - heard_at
-        if silent_s > WAITER_SILENCE_MAX_S * 1.01 + HEARD_SLACK_S:
+        if silent_s > WAITER_SILENCE_MAX_S * 1.01 + SILENCE_SLACK_S:
             raise Violation(f"{self.name} proposes a waiter of {client}, which has been silent for {silent_s:.2f} s")
 
 

@@ -230,15 +230,15 @@ class Observer:
             raise Violation(f"the state of {node} diverges from the log at index {self.last_index} (I6)")
         if kept.next != self.table.next_event:
             raise Violation(f"the next event number is {kept.next} on {node}, but {self.table.next_event} in the log")
-        after, told = kept.first - 1, list[list[Any]]()
+        after, delivered = kept.first - 1, list[list[Any]]()
         while after + 1 < kept.next:
             _, after, rows = kept.page(after, b"", extended=True)
             # Drop the timestamp, which comes from each node's own clock.
-            told += [row[:-1] for row in rows]
+            delivered += [row[:-1] for row in rows]
         expected = [
             [number, *self._events[number]] for number in range(kept.first, kept.next) if number in self._events
         ]
-        if told != expected:
+        if delivered != expected:
             raise Violation(f"the events of {node} from number {kept.first} on differ from those in the log (D9)")
 
     def fingerprint(self) -> str:

@@ -25,7 +25,7 @@ WORK_ENDS_S = 60.0
 
 
 @dataclass(frozen=True)
-class Verdict:
+class SimulationResult:
     """The result of one run. The same seed always gives the same result."""
 
     seed: int
@@ -44,13 +44,13 @@ def run(
     durability: Durability = "fsync",
     injector: Callable[[World], Faults] = Faults,
     work: str = "all",
-) -> Verdict:
+) -> SimulationResult:
     """Run the simulation for one seed.
 
     Args:
         nodes: the group size, or 0 to let the seed choose it.
         history: where to save the clients' history if the run fails.
-        weather: creates the fault injector. The default injects random faults.
+        injector: creates the fault injector. The default injects random faults.
         work: the client workload, a key of ``work.WORKS``.
 
     Raises:
@@ -66,7 +66,9 @@ def run(
             violations = check(world.history.events)
             if violations:
                 raise Violation("the history is invalid: " + "; ".join(violations[:5]))
-            return Verdict(seed, world.loop.time(), world.counts + world.observer.counts, world.observer.fingerprint())
+            return SimulationResult(
+                seed, world.loop.time(), world.counts + world.observer.counts, world.observer.fingerprint()
+            )
         except Exception as failure:
             if history is not None:
                 recorder.save(world.history.events, history)

@@ -10,7 +10,7 @@ import pytest
 
 from tenure.cluster.storage import Durability, StorageDamaged
 from tests.sim.faults_power import PowerCuts
-from tests.sim.run import Verdict, run
+from tests.sim.run import SimulationResult, run
 from tests.sim.violation import Violation
 
 SECONDS = 12.0
@@ -25,7 +25,7 @@ def _quiet() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
-def cuts(seed: int, durability: Durability) -> Verdict:
+def cuts(seed: int, durability: Durability) -> SimulationResult:
     """Run a seed with power cuts. Only in process mode does the kernel flush its page cache by itself."""
     injector = partial(PowerCuts, written_back=durability == "process")
     return run(seed, SECONDS, durability=durability, injector=injector)

@@ -16,17 +16,17 @@ from tests.sim.violation import Violation
 from tests.sim.worker import Worker
 from tests.sim.world import World
 
-TOLD_WITHIN_S = 30.0
+DELIVERED_WITHIN_S = 30.0
 
 
 class Watcher:
-    """A watch run by one worker. ``told`` and ``gaps`` count the events and the gap notices that it received."""
+    """A watch run by one worker. ``received`` and ``gaps`` count the events and the gap notices that it received."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
         self._observer = worker.world.observer
         self.seen = -1
-        self.told = self.gaps = 0
+        self.received = self.gaps = 0
         self._task = asyncio.get_running_loop().create_task(self._watch())
 
     async def _watch(self) -> None:
@@ -44,34 +44,36 @@ class Watcher:
                 self._worker.world.fail(violation)
                 return
 
-    def _take(self, told: LeaseEvent | WatchGap | None) -> None:
-        assert told is not None
-        if isinstance(told, WatchGap):
+    def _take(self, event: LeaseEvent | WatchGap | None) -> None:
+        assert event is not None
+        if isinstance(event, WatchGap):
             self.gaps += 1
-            if told.after != self.seen:
+            if event.after != self.seen:
                 raise Violation(
-                    f"{self._worker.name} had seen event {self.seen}, but received a gap after {told.after} (D9)"
+                    f"{self._worker.name} had seen event {self.seen}, but received a gap after {event.after} (D9)"
                 )
         else:
-            self.told += 1
-            self._check(told)
-        self.seen = told.sequence
+            self.received += 1
+            self._check(event)
+        self.seen = event.sequence
 
-    def _check(self, told: LeaseEvent) -> None:
-        if told.sequence != self.seen + 1:
-            raise Violation(f"{self._worker.name} received event {told.sequence} after {self.seen} without a gap (D9)")
-        row: list[Any] | None = self._observer.event(told.sequence)
-        expected = None if row is None else read_page([0, told.sequence, told.sequence, [row]], told.sequence - 1)[0][0]
-        if told != expected:
-            raise Violation(f"{self._worker.name} received {told}, expected {expected} (D9)")
+    def _check(self, event: LeaseEvent) -> None:
+        if event.sequence != self.seen + 1:
+            raise Violation(f"{self._worker.name} received event {event.sequence} after {self.seen} without a gap (D9)")
+        row: list[Any] | None = self._observer.event(event.sequence)
+        expected = (
+            None if row is None else read_page([0, event.sequence, event.sequence, [row]], event.sequence - 1)[0][0]
+        )
+        if event != expected:
+            raise Violation(f"{self._worker.name} received {event}, expected {expected} (D9)")
 
     async def close(self, newest: int) -> None:
         """Wait until the watcher has received all events up to ``newest``, then stop it."""
-        until = self._worker.world.loop.time() + TOLD_WITHIN_S
+        until = self._worker.world.loop.time() + DELIVERED_WITHIN_S
         while self.seen < newest and not self._task.done():
             if self._worker.world.loop.time() > until:
                 raise Violation(
-                    f"{self._worker.name} is still at event {self.seen} of {newest} after {TOLD_WITHIN_S:g} s (D9)"
+                    f"{self._worker.name} is still at event {self.seen} of {newest} after {DELIVERED_WITHIN_S:g} s (D9)"
                 )
             await asyncio.sleep(0.05)
         self._task.cancel()
@@ -94,5 +96,5 @@ class Watched(Faults):
         newest = self.world.observer.table.next_event - 1
         for watcher in self.watchers:
             await watcher.close(newest)
-        self.world.counts["events told"] += sum(watcher.told for watcher in self.watchers)
+        self.world.counts["events told"] += sum(watcher.received for watcher in self.watchers)
         self.world.counts["gaps told"] += sum(watcher.gaps for watcher in self.watchers)

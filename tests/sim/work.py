@@ -49,7 +49,7 @@ async def hold(worker: Worker, lease: Any, arguments: dict[str, Any]) -> None:
     for _ in range(rng.randint(1, 4)):
         await asyncio.sleep(rng.expovariate(1 / (lease_s / 3)))
         await worker.host.awake()
-        if not worker.look(lease):
+        if not worker.check_lease(lease):
             break
         if rng.random() < 0.3:
             await worker.extend(lease, rng.choice([None, lease_s / 3 + 0.1, lease_s * 2]))
@@ -57,7 +57,7 @@ async def hold(worker: Worker, lease: Any, arguments: dict[str, Any]) -> None:
         # Simulate a job that overruns, so that the lease expires unless it is renewed automatically.
         await asyncio.sleep(lease_s)
         await worker.host.awake()
-        worker.look(lease)
+        worker.check_lease(lease)
     await worker.release(lease, arguments)
 
 

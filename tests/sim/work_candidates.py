@@ -56,7 +56,7 @@ async def stand(worker: Worker) -> None:
     worker.world.observer.acknowledged(lease.name, lease.token)
     await asyncio.sleep(rng.expovariate(2 / lease_s))
     await worker.host.awake()
-    worker.look(lease)
+    worker.check_lease(lease)
     history = worker.world.history
     number = history.call(worker.name, "release", [OFFICE], token=lease.token, min_lease=False)
     try:
@@ -67,8 +67,8 @@ async def stand(worker: Worker) -> None:
     history.returned(number, "ok" if freed else "no")
 
 
-async def look(worker: Worker) -> None:
+async def list_candidates(worker: Worker) -> None:
     await worker.coordinator.aio.candidates(OFFICE, timeout=TIMEOUT_S)
 
 
-WORK: tuple[Work, ...] = (Work("stand for a name", 0.05, stand), Work("look at candidates", 0.01, look))
+WORK: tuple[Work, ...] = (Work("stand for a name", 0.05, stand), Work("look at candidates", 0.01, list_candidates))

@@ -49,12 +49,12 @@ class ElectorRun:
     runs: bool = False
     given_up: bool = False
     lease: Any = None
-    heard: bool = False
+    saw_cancellation: bool = False
 
     @property
-    def told(self) -> bool:
+    def notified(self) -> bool:
         """Whether the action has been notified that its lease is lost."""
-        return self.heard if self.cancels else self.lease.lost.is_set()
+        return self.saw_cancellation if self.cancels else self.lease.lost.is_set()
 
     def wrong(self, what: str) -> None:
         self.worker.world.fail(Violation(f"the action of {self.worker.name} for {self.name!r} {what}"))
@@ -71,11 +71,11 @@ class ElectorRun:
             for _ in range(rng.randint(1, 5)):
                 await asyncio.sleep(rng.expovariate(3 / self.lease_s))
                 await self.worker.host.awake()
-                self.worker.look(lease)
+                self.worker.check_lease(lease)
             if rng.random() < 0.1:
                 raise Failure
         except asyncio.CancelledError:
-            self.heard = True
+            self.saw_cancellation = True
             if not (lease.lost.is_set() and self.cancels) and not self.given_up:
                 self.wrong("was cancelled for no reason")
             # Simulate cleanup that takes some time.
@@ -86,7 +86,7 @@ class ElectorRun:
             self.runs = False
         return int(lease.token)
 
-    def judge(self, result: Any) -> None:
+    def check_result(self, result: Any) -> None:
         """Check the result of a call that returned normally."""
         history = self.worker.world.history
         self.worker.world.counts[type(result).__name__] += 1
@@ -135,7 +135,7 @@ async def lead(worker: Worker) -> None:
             await asyncio.wait({run}, timeout=worker.rng.expovariate(1 / elector_run.lease_s))
             elector_run.given_up = not run.done()
             run.cancel()
-        elector_run.judge(await run)
+        elector_run.check_result(await run)
     except asyncio.CancelledError:
         if not elector_run.given_up:
             raise

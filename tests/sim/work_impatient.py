@@ -46,7 +46,7 @@ async def give_up(worker: Worker) -> None:
     await asyncio.sleep(rng.expovariate(1 / 0.05))
     await worker.host.awake()
     for lease in asked.result():
-        worker.look(lease)
+        worker.check_lease(lease)
         await worker.release(lease, arguments)
 
 

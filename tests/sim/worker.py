@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from tests.sim.work_electors import ElectorRun
     from tests.sim.world import World
 
-TOLD_SLACK_S = 0.5 + CONFIRM_TIMEOUT_MIN_S
+RETURN_SLACK_S = 0.5 + CONFIRM_TIMEOUT_MIN_S
 """How long a call may exceed its wait time plus its timeout. This includes the time to confirm a late grant."""
 EXTENDED = {Extended: "ok", NotHeld: "no", Unknown: "unknown"}
 _ENDED = (Status.OK, Status.NOT_HELD)
@@ -64,7 +64,7 @@ class Worker:
         return [
             (each.lease.token, each.lease.slot)
             for each in self.elector_runs
-            if each.runs and each.name == lease.decode() and not each.told
+            if each.runs and each.name == lease.decode() and not each.notified
         ]
 
     @property
@@ -168,8 +168,8 @@ class Worker:
     async def burst(self, count: int) -> None:
         """Overload the group with ``count`` concurrent requests that do not wait."""
         arguments: dict[str, Any] = {"lease_time": 0.3, "wait_time": 0.0, "timeout": 1.0}
-        tries = [self.acquire([f"burst-{number % 7}"], arguments) for number in range(count)]
-        for found in await asyncio.gather(*tries, return_exceptions=True):
+        attempts = [self.acquire([f"burst-{number % 7}"], arguments) for number in range(count)]
+        for found in await asyncio.gather(*attempts, return_exceptions=True):
             if isinstance(found, list):
                 for lease in found:
                     with suppress(CoordinationError):
@@ -202,7 +202,7 @@ class Worker:
             raise
         finally:
             took_s = self.host.clock() - began
-            bound_s = arguments["wait_time"] + arguments["timeout"] + TOLD_SLACK_S
+            bound_s = arguments["wait_time"] + arguments["timeout"] + RETURN_SLACK_S
             if took_s > bound_s and pauses == self.host.pauses and sys.exc_info()[0] is not asyncio.CancelledError:
                 self.world.fail(
                     Violation(f"{self.name} waited {took_s:.2f} s for {names}, but the limit is {bound_s:.2f} s")
@@ -222,9 +222,9 @@ class Worker:
             raise
         history.returned(number, "ok", slots=[[leader.slot, leader.token] for leader in state.leaders])
 
-    def look(self, lease: Any) -> bool:
+    def check_lease(self, lease: Any) -> bool:
         held: bool = lease.confidence != "lost"
-        self.world.history.look(self.name, lease.token, held, lease.remaining())
+        self.world.history.check_lease(self.name, lease.token, held, lease.remaining())
         return held
 
     async def extend(self, lease: Any, lease_s: float | None) -> None:

@@ -53,8 +53,8 @@ def test_inaccessible_directory_raises_usage_error(mode: int) -> None:
     with tempfile.TemporaryDirectory() as above:
         Path(above).chmod(0o755)
         path = f"{above}/n1"
-        said = run_unprivileged(CLOSED, path, str(mode))
-        assert f"data directory '{path}/closed' cannot be used: Permission denied" in said
-        assert f"data directory '{path}/closed' cannot be used: meta: Permission denied" in said, (
+        output = run_unprivileged(CLOSED, path, str(mode))
+        assert f"data directory '{path}/closed' cannot be used: Permission denied" in output
+        assert f"data directory '{path}/closed' cannot be used: meta: Permission denied" in output, (
             "the error must name the file when the directory itself is accessible"
         )

@@ -108,7 +108,7 @@ def test_reading_changes_nothing() -> None:
 @pytest.mark.parametrize(
     ("index", "term", "kept"),
     [(2, 3, [1, 2, 3]), (3, 3, [1, 2, 3]), (2, 4, []), (3, 4, []), (4, 3, [])],
-    ids=["inside", "at its end", "of another term", "of another term at its end", "beyond it"],
+    ids=["inside the log", "at the log end", "different term", "different term at the log end", "beyond the log end"],
 )
 def test_offline_read_returns_same_entries_as_startup(index: int, term: int, kept: list[int]) -> None:
     """The node saved a snapshot from the leader, and died before it trimmed its log to match."""

@@ -266,8 +266,8 @@ def test_unknown_durability_is_rejected() -> None:
 @pytest.mark.parametrize("durability", ["fsync", "process"])
 def test_process_durability_logs_warning_on_open(durability: Durability, caplog: pytest.LogCaptureFixture) -> None:
     _, storage = opened(SimDisk(), durability)
-    said = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
-    assert said == (
+    logged = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    assert logged == (
         ["storage.durability durability=process data survives a process crash, but not a power failure"]
         if durability == "process"
         else []

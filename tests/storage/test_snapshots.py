@@ -178,7 +178,7 @@ def test_failed_save_is_reported_and_can_be_retried(caplog: pytest.LogCaptureFix
         assert open_storage(env.port, "data", "fsync", segment_bytes=4096).snapshots.latest() == (9, 4, b"new")
 
 
-@pytest.mark.parametrize("meanwhile", [False, True], ids=["after it", "meanwhile"])
+@pytest.mark.parametrize("meanwhile", [False, True], ids=["append after the snapshot", "append during the snapshot"])
 def test_snapshot_that_does_not_fit_leaves_space_for_journal(meanwhile: bool) -> None:
     drive = saved((5, 3, b"old"))
     env, done = new_env(drive)

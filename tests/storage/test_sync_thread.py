@@ -80,11 +80,11 @@ def test_falls_back_to_disk_thread_when_out_of_descriptors(harness: Harness) -> 
 
 
 def test_stop_waits_for_write_and_skips_callbacks(harness: Harness) -> None:
-    heard: list[object] = []
+    results: list[object] = []
     before = set(threading.enumerate())
-    harness.work.write(harness.file, bytes(4 << 20), 0, heard.append)
+    harness.work.write(harness.file, bytes(4 << 20), 0, results.append)
     assert harness.work.stop()
     assert set(threading.enumerate()) <= before
-    harness.work.write(harness.file, b"late", 4 << 20, heard.append)
+    harness.work.write(harness.file, b"late", 4 << 20, results.append)
     harness.loop.run_until_complete(asyncio.sleep(0))
-    assert (harness.file.size(), heard) == (4 << 20, [])
+    assert (harness.file.size(), results) == (4 << 20, [])

@@ -44,7 +44,7 @@ class Holders:
 
     def await_next(self) -> Note:
         known = {note.token for note in self.notes()}
-        eventually(lambda: {note.token for note in self.notes()} - known, PATIENCE_S, "the name is granted again")
+        eventually(lambda: {note.token for note in self.notes()} - known, PATIENCE_S, "the lease is granted again")
         return self.notes()[-1]
 
     def await_all(self) -> None:
@@ -53,7 +53,7 @@ class Holders:
         eventually(
             lambda: len({note.pid for note in self.notes() if note.token not in known}) == HOLDERS,
             PATIENCE_S,
-            "every process has held the name again",
+            "every process has held the lease again",
         )
 
     def check(self) -> None:

@@ -243,7 +243,7 @@ class Process:
         """Keep sampling the lease's validity as an application thread would, even while the I/O thread is frozen."""
         left = 0.0 if lease.reason or self.dead else lease.deadline() - self.clock()
         if not self.dead:
-            self.world.history.look(self.name, number_of(lease), left > 0, left)
+            self.world.history.check_lease(self.name, number_of(lease), left > 0, left)
         if left > 0:
             self.world.at(min(0.2, max(left - 0.001, 0.002)), functools.partial(self._sample_validity, lease))
 

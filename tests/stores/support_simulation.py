@@ -51,7 +51,7 @@ class World:
     Attributes:
         calm_at: the time at which the first phase ends.
         healthy_at: the time from which calls must succeed.
-        stuck: the liveness violations.
+        liveness_violations: a description of each failure to make progress.
     """
 
     def __init__(self, seed: int, fault: str) -> None:

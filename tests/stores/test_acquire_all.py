@@ -29,7 +29,7 @@ def witnessed(coordinator: Any) -> None:
 
 def waiting_for_b(coordinator: tenure.Coordinator, threads: ThreadPoolExecutor, **options: Any) -> Future[Any]:
     waiting = threads.submit(coordinator.acquire_all, ["b", "a"], **{"wait_time": 10, **options})
-    eventually(lambda: coordinator.state("b").waiters == 1, what="it waits for b")
+    eventually(lambda: coordinator.state("b").waiters == 1, what="the caller waits for b")
     return waiting
 
 

@@ -162,7 +162,7 @@ def test_schedule_resumes_after_authentication_error(
                 refusing.setattr(MemoryStore, method, refuse)
             schedule = tenure.scheduled(coordinator, "job", every=0.1)
             stack.enter_context(schedule(runs.append))
-            eventually(lambda: len(refusals) > 1, 10.0, "the schedule has tried again")
+            eventually(lambda: len(refusals) > 1, 10.0, "the schedule has retried")
             with pytest.raises(tenure.CoordinationError):
                 tenure.leader_only(tenure.LeaderElector(coordinator), "other", failure_mode="run_anyway")(
                     lambda: None
@@ -196,7 +196,7 @@ def test_undelivered_grant_is_released(coordinator: tenure.Coordinator, monkeypa
         with pytest.raises(tenure.Indeterminate):
             coordinator.acquire("job", timeout=0.2)
     eventually(
-        lambda: [period.reason for period in coordinator.lease_history("job")] == ["abandoned"], 5.0, "the name is free"
+        lambda: [period.reason for period in coordinator.lease_history("job")] == ["abandoned"], 5.0, "the lock is free"
     )
 
 
@@ -273,7 +273,7 @@ def test_token_increases_after_pause_during_sweep(url: str, monkeypatch: pytest.
     def pause(store: MemoryStore, key: str, timeout: float) -> Seen:
         monkeypatch.setattr(MemoryStore, "read", read)
         seen = read(store, key, timeout)
-        eventually(lambda: time.time() > (seen.now or 0) + 0.3, 5.0, "the answer is old")
+        eventually(lambda: time.time() > (seen.now or 0) + 0.3, 5.0, "the reply is stale")
         with held(other) as lease:
             earlier.append(lease.token)
         store.swap("n/job", read(store, "n/job", timeout).version, None, timeout)
@@ -345,7 +345,7 @@ def test_short_lived_client_gets_expired_lease(coordinator: tenure.Coordinator, 
             return lease is not None and lease.release()
 
     held(coordinator, lease_time=0.1)
-    eventually(try_once, 10.0, "both clocks say that the lease is over")
+    eventually(try_once, 10.0, "the lease has expired on both clocks")
 
 
 def test_expiry_is_dated_at_the_end_of_the_lease(coordinator: tenure.Coordinator) -> None:

@@ -186,7 +186,11 @@ def test_crash_without_synchronous_commit_is_a_loss(
     coordinator = survivor(connect, url) if when == "since a reload" else None
     with server.setting("synchronous_commit", "off"):
         coordinator = coordinator or survivor(connect, url)
-        eventually(lambda: coordinator.promises and root(url).durability == "none", PATIENCE_S, "the root records it")
+        eventually(
+            lambda: coordinator.promises and root(url).durability == "none",
+            PATIENCE_S,
+            "the root document records the durability",
+        )
         coordinator.close()
     simulate_crash(server, url)
     assert len(decided_losses(connect(url))) == 1

@@ -324,10 +324,10 @@ def test_trim_keeps_one_connection_and_the_listener_takes_it_from_the_pool(
         store.trim()
         eventually(lambda: len(server.backends()) == 1, TIMEOUT_S, "one connection is left")
         idle = server.backends()
-        heard: queue.SimpleQueue[str] = queue.SimpleQueue()
-        threads.submit(store.listen, lambda key, _: heard.put(key))
+        notified_keys: queue.SimpleQueue[str] = queue.SimpleQueue()
+        threads.submit(store.listen, lambda key, _: notified_keys.put(key))
         try:
-            heard.get(timeout=TIMEOUT_S)
+            notified_keys.get(timeout=TIMEOUT_S)
             assert server.backends() == idle
         finally:
             store.close()
@@ -336,10 +336,10 @@ def test_trim_keeps_one_connection_and_the_listener_takes_it_from_the_pool(
 def test_listener_notices_a_connection_that_died_silently(
     server: DurablePostgres, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    heard: queue.SimpleQueue[str] = queue.SimpleQueue()
+    notified_keys: queue.SimpleQueue[str] = queue.SimpleQueue()
     with ThreadPoolExecutor(1) as threads, contextlib.closing(store):
-        listener = threads.submit(store.listen, lambda key, _: heard.put(key))
-        heard.get(timeout=TIMEOUT_S)
+        listener = threads.submit(store.listen, lambda key, _: notified_keys.put(key))
+        notified_keys.get(timeout=TIMEOUT_S)
         with stopped(*server.backends("query LIKE 'LISTEN%'")):
             monkeypatch.setattr(postgresql, "HEARTBEAT_S", 0.1)
             assert isinstance(listener.exception(TIMEOUT_S), TimeoutError)

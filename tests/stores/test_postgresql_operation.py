@@ -140,13 +140,13 @@ def test_work_that_is_due_after_a_crash_runs(server: DurablePostgres, url: str) 
         crashing = server.now()
         server.crash_one_backend()
         recovered, before = server.now(), len(times)
-        eventually(lambda: len(times) > before and ran.count("scheduled") > 1, 30.0, "the next time has run")
+        eventually(lambda: len(times) > before and ran.count("scheduled") > 1, 30.0, "the next scheduled time has run")
         submitted.submit("after")
         eventually(lambda: "after" in ran, 30.0, "the submitted run has run")
         with held(coordinator):
             assert crashing < epoch_began(coordinator) < recovered
         first_due = (recovered // 6 + 1) * 6
-        eventually(lambda: times[-1].timestamp() >= first_due, 30.0, "the first time after the crash has run")
+        eventually(lambda: times[-1].timestamp() >= first_due, 30.0, "the first scheduled time after the crash has run")
         assert first_due in [due.timestamp() for due in times]
         # Crash recovery loses no committed writes, so even a run that was due during the outage is not suspect.
         assert [run for run in coordinator.jobs.runs() if run.state == "failed" or run.suspect_since] == []
@@ -161,8 +161,10 @@ def test_promises_ignore_a_backup_and_follow_the_settings(server: DurablePostgre
             job = tenure.job(coordinator, "mail")(lambda run: run.step("send", lambda key: None))
             assert job.run("a").state == "done"
             with server.setting("synchronous_commit", "off"):
-                eventually(lambda: coordinator.promises.records == "may_lose_writes", 30.0, "the promise is withdrawn")
-            eventually(lambda: coordinator.promises.records == "durable", 30.0, "the promise is back")
+                eventually(
+                    lambda: coordinator.promises.records == "may_lose_writes", 30.0, "records are no longer durable"
+                )
+            eventually(lambda: coordinator.promises.records == "durable", 30.0, "records are durable again")
 
 
 @contextlib.contextmanager
@@ -192,7 +194,7 @@ def test_schedule_and_job_resume_after_the_role_was_refused(server: DurablePostg
         tenure.scheduled(coordinator, "schedule", every=0.2)(times.append),
         tenure.job(coordinator, "job", every=0.2, lease_time=1)(lambda run: runs.append(run.id)),
     ):
-        eventually(lambda: times and runs, 30.0, "both have run")
+        eventually(lambda: times and runs, 30.0, "both jobs have run")
         with _login_refused(server, role(url), how):
             until = time.monotonic() + 3.0
             terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = %s"
@@ -253,7 +255,9 @@ def test_idle_django_worker_holds_at_most_two_connections(server: DurablePostgre
             for name in names:
                 operator.jobs.run_now(name)
             # Each job lists its items twice and has one step.
-            eventually(lambda: server.run(url, "SELECT count(*) FROM calls") == [(5 * 3 + 3,)], 30.0, "all have run")
+            eventually(
+                lambda: server.run(url, "SELECT count(*) FROM calls") == [(5 * 3 + 3,)], 30.0, "all jobs have run"
+            )
         eventually(lambda: set(sessions()) == {("tenure",)}, 10.0, "Django's own connections are closed")
         eventually(lambda: len(sessions()) <= 2, 30.0, "the worker is idle")
         until = time.monotonic() + 6.0

@@ -42,7 +42,7 @@ def free_backlog(server: Redis) -> None:
 
 
 def await_uptime(server: Redis, seconds: int) -> None:
-    eventually(lambda: int(info(server, "server")["uptime_in_seconds"]) >= seconds, PATIENCE_S, "the server has run")
+    eventually(lambda: int(info(server, "server")["uptime_in_seconds"]) >= seconds, PATIENCE_S, "the uptime is reached")
 
 
 def test_backups_keep_the_epoch(server: Redis) -> None:

@@ -49,11 +49,11 @@ def announce(sentinel: Redis, primary: Redis) -> None:
 
 @contextlib.contextmanager
 def listening(store: Store) -> Iterator[tuple[Future[None], queue.SimpleQueue[str]]]:
-    heard: queue.SimpleQueue[str] = queue.SimpleQueue()
+    notified_keys: queue.SimpleQueue[str] = queue.SimpleQueue()
     with ThreadPoolExecutor(1) as thread, contextlib.closing(store):
-        listener = thread.submit(store.listen, lambda key, _: heard.put(key))
-        assert heard.get(timeout=TIMEOUT_S) == ""
-        yield listener, heard
+        listener = thread.submit(store.listen, lambda key, _: notified_keys.put(key))
+        assert notified_keys.get(timeout=TIMEOUT_S) == ""
+        yield listener, notified_keys
 
 
 def test_old_primary_is_not_used_between_the_promotion_and_its_announcement() -> None:
@@ -111,13 +111,13 @@ def test_failover_back_to_a_primary_that_was_never_demoted_starts_an_epoch() -> 
 
 
 def test_listener_survives_silence_and_notices_a_dead_server(monkeypatch: pytest.MonkeyPatch) -> None:
-    with Redis().running() as server, opened(server.url) as store, listening(store) as (listener, heard):
+    with Redis().running() as server, opened(server.url) as store, listening(store) as (listener, notified_keys):
         server.execute("CONFIG", "RESETSTAT")
         monkeypatch.setattr("tenure.stores.providers.redis.LISTENER_PING_S", 0.0)
         eventually(lambda: "cmdstat_ping" in info(server, "commandstats"), PATIENCE_S, "the listener pings")
         monkeypatch.undo()
         store.swap("n/a", None, document(wake="waiter"), TIMEOUT_S)
-        assert heard.get(timeout=TIMEOUT_S) == "n/a"
+        assert notified_keys.get(timeout=TIMEOUT_S) == "n/a"
         with frozen(server):
             monkeypatch.setattr("tenure.stores.providers.redis.LISTENER_PING_S", 0.0)
             assert isinstance(listener.exception(PATIENCE_S), TimeoutError)

@@ -145,7 +145,7 @@ def test_winner_runs_and_others_are_skipped(form: Form, coordinator: tenure.Coor
     assert form.run(second, "job") == Skipped("not_elected")
     assert form.run(first, "job").node_id == "a"
     assert form.call(second.elect, "job").scores == {"a": -1.0, "b": -2.0}
-    with coordinator.acquire("job", node_id="outsider") or pytest.fail("the name is free"):
+    with coordinator.acquire("job", node_id="outsider") or pytest.fail("the lock is free"):
         assert form.run(first, "job") == Skipped("held", "outsider")
     first.close()
     eventually(lambda: candidate_ids(coordinator, "job") == ["b"], what="only one candidate remains")

@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, nullcontext
 import tenure
 
 
-def say(*words: object) -> None:
+def print_line(*words: object) -> None:
     os.write(1, (" ".join(map(str, words)) + "\n").encode())
 
 
@@ -23,11 +23,13 @@ def schedule(coordinator: tenure.Coordinator) -> AbstractContextManager[object]:
     """Return a schedule, except on the earliest supported commit, whose schedule format no release can read."""
     if not hasattr(tenure, "scheduled"):
         return nullcontext()
-    return tenure.scheduled(coordinator, "tick", every=0.5, catch_up="all")(lambda due: say("due", due.timestamp()))
+    return tenure.scheduled(coordinator, "tick", every=0.5, catch_up="all")(
+        lambda due: print_line("due", due.timestamp())
+    )
 
 
 def main(nodes: str, label: str) -> None:
-    say("source", tenure.__file__)
+    print_line("source", tenure.__file__)
     with tenure.connect(nodes, timeout=60) as coordinator:
         held = coordinator.acquire(f"held/{label}", lease_time=10, auto_extend=True)
         assert held is not None
@@ -43,7 +45,7 @@ def main(nodes: str, label: str) -> None:
                     coordinator.records.put("count", str(number).encode(), lease=lease)
                     coordinator.records.put(f"written/{number}", label.encode())
                     lease.check()
-                    say("run", number, lease.token, began, time.monotonic())
+                    print_line("run", number, lease.token, began, time.monotonic())
                 held.check()
         assert held.release()
 

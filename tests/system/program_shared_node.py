@@ -17,7 +17,7 @@ def join_shared(socket_path: str, listen: str, data_dir: str, peers: str = "") -
     return tenure.cluster.join_or_connect(socket_path, listen, peers, single=not peers, data_dir=data_dir)
 
 
-def say(*words: object) -> None:
+def print_line(*words: object) -> None:
     os.write(1, (" ".join(map(str, words)) + "\n").encode())
 
 
@@ -27,11 +27,11 @@ def main(socket_path: str, listen: str, data_dir: str, mode: str, peers: str = "
         # Python 3.12 and later warn about forking a process with threads, which is what this test does.
         warnings.simplefilter("ignore", DeprecationWarning)
         if os.fork() == 0:
-            say("granted", coordinator.acquire("inherited") is not None)
-            say("child", os.getpid())
+            print_line("granted", coordinator.acquire("inherited") is not None)
+            print_line("child", os.getpid())
             time.sleep(CHILD_LIVES_S)
             os._exit(0)
-    say("seated", os.getpid())
+    print_line("seated", os.getpid())
     sys.stdin.read()
     coordinator.close()
 

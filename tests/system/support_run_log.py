@@ -25,15 +25,15 @@ class Run:
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class RunCheck:
     """The pairs of runs that overlapped, and the pairs of successive runs whose token did not increase."""
 
     overlaps: tuple[tuple[Run, Run], ...]
-    falls: tuple[tuple[Run, Run], ...]
+    token_decreases: tuple[tuple[Run, Run], ...]
 
     @property
     def good(self) -> bool:
-        return not self.overlaps and not self.falls
+        return not self.overlaps and not self.token_decreases
 
 
 class RunLog:
@@ -68,22 +68,22 @@ def read_runs(path: Path, worker: int) -> list[Run]:
     return runs
 
 
-def judge(runs: Iterable[Run]) -> Verdict:
+def check_runs(runs: Iterable[Run]) -> RunCheck:
     """Find runs that overlap and tokens that did not increase.
 
     A run without an end is treated as lasting forever. For a killed worker, set the end to a time at which it was
     certainly dead.
     """
     overlaps = []
-    falls = []
+    token_decreases = []
     latest: Run | None = None
     before: Run | None = None
     for run in sorted(runs, key=lambda each: each.start):
         if latest is not None and (latest.end is None or run.start < latest.end):
             overlaps.append((latest, run))
         if before is not None and run.token <= before.token:
-            falls.append((before, run))
+            token_decreases.append((before, run))
         if latest is None or (latest.end is not None and (run.end is None or run.end > latest.end)):
             latest = run
         before = run
-    return Verdict(tuple(overlaps), tuple(falls))
+    return RunCheck(tuple(overlaps), tuple(token_decreases))

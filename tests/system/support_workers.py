@@ -12,7 +12,7 @@ from pathlib import Path
 from tenure.core.runtime.env import boot_clock
 from tests.cli.support_cli import environ
 from tests.support import eventually
-from tests.system.support_run_log import Run, judge, read_runs
+from tests.system.support_run_log import Run, check_runs, read_runs
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 ENDS_WITHIN_S = 10.0
@@ -57,8 +57,8 @@ class Worker:
         try:
             status = self.process.wait(ENDS_WITHIN_S)
         except subprocess.TimeoutExpired:
-            raise AssertionError(f"worker {self.number} hangs\n{self.said()}") from None
-        assert status == 0, f"worker {self.number} exited with status {status}\n{self.said()}"
+            raise AssertionError(f"worker {self.number} hangs\n{self.output()}") from None
+        assert status == 0, f"worker {self.number} exited with status {status}\n{self.output()}"
 
     def runs(self) -> list[Run]:
         """Return the worker's runs so far. The run that a kill interrupted ends at the time of the kill."""
@@ -68,7 +68,7 @@ class Worker:
             runs[cut[0]] = replace(runs[cut[0]], end=self._dead_at)
         return runs
 
-    def said(self) -> str:
+    def output(self) -> str:
         return self.errors.read_text(errors="replace")[-3000:] if self.errors.exists() else ""
 
     def close(self) -> None:
@@ -99,12 +99,14 @@ def next_run_after(workers: Sequence[Worker], moment: float, within_s: float) ->
     """Wait for the first run that begins after ``moment`` and return it."""
     found: list[Run] = []
 
-    def look() -> bool:
+    def has_new_run() -> bool:
         found[:] = [run for run in all_runs(workers) if run.start > moment]
         return bool(found)
 
     eventually(
-        look, within_s, "a run after the kill; worker output:\n" + "\n".join(worker.said() for worker in workers)
+        has_new_run,
+        within_s,
+        "a run after the kill; worker output:\n" + "\n".join(worker.output() for worker in workers),
     )
     return found[0]
 
@@ -112,8 +114,10 @@ def next_run_after(workers: Sequence[Worker], moment: float, within_s: float) ->
 def assert_exclusive(workers: Sequence[Worker]) -> list[Run]:
     """Check that no two runs overlapped and that tokens increased (I1, I2), and return the runs."""
     runs = all_runs(workers)
-    verdict = judge(runs)
+    result = check_runs(runs)
     assert runs
-    assert not verdict.overlaps, f"two holders at the same time: {verdict.overlaps[:3]} of {len(verdict.overlaps)}"
-    assert not verdict.falls, f"tokens decreased: {verdict.falls[:3]} of {len(verdict.falls)}"
+    assert not result.overlaps, f"two holders at the same time: {result.overlaps[:3]} of {len(result.overlaps)}"
+    assert not result.token_decreases, (
+        f"tokens decreased: {result.token_decreases[:3]} of {len(result.token_decreases)}"
+    )
     return runs

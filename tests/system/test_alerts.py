@@ -210,7 +210,7 @@ def test_dashboard_has_data_and_alerts_fire_for_dead_nodes_and_free_leases(tmp_p
         eventually(lambda: not server.alerts(), 30.0, "no alerts")
         with tenure.connect(group.endpoints, role="admin") as operator:
             operator.revoke("poll", force=True)
-        eventually(lambda: server.alerts() == {("TenureNobodyLeads", "poll")}, 30.0, "a free name")
+        eventually(lambda: server.alerts() == {("TenureNobodyLeads", "poll")}, 30.0, "a free lock")
         first, second = group.followers()
         first.kill()
         eventually(lambda: ("TenureMemberGone", first.address) in server.alerts(), 30.0, "a member is gone")

@@ -20,7 +20,7 @@ from tests.support_cluster import NodeGroup, NodeProcess
 LEASE_S = 3.0
 
 
-def said(arguments: Sequence[str], cwd: Path) -> Any:
+def run_json(arguments: Sequence[str], cwd: Path) -> Any:
     """Run a command with ``--json``, check that it succeeds, and return its parsed output."""
     done = command([*arguments, "--json"], cwd)
     assert done.returncode == 0, done.stderr
@@ -66,7 +66,7 @@ def restore(node: NodeProcess, saved: str, cwd: Path) -> Any:
     """Restore the backup into a new data directory for this node."""
     node.data_dir = node.data_dir.with_name(node.data_dir.name + "-restored")
     group = ["--listen", node.address, "--peers", ",".join(node.peers), "--data-dir", str(node.data_dir)]
-    return said(["snapshot", "restore", saved, *group], cwd)
+    return run_json(["snapshot", "restore", saved, *group], cwd)
 
 
 @pytest.mark.timeout(180)
@@ -78,9 +78,9 @@ def test_restored_group_grants_nothing_until_old_leases_expire(tmp_path: Path) -
         load = Load(before)
         try:
             eventually(lambda: len(load.tokens) > 100 or load.errors, 30.0, "grants under load")
-            saved = said(["snapshot", "save", "backup", "--connect", group.endpoints], tmp_path)
+            saved = run_json(["snapshot", "save", "backup", "--connect", group.endpoints], tmp_path)
             assert saved["longest_lease"] == LEASE_S
-            assert said(["snapshot", "inspect", "backup"], tmp_path)["backup_id"] == saved["backup_id"]
+            assert run_json(["snapshot", "inspect", "backup"], tmp_path)["backup_id"] == saved["backup_id"]
             count = len(load.tokens)
             eventually(lambda: len(load.tokens) > count + 50 or load.errors, 30.0, "grants after the backup")
             early.release()
@@ -129,7 +129,9 @@ def test_recovered_survivor_continues_alone_and_rejects_old_members(tmp_path: Pa
         assert held is not None
         # A node that is killed before it learns the group's id would be rejected for a different reason.
         eventually(
-            lambda: all(getattr(node.status(), "cluster_id", "") for node in group.nodes), 20.0, "all know their group"
+            lambda: all(getattr(node.status(), "cluster_id", "") for node in group.nodes),
+            20.0,
+            "all nodes know their group id",
         )
         for node in group.nodes:
             node.kill()
@@ -142,9 +144,9 @@ def test_recovered_survivor_continues_alone_and_rejects_old_members(tmp_path: Pa
         )
         survivor.kill()
         call = ["recover", "--listen", survivor.address, "--single", "--data-dir", str(survivor.data_dir)]
-        found = said(call, tmp_path)
+        found = run_json(call, tmp_path)
         assert not found["done"]
-        assert said([*call, "--yes"], tmp_path)["found"]["index"] == found["found"]["index"]
+        assert run_json([*call, "--yes"], tmp_path)["found"]["index"] == found["found"]["index"]
         survivor.peers = (survivor.address,)
         survivor.start()
         with tenure.connect(survivor.address, timeout=20.0) as after:

@@ -79,7 +79,7 @@ def test_an_ordinary_run_needs_no_io_thread(
     elector = tenure.LeaderElector(coordinator, tenure.ElectionOptions(auto_extend=auto_extend))
     for _ in range(100):
         assert isinstance(elector.run_if_leader("job", tenure.electors.extend_lease, 60), tenure.types.Extended)
-    assert 0 < len(received) < 75, "of 300 replies"
+    assert 0 < len(received) < 75, "the I/O thread should receive only a few of the 300 replies"
 
 
 def test_a_set_is_released_in_a_few_commits(coordinator: tenure.Coordinator) -> None:
@@ -218,14 +218,14 @@ def test_ctrl_c_interrupts_the_wait_and_the_action_never_starts(
             begun = boot_clock()
             signal.setitimer(signal.ITIMER_REAL, 0.05)
             with pytest.raises(KeyboardInterrupt):
-                elector.run_if_leader("interrupted", lambda: pytest.fail("it began"))
+                elector.run_if_leader("interrupted", lambda: pytest.fail("the action must not start"))
             took_s = boot_clock() - begun
             node.resume()
     finally:
         node.resume()
         signal.signal(signal.SIGALRM, before)
     assert took_s < ALIVE_CHECK_S
-    with coordinator.acquire("interrupted", wait_time=5) or pytest.fail("the name is still taken"):
+    with coordinator.acquire("interrupted", wait_time=5) or pytest.fail("the lease is still held"):
         pass
 
 
@@ -256,11 +256,11 @@ def test_holder_is_notified_of_revocation(coordinator: tenure.Coordinator) -> No
 def test_unreleased_lease_is_reported_lost_at_its_deadline(coordinator: tenure.Coordinator) -> None:
     lease = coordinator.acquire("job", lease_time=2.0, wait_time=1)
     assert lease is not None
-    heard: list[float] = []
-    lease.lost.on_set(lambda: heard.append(boot_clock()))
+    notified_at: list[float] = []
+    lease.lost.on_set(lambda: notified_at.append(boot_clock()))
     until = boot_clock() + lease.remaining()
-    eventually(lambda: heard, 5.0, "the loss is reported")
-    assert abs(heard[0] - until) < 0.5
+    eventually(lambda: notified_at, 5.0, "the loss is reported")
+    assert abs(notified_at[0] - until) < 0.5
     assert lease.warnings == 1
 
 

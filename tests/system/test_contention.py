@@ -50,7 +50,7 @@ def test_eight_workers_while_the_raft_leader_is_killed(tmp_path: Path, kill_time
             late = boot_clock() - 4.0
             for worker in workers:
                 assert worker.process is not None
-                assert worker.process.poll() is None, f"worker {worker.number} exited unexpectedly\n{worker.said()}"
+                assert worker.process.poll() is None, f"worker {worker.number} exited unexpectedly\n{worker.output()}"
             for worker in workers:
                 worker.end()
         runs = assert_exclusive(workers)

@@ -58,16 +58,16 @@ def test_node_with_damaged_journal_rejoins_with_an_empty_directory(
                 granted[lease.name] = lease.token
 
         grant(BEFORE)
-        hurt = group.leader() if leads else group.followers()[0]
-        others = [node for node in group.nodes if node is not hurt]
-        eventually(lambda: caught_up(group, hurt), READY_WITHIN_S, "the node has caught up")
-        end(hurt)
-        file, at = _place_of(hurt.data_dir, f"held/{BEFORE // 2}.".encode())
+        victim = group.leader() if leads else group.followers()[0]
+        others = [node for node in group.nodes if node is not victim]
+        eventually(lambda: caught_up(group, victim), READY_WITHIN_S, "the node has caught up")
+        end(victim)
+        file, at = _place_of(victim.data_dir, f"held/{BEFORE // 2}.".encode())
         file.write_bytes(damage(file.read_bytes(), at))
-        before = _contents(hurt.data_dir)
+        before = _contents(victim.data_dir)
 
         grant(10)
-        refused = tenure([*hurt.command(), "--log-level", "error"], tmp_path)
+        refused = tenure([*victim.command(), "--log-level", "error"], tmp_path)
         assert refused.returncode == 1
         assert is_one_line(refused.stderr), refused.stderr
         found = re.search(r"(\S+) is damaged at offset (\d+): ", refused.stderr)
@@ -75,13 +75,15 @@ def test_node_with_damaged_journal_rejoins_with_an_empty_directory(
         assert Path(found[1]) == file
         assert at - RECORD_MAX_BYTES < int(found[2]) <= at
         assert "restart the node with an empty one" in refused.stderr
-        assert _contents(hurt.data_dir) == before, "the damaged files must be left for inspection"
+        assert _contents(victim.data_dir) == before, "the damaged files must be left for inspection"
 
-        hurt.data_dir.rename(hurt.data_dir.with_suffix(".damaged"))
-        hurt.start()
-        eventually(lambda: caught_up(group, hurt), READY_WITHIN_S, "the node has caught up again")
+        victim.data_dir.rename(victim.data_dir.with_suffix(".damaged"))
+        victim.start()
+        eventually(lambda: caught_up(group, victim), READY_WITHIN_S, "the node has caught up again")
         eventually(
-            lambda: f"raft.joined node={hurt.address} " in hurt.log(), READY_WITHIN_S, "it joins as a new incarnation"
+            lambda: f"raft.joined node={victim.address} " in victim.log(),
+            READY_WITHIN_S,
+            "it joins as a new incarnation",
         )
         grant(10)
         # With one of the other nodes down, a quorum requires the repaired node to be a voting member again.

@@ -98,7 +98,7 @@ def test_election_alerts_on_postgresql(tmp_path: Path) -> None:
         leader.kill()
         eventually(lambda: holder(server) == survivor.pid, WITHIN_S, "the successor is shown")
         eventually(lambda: not [name for _, name in server.alerts() if name == "steady"], WITHIN_S, "no alert is left")
-        eventually(lambda: server.query("count(tenure_action_errors_total > 0) == 1"), WITHIN_S, "its latch leads")
+        eventually(lambda: server.query("count(tenure_action_errors_total > 0) == 1"), WITHIN_S, "the latch leads")
 
         postgres.stop()
         outage = {("TenureBackendDown", ""), ("TenureBackendErrors", ""), ("TenureLeasesLost", "callback")}

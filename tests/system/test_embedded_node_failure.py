@@ -20,7 +20,7 @@ from tests.support import eventually
 from tests.support_cluster import free_ports
 
 # Far below READY_S, so that the error cannot come from that timeout.
-AT_ONCE_S = 15.0
+PROMPTLY_S = 15.0
 READY_S = 60.0
 Begin = Callable[..., tenure.Coordinator]
 
@@ -41,7 +41,7 @@ def startup_error(begin: Begin, directory: Path, listen: str, **more: Any) -> te
     begun = boot_clock()
     with pytest.raises(tenure.CoordinationError) as caught:
         begin(directory, listen, **more).close(limit=0)
-    assert boot_clock() - begun < AT_ONCE_S
+    assert boot_clock() - begun < PROMPTLY_S
     assert not isinstance(caught.value, tenure.Unavailable), caught.value
     return caught.value
 
@@ -88,10 +88,10 @@ def test_later_failure_is_reported_to_the_embedding_process(tmp_path: Path) -> N
         (journal,) = (fd for fd in Path("/proc/self/fd").iterdir() if fd.resolve() in set(tmp_path.rglob("journal-*")))
         os.dup2(full.fileno(), int(journal.name), inheritable=False)
 
-        def told() -> bool:
+        def failure_reported() -> bool:
             with pytest.raises(tenure.CoordinationError) as caught:
                 coordinator.acquire("job", timeout=0.5)
             return isinstance(caught.value, tenure.Unavailable) and "No space left on device" in caught.value.detail
 
-        eventually(told, AT_ONCE_S)
+        eventually(failure_reported, PROMPTLY_S)
         coordinator.close(limit=0)

@@ -30,7 +30,7 @@ LEFT = {
     "a spawned worker": "spawned",
     "a daemon": "daemon",
 }
-AT_ONCE_S = 5.0
+PROMPTLY_S = 5.0
 KILLS = 200
 CONTAINER = ("unshare", "--pid", "--fork", "--mount-proc")
 EXITS = """
@@ -122,7 +122,7 @@ def test_lease_of_a_killed_process_is_freed_immediately(
     holder = Holder(group.endpoints, "nothing", *renewed)
     try:
         holder.wait()
-        assert next_grant(coordinator, holder) < AT_ONCE_S
+        assert next_grant(coordinator, holder) < PROMPTLY_S
         period = coordinator.lease_history("job")[1]
         assert (period.end, period.reason) == ("released", "process_ended")
     finally:
@@ -138,7 +138,7 @@ def test_lease_is_kept_while_a_child_of_the_holder_runs(
     try:
         holder.wait()
         assert runs(holder.left)
-        assert next_grant(coordinator, holder) < 1.0 + AT_ONCE_S
+        assert next_grant(coordinator, holder) < 1.0 + PROMPTLY_S
     finally:
         holder.close()
 
@@ -239,7 +239,7 @@ def test_a_broken_connection_frees_nothing(group: Backend, coordinator: tenure.C
     try:
         holder.wait()
         assert coordinator.acquire("job", wait_time=2.0) is None
-        assert next_grant(coordinator, holder) < AT_ONCE_S, "the holder must have reconnected to the witness"
+        assert next_grant(coordinator, holder) < PROMPTLY_S, "the holder must have reconnected to the witness"
     finally:
         holder.close()
 
@@ -270,7 +270,7 @@ def test_killed_lock_frees_its_lease_after_its_command_exits(
         lease = coordinator.acquire("job", wait_time=30.0)
         assert lease is not None
         assert not runs(int((tmp_path / "pid").read_text()))
-        assert time.monotonic() - began < 0.5 + AT_ONCE_S
+        assert time.monotonic() - began < 0.5 + PROMPTLY_S
         lease.release()
     finally:
         lock.kill()
@@ -307,7 +307,7 @@ def test_lease_of_a_killed_worker_with_a_node_is_freed(tmp_path: Path, opened: s
         for address in addresses
     ]  # fmt: skip
 
-    def told(worker: subprocess.Popen[str]) -> str:
+    def read_line(worker: subprocess.Popen[str]) -> str:
         assert worker.stdout is not None
         return worker.stdout.readline()
 
@@ -317,18 +317,18 @@ def test_lease_of_a_killed_worker_with_a_node_is_freed(tmp_path: Path, opened: s
         worker.stdin.flush()
 
     try:
-        assert [told(worker) for worker in workers] == ["ready\n"] * 3
+        assert [read_line(worker) for worker in workers] == ["ready\n"] * 3
         # If the workers share a node, make the one that runs the node the holder.
         node = int((tmp_path / "socket.lock").read_text()) if (tmp_path / "socket.lock").exists() else workers[0].pid
         holder = next(worker for worker in workers if worker.pid == node)
         other = next(worker for worker in workers if worker is not holder)
         go(holder)
-        first = int(told(holder))
+        first = int(read_line(holder))
         holder.kill()
         began = time.monotonic()
         go(other)
-        assert int(told(other)) > first
-        assert time.monotonic() - began < 2 * AT_ONCE_S
+        assert int(read_line(other)) > first
+        assert time.monotonic() - began < 2 * PROMPTLY_S
     finally:
         for worker in workers:
             worker.kill()
@@ -355,4 +355,4 @@ def test_two_hundred_kills(group: Backend, coordinator: tenure.Coordinator) -> N
     finally:
         holders.close()
     sys.stdout.write(f"p50 {1000 * statistics.median(took_s):.1f} ms, max {1000 * max(took_s):.1f} ms\n")
-    assert max(took_s) < AT_ONCE_S
+    assert max(took_s) < PROMPTLY_S

@@ -15,7 +15,7 @@ from tenure.testing import FakeCoordinator
 from tests.support import eventually
 from tests.support_cluster import NodeGroup
 from tests.support_losses import PATIENCE_S, assert_covers, decided_losses
-from tests.system.test_backup import restore, said
+from tests.system.test_backup import restore, run_json
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -40,7 +40,7 @@ def test_only_a_restored_backup_is_a_loss(tmp_path: Path) -> None:
     with NodeGroup(tmp_path) as group, tenure.connect(group.endpoints, timeout=PATIENCE_S) as coordinator:
         assert decided_losses(coordinator) == ()
         saving = time.time()
-        said(["snapshot", "save", "backup", "--connect", group.endpoints], tmp_path)
+        run_json(["snapshot", "save", "backup", "--connect", group.endpoints], tmp_path)
         before, version = time.time(), coordinator.records.put("lost", b"").version
         for restored in (False, True, False):
             earlier = decided_losses(coordinator)
@@ -72,7 +72,7 @@ def test_each_recovery_is_a_loss_since_the_last_write_of_the_survivor(tmp_path: 
             for node in group.nodes:
                 node.kill()
             killed = time.time()
-            said(
+            run_json(
                 ["recover", "--listen", survivor.address, "--single", "--data-dir", str(survivor.data_dir), "--yes"],
                 tmp_path,
             )

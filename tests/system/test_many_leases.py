@@ -22,7 +22,7 @@ LEADER_CPU_MAX = 0.05
 # Renewal is due after a third of the lease time, with 10 % jitter so that processes do not renew in lockstep.
 RENEW_AT = 1 / 3
 RENEW_SPREAD = 0.1
-AT_ONCE = 500
+BATCH_SIZE = 500
 
 logger = logging.getLogger(__name__)
 
@@ -31,8 +31,8 @@ pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="re
 
 async def acquire_many(coordinator: tenure.Coordinator, count: int, lease_s: float) -> list[Any]:
     leases: list[Any] = []
-    for first in range(0, count, AT_ONCE):
-        names = [f"many/{number}" for number in range(first, min(count, first + AT_ONCE))]
+    for first in range(0, count, BATCH_SIZE):
+        names = [f"many/{number}" for number in range(first, min(count, first + BATCH_SIZE))]
         asking = [coordinator.aio.acquire(name, lease_time=lease_s, auto_extend=True) for name in names]
         leases += await asyncio.gather(*asking)
     return leases
@@ -56,8 +56,8 @@ def hold(directory: Path, monkeypatch: pytest.MonkeyPatch, count: int, lease_s: 
         index, epoch = coordinator.status().commit_index, coordinator.status().term
         used, own, begun = cpu_seconds(leader.pid), time.process_time(), boot_clock()
         while boot_clock() < begun + watched_s:
-            next_look = min(boot_clock() + 5.0, begun + watched_s)
-            eventually(lambda at=next_look: boot_clock() >= at, 30.0)  # type: ignore[misc]
+            next_poll = min(boot_clock() + 5.0, begun + watched_s)
+            eventually(lambda at=next_poll: boot_clock() >= at, 30.0)  # type: ignore[misc]
             assert not [lease for lease in leases if lease.lost.is_set()]
         lasted = boot_clock() - begun
         sent = len(renewals)

@@ -18,7 +18,7 @@ from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.testing import NodeGroup, NodeProcess
 from tests.project_files import ROOT
 from tests.support import eventually
-from tests.system.support_run_log import Run, judge
+from tests.system.support_run_log import Run, check_runs
 
 pytestmark = pytest.mark.shows("J3")
 
@@ -119,14 +119,16 @@ def test_group_is_updated_node_by_node(tmp_path: Path) -> None:
         assert update.level_with_leader(second) == FORMAT_LEVEL
         update.restart(second, newer)
         update.restart(last, newer)
-        eventually(lambda: coordinator.status().format_level == FORMAT_LEVEL + 1, WITHIN_S, "the level rises")
+        eventually(
+            lambda: coordinator.status().format_level == FORMAT_LEVEL + 1, WITHIN_S, "the format level increases"
+        )
         assert [update.level_with_leader(node) for node in (first, last, second)] == [FORMAT_LEVEL + 1] * 3
 
         last.kill()
         shutil.rmtree(last.data_dir)
         update.restart(last, {})
         advice = f"uses level {FORMAT_LEVEL + 1}: upgrade {last.address}"
-        eventually(lambda: all(advice in node.log() for node in group.nodes), WITHIN_S, "all nodes say what to do")
+        eventually(lambda: all(advice in node.log() for node in group.nodes), WITHIN_S, "all nodes log what to do")
         update.restart(last, newer)
         assert update.level_with_leader(last) == FORMAT_LEVEL + 1
         assert held.release()
@@ -156,16 +158,16 @@ class Clients(ExitStack):
         self.processes[label] = self.enter_context(process)
         self.callback(process.kill)
 
-    def said(self, label: str, kind: str) -> list[list[str]]:
+    def printed(self, label: str, kind: str) -> list[list[str]]:
         return [
             line.split()[1:] for line in (self._directory / label).read_text().splitlines() if line.startswith(kind)
         ]
 
     def wait_for_runs(self) -> None:
         """Wait until every client has completed another hundred runs."""
-        goals = {label: len(self.said(label, "run")) + 100 for label in self.processes}
+        goals = {label: len(self.printed(label, "run")) + 100 for label in self.processes}
         eventually(
-            lambda: all(len(self.said(label, "run")) >= goal for label, goal in goals.items()),
+            lambda: all(len(self.printed(label, "run")) >= goal for label, goal in goals.items()),
             120.0,
             "all clients make progress",
         )
@@ -209,11 +211,11 @@ def test_group_of_the_earliest_commit_is_updated_under_load(tmp_path: Path) -> N
         written = {key: record.value.decode() for key, record in coordinator.records.list("written/")}
 
     for label in clients.processes:
-        assert clients.said(label, "source")[0][0].startswith(old["PYTHONPATH"]) == label.startswith("old")
-    runs = [(label, *said) for label in clients.processes for said in clients.said(label, "run")]
+        assert clients.printed(label, "source")[0][0].startswith(old["PYTHONPATH"]) == label.startswith("old")
+    runs = [(label, *printed) for label in clients.processes for printed in clients.printed(label, "run")]
     assert sorted(int(run[1]) for run in runs) == list(range(1, len(runs) + 1))
     assert written == {f"written/{number}": label for label, number, *_ in runs}
-    assert judge(Run(0, int(token), float(began), float(end)) for _, _, token, began, end in runs).good
-    times = [due for label in clients.processes for (due,) in clients.said(label, "due")]
+    assert check_runs(Run(0, int(token), float(began), float(end)) for _, _, token, began, end in runs).good
+    times = [due for label in clients.processes for (due,) in clients.printed(label, "due")]
     assert 0 < len(times) == len(set(times))
     sys.stdout.write(f"{len(runs)} runs and {len(times)} scheduled times\n")

@@ -45,7 +45,7 @@ class Site:
         self.listen = f"127.0.0.1:{port}"
         self.peers = ""
         self.processes: list[subprocess.Popen[str]] = []
-        self.said: dict[str, str] = {}
+        self.printed: dict[str, str] = {}
 
     @contextlib.contextmanager
     def joined(self) -> Iterator[tenure.Coordinator]:
@@ -77,15 +77,15 @@ class Site:
 
     def wait_joined(self, process: subprocess.Popen[str], mode: str = "plain") -> None:
         assert process.stdout is not None
-        self.said = {}
-        while not {"seated", *(["child"] if mode == "fork" else [])} <= set(self.said):
+        self.printed = {}
+        while not {"seated", *(["child"] if mode == "fork" else [])} <= set(self.printed):
             word, _, rest = process.stdout.readline().strip().partition(" ")
             assert word, "the process has exited"
-            self.said[word] = rest
+            self.printed[word] = rest
 
     def close(self) -> None:
-        if "child" in self.said:
-            os.kill(int(self.said["child"]), signal.SIGKILL)
+        if "child" in self.printed:
+            os.kill(int(self.printed["child"]), signal.SIGKILL)
         for process in self.processes:
             process.kill()
             process.wait()
@@ -177,13 +177,13 @@ def test_lease_expires_normally_across_a_takeover(site: Site) -> None:
 def test_forked_child_does_not_block_the_takeover(site: Site) -> None:
     parent = site.start("fork")
     assert site.node() == parent.pid
-    assert site.said["granted"] == "True"
+    assert site.printed["granted"] == "True"
     with site.joined() as coordinator:
         # The child survives, and it inherited the lock, the sockets and the connection from this process.
         parent.kill()
         parent.wait()
         assert coordinator.acquire("job", timeout=BACK_WITHIN_S) is not None
-        assert site.node() in (os.getpid(), int(site.said["child"]))
+        assert site.node() in (os.getpid(), int(site.printed["child"]))
 
 
 @pytest.mark.shows("H1")
@@ -339,7 +339,7 @@ def test_interrupt_during_startup_leaves_no_lock_behind(site: Site, way: str, mo
 
     def interrupted(io: IoThread[RealEnv], work: Coroutine[Any, Any, Any]) -> None:
         io.start(work)
-        eventually((data / "lock").exists, 10, "the node's lock")
+        eventually((data / "lock").exists, 10, "the node's lock file exists")
         raise KeyboardInterrupt
 
     begin().close(limit=0)

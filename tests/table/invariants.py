@@ -214,14 +214,14 @@ class InvariantChecker:
             level, zero, zeros, count, _, _ = HEADER.unpack_from(batch)
             expected = count if level == 1 and not zero and not zeros and count <= len(batch) - HEADER.size else 0
         assert len(answers) == expected, f"I7: {len(answers)} replies to {expected} operations"
-        told: set[int] = set()
+        replied_tokens: set[int] = set()
         for operation, answer in asked:
             if answer[0] != 0:
                 continue
             numbers = numbers_in(operation[0], answer)
             assert not self.ended & numbers, "I5: the token of an ended lease was issued again"
-            told |= numbers
-        assert told >= {event[3] for event in happened if event[0] == GRANTED}, (
+            replied_tokens |= numbers
+        assert replied_tokens >= {event[3] for event in happened if event[0] == GRANTED}, (
             "I4: a grant is missing from the replies"
         )
 

@@ -100,8 +100,8 @@ class RecordChecker:
         if write.write_id in self._remembered:
             if tuple(answer[1:]) == self._remembered[write.write_id]:
                 return
-            fell_out = self._remembered[write.write_id][0] <= self._forgotten
-            assert fell_out, "I10: a write was applied again"
+            evicted = self._remembered[write.write_id][0] <= self._forgotten
+            assert evicted, "I10: a write was applied again"
         if answer[1] == 0:
             assert write.value is None, "I10: a write without a version"
             assert write.key not in self._records, "I10: a delete did not find an existing record"

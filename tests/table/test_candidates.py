@@ -184,7 +184,7 @@ def test_only_one_of_two_concurrent_claims_wins(client: TableClient) -> None:
 @pytest.mark.parametrize(
     "change",
     [register(b"c"), register(b"a", info=b"new"), unregister(b"a"), acquire(b"other", 9)],
-    ids=["new", "changed", "gone", "elsewhere"],
+    ids=["new", "changed", "gone", "other name"],
 )
 @pytest.mark.shows("F4")
 def test_claim_requires_current_revision(client: TableClient, change: list[Any]) -> None:
@@ -225,7 +225,7 @@ def test_lower_ranked_candidate_waits_exactly_its_turn(client: TableClient) -> N
     client.one(release(JOB, 2, token, 1))
     revision = roster(client)[0]
     client.wait(10)
-    assert client.one(elect(3, b"c", revision, 3, 1, 200)) == [NOT_YOUR_TURN, 200], "another election"
+    assert client.one(elect(3, b"c", revision, 3, 1, 200)) == [NOT_YOUR_TURN, 200], "a new election has started"
 
 
 @pytest.mark.shows("F4")
@@ -363,7 +363,7 @@ def test_rosters_are_restored() -> None:
 
 
 @pytest.mark.parametrize(
-    "spoil",
+    "damage",
     [
         lambda row: row.__setitem__(0, b"a b"),
         lambda row: row.__setitem__(1, 9),
@@ -386,9 +386,9 @@ def test_rosters_are_restored() -> None:
     ],
 )
 @pytest.mark.shows("I6")
-def test_invalid_roster_in_snapshot_is_rejected(spoil: Callable[[Any], None]) -> None:
+def test_invalid_roster_in_snapshot_is_rejected(damage: Callable[[Any], None]) -> None:
     row: Any = [*GOOD[:4], [list(candidate) for candidate in GOOD[4]]]
-    spoil(row)
+    damage(row)
     with pytest.raises(ValueError, match="not a snapshot"):
         LeaseTable().restore(pack(state_with(row)))
 

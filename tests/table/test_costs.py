@@ -81,8 +81,8 @@ def test_expired_group_leases_are_reported_in_slot_order_before_grant() -> None:
     table.apply(batch([claim(b"job", by, 60_000 if by % 3 == 1 else 1_000 - by) for by in range(9)], 0, 1))
     replies, events = table.apply(batch([claim(b"job", 77, 60_000)], 2_000, 1))
     assert decode_all(replies)[0][:3] == [OK, 10, 0]
-    told = [(event[0], event[2]) for event in decode_all(events)]
-    assert told == [*((EXPIRED, slot) for slot in (0, 2, 3, 5, 6, 8)), (GRANTED, 0)]
+    reported = [(event[0], event[2]) for event in decode_all(events)]
+    assert reported == [*((EXPIRED, slot) for slot in (0, 2, 3, 5, 6, 8)), (GRANTED, 0)]
     assert [row[1] for row in table.rows(b"job", 2_000)] == [0, 1, 4, 7]
 
 
@@ -97,9 +97,9 @@ def test_next_deadline_is_computed_incrementally(what: str) -> None:
     else:
         table.apply(batch([session_open(60_000) for _ in tokens], 0, 1))
         table.apply(batch([session_renew(i) for i in tokens], 1_000, 1))
-    looks = [table.next_deadline() for _ in range(6)]
-    assert looks[:4] == [60_000] * 4, "each call does limited work and may return an early deadline"
-    assert looks[5] == 61_000
+    deadlines = [table.next_deadline() for _ in range(6)]
+    assert deadlines[:4] == [60_000] * 4, "each call does limited work and may return an early deadline"
+    assert deadlines[5] == 61_000
 
 
 def snapshot_of_groups(groups: int, size: int) -> bytes:

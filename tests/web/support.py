@@ -31,7 +31,7 @@ def serving(coordinator: tenure.Coordinator, prefix: str = "", metrics_names: It
     thread = threading.Thread(target=server.run)
     thread.start()
     try:
-        eventually(lambda: server.started, 20.0, "it serves")
+        eventually(lambda: server.started, 20.0, "the server is up")
         yield f"http://127.0.0.1:{port}{prefix}"
     finally:
         server.should_exit = True

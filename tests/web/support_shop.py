@@ -40,12 +40,12 @@ def past(
     coordinator: tenure.Coordinator, about: Registration, apart_s: int, takes_s: float, *, failed: tuple[int, ...] = ()
 ) -> None:
     """Register a job with a history of finished runs. ``failed`` lists the failed ones by index, newest first."""
-    storage, dice, history = JobStorage(coordinator), random.Random(about.name), JobHistory()
+    storage, rng, history = JobStorage(coordinator), random.Random(about.name), JobHistory()
     newest = int(storage.now() - 1.4 * takes_s) // apart_s * apart_s
     # No worker runs these jobs, so use a large jitter to keep them from becoming overdue during a test.
     without_loop(storage.register(replace(about, jitter_ms=3_600_000)))
     for back in reversed(range(HISTORY_LENGTH)):
-        began, took, node = newest - back * apart_s, takes_s * dice.uniform(0.6, 1.4), dice.choice(NODES)
+        began, took, node = newest - back * apart_s, takes_s * rng.uniform(0.6, 1.4), rng.choice(NODES)
         run = Summary(run_id(began * 1000), "done", began + took, began, took, began * 1000, node, 1)
         run.items = 120 if about.kind == "job" else 0
         history.add(replace(run, state="failed", error=describe(ConnectionError(BANK))) if back in failed else run)

@@ -52,7 +52,7 @@ def test_viewer_has_read_only_access(url: str, admin: tenure.Coordinator) -> Non
     order = {"name": "web/looked-at", "token": lease.token, "force": True}
     assert httpx.post(f"{url}/api/revoke", json=order, headers=ACTION_HEADERS, auth=VIEWER).status_code == 401
     assert httpx.post(f"{url}/api/revoke", json=order, auth=ADMIN).status_code == 403, (
-        "as another site would make a browser do"
+        "a cross-site request must be rejected"
     )
     lease.check()
     lease.release()
@@ -144,13 +144,13 @@ def test_dashboard_can_be_mounted_in_application(admin: tenure.Coordinator) -> N
     site = Starlette()
     site.mount("/tenure", app(admin, insecure=True))
 
-    async def look() -> None:
+    async def browse() -> None:
         transport = httpx.ASGITransport(site)
         async with httpx.AsyncClient(transport=transport, base_url="http://site", follow_redirects=True) as client:
             assert "<title>tenure</title>" in (await client.get("/tenure")).text
             assert (await client.get("/tenure/api/overview")).json()["role"] == "viewer"
 
-    asyncio.run(look())
+    asyncio.run(browse())
 
 
 @pytest.mark.parametrize("access", ["--insecure", "--viewer-password=secret"])
@@ -161,7 +161,7 @@ def test_web_command_prints_dashboard_url(tenure_group: NodeGroup, tmp_path: Pat
     try:
         assert process.stdout is not None
         assert process.stdout.readline() == f"tenure: the dashboard is at http://{address}\n"
-        eventually(lambda: responds(f"http://{address}/healthz"), 20.0, "it serves")
+        eventually(lambda: responds(f"http://{address}/healthz"), 20.0, "the server is up")
     finally:
         process.terminate()
         process.communicate(timeout=30)

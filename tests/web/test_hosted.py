@@ -136,7 +136,7 @@ def test_fastapi_dependency_guards_the_dashboard(fastapi_client: Any, caplog: py
     assert "web.command" not in caplog.text
     assert statuses("ada") == [200] * 4
     assert 'web.command user="ada" action=job request={"command":"pause","name":"mail"}' in caplog.text
-    assert fastapi_client.post("/ops/api/job", json=PAUSE).status_code == 403, "as a form of another site would"
+    assert fastapi_client.post("/ops/api/job", json=PAUSE).status_code == 403, "a cross-site post must be rejected"
     assert fastapi_client.get("/ops/api/events").status_code == 404
 
 

@@ -88,7 +88,7 @@ def page(group: NodeGroup, directory: Path) -> Iterator[tuple[int, subprocess.Po
     ]
     with support_cli.start(arguments, directory) as process:
         try:
-            eventually(lambda: responds(port, "/readyz"), WITHIN_S, "the page answers")
+            eventually(lambda: responds(port, "/readyz"), WITHIN_S, "the dashboard responds")
             yield port, process
         finally:
             process.kill()
@@ -184,4 +184,4 @@ def test_servers_exit_on_sigterm_despite_stalled_clients(group: NodeGroup, tmp_p
         non_reading.sendall(frame(pack([1, 0, [int(Op.STATUS)]])) * 10_000)
         assert node.status() is not None
         os.kill(node.pid, signal.SIGTERM)
-        eventually(lambda: not node.alive, ENDS_WITHIN_S, "the node ends")
+        eventually(lambda: not node.alive, ENDS_WITHIN_S, "the node exits")

@@ -120,7 +120,7 @@ def test_run_details_show_error_attempts_and_steps(browser: Browser, busy: str) 
     browser.sees("#confirm", "Stop the worker web-2:", "will happen twice")
     browser.screenshot("confirm")
     browser.type(ENTER)
-    assert browser.text("#news") == "", "Enter goes back"
+    assert browser.text("#news") == "", "Enter cancels the dialog"
 
 
 def test_admin_commands_ask_for_confirmation_and_explain_their_effect(

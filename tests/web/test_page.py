@@ -75,7 +75,7 @@ def test_revoke_confirmation_applies_only_to_named_holder(
     browser.run("document.getElementById('force').click()")
     browser.press("Revoke lease")
     browser.sees("#news", "Nothing was revoked")
-    assert bob.release(), "nobody was asked about bob"
+    assert bob.release(), "bob's lease must not be revoked without confirmation"
 
 
 def test_a_group_shows_each_holder_and_its_candidates(browser: Browser, url: str, admin: tenure.Coordinator) -> None:
@@ -158,7 +158,7 @@ def test_thousand_jobs_and_ten_thousand_leases(browser: Browser, url: str, admin
         browser.assert_smooth()
         browser.type("/")
         browser.type("report-777")
-        eventually(lambda: browser.text("#jobs").startswith("report-777"), 10.0, "it finds one")
+        eventually(lambda: browser.text("#jobs").startswith("report-777"), 10.0, "the search finds the job")
         browser.press("Leases")
         browser.sees("#found", "are shown")
         browser.assert_smooth()

@@ -230,7 +230,7 @@ def test_readable_gauge_does_not_rely_on_an_earlier_reading_during_an_outage(
     monkeypatch.setattr("tenure.web.application.TIMEOUT_S", 0.01)
     monkeypatch.setattr("tenure.web.snapshots.read_status", lambda storage: asyncio.Event().wait())
     tenure_fake.clock.advance(1)
-    assert "\ntenure_jobs_readable 1\n" in dashboard.get("/metrics").text, "a slow reading is no outage"
+    assert "\ntenure_jobs_readable 1\n" in dashboard.get("/metrics").text, "a slow read is not an outage"
 
     monkeypatch.setattr(type(tenure_fake.aio), "ready", mock.AsyncMock(return_value=False))
     tenure_fake.clock.advance(1)

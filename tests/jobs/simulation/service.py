@@ -68,7 +68,7 @@ class Service:
     """An unreliable service that supports idempotency keys.
 
     Attributes:
-        trouble: the probability of each kind of failure: a rejection, a timeout, a hang or a stall.
+        failure_rate: the probability of each kind of failure: a rejection, a timeout, a hang or a stall.
         hanging: the calls that are hanging, keyed by the future that releases them.
         extra_key_s: how much longer than ``key_ttl`` the service remembers a key.
         on_call: called with the calling process just before a call is sent, and again when it arrives.
