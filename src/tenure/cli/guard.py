@@ -390,7 +390,8 @@ class Guard:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
             except ChildProcessError:
-                # As a subreaper, the guard inherits all orphans, so having no children means that the command is gone.
+                # Linux reparents the command's orphaned processes to this one (PR_SET_CHILD_SUBREAPER), so having no
+                # children means that all of them have exited.
                 self._childless = self._is_subreaper
                 return
             if pid == 0:
@@ -419,7 +420,7 @@ def main(argv: list[str]) -> int:
     except BaseException as error:
         if not guard.pid:
             raise
-        # The command must not run without its guard.
+        # Kill the command, because nothing would be left to stop it when the lease expires.
         code = guard.kill()
         guard.warn(f"the guard process failed and killed its command: {error!r}")
     guard.report(f"{'outlived' if guard.outlived else 'exited'} {code}")

@@ -112,7 +112,7 @@ def _action(usage: str, summary: str, description: str, example: str, work: Work
     )
 
 
-# Tables.
+# Helpers that format the output as tables.
 
 
 def _runs_table(runs: Sequence[RunState], limit: int | None = None) -> str:

@@ -41,8 +41,8 @@ TIMEOUT_S: Final = 5.0
 CLOSE_LIMIT_S: Final = 5.0
 CLOSE_GRACE_S: Final = 1.0
 LOSSES_KEPT: Final = 16
-# A lease that is still held (""), revoked or closing may still exist on the backend, so ``release`` waits for
-# confirmation in these cases.
+# ``release`` waits for the backend's confirmation if ``lease.reason`` is one of these, because the lease may still
+# exist there. The empty string means that the lease is still held.
 _RELEASABLE_REASONS: Final = frozenset(("", LossReason.REVOKED, LossReason.CLOSING))
 
 T = TypeVar("T")

@@ -192,7 +192,7 @@ class HeldLeases(LoopListener):
                 lease.timer.cancel()
                 self._on_timer(lease)
 
-    # Shutdown.
+    # Methods that are called while the coordinator is closing.
 
     def announce_close(self) -> None:
         """Set the ``lost`` event of every lease. Renewals continue while the holders finish their work."""

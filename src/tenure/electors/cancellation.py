@@ -263,8 +263,8 @@ class BodyCancel:
     def arm(self, lease: AsyncLease) -> None:
         loop = asyncio.get_running_loop()
         self._disarm = lease.lost.on_set(lambda: call_loop(loop, lambda: self._cancel(lease)))
-        # Also disarm when the task ends. Otherwise, if ``__aexit__`` never runs, the callback would keep the lease
-        # alive and suppress the ``lease.handle_dropped`` warning.
+        # Also remove the callback when the task ends. Otherwise, if ``__aexit__`` never runs, the callback would keep
+        # the lease alive and suppress the ``lease.handle_dropped`` warning.
         self._task.add_done_callback(self.disarm)
 
     def _cancel(self, lease: AsyncLease) -> None:

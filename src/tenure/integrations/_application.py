@@ -96,7 +96,7 @@ class Application(ABC):
         with self._around():
             yield
 
-    # The decorators.
+    # Decorators that declare jobs, schedules and leader functions.
 
     @typed_for_loops(LoopSettings, JobDecorator[Literal[True]])
     @takes(JobSettings)

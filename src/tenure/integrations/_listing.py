@@ -187,7 +187,7 @@ class SchedulerListing:
     async def _write_cursor(self, name: str, cursor: Cursor) -> None:
         del self._cursors[name]
         if not await self._storage.write(name, cursor):
-            # Either a previous leader wrote the cursor, or an operator removed the entry and its registration.
+            # The record was changed by a previous leader, or deleted when an operator removed the entry.
             self._times = None
             raise VersionConflictError(f"another process has changed the records of {name!r}", "they will be reloaded")
         self._cursors[name] = cursor

@@ -52,7 +52,7 @@ class AsyncJobs:
     def __init__(self, coordinator: Coordinator | AsyncCoordinator) -> None:
         self._storage = JobStorage(coordinator)
 
-    # Queries.
+    # Read-only methods that report the state of jobs and runs.
 
     async def names(self, prefix: str = "") -> list[str]:
         """Return the sorted names of all registered jobs and schedules that start with ``prefix``.
@@ -174,8 +174,8 @@ class AsyncJobs:
 
         Raises:
             UsageError: the run is not in doubt.
-            VersionConflictError: a different call of the run is now in doubt, or the call has already been resolved
-                differently.
+            VersionConflictError: ``token`` does not match the current in-doubt call, or the call has already been
+                resolved differently.
         """
         if arguments.flag(done, "done") and arguments.flag(new_key, "new_key"):
             raise UsageError("a step that is done needs no new key", "pass done=False, or omit new_key")
@@ -260,8 +260,8 @@ class AsyncJobs:
         """Cancel a run permanently. If it is running, it starts no more steps or items and loses its lease.
 
         A call that has not returned after half a second is abandoned, as it would be after a ``timeout``, so it may
-        overlap with the job's next run. The cancelled run still shows any step whose outcome is unknown. Items that
-        were split off from a loop into their own runs are not cancelled.
+        overlap with the job's next run. The cancelled run still shows any step whose outcome is unknown. In a job with
+        ``each``, failed items that are being retried as separate runs are not cancelled.
 
         Raises:
             UsageError: the run does not exist or has already finished.
@@ -274,8 +274,8 @@ class AsyncJobs:
                     await storage.apply(run, states.cancelled())
                 except VersionConflictError:
                     if not cancel_requested:
-                        # A busy loop updates its run so often that this write could conflict forever, so also ask the
-                        # worker to cancel the run.
+                        # A run that is processing many items is updated so often that this write could conflict
+                        # forever, so also ask its worker to cancel it.
                         cancel_requested = True
                         await storage.change_control(name, functools.partial(_request_cancel, id, True))
                     run = await storage.peek(name, slot(id))

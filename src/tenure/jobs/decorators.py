@@ -70,12 +70,13 @@ def job(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> Blocki
             only executes runs that you ``submit``. Runs of a scheduled job hold a lease on the job's name, so they
             never overlap.
         each: turns each run into a loop over items. ``each(run, after)`` must return the next page of items greater
-            than ``after``, in ascending order. ``after`` is None for the first page, and an empty page ends the run.
-            An item is an integer, string, ``UUID``, ``Decimal``, ``date`` or ``datetime``, or a tuple of these. An
-            item that fails is split off into its own run, and the loop continues.
+            than ``after``, in ascending order. ``after`` is None for the first page, and an empty page ends the run. An
+            item is an integer, string, ``UUID``, ``Decimal``, ``date`` or ``datetime``, or a tuple of these. An item
+            that fails is retried as a separate run, and the loop continues.
         item_concurrency: how many items of a loop are processed concurrently, up to 128. They all run in the process
             that executes the loop. A crash can leave this many steps in doubt, unless they have ``key_ttl``.
-        item_rate: the maximum number of items that one loop starts per second. Split-off items are not counted.
+        item_rate: the maximum number of items that one loop starts per second. Items that are retried as separate runs
+            are not counted.
         timeout: the time limit for one call of the function, which in a loop means one item. When it is exceeded, the
             attempt fails with ``TimeoutError``, and an async function is cancelled. A thread cannot be killed, so a
             blocking function may overlap with the next attempt or the next holder of a resource, although it loses

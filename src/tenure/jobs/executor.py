@@ -136,8 +136,8 @@ async def check_claimable(
             return Disposition("taken", owner)
     if run.unverified:
         return await _verify_origin(job, run)
-    # A submitter deletes its new run if the id turns out to be in the archive, and notifies the workers only after that
-    # check. If there was no notification, repeat the check, because the submitter may be slow or may have crashed.
+    # ``submit`` deletes its new run if an archived run has the same id, and notifies the workers only after that check.
+    # If there was no notification, repeat the check, because the submitting process may be slow or may have crashed.
     checked = run.began is not None or (announced and run.revision == run.first_revision)
     return Disposition("taken") if not checked and await job.storage.withdraw_if_archived(run) else None
 
@@ -152,11 +152,11 @@ def _is_paused(job: Definition, run: StoredRun) -> bool:
 
 
 async def _verify_origin(job: Definition, run: StoredRun) -> Disposition | None:
-    """Discard a scheduled run, or a loop item split off into its own run, if a stale worker recreated it.
+    """Discard a scheduled run, or the run that retries a failed loop item, if a stale worker recreated it.
 
     A worker that freezes just before creating a run can later recreate one that has long since been finished and
-    deleted. This is detectable because a sweep deletes a split-off item only after its loop, and never deletes the
-    newest scheduled run.
+    deleted. This is detectable because the periodic cleanup deletes an item's run only after its parent run, and never
+    deletes the newest scheduled run.
     """
     storage = job.storage
     if run.parent is not None:
@@ -235,7 +235,8 @@ async def _claim_and_execute(claim: Claim) -> Disposition:
         return Disposition("attempted")
     with contextlib.suppress(CoordinationError):
         if not run.finished and run.current.open_step():
-            # A resolution that arrived during the attempt had no effect while the run was claimed, so check again.
+            # If the pending step's outcome was reported while this worker held the run, it was not applied, so check
+            # again.
             await storage.wake_if_resolved(job.name, run.id)
         if run.finished and run.due_ms is not None:
             await storage.record_history(job.name)

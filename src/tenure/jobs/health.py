@@ -33,7 +33,7 @@ SLOW_RUN_MIN_S: Final = 60.0
 SLOW_RUN_DEFAULT_S: Final = 15 * 60.0
 # How many times each other job may take a shared resource before the job waiting for it is reported as overdue.
 COMPETITOR_TURNS: Final = 2
-# If a schedule's cursor is further in the future than this, a worker with a wrong clock must have advanced it.
+# If a schedule's saved position is further in the future than this, a worker with a wrong clock must have written it.
 CURSOR_AHEAD_MAX_S: Final = 60.0
 
 
@@ -230,7 +230,7 @@ def _outbox(job: JobStatus, now: float) -> Iterator[Diagnosis]:
 
 
 def _skipping(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    """Report a schedule whose cursor advances although no run starts.
+    """Report a schedule whose runs are being skipped instead of started.
 
     This happens after the store loses writes, or with ``catch_up="none"`` when a resource is never released.
     """
@@ -307,7 +307,7 @@ def _retrying(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         if run.state != "waiting":
             # Losing a worker once is normal, and the attempt that takes over may legitimately take a long time.
             return run.current.attempts > 2
-        # If an item was moved to its own run, its first retry may be late just because its loop is still busy.
+        # The first retry of a failed loop item may be late just because the parent run is still processing other items.
         return not (run.parent in healthy_loops and run.current.attempts <= 1 and (run.wake_at or 0.0) <= now)
 
     repeated = list(filter(is_repeated, failing))

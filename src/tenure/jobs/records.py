@@ -69,7 +69,7 @@ def traceback_of(error: BaseException) -> str:
     return "".join([*outer, _OMITTED.format(len(frames) - len(outer) - len(inner)), *inner])
 
 
-# Runs.
+# Records that describe a single run and its steps.
 
 
 @dataclass
@@ -166,7 +166,7 @@ class StoredRun(Stored):
 
     Attributes:
         instance: a random id that distinguishes this run from earlier runs with the same id. Loop items that are
-            split off into their own runs inherit it.
+            retried as separate runs inherit it.
         version: the highest job version that has submitted or worked on the run.
         entry: the key of the queue entry that workers use to find the run. None once it has finished.
         first_revision: the version with which the record was created. Filled in when it is first read.
@@ -176,7 +176,7 @@ class StoredRun(Stored):
         outbox_written: when the outbox row was inserted, for a run that was submitted in a transaction.
         requested: the run was created by ``run_now``.
         bypassed_pause: the start time of the pause that this ``run_now`` run ignores.
-        parent: the id of the loop that this item was split off from.
+        parent: if this run retries one item of a loop, the id of the loop's run.
         unverified: the run was created by a schedule or loop, and no worker has checked yet whether it is a stale
             duplicate of a run that has already finished.
         wake_at: when a delayed or waiting run is due, or when an in-doubt run repeats its lookup.
@@ -302,7 +302,7 @@ class Duplicate(Stored):
     listed: float = 0.0
 
 
-# Jobs.
+# Records that are not specific to one run, such as a job's registration and history.
 
 
 @dataclass
@@ -459,7 +459,7 @@ class JobHistory(Stored):
 
 @dataclass
 class Swept(Stored):
-    """The start times of a job's most recent sweep, and of its last completed queue repair after lost writes."""
+    """The start times of a job's last periodic cleanup, and of its last completed queue repair after a data loss."""
 
     at: float
     repaired: float = 0.0

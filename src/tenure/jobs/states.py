@@ -98,7 +98,7 @@ class Transition:
     version: int | None = None
 
 
-# Queries.
+# Functions that inspect a run without changing it.
 
 
 def ready_at(run: StoredRun) -> float | None:
@@ -128,7 +128,7 @@ def position(run: StoredRun) -> Item | None:
 
 
 def item_id(run: StoredRun, item: Item) -> str:
-    """Return the run id that an item gets if it is split off from the loop into its own run."""
+    """Return the id of the separate run in which a loop item is retried if it fails."""
     return f"{run.id}:{item_text(item)}"
 
 
@@ -393,7 +393,7 @@ def item_resumes(run: StoredRun, before: Work) -> Work:
 
 
 def item_ends(run: StoredRun, work: Work, unfinished: Transition | None, now: float) -> None:
-    """Advance the loop's cursor. An unfinished item is split off into its own run and keeps its idempotency keys."""
+    """Record that a loop item has ended. If unfinished, it continues as a new run with the same idempotency keys."""
     item: Any = work.item
     if unfinished is not None:
         split = StoredRun(
@@ -429,7 +429,7 @@ def item_ends(run: StoredRun, work: Work, unfinished: Transition | None, now: fl
 
 
 def mark_suspect(run: StoredRun, losses: Iterable[Loss]) -> None:
-    """Mark the run as suspect if it was open or due when the store may have lost writes.
+    """Set ``suspect_since`` if the run was unfinished or due at a time when the store may have lost writes.
 
     Once ``suspect_since`` is set, later losses do not change it.
     """
@@ -442,7 +442,8 @@ def mark_suspect(run: StoredRun, losses: Iterable[Loss]) -> None:
         if run.finished or loss.until <= run.checked_until or not (existed or was_due):
             continue
         if run.state == "scheduled" and loss.until < (run.wake_at or 0.0):
-            # The run was not due yet, so it cannot have started. It still must not execute in a copy of the store.
+            # The run was not due yet, so it cannot have started. If this database is a copy, still flag the run,
+            # because it may also execute in the original.
             run.checked_until, run.copied = loss.until, run.copied or loss.copy
             continue
         # Writes to this run can only have been lost after its last surviving write, and after it was due.
@@ -456,7 +457,7 @@ def mark_suspect(run: StoredRun, losses: Iterable[Loss]) -> None:
 
 
 def clear_suspect(run: StoredRun) -> None:
-    """Clear the suspect mark after an operator has confirmed that the run made no calls whose records were lost."""
+    """Undo ``mark_suspect`` after an operator has confirmed that no step ran while the store was losing writes."""
     run.suspect_since, run.copied = None, False
     for step in (step for work in run.work for step in work.steps.values()):
         step.intents = [intent for intent in step.intents if intent.node_id]

@@ -76,7 +76,8 @@ class RunState:
         due: when a delayed or waiting run becomes ready.
         traceback: the files, lines and functions of the last failed attempt. It is kept even if a later attempt
             succeeds.
-        items: for a loop, the number of items recorded as processed, including those split off into their own runs.
+        items: for a loop, the number of items recorded as processed, including those that failed and are retried as
+            separate runs.
     """
 
     job: str
@@ -125,7 +126,7 @@ class ScheduledRun:
             failure yet.
         node_id, token: the worker and fencing token of the last attempt.
         error: why the run failed. This is kept for the job's ten most recent failures.
-        items_split: for a finished loop, the number of items that were split off into their own runs.
+        items_split: for a finished loop, the number of items that were queued for retry as separate runs.
         items_open: how many of those items are still unfinished, including failed and in-doubt ones.
     """
 
@@ -274,7 +275,8 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
     sharing = [job for job in jobs.values() if job.about.resources]
     waiting = [job for job in sharing if _has_due_work(job, storage.now())]
     for job in sharing:
-        # A job that waits for one resource can block its other resources too, so include indirect competitors.
+        # A job that is waiting for one resource can block its other resources too, so also count the jobs that it is
+        # waiting for.
         own = set(job.about.resources)
         wanted = own | {name for each in waiting if own & set(each.about.resources) for name in each.about.resources}
         job.competitors = [
@@ -370,7 +372,7 @@ def _age(entry: Entry) -> float:
 
 
 async def _with_pending_changes(storage: JobStorage, runs: list[StoredRun]) -> list[StoredRun]:
-    """Update runs for display: mark those affected by lost writes as suspect, and remove owners that have died.
+    """Update runs for display: flag those whose writes may have been lost, and clear the claims of dead workers.
 
     These changes are made in memory only. They are stored when a worker next claims the run.
     """

@@ -26,7 +26,8 @@ FAILED_RUNS_KEPT: Final = 500
 ARCHIVE_AFTER_ATTEMPTS: Final = 500
 # When this fraction of the backend's capacity is used, all jobs are swept early, before new runs are rejected.
 EARLY_SWEEP_THRESHOLD: Final = 0.5
-# A listing that starts this long after a loop has finished includes every item that the loop moved to its own run.
+# A loop retries its failed items as separate runs. This long after the loop has finished, all of those runs are visible
+# in a listing.
 SETTLED_S: Final = 5.0
 
 
@@ -115,7 +116,7 @@ class _ScanResult(NamedTuple):
 
     Attributes:
         unwanted: the finished runs to delete, each with a flag for whether its id must be archived.
-        loops: the instance ids of the loops that have split off items into their own runs.
+        loops: the instance ids of the loops that have created separate runs to retry failed items.
         entries: the ids of the unfinished runs, keyed by queue entry.
     """
 
@@ -129,7 +130,7 @@ async def _scan(job: Definition, storage: JobStorage, before: float) -> _ScanRes
     found = _ScanResult([], set(), set(), {})
     scheduled: list[StoredRun] = []
     recent: list[StoredRun] = []
-    # Read the cursor first, so that only runs that it has already passed are deleted.
+    # Read the schedule's position first, so that only runs scheduled up to that position are deleted.
     cursor = await storage.read(Cursor, job.name) or Cursor()
     async for run in storage.runs(job.name):
         if run.items_split:

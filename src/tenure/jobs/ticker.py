@@ -214,7 +214,7 @@ async def _newest_was_lost(job: Definition, cursor: Cursor, losses: Sequence[Los
 
 async def _start(job: Definition, worker: Worker, resources: Sequence[AnyLease], waiting_since_ms: int) -> Disposition:
     storage = job.storage
-    # Reload the controls, because the notification of a very recent pause may not have arrived yet.
+    # Reload the pause state, because the notification of a very recent pause may not have arrived yet.
     await storage.refresh_controls()
     cursor, decision, run = await _decide(job, waiting_since_ms)
     if run is None or job.stopping.is_set():

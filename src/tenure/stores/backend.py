@@ -124,7 +124,7 @@ class StoreBackend(Backend):
     def task(self, about: str, rule: Callable[[Task[T]], Rule[T]], timeout_s: float) -> Task[T]:
         return Task(self.loop, about, rule, timeout_s)
 
-    # Leases.
+    # Methods that acquire, release and inspect leases.
 
     def acquire(self, spec: AcquireSpec, timeout_s: float) -> Call[Grants]:
         return self._holding.acquire(spec, timeout_s)
@@ -162,7 +162,7 @@ class StoreBackend(Backend):
 
         return self.task("connect", rule, timeout_s)
 
-    # Records.
+    # Methods that implement ``coordinator.records``.
 
     def read_record(self, key: bytes, timeout_s: float) -> Call[Record | None]:
         return self.task(f"get {key.decode()!r}", lambda _: read_record(self.documents, key.decode()), timeout_s)
@@ -204,7 +204,7 @@ class StoreBackend(Backend):
     def receives_remote_messages(self) -> bool:
         return self.loop.receives_remote_messages()
 
-    # Watches.
+    # Methods that watch leases and records for changes.
 
     @property
     def _watch_every_s(self) -> float:
@@ -229,7 +229,7 @@ class StoreBackend(Backend):
 
         return StoreRecordFeed(poll, self._watch_every_s)
 
-    # Candidates.
+    # Methods that manage the candidates of strategic elections.
 
     def register_candidate(
         self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float

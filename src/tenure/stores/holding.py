@@ -124,7 +124,7 @@ class Holding:
         self.loop.start(task, None)
         return task
 
-    # Acquiring.
+    # Methods that acquire leases and wait for them.
 
     def acquire(
         self, spec: AcquireSpec, timeout_s: float, veto: Callable[[Draft[NameBody]], Refusal | None] | None = None
@@ -212,7 +212,10 @@ class Holding:
         return counted_from(hold.deadline, self._granted_ms(spec, hold)) + self.rules.renew_every_s(spec, hold.epoch)
 
     def _finalize(self, holds: list[Hold], spec: AcquireSpec) -> Rule[None]:
-        """Restore the requested options on the provisional leases. The deadline of a lost lease is set to 0."""
+        """Restore the requested options on the leases that ``acquire_all`` shortened while it was waiting.
+
+        The deadline of a lost lease is set to 0.
+        """
         for hold in holds:
             if hold.provisional and not self._any_lost(holds):
                 # Clear the flag before writing, so that ``_renew_provisional`` reverts the write if its response is
@@ -342,7 +345,7 @@ class Holding:
             if lease.mark_released() is not None:
                 self.loop.start(self.release(lease, Outcome.NOT_STARTED), None)
 
-    # Renewing and releasing.
+    # Methods that renew, release and revoke leases.
 
     def _prolong(self, lease: StoreLease) -> None:
         hold = lease.hold
@@ -458,7 +461,7 @@ class Holding:
 
         return Task(self.loop, f"revoke {name!r}", rule, timeout_s)
 
-    # Records.
+    # Record writes, which may be protected by a lease.
 
     def write(self, write: Write, timeout_s: float) -> Task[Any]:
         hold = None if write.lease is None else hold_of(write.lease, self.held)

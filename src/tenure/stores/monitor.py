@@ -15,7 +15,7 @@ REFRESH_S: Final = 5.0
 
 
 class Monitor:
-    """Tracks the store's epoch and settings. It sends no requests while the process is not using the store."""
+    """Tracks the store's crashes, failovers and settings. It sends no requests while the store is not in use."""
 
     def __init__(self, holding: Holding) -> None:
         self._holding = holding

@@ -247,7 +247,7 @@ class StoreLoop(CallLoop):
         answers: list[Any]
         try:
             if self.promises is None:
-                # The sender allows only one call at a time until ``open`` has succeeded, so no lock is needed.
+                # ``Sender`` allows only one call at a time until ``open`` has succeeded, so no lock is needed.
                 self.update_promises(self.store.open(self._left_s(until)))
             if self.store.batches and isinstance(requests[0], (Read, Swap)):
                 answers = self.store.many(cast("list[Read | Swap]", requests), self._left_s(until))

@@ -67,7 +67,7 @@ def _keeps_turn(request: Request, key: str) -> bool:
 
 
 class Task(Awaited, Generic[T]):
-    """A ``Call`` that runs a rule generator, and retries it until it finishes or times out.
+    """A ``Call`` that runs the generator (``rule``) of a store operation, retrying until it finishes or times out.
 
     Args:
         about: a description of the operation, for error messages.
@@ -183,7 +183,7 @@ class Task(Awaited, Generic[T]):
             answer = [self._answers.pop(each) for each in self._pending]
         self._resume(answer)
 
-    # Running the rule.
+    # Methods that advance the generator and send its requests.
 
     def _start(self) -> None:
         self._rule = self._make(self)
@@ -395,7 +395,7 @@ class Task(Awaited, Generic[T]):
             if not self._loop.waiting[key]:
                 del self._loop.waiting[key]
 
-    # Finishing.
+    # Methods that end the task and clean up after it.
 
     def _drop_rule(self) -> None:
         rule, self._rule = self._rule, None

@@ -50,7 +50,7 @@ class Views:
         self._damaged: set[str] = set()
 
     def body(self, name: str) -> Rule[NameBody]:
-        """Read a name's document, leaving out expired holders and candidates."""
+        """Read the stored state of a lease, without expired holders and candidates."""
         body = yield from self._documents.get(NameBody, NAMES + name)
         self._rules.names.prune(body)
         return body
@@ -149,7 +149,7 @@ class Views:
             )  # fmt: skip
         return [periods[token] for token in sorted(periods, reverse=True)]
 
-    # Watches.
+    # Methods that poll for changes on behalf of a watch.
 
     def _position(self, bodies: dict[str, NameBody], minimum: int) -> Position:
         names = {name: body.newest_event for name, body in bodies.items() if body.events}

@@ -141,7 +141,7 @@ class CallLoop:
 
     def schedule_catch_up(self) -> None:
         """Make sure that the I/O thread calls ``catch_up`` within half a second."""
-        # A stopped loop no longer recognizes its own thread, so ``catch_up`` would keep rescheduling itself forever.
+        # Once the loop has stopped, ``on_thread`` is always False, so ``catch_up`` would reschedule itself forever.
         if not self.stopped:
             self.post(self.catch_up)
 
@@ -157,7 +157,10 @@ class CallLoop:
 
     @property
     def callers_busy(self) -> bool:
-        """Whether an application thread is reading a response directly, and so may have a lease not yet tracked."""
+        """Whether an application thread is reading a response from the socket.
+
+        That response may grant a lease that is not in the list of held leases yet.
+        """
         return False
 
     @property

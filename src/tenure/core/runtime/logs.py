@@ -1,7 +1,7 @@
 """Moves log handling off the threads that leases depend on, onto a separate logging thread.
 
 The application's log handlers can block, for example by sending mail or writing to a full pipe. An I/O thread that was
-stuck in a handler could neither renew leases nor report a lost lease in time (invariant I8).
+stuck in a handler could neither renew leases nor report a lost lease in time.
 """
 
 from __future__ import annotations

@@ -97,10 +97,10 @@ def _set_mark() -> int:
     if inherited == resource.RLIM_INFINITY:
         inherited = _MARKED
     if hard_limit != resource.RLIM_INFINITY or inherited >> 60 != 1:
-        return 0  # The limit is already being used for its real purpose.
+        return 0  # RLIMIT_RTTIME is set to a real limit, which must not be overwritten.
     free = next((part for part in _PART_SHIFTS if not inherited >> part & ((1 << _PART_BITS) - 1)), None)
-    # A mark has enough bits for three generations of processes. Later generations reuse their ancestor's mark, so they
-    # appear to be alive for as long as that ancestor is.
+    # The number stored in RLIMIT_RTTIME has room to identify three generations of processes. Later generations share
+    # their ancestor's number, so they appear to be alive for as long as that ancestor is.
     mark = (
         inherited
         if free is None
@@ -113,7 +113,7 @@ def _set_mark() -> int:
         return mark
     except (OSError, ValueError) as error:
         logger.debug("witness.unmarked reason=%s", error)
-    return 0  # The mark could not be set, or an existing child process has not inherited it.
+    return 0  # The resource limit could not be set, or an existing child process has not inherited it.
 
 
 class Origin(NamedTuple):
@@ -157,7 +157,7 @@ def _parent_and_start(process: int) -> tuple[int, int]:
 
 
 def find_running_descendant(mark: int, origin: Origin) -> int | None:
-    """Return the id of a running process that may descend from the process with this mark, or None.
+    """Return the id of a running process that may descend from the one identified by ``mark``, or None.
 
     Raises OSError if /proc does not show all processes.
     """
@@ -199,7 +199,8 @@ def _may_be_descendant(process: int, mark: int, *, adopted: bool) -> bool:
     found = _mark_of(process)
     if found >> part == mark >> part:
         return True
-    # A program started by ``su`` may have set a fresh mark, so the mark of another user's process does not rule it out.
+    # ``su`` resets resource limits, so another user's process may be a descendant even if its RLIMIT_RTTIME value does
+    # not match.
     return adopted and (found >> 60 != 1 or os.stat(f"/proc/{process}").st_uid != os.geteuid())
 
 
@@ -292,7 +293,7 @@ class ProcessMonitor:
         self._send(client_id, 0, *self._peers)
 
     def _send(self, client_id: bytes, mark: int, *peers: PeerProcess) -> None:
-        """Send a client id and this process's mark to the given peers. A mark of 0 unregisters the client."""
+        """Register a client id with the peers. ``mark`` is the result of ``own_mark``, or 0 to unregister the id."""
         for peer in peers:
             if peer.process == os.getpid() and self._listener is not None:
                 # This peer is in the same process, so it could never report this process's death.

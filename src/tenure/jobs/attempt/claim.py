@@ -161,8 +161,8 @@ class Claim:
         node_id = None if keeps_node_id else self.worker_lease.node_id
         run.unverified = False
         if run.parent is not None:
-            # An item that was moved to its own run needs a higher fencing token than its parent loop, even on stores
-            # that count versions separately for each key.
+            # A loop item that is retried as a separate run needs a higher fencing token than its parent run, even on
+            # stores that count versions separately for each key.
             run.token += 1
         await self.storage.apply(
             run, states.claimed(run, self.owner, node_id, job.version, counts), self._is_lease_valid

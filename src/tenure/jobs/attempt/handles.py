@@ -26,7 +26,7 @@ class _RunBase(Generic[L]):
     def id(self) -> str:
         """The run id as a string. For a scheduled run, this is its scheduled time in UTC.
 
-        An item that was split off from a loop into its own run still sees the id of the loop's run.
+        In a job with ``each``, a failed item is retried as a separate run, but this is still the original run's id.
         """
         return self._invocation.run.parent or self._invocation.run.id
 

@@ -29,7 +29,8 @@ from tenure.jobs.logs import call_of
 from tenure.jobs.records import StoredRun, Work, describe, traceback_of
 from tenure.observe.jobs import CallKind
 
-# Space reserved in a run's record for step intents, an error message, a traceback and the list of failed attempts.
+# Space reserved in a run's record for pending step calls, an error message, a traceback and the list of failed
+# attempts.
 RESERVED_BYTES: Final = 12_288
 
 Body = Callable[["Invocation"], Awaitable[EndAttempt | None]]
@@ -92,8 +93,8 @@ class Invocation:
         """Run the body and record its outcome."""
         resources = list(self.claim.resources)
         if self.job.each is not None and self._timeout is not None:
-            # The loop keeps its resource leases when an item times out, so each item gets its own lease views, which
-            # can be invalidated without affecting the other items.
+            # When one item times out, the run keeps its resource leases. Each item therefore gets its own proxies for
+            # them, which can be invalidated without affecting the other items.
             resources = [self._view(each.name, each.token, ViewedResource(each)) for each in resources]
         # The last lease pushed becomes ``current_lease()``. For a job, that must be the run's lease. For a schedule, it
         # must be the lease on the schedule's name.
@@ -125,7 +126,7 @@ class Invocation:
         self.observation.end(self.outcome)
 
     def check(self) -> None:
-        """Raise ClaimLost if this call was withdrawn or its lease has ended."""
+        """Raise ClaimLost if this call was abandoned, for example after a timeout, or its lease has ended."""
         self.check_not_withdrawn()
         check(self._states[0])
 
@@ -171,7 +172,7 @@ class Invocation:
             if states.progressed(self.claim.run, self.published, work, self.run):
                 self.published = work
         else:
-            # The loop's record is full, so split the item off into a separate run with its own record.
+            # The run's record has reached its size limit, so stop this item and continue it as a separate run.
             self.withdrawn, self.outcome = True, EndAttempt(states.handed_back(self._run_with(self.published)))
 
     def failure(self, error: BaseException) -> EndAttempt:

@@ -1,8 +1,8 @@
 """Executes one attempt of a loop (a job with ``each``): starts its items and advances its cursor as they finish.
 
 The run's record lists the items in progress, and they are saved in the same write as the cursor. In every saved state,
-each item up to the highest one recorded is therefore done, split off into its own run, or listed as in progress. An
-item's steps never execute before the item has been saved.
+each item up to the highest one recorded is therefore done, queued for retry as a separate run, or listed as in
+progress. An item's steps never execute before the item has been saved.
 """
 
 from __future__ import annotations
@@ -31,11 +31,12 @@ from tenure.jobs.values import Item, as_item, item_text
 PAUSE_AFTER_MISSES: Final = (10, 20, 40, 80, 160)
 PAUSE_EVERY_MISSES: Final = 100
 PAUSE_MAX_S: Final = 60.0
-# How often a loop checks whether to release the job's resources, so that items moved to their own runs can be retried.
+# How often a loop checks whether to release the job's resource leases. Its failed items are retried as separate runs,
+# which need the same leases.
 YIELD_AFTER_S: Final = 15.0
-# The number of items by which a loop's stored record can lag behind its worker.
+# The number of items by which the saved progress can lag behind the worker's actual progress.
 UNRECORDED_ITEMS: Final = 2
-# An item is moved to its own run after this many rate-limited attempts, so that it cannot block the other items.
+# After this many rate-limited attempts, an item is retried as a separate run, so that it cannot block the others.
 THROTTLED_ATTEMPTS: Final = 3
 # A loop that is waiting for its rate limit checks for a pause or shutdown at this interval.
 WAIT_SLICE_S: Final = 0.2
@@ -157,7 +158,7 @@ class Loop:
             failed = states.attempt_failed(self._run, describe(error), storage.now(), retry, storage.random())
             self._ending = self._ending or EndAttempt(failed, error)
 
-    # Starting items.
+    # Methods that fetch the next items and start processing them.
 
     async def _start_items(self) -> float:
         """Start as many items as currently allowed, and return the seconds to wait before trying again."""
@@ -191,7 +192,7 @@ class Loop:
         self._claim.check()
 
     async def _yield_resources(self) -> bool:
-        """End the attempt to release the job's resources if items that were moved to their own runs are due.
+        """End the attempt if a failed item is due for a retry, because that retry needs the job's resource leases.
 
         Returns True while items in progress still have to finish first. The check runs just before an item starts and
         never triggers for the first item, so every attempt makes progress and respects ``item_rate``.
@@ -209,8 +210,9 @@ class Loop:
             return False
         if not running:
             raise EndAttempt(states.handed_back(run, behind=self._storage.now()))
-        # No new items start while the loop waits for the current ones, so it only waits for items younger than a slowly
-        # growing limit. A hung item always exceeds that limit, and the loop then continues.
+        # No new items start during this wait, so a hung item could stall the loop. To prevent that, stop waiting when
+        # an item has been running for longer than a limit. The limit grows slowly, to allow for items that are just
+        # slow.
         max_age_s = max(YIELD_AFTER_S, (now - self._yielding_since) / 2)
         return all(each.age() < max_age_s for each in running)
 
@@ -278,7 +280,7 @@ class Loop:
     def _rejection(self, message: str) -> EndAttempt:
         return EndAttempt(states.rejected(self._run, message))
 
-    # Finishing items.
+    # Methods that handle the outcome of each item.
 
     async def _collect(self, invocation: Invocation) -> None:
         ended, run, claim = invocation.outcome, self._run, self._claim
@@ -303,13 +305,13 @@ class Loop:
             self._space.free(work.item)
 
     async def _keep_in_loop(self, work: Work, ended: EndAttempt) -> None:
-        """Raise if an unfinished item should stay in the loop for the next attempt instead of moving to its own run."""
+        """Raise if an unfinished item should be retried in this run's next attempt instead of as a separate run."""
         if ended.transition.event == "cancelled":
             raise ended
         # If the claim was lost, the item probably failed for that reason, so the failure must not count against it.
         self._claim.check()
         if self._run.split is not None:
-            # Only one item at a time can be moved to its own run, and the previous item's run does not exist yet.
+            # ``run.split`` still holds an earlier item whose retry run has not been created, and has room for only one.
             raise EndAttempt(states.handed_back(self._run))
         if ended.retry_after is not None and ended.transition.state == "waiting" and work.attempts < THROTTLED_ATTEMPTS:
             await self._supervisor.notify_failure(work, ended)
@@ -357,7 +359,7 @@ class Loop:
             # The existing record is left over from an earlier loop with the same id, so overwrite it.
             item.revision = found.revision if found else 0
         if item.current.open_step():
-            # Check for a resolution that arrived before the item's run existed.
+            # The outcome of the item's pending step may have been reported before this new run existed.
             await storage.wake_if_resolved(run.job, item.id)
         run.split = None
 

@@ -57,7 +57,7 @@ def key_of(run: StoredRun, step: str, new_keys: int) -> str:
 
 
 async def apply_resolutions(invocation: Invocation, default: Resolution | None = None) -> bool:
-    """Apply stored resolutions to the step whose outcome is unknown, in memory only.
+    """Update the step whose outcome is unknown with any outcomes reported since (``Resolution``), in memory only.
 
     If ``default`` is given, it is stored for each call that has no resolution yet. Returns True if the run gets another
     attempt as a result. A worker's report that its own call failed is not enough for that.
@@ -300,7 +300,7 @@ class Steps:
         return work.steps.setdefault(name, Step(key_of(run, name, 0), invocation.job.version))
 
     def _assume_lost_intent(self, step: Step, key_ttl: float) -> None:
-        """If the store may have lost writes, assume that the step made a call whose intent record was lost.
+        """If the store may have lost writes, assume that the step already made a call and the record of it was lost.
 
         That call is then handled like any other call with an unknown outcome.
         """
@@ -359,8 +359,8 @@ class Steps:
         await invocation.claim.is_paused()
         intent = Intent(invocation.token, invocation.claim.worker_lease.node_id, storage.now())
         if len(step.intents) >= INTENTS_KEPT:
-            # Merge the two oldest intents to limit the record's size. The merged intent gets a negative token, so that
-            # a worker's report about just one of the two calls cannot resolve it.
+            # Merge the entries of the two oldest calls to limit the record's size. The merged entry gets a negative
+            # token, so that a late result from just one of the calls is not taken as the outcome of both.
             step.intents[:2] = [replace(step.intents[1], sent=step.intents[0].sent, token=-abs(step.intents[1].token))]
         step.key_ttl = min(options.key_ttl, step.key_ttl) if step.intents else options.key_ttl
         step.noticed, step.version = None, invocation.job.version

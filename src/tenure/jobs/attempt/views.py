@@ -1,4 +1,4 @@
-"""Lease views, which are the lease objects that a job's function sees.
+"""Proxies for the worker's leases, called views, which a job's function receives instead of the real leases.
 
 A view depends on real leases held by the worker, but can be invalidated before they end, for example on a timeout.
 """
@@ -60,7 +60,7 @@ class ViewState(LeaseState):
 
 
 class Viewed(Protocol):
-    """The claim or resource that a lease view represents."""
+    """The object behind a lease proxy: either a worker's claim on a run, or a lease on one of the job's resources."""
 
     def fencing_lease(self) -> LeaseBase | None:
         """Return the real lease whose fencing token the backend checks."""

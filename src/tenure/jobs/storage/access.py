@@ -96,7 +96,7 @@ class BackendAccess:
             if isinstance(result, BaseException):
                 raise result
 
-    # Leases.
+    # Methods that acquire and release leases.
 
     async def acquire(self, name: str, lease_time: float, wait_time: float = 0.0) -> AnyLease | None:
         """Acquire a lease that is renewed until it is released."""
@@ -166,7 +166,7 @@ class BackendAccess:
         pages = self._pages(lambda backend, cursor, timeout_s: backend.leases(prefix.encode(), cursor, timeout_s))
         return [lease async for page, _ in pages for lease in page]
 
-    # Records.
+    # Methods that read, write and delete records in the backend.
 
     async def _call(self, make: Callable[[Backend, float], Call[T]]) -> T:
         backend, timeout_s = self.coordinator._open("a job's request", self._timeout)

@@ -113,7 +113,7 @@ class JobStorage(BackendAccess):
         self.shared.was_durable |= durable
         return not durable
 
-    # Runs.
+    # Methods that create, read and update runs.
 
     async def peek(self, job: str, run_slot: str) -> StoredRun | None:
         """Read a run without checking for lost writes. Use ``load`` before executing or requeuing it."""
@@ -138,7 +138,7 @@ class JobStorage(BackendAccess):
         except VersionConflictError:
             return False
         run.first_revision = run.revision
-        # A sweep archives an id before deleting the run, so checking the archive after the write cannot miss it.
+        # Cleanup archives a run's id before deleting the run, so checking after the write cannot miss a used id.
         if archives and await self.withdraw_if_archived(run):
             return False
         if archives and notify:
@@ -221,7 +221,7 @@ class JobStorage(BackendAccess):
     async def capacity_used(self) -> float:
         return await self._call(lambda backend, timeout_s: backend.records_used(timeout_s))
 
-    # Queue entries.
+    # Methods that maintain the queue entries through which workers find unfinished runs.
 
     async def _enqueue(self, run: StoredRun, notify: bool, persist: RetryPredicate | None) -> None:
         began, now = self.monotonic(), self.now()
@@ -307,7 +307,7 @@ class JobStorage(BackendAccess):
         return self._entries(f"{keys.QUEUE}{job}/" if job else keys.QUEUE)
 
     async def has_due_item(self, job: str, version: int) -> bool:
-        """Return whether the queue's first page has an item moved to its own run that ``version`` can start now."""
+        """Return whether the queue's first page has a retry of a loop item that this job version can start now."""
         async for entries, _ in self.queue(job):
             runs = [each.run for each in entries if each.run.parent is not None and each.run.version <= version]
             return any((run.wake_at or 0.0) <= self.now() for run in runs)
@@ -395,20 +395,20 @@ class JobStorage(BackendAccess):
         return await self._read(Resolution, keys.resolution_key(run, key, token))
 
     async def resolve(self, run: StoredRun, key: str, token: int, resolution: Resolution) -> Resolution:
-        """Store a call's resolution unless it already has one, and return the resolution that is in effect."""
+        """Record whether a step's call took effect, unless that is already recorded. Return the stored outcome."""
         while not await self._try_save(keys.resolution_key(run, key, token), replace(resolution, revision=0)):
             if (first := await self.resolution(run, key, token)) is not None:
                 return first
         return resolution
 
     async def resolutions(self, run: StoredRun) -> list[Resolution]:
-        """Return the stored resolutions that have not been applied to this run yet."""
+        """Return the outcomes that were reported for the run's pending step calls but have not been applied yet."""
         steps = run.current.steps.values()
         found = [await self.resolution(run, step.key, each.token) for step in steps for each in step.intents]
         return [each for each in found if each is not None]
 
     async def wake_if_resolved(self, job: str, id: str) -> None:
-        """Make a run ready if it has an unapplied resolution. If it is claimed, its worker does this afterwards."""
+        """Requeue a run if its pending step's outcome is now known. For a claimed run, its worker does this later."""
         while (run := await self.load(job, slot(id))) is not None:
             idle = run.owner is None and not run.finished and run.state in states.SOURCES["resolved"]
             if not idle or (transition := states.resolved(run, await self.resolutions(run))) is None:
@@ -483,10 +483,10 @@ class JobStorage(BackendAccess):
                     with contextlib.suppress(ValueError):
                         pending.remove(run)
 
-    # Operator commands.
+    # Methods that read and write operator commands, such as pausing a job.
 
     async def refresh_controls(self, max_age_s: float = 0.0) -> None:
-        """Reload the controls and declared losses if the cache is older than ``max_age_s`` or known to be stale."""
+        """Reload the operator commands (pauses, restores, etc.) if the cache is stale or older than ``max_age_s``."""
         shared, began = self.shared, self.monotonic()
         changes = shared.changes
         if began - shared.read_at < max_age_s and changes == shared.changes_seen:
@@ -503,7 +503,7 @@ class JobStorage(BackendAccess):
             shared.declared, shared.read_at, shared.changes_seen = declared, began, changes
 
     def control(self, job: str) -> Control:
-        """Return a job's cached control record, which must not be modified."""
+        """Return the cached operator commands for a job, such as pauses. The result must not be modified."""
         return self.shared.controls.get(name_slot(job)) or Control()
 
     async def change_control(self, job: str, change: Callable[[Control], object]) -> None:
@@ -533,7 +533,7 @@ class JobStorage(BackendAccess):
             noticed = await self._call(lambda backend, timeout_s: backend.losses(timeout_s))
         return sorted((*noticed, *self.shared.declared), key=lambda loss: loss.until)
 
-    # Workers.
+    # Methods that register workers and check which ones are alive.
 
     def new_worker_name(self) -> str:
         return keys.WORKER_LEASE + self.new_id()
@@ -564,7 +564,7 @@ class JobStorage(BackendAccess):
         if await self._delete(keys.worker_key(name), message=self._attached_text(message)):
             await self._notify_after_write(message)
 
-    # Notifications.
+    # Methods that send notifications to the workers.
 
     async def notify(self, message: Message) -> None:
         """Send a notification that is not attached to another write."""

@@ -248,7 +248,7 @@ class StepTransaction:
         changes: dict[tuple[str, tuple[float, ...]], list[str]] = {}
         for key, run_slot, instance, ended in rows:
             run = runs[run_slot]
-            # A loop's record is kept until the items moved to their own runs have ended, so wait for it to be deleted.
+            # A loop's record is kept until the retries of its failed items have ended, so wait for it to be deleted.
             over = run is None or run.instance != instance or (run.finished and not run.items_split)
             postpone = f"UPDATE tenure_steps SET ended = {int(over)}, check_at = ?", (now + self._job.retention,)
             changes.setdefault(("DELETE FROM tenure_steps", ()) if over and ended else postpone, []).append(key)

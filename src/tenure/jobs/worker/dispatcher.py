@@ -108,7 +108,8 @@ class JobDispatcher:
         self._served: list[ServedJob] = []
         self._leaving: list[ServedJob] = []
         self._session: _Session | None = None
-        # For each claim: when to record the owner in its queue entry, and whether ``began`` added it to ``executing``.
+        # Maps each claimed run to the time at which to write this worker into its queue entry, and to whether
+        # ``began()`` added the run to ``self.executing``.
         self._claims: dict[Claim, tuple[float, bool]] = {}
         # The jobs whose queues the next poll must list, even if another job has a backlog.
         self._unlisted: set[str] = set()
@@ -207,7 +208,7 @@ class JobDispatcher:
             self.finish_executing(claim.run.job, claim.slot)
         self._schedule("history", HISTORY_S)
 
-    # Notifications.
+    # Methods that receive and handle notifications.
 
     def _subscribe(self) -> Callable[[], object]:
         if self.backend.carries_messages:
@@ -259,7 +260,10 @@ class JobDispatcher:
             self._schedule("roster")
 
     def _workers_changed(self, left: dict[str, set[int]]) -> None:
-        """Handle a roster change. ``left`` maps each job that lost workers to their definition fingerprints."""
+        """Handle workers joining or leaving.
+
+        ``left`` maps each job that lost workers to the hashes of the job definitions that those workers used.
+        """
         for served in self._served:
             if (fingerprints := left.get(served.job.name)) is not None:
                 served.reconsider()
@@ -346,7 +350,8 @@ class JobDispatcher:
         self._check_clocks()
         notified = self._is_notified
         poll_s = POLL_S if notified else max(POLL_MIN_S, POLL_FRACTION * self.backend.promises.poll_interval)
-        # While notifications work, the controls are read on every second poll, so executors can use the cached copy.
+        # While notifications work, pause and cancel commands are read on every second poll, so executors can use the
+        # cached copy.
         session.controls_age_s = 3 * poll_s if notified else poll_s
         await self.storage.refresh_controls((1.5 if notified else 0.9) * poll_s)
         await self._register()
@@ -386,7 +391,7 @@ class JobDispatcher:
         elif subject is None:
             self._background.pop(name, None)
 
-    # The lease.
+    # Methods that manage this worker's lease.
 
     async def _new_session(self) -> _Session:
         """Acquire a worker lease under a new name. Any claims made under the previous lease are abandoned."""
@@ -455,8 +460,8 @@ class JobDispatcher:
         jobs: dict[str, int] = {}
         saturated: dict[str, int] = {}
         for served in self._served:
-            # A closing job stays advertised until its last attempt ends, so that other workers take over only after its
-            # final write.
+            # Keep listing a closing job in this worker's record until its last attempt ends, so that other workers take
+            # over only after its final write.
             if (job := served.job).abandoned.is_full:
                 saturated[job.name] = job.abandoned.limit
             elif served.registered is not None:
@@ -515,7 +520,8 @@ class JobDispatcher:
                 finally:
                     self.finish_executing(*key)
             else:
-                # The claim ended with its lease. Scan again, because this worker skipped the run while executing it.
+                # The lease has ended, so the run is no longer claimed. List the queue again, because this worker
+                # ignored the run's entry while executing it.
                 self._workers_changed({claim.run.job: set()})
             self._abandoned.remove(claim)
 

@@ -14,7 +14,8 @@ from typing import Final, NamedTuple
 from tenure.jobs.records import Entry, Owner
 from tenure.jobs.storage import Ready
 
-# The second worker in a run's ranking may steal it after this delay, the third after twice the delay, and so on.
+# Each run has an order of preferred workers. If the first does not claim it, the second may after this delay, the third
+# after twice the delay, and so on.
 STEAL_AFTER_S: Final = 0.1
 # Lower-ranked workers wait for their next poll, so that the cost of a run does not grow with the number of workers.
 STEALING_WORKERS_MAX: Final = 4
@@ -69,7 +70,7 @@ class Finder:
         self._others: list[Ready] = []
         self._stolen: set[str] = set()
         self._ignored: dict[str, _Ignored] = {}
-        # For each rank, the oldest entry in that worker's share and the time at which it became the oldest.
+        # The oldest queue entry assigned to each other worker (keyed by rank), and when it became the oldest.
         self._oldest: dict[int, tuple[str, float]] = {}
         self._complete = True
         self.list_at = math.inf
@@ -118,7 +119,7 @@ class Finder:
         """Record the result of trying to execute a run returned by ``take``."""
         self._ignored[run.entry] = _Ignored(now + SETTLED_S, owner)
         if run.entry in self._stolen and not attempted:
-            # Stealing the run failed, so the cached view of the other workers' shares is stale.
+            # The run was assigned to another worker and could not be claimed, so the cached list of such runs is stale.
             self._others.clear()
             self.list_at = min(self.list_at, now + STEAL_AFTER_S)
         self._stolen.discard(run.entry)
@@ -131,7 +132,7 @@ class Finder:
         """Discard cached run owners, which may be wrong after the store has lost writes."""
         self._ignored.clear()
 
-    # Listings.
+    # Methods that refresh the known runs from a scan of the queue.
 
     def begin_listing(self, now: float) -> Listing:
         self.list_at, self.listed_at = math.inf, now

@@ -43,7 +43,10 @@ class Roster:
         return True if owner.name in self._alive else False if owner.name in self._dead else None
 
     def rank(self, job: str, version: int, spread_by: str) -> int:
-        """Return this worker's rank for the key ``spread_by``, among the workers with at least this job version."""
+        """Return this worker's position in the order of preference for a run, where 0 is first.
+
+        The order depends on a hash of ``spread_by``, and covers the workers with at least this job version.
+        """
         if (ranking := self._rankings.get((job, version))) is None:
             eligible = {name for name, worker in self._alive.items() if worker.jobs.get(job, 0) >= version}
             ranking = self._rankings[job, version] = sorted({*eligible, self.own})

@@ -25,7 +25,8 @@ from tenure.jobs.worker.roster import Roster
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-# Workers check a schedule at staggered times to avoid contention. These are the delay per rank and its maximum.
+# Workers check a schedule at staggered times to avoid contention. These are the delay from one worker to the next, and
+# the maximum total delay.
 TICK_STAGGER_S: Final = 0.05
 TICK_STAGGER_MAX_S: Final = 1.0
 # The minimum and maximum backoff after an error, or while another worker holds the job's leases.
@@ -138,7 +139,7 @@ class ServedJob:
         paused = self.job.version < self._control.below or (self._control.paused and self.job.plan is None)
         return self.registered is not None and not self.stopping and not paused and not self.job.abandoned.is_full
 
-    # Events.
+    # Methods that react to changes, such as a pause or a shutdown.
 
     def follow(self, control: Control) -> None:
         if control != self._control:
@@ -171,7 +172,7 @@ class ServedJob:
             self._timer.cancel()
             self._timer = None
 
-    # Dispatching.
+    # Methods that start due runs and handle their results.
 
     def dispatch(self) -> None:
         self.stop_timer()

@@ -30,7 +30,7 @@ CLOCK_READING_MAX_AGE_S: Final = 60.0
 CACHED_MAX: Final = 512
 STAMPS_MAX: Final = 50_000
 UNANSWERED_KEPT: Final = 16
-# The maximum number of edits in one swap. Applying more would delay the timers on the I/O thread.
+# The maximum number of edits that are combined into one write. More would delay the timers on the I/O thread.
 COMBINED_MAX: Final = 128
 # The size limit for a swap that combines several edits. It is needed because each edit checks the available space
 # without accounting for the others.
@@ -181,15 +181,15 @@ class Documents:
         # For each key, the expected versions of the swaps that have not received a response.
         self._unanswered: OrderedDict[str, deque[object]] = OrderedDict()
         self._expiry_by_stamp: OrderedDict[str, float] = OrderedDict()
-        # For each key, the last tick in which this process checked for a priority request, and the time at which the
-        # requested pause ends.
+        # For each key, when this process last checked whether a slower client has asked other writers to pause, and
+        # when that pause ends.
         self._checked: OrderedDict[str, tuple[float, float]] = OrderedDict()
         # The store's clock lies between ``clock() + _offset_min`` and ``clock() + _offset_max``.
         self._offset_min = self._offset_max = 0.0
         self._read_at = float("-inf")
         self._estimated_offset: float | None = None
 
-    # Time.
+    # Methods that estimate the store's clock and compute expiry times.
 
     def store_time(self) -> float:
         """Return a lower bound for the current time on the store's clock."""
@@ -254,7 +254,7 @@ class Documents:
         """Return the approximate age in seconds of a timestamp that was recorded with both clocks."""
         return self.approximate_time() - (by_wall if self._clock_step else by_store)
 
-    # Requests.
+    # Methods that read and write documents in the store.
 
     def _sending(self) -> float:
         now = self.clock()
@@ -364,7 +364,7 @@ class Documents:
         return own_edit.result
 
     def _claim_edits(self, key: str, combiner: _Edit, room: int) -> list[_Edit]:
-        """Claim up to ``room`` waiting edits for this task's swap, including those of a failed or stuck task."""
+        """Take up to ``room`` queued edits to include in this task's write, even from a failed or stuck task."""
         waiting = (each for each in self._waiting.get(key, ()) if not each.done and each.combiner is not combiner)
         edits = list(itertools.islice(waiting, room))
         for each in edits:
@@ -467,7 +467,7 @@ class Documents:
         return True
 
     def compete(self, swap: Swap, race: Race) -> Rule[tuple[bool, Seen]]:
-        """Send a swap, together with a priority request if this client's swaps keep being rejected."""
+        """Send a compare-and-swap. If this client keeps losing to other writers, also ask them to pause."""
         sent = self.clock()
         if sent < race.priority_until or not race.starving(sent):
             answer = yield from self.swap(swap)

@@ -24,7 +24,8 @@ from tenure.stores.store import FIRST_EPOCH, Durability, EpochInfo
 _Needs = Literal["description"] | Evidence | None
 """The data that must be fetched before an edit of the root document can finish.
 
-``"description"`` requests the epoch's details, and an ``Evidence`` requests the current state of its keys.
+``"description"`` means the details of the last crash or failover. An ``Evidence`` means the current state of the keys
+that this process wrote just before that event.
 """
 
 

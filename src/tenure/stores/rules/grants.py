@@ -157,7 +157,7 @@ class GrantRules:
         return Refusal("fenced", min((left_s for left_s in left.values() if left_s > 0), default=float("inf")))
 
     def _is_valid_grant(self, request: Acquisition, entry: StoredHolder, epoch: str) -> bool:
-        """Return whether a grant was confirmed in time, and was made after its epoch's grace period."""
+        """Return whether a grant was confirmed in time, and not made during the grace period after a failover."""
         chosen_at, cleared = request.tokens.get(entry.token, (0.0, None))
         return cleared == epoch and self._documents.clock() - chosen_at < CONFIRM_S
 
@@ -173,8 +173,8 @@ class GrantRules:
             return Refusal("again")
         self._names.prune(body, spare=request.id)
         if mine := holder(body, request.id):
-            # Either the response to an earlier attempt was lost, or ``acquire_all`` has restarted while holding this
-            # name provisionally.
+            # This request already holds the lease. Either the response to an earlier attempt was lost, or
+            # ``acquire_all`` has restarted after acquiring it.
             if self._is_valid_grant(request, mine, draft.seen.epoch) and not mine.revoked:
                 mine = self._rules.with_options(mine, request.spec, request.client, draft.seen.epoch)
                 return update(body, mine._replace(stamp=self._documents.stamp(mine.lease_time)))

@@ -29,7 +29,7 @@ _ROUNDING_S: Final = 0.0001
 
 
 def open_incident(root: RootBody, info: EpochInfo, now: float, durability: Durability) -> None:
-    """Add an incident for the event that ``info`` describes.
+    """Record the crash, failover or restore that ``info`` describes, so that it can be checked for lost writes.
 
     ``root.cause`` must already be set, while the other fields of ``root`` must still describe the previous epoch.
     """
@@ -56,7 +56,10 @@ def _initial_trust(root: RootBody, info: EpochInfo, until: float, durability: Du
 
 
 def decide(root: RootBody) -> None:
-    """Close all open incidents. Call this when the grace period has ended."""
+    """Record each pending crash or failover as a data loss, unless all writes are believed to have survived it.
+
+    Call this when the grace period has ended.
+    """
     for incident in root.incidents:
         _close(root, incident)
     root.incidents = ()
@@ -80,7 +83,7 @@ def report_emptied(root: RootBody, created: float) -> None:
 
 
 def apply_evidence(root: RootBody, evidence: Evidence) -> bool:
-    """Mark an incident as trusted or lost, depending on whether this process's last writes survived it.
+    """Record whether this process's last writes survived a crash or failover.
 
     Return False without changing anything if ``evidence.found`` has to be read first.
     """
@@ -104,7 +107,7 @@ def apply_evidence(root: RootBody, evidence: Evidence) -> bool:
 
 
 def _incident_after(root: RootBody, evidence: Evidence) -> Incident | None:
-    """Return the incident that ended the epoch of ``evidence``.
+    """Return the crash, failover or restore that followed the writes in ``evidence``.
 
     Times are compared as well as epochs, because a restore may have brought back a root document from an older epoch.
     """

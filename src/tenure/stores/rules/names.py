@@ -75,7 +75,7 @@ def was_revoked(body: NameBody, token: int) -> bool:
 
 
 class Names:
-    """Edits the documents of lease names.
+    """Edits the document that stores the holders and waiters of each lease.
 
     Args:
         fences: whether the store supports fenced transactions.
@@ -173,7 +173,7 @@ class Names:
         return (yield from self.change(name, lambda draft: self.prune(draft.body))).body
 
     def settle(self, name: str, body: NameBody) -> Rule[None]:
-        """Invalidate the writes in ``body.unsettled``, so that they can no longer be applied.
+        """Make sure that record writes still in flight from former holders (``body.unsettled``) cannot be applied.
 
         ``body`` must have been read from the store. Progress is saved in the document, so another call can continue if
         this one times out.

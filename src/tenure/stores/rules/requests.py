@@ -41,7 +41,7 @@ class Together(NamedTuple):
 
 
 class QueuedEdit:
-    """An edit whose task is queued for a key. Another task may include the edit in its own swap of that key.
+    """An edit that is waiting for another task to finish writing the same key. That task may write it too.
 
     Attributes:
         done: whether the edit is finished, so that the waiting task can leave the queue.

@@ -291,7 +291,7 @@ class PostgresStore(Store):
         return answers
 
     def _send(self, batch: RequestBatch, deadline: float, row_wait: str) -> bytes | None:
-        """Return the procedure's reply, or None if it did nothing because the epoch must be established first."""
+        """Return the procedure's reply, or None if it did nothing because ``tenure_epoch`` is empty or outdated."""
         writes = self._unconfirmed.add(batch.durable)
         try:
             rows = self._run(_BATCH, deadline, self.namespace, batch.encoded, "t" if writes else "f", row_wait)

@@ -21,7 +21,7 @@ _FORGET_AFTER_S: Final = 600.0
 
 @dataclass(frozen=True, slots=True, eq=False)
 class UnconfirmedWrite:
-    """A durable swap: its key, the version that it expected, and the monotonic time at which it was sent."""
+    """A write that must survive a crash: its key, the version it expected, and when it was sent (monotonic clock)."""
 
     key: str
     expected: object
