@@ -43,7 +43,7 @@ class Restores(NamedTuple):
 
 
 def read(table: LeaseTable) -> Restores:
-    """Read the restores record. An invalid value counts as empty, so that a client's write cannot stop a node."""
+    """Read the history of restores. An invalid value counts as empty, so that a client's write cannot stop a node."""
     if (record := table.record(KEY)) is None:
         return Restores()
     _, version, _, value = record
@@ -56,7 +56,7 @@ def read(table: LeaseTable) -> Restores:
 
 
 def opening(table: LeaseTable, since: float, write_id: bytes) -> bytes:
-    """Return the operation that adds an open entry, for a backup that includes all writes made before ``since``."""
+    """Return the operation that records a restore, in which writes made from ``since`` on may have been lost."""
     found = read(table)
     earlier = found.losses
     if found.open:
@@ -65,7 +65,7 @@ def opening(table: LeaseTable, since: float, write_id: bytes) -> bytes:
 
 
 def closing(found: Restores, wall_s: float, write_id: bytes) -> bytes:
-    """Return the operation that closes the open entry."""
+    """Return the operation that sets the end time of the latest period whose writes may have been lost."""
     *earlier, last = found.losses
     # The value must not grow, because record storage may be full.
     return _put((*earlier, Loss(min(last.since, wall_s), wall_s, 0)), found.formed_ms, write_id)

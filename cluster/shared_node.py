@@ -84,7 +84,7 @@ class SharedNode:
         return await self._sockets.open(env, str(self._socket), hello)
 
     def register_with(self, witness: Witness | None) -> None:
-        """Register the node for death detection whenever this process runs it, so that a crash is reported."""
+        """Let other processes on this machine report the node's crash whenever this process is running it."""
         self._witness = witness
         if witness is not None and self._node is not None:
             witness.register(self._node.net.boot_key)

@@ -1,8 +1,8 @@
 """Acquires leases: retries the request until it completes or times out, and undoes it if the caller gives up.
 
 An acquisition uses the same id for all its retries, so a repeated request gets the same lease. If the caller gives up,
-the request becomes an orphan and cleans up in the background: it leaves the wait queue, waits for any reply in flight,
-and releases any lease that may have been granted.
+the request is cleaned up in the background: it leaves the wait queue, waits for any reply in flight, and releases any
+lease that may have been granted.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class AcquireRequest(Request):
         self._in_session = spec.auto_extend and spec.free_early
 
     def _new_id(self) -> bytes:
-        """Return a new acquisition id, which identifies this client only if the lease may be freed early.
+        """Return a new acquisition id. With ``free_early``, it starts with a prefix that identifies this client.
 
         When a client is reported dead, the Raft leader frees the leases whose ids identify that client.
         """
@@ -146,7 +146,7 @@ class AcquireRequest(Request):
         more = f" and {len(self.spec.names) - 3} more" if len(self.spec.names) > 3 else ""
         return f"acquire {shown}{more}"
 
-    # Called by the dispatcher.
+    # Callbacks that the dispatcher uses to build the request and deliver its outcome.
 
     def operation(self, now: float) -> Sequence[Any]:
         spec = self.spec
@@ -178,8 +178,8 @@ class AcquireRequest(Request):
                 self._previous = previous_lease(reply)
             self._granted(replies.grants(reply, len(self.spec.names), many=self._many), base)
         elif self.phase is Phase.ORPHAN:
-            # These replies do not prove that nothing is held. Rejecting several names shows only that one of them is
-            # not held, and a cancelled wait says nothing about earlier attempts.
+            # An earlier attempt may still have been granted, so release its leases. A rejected ``acquire_all`` shows
+            # only that one of the locks was not acquired, and a cancelled wait says nothing about earlier attempts.
             if self.unknown and (self._many or status in (Status.CANCELLED, Status.SESSION_ENDED, Status.BAD_REQUEST)):
                 self._abandon()
         elif status == Status.SESSION_ENDED and self.session is not None:
@@ -301,7 +301,7 @@ class AcquireRequest(Request):
         self._acq_id, self.unknown = self._new_id(), False
         self._ask()
 
-    # Grants.
+    # Handling a successful acquisition.
 
     def _granted(self, granted: list[Grant], base: float) -> None:
         if self.phase is Phase.ORPHAN:
@@ -347,7 +347,7 @@ class AcquireRequest(Request):
             dispatcher.submit(CheckRequest(lease, self._confirmed), until)
 
     def _missed_recheck(self) -> bool:
-        """Return whether a revocation made the session recheck its leases before the new ones were attached."""
+        """Return whether a lease of this session was revoked since the request was sent, possibly a new one."""
         return self.session is not None and self.session.revoked != self._revoked
 
     def _confirmed(self, lease: LeaseState, status: str, deadline: float) -> None:

@@ -147,8 +147,8 @@ class RaftBackend(Backend):
         if boot_key:
             self.witness.register(boot_key)
         if can_monitor():
-            # Create the marker that other processes monitor, even if none is watching yet, because child processes that
-            # are started in the meantime must inherit it.
+            # Create the marker that lets other processes detect this process's exit. Do so even if none is watching
+            # yet, because child processes that are started in the meantime must inherit it.
             own_mark()
             self.witness.register(self._id)
             self.dispatcher.listeners = (*self.dispatcher.listeners, self.witness)
@@ -159,7 +159,7 @@ class RaftBackend(Backend):
         """Return a call that executes ``operation``."""
         return operation.request(self.dispatcher, operation, timeout_s)
 
-    # Leases.
+    # Lease operations.
 
     def acquire(self, spec: AcquireSpec, timeout_s: float) -> Call[Grants]:
         return AcquireRequest(self.sessions, spec, timeout_s)
@@ -191,7 +191,7 @@ class RaftBackend(Backend):
     def revoke(self, name: bytes, slot: int | None, token: int | None, force: bool, timeout_s: float) -> Call[int]:
         return self.request(operations.revoke(name, slot, token, force), timeout_s)
 
-    # Records.
+    # Operations on key-value records.
 
     def read_record(self, key: bytes, timeout_s: float) -> Call[Record | None]:
         return self.request(record_requests.read(self.dispatcher, key), timeout_s)
@@ -208,7 +208,7 @@ class RaftBackend(Backend):
 
         return self.request(Operation(page.about, page.frame, read), timeout_s)
 
-    # For the job engine.
+    # The server's clock and its history of restores from backups, which the job engine reads.
 
     def server_wall(self) -> float | None:
         # A local node runs in this process, so there is no separate server clock.
@@ -223,7 +223,7 @@ class RaftBackend(Backend):
     def records_used(self, timeout_s: float) -> Call[float]:
         return self.request(operations.RECORDS_USED, timeout_s)
 
-    # Watches.
+    # Watching for changes.
 
     def newest_event(self, timeout_s: float) -> Call[int]:
         return self.request(operations.newest_event(self.dispatcher.new_id()), timeout_s)
@@ -241,7 +241,7 @@ class RaftBackend(Backend):
             listing.take((yield self.request(listing.next_page(), timeout_s)))
         return listing.finish((yield self.request(listing.holders(), timeout_s)))
 
-    # Candidates.
+    # Registering and listing election candidates.
 
     def register_candidate(
         self, name: bytes, info: CandidateInfo, ttl_ms: int, only_if_absent: bool, timeout_s: float

@@ -90,7 +90,7 @@ def connect(
     if wait:
         _contact(RaftBackend(connector, timeout=timeout_s, role=role), addresses)
     if can_monitor():
-        # Create the marker for death detection now, so that child processes inherit it even if they are started before
-        # the first request.
+        # Create the marker that lets other processes detect this process's exit. Do it now, so that child processes
+        # inherit it even if they are started before the first request.
         own_mark()
     return Coordinator(None, functools.partial(open_client, connector, timeout=timeout_s, role=role))

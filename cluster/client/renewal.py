@@ -151,7 +151,7 @@ class Session:
         """Whether the session is unused and has expired according to this client's clock."""
         return self.id != 0 and self.deadline <= self._dispatcher.clock() and not self.renewing
 
-    # Opening.
+    # Opening the session.
 
     def join(self, acquisition: SessionUser) -> None:
         if self.id:
@@ -292,7 +292,7 @@ class Session:
             self._held.lose(lease, reason)
         self._pause()
 
-    # Renewing.
+    # Renewing the session.
 
     def _arm_renewal(self, *, pause_s: float | None = None) -> None:
         if self._timer is not None or self._renewal is not None or self.ended or not (self.leases or self.waiting):
@@ -353,8 +353,8 @@ class Session:
 
     def _recheck(self, deadline: float, revoked: int) -> None:
         if self._checks:
-            # A check is already running. It will record the old revocation count, so the next renewal will trigger
-            # another check.
+            # The leases are already being checked after an earlier revocation. That check records the old revocation
+            # count, so the next renewal will trigger another one.
             return
         self._next_deadline, self.revoked, self._all_checked = deadline, revoked, True
         leases = list(self.leases)

@@ -88,7 +88,7 @@ class Witness(LinkListener):
         self._process_monitor: ProcessMonitor | None = None
 
     def register(self, own_id: bytes) -> None:
-        """Register a client id or a node's boot key, which other processes will report if this process dies."""
+        """Register the id of a client or running node, which other processes will report if this process dies."""
         self._own_ids.append(own_id)
         if self._process_monitor is not None:
             self._process_monitor.register(own_id)

@@ -169,7 +169,7 @@ def hello_fields(hello: Hello, nonce: bytes) -> list[Any]:
 
 
 def challenge_fields(own: Hello, nonce: bytes) -> list[Any]:
-    """Return the second message with an empty proof. Raises UsageError like ``hello_fields``."""
+    """Return the second handshake message, without its HMAC. Raises UsageError like ``hello_fields``."""
     fields = [own.node_id, own.cluster_id, own.incarnation, nonce, b"", dict(own.info), own.level]
     _check_own(own, fields, nonce)
     return fields
@@ -197,7 +197,7 @@ def _check_cluster(own: bytes, other: bytes) -> None:
 
 
 def _check_levels(one: Hello, other: Hello) -> None:
-    """Reject a peer whose release cannot read the other node's log format. Clients of any level are accepted."""
+    """Reject a peer if either node cannot read the other's log format. This check does not apply to clients."""
     for reader, member in ((one, other), (other, one)):
         used = member.info.get("group_level", FIRST_FORMAT_LEVEL)
         if reader.role == "peer" and _is_level(used) and used > reader.level:

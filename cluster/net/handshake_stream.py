@@ -71,7 +71,7 @@ class HandshakeStream(Stream):
 
     @property
     def other(self) -> Hello | None:
-        """The other side's hello, or None if it has not been received yet."""
+        """The other side's first handshake message, or None if it has not been received yet."""
         return self.handshake.other
 
     def connection_made(self, transport: Any) -> None:

@@ -141,7 +141,7 @@ class Mesh(FrameSink):
         return frozenset(peer for peer, stream in self._live.items() if stream.reason is None)
 
     def hellos(self) -> dict[str, Hello]:
-        """Return the hello of each connected peer."""
+        """Return the handshake message that each connected peer sent."""
         return {peer: stream.hello for peer, stream in self._live.items() if stream.reason is None}
 
     def refusals(self) -> dict[str, CoordinationError]:
@@ -180,7 +180,7 @@ class Mesh(FrameSink):
             if link.stream is not None:
                 link.stream.close("this node is stopping")
 
-    # Dialing.
+    # Opening connections to peers.
 
     def begin(self) -> None:
         """Start dialing and pinging the peers."""
@@ -194,7 +194,7 @@ class Mesh(FrameSink):
         self._links[peer].dialer.arm(0.0 if self.node_id < peer else DIAL_DELAY_S)
 
     def own_hello(self) -> Hello:
-        """Return this node's current hello, with a ``boot`` value that distinguishes this process from earlier ones."""
+        """Return this node's handshake message. Its ``boot`` value is different after each restart."""
         hello = self._hello()
         return replace(hello, info={**hello.info, "boot": boot_of(self.boot_key)})
 
@@ -205,7 +205,7 @@ class Mesh(FrameSink):
 
         def failed(pending: HandshakeStream, refused: Refused | None) -> None:
             dialer.failed(pending, refused)
-            # Being removed stops this node permanently, so only accept that from a peer that has authenticated.
+            # A "removed from the group" error stops this node permanently, so trust it only from an authenticated peer.
             if refused is not None and refused.code == "removed" and handshake.other is not None:
                 self.on_removed(dialer.peer, refused.text)
 

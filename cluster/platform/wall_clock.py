@@ -1,7 +1,7 @@
 """Converts between wall-clock time and fencing tokens.
 
-A Raft group derives its first token from the wall clock, so that tokens keep increasing even if the group is recreated
-(invariant I2). A group can therefore be formed only if the clock is within a supported range.
+A Raft group derives its first token from the wall clock, so that tokens keep increasing even if the group is recreated.
+A group can therefore be formed only if the clock is within a supported range.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ STAMP_MAX_MS: Final = 1 << 53
 # An upper bound for event sequence numbers, which will never be reached.
 EVENT_MAX: Final = 1 << 62
 WALL_MAX_MS: Final = (1 << 32) * 1000 - 1
-# A group's first token is the Unix time at which it was formed, shifted left by this many bits.
+# A Raft group's first fencing token is the Unix time at which it was formed, shifted left by this many bits.
 TOKENS_PER_SECOND_BITS: Final = 21
 
 # Every id that a client generates starts with this many bytes of its client id. Replies must never reveal these bytes

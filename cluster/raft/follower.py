@@ -85,18 +85,18 @@ class FollowerLog:
         engine.election_deadline = now + elections.timeout_s
         return True
 
-    # Implements the "stepdown" safeguard, which is listed in docs/raft.md.
+    # Implements the "stepdown" safeguard (docs/raft.md): a deposed leader does not keep acting as the leader.
     def _reject_stale_leader(self, peer: Peer, sent: float) -> None:
         """Send the current term to a stale leader, so that it steps down. pysyncobj would not respond."""
         self.answer(peer, sent, self._log.commit_index, False)
 
-    # Implements the "trim" safeguard, which is listed in docs/raft.md.
+    # Implements the "trim" safeguard (docs/raft.md): a delayed append cannot delete acknowledged entries.
     def _merge_entries(self, prev: int, prev_term: int, entries: Sequence[Any]) -> int | None:
         """Merge entries that do not directly follow the end of the log, removing only those that conflict.
 
         This follows section 5.3 of the Raft paper. pysyncobj instead removes everything after ``prev``, including
         matching entries that were already acknowledged, so a delayed append can delete committed entries from the only
-        follower that has them (hazards s02 and s10 in docs/raft.md).
+        follower that has them.
 
         Returns:
             The index up to which the logs now match, ``prev + len(entries)``, or None if they do not match at ``prev``.
@@ -135,13 +135,13 @@ class FollowerLog:
         self._journal.deleteEntriesFrom(index - self._log.first)
         self._members.cut(index)
 
-    # Implements the "backtrack" safeguard, which is listed in docs/raft.md.
+    # Implements the "backtrack" safeguard (docs/raft.md): a log conflict cannot cause an endless loop of rejected
+    # appends.
     def _resume_after(self, term: int, prev: int) -> int:
         """After a mismatch at ``prev``, return an index at which the logs are certain to match.
 
         The leader of ``term`` resumes replication after that index. pysyncobj instead moves back one entry on a
-        conflict and forward to the end of the log on a gap, which loops forever when two appends are in flight (hazard
-        s11 in docs/raft.md).
+        conflict and forward to the end of the log on a gap, which loops forever when two appends are in flight.
         """
         _, last, last_term = self._journal[-1]
         # Entries from the leader's own term always match its log, and so do committed entries.
@@ -160,13 +160,13 @@ class FollowerLog:
             log.commit_index = index
             log.apply()
 
-    # Implements the "snapcommit" safeguard, which is listed in docs/raft.md.
+    # Implements the "snapcommit" safeguard (docs/raft.md): entries that may differ from the leader's are never
+    # committed.
     def _verified_commit_index(self, leader_commit: int, verified: int) -> int:
         """Limit the leader's commit index to the entries that are known to match the leader's log.
 
         When pysyncobj receives a snapshot chunk, it uses its own last index instead, which may cover entries that no
-        other node has. A former leader then applies its uncommitted commands and reports success (hazard s01 in
-        docs/raft.md).
+        other node has. A former leader then applies its uncommitted commands and reports success.
         """
         return leader_commit if leader_commit < verified else verified
 

@@ -77,7 +77,7 @@ class Replication(ReplicationFields):
     def leads(self) -> bool:
         return self._engine.role == LEADER and not self._runtime.stopped
 
-    # Proposing.
+    # Appending new entries to the log.
 
     def propose(self, command: bytes) -> int | None:
         """See ``ports.ReplicatedLog``.
@@ -218,12 +218,11 @@ class Replication(ReplicationFields):
                     m.append_frame(self._engine.term, peer.sent_at, last, last_term, self._log.commit_index, ()),
                 )
 
-    # Implements the "checkquorum" safeguard, which is listed in docs/raft.md.
+    # Implements the "checkquorum" safeguard (docs/raft.md): a leader that is cut off from the majority steps down.
     def lost_majority(self, now: float) -> bool:
         """Return whether the leader must step down because no majority responded for an election timeout.
 
-        This is etcd's CheckQuorum. In pysyncobj, an isolated leader only steps down after 30 seconds (hazard R6 in
-        docs/raft.md).
+        This is etcd's CheckQuorum. In pysyncobj, an isolated leader only steps down after 30 seconds.
         """
         since = now - self._runtime.config.election_max_s
         return self.leading_since < since and not self._members.majority_answered(since)
@@ -256,13 +255,14 @@ class Replication(ReplicationFields):
             self.replicate(peer)
         self._forget_match(peer)
 
-    # Implements the "asksanew" safeguard, which is listed in docs/raft.md.
+    # Implements the "asksanew" safeguard (docs/raft.md): entries that a follower lost in a crash do not count as
+    # replicated.
     def _forget_match(self, peer: Peer) -> None:
         """Reset the match index, because a member can reconnect without the last entries it acknowledged.
 
         This happens after a power failure with ``durability="process"``, or if the end of its journal was damaged. A
         leader that kept the old match index would commit entries that the follower does not have, and would never send
-        them again (hazard R15 in docs/raft.md).
+        them again.
         """
         peer.match = 0
 
@@ -348,19 +348,19 @@ class Replication(ReplicationFields):
             self.replicate(peer)
         self.on_answer(peer)
 
-    # Implements the "forward" safeguard, which is listed in docs/raft.md.
+    # Implements the "forward" safeguard (docs/raft.md): an acknowledgment does not cause entries in flight to be sent
+    # again.
     def _acknowledged(self, peer: Peer, index: int) -> None:
         """Advance the follower's match index without changing its next index.
 
         pysyncobj resets the next index to the entry after the acknowledged one, even if later entries are in flight.
-        Those entries are then sent twice, and the follower truncates its log to write them again (hazard s02 in
-        docs/raft.md).
+        Those entries are then sent twice, and the follower truncates its log to write them again.
         """
         peer.matches(index)
 
-    # Implements the "backtrack" safeguard, which is listed in docs/raft.md.
+    # Implements the "backtrack" safeguard (docs/raft.md): outdated rejections cannot restart replication over and over.
     def _is_stale_rejection(self, peer: Peer, sent: float) -> bool:
-        """Return whether the rejected append was sent before the last rewind.
+        """Return whether the rejected append was sent before replication last restarted from an earlier index.
 
         When a follower rejects one append, it also rejects the others in flight, and those rejections can be ignored.
         """

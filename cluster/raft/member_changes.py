@@ -86,7 +86,7 @@ class MemberChanges(MemberChangesFields):
         self._transfer = transfer
         self.current: Change | None = None
 
-    # Requests.
+    # Accepting and validating requests to add or remove a member.
 
     def request(self, add: bool, node_id: str, request: bytes, settled: Settled) -> None:
         """See ``ports.ReplicatedLog.change_members``."""
@@ -179,7 +179,7 @@ class MemberChanges(MemberChangesFields):
             "start those nodes, or first remove the ones that are permanently down", again=True,
         )  # fmt: skip
 
-    # Progress.
+    # Carrying out the current membership change.
 
     def advance(self) -> None:
         """Append the entry for the current change, if all its preconditions are met."""
@@ -208,16 +208,16 @@ class MemberChanges(MemberChangesFields):
     def _must_wait(self) -> bool:
         return self._leader.paused or self._is_uncommitted() or self._is_new_leader()
 
-    # Implements the "oneatatime" safeguard, which is listed in docs/raft.md.
+    # Implements the "oneatatime" safeguard (docs/raft.md): two membership changes never run concurrently.
     def _is_uncommitted(self) -> bool:
         """Return whether the previous change is still uncommitted, in which case the next one must wait.
 
         With two concurrent changes, the oldest and newest lists differ by two members, so their majorities may not
-        overlap. pysyncobj has a check for this, but never sets the variable that it tests (hazard s08 in docs/raft.md).
+        overlap. pysyncobj has a check for this, but never sets the variable that it tests.
         """
         return self._members.lists[-1].index > self._log.commit_index
 
-    # Implements the "owntermfirst" safeguard, which is listed in docs/raft.md.
+    # Implements the "owntermfirst" safeguard (docs/raft.md): membership changes by successive leaders cannot conflict.
     def _is_new_leader(self) -> bool:
         """Return whether this leader has yet to commit an entry from its own term, in which case changes must wait.
 

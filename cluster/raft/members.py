@@ -61,15 +61,15 @@ class Members(MembersFields):
         self._warn_about_member_mismatch()
         self.update()
 
-    # Startup.
+    # Loading the member list at startup.
 
-    # Implements the "keepsmembers" safeguard, which is listed in docs/raft.md.
+    # Implements the "keepsmembers" safeguard (docs/raft.md): a restart does not undo membership changes.
     def _lists_at_start(self) -> list[MemberList]:
         """Load the member lists from the log. The newest list takes effect even if it is uncommitted.
 
         pysyncobj starts with the configured list and only updates it as entries are committed again. After a restart, a
         majority of the old members and a majority of the new members could then each elect a leader and commit
-        different entries (hazard s19 in docs/raft.md).
+        different entries.
         """
         base = self._base()
         return [base, *self.lists_in_log(base.index)]
@@ -129,7 +129,7 @@ class Members(MembersFields):
                 "addresses, swap the addresses or the directories back, and do not start any of them with an empty one",
             )
 
-    # What this node is allowed to do.
+    # Whether this node may take part in elections and count toward a majority.
 
     @property
     def listed(self) -> bool:
@@ -155,7 +155,7 @@ class Members(MembersFields):
                 count += 1
         return count >= self.majority
 
-    # Log events.
+    # Updating the member list when the log changes.
 
     def appended(self, index: int, command: bytes) -> None:
         """Put a member list into effect after its entry was appended to the log."""
@@ -210,7 +210,7 @@ class Members(MembersFields):
             "to add it again, start it with an empty data directory"
         )
 
-    # Peers.
+    # Maintaining the set of peers to connect to.
 
     def on_change(self, call: Callable[[Sequence[str]], None]) -> None:
         """Register a callback that is called with the member list, once the log has one and whenever it changes."""

@@ -234,7 +234,8 @@ class Membership:
             return False
         if self._formed_with_this_node(hello):
             return True
-        # Blank nodes have the same cluster id if they are all empty, or were all restored from the same backup.
+        # Nodes with no Raft history have the same cluster id if all are empty, or all were restored from the same
+        # backup.
         same = hello.cluster_id == self._meta.cluster_id
         if hello.info.get("blank") and not same:
             self._warn_once(
@@ -294,7 +295,7 @@ class Membership:
     # Joining a group.
 
     def admit(self, newcomer: Peer) -> None:
-        """On the leader, append an admission entry for a new node, as soon as that node accepts entries.
+        """On the leader, append the log entry that admits a new node, as soon as that node can receive entries.
 
         The node has joined once its log is committed up to this entry. The entry holds the member list, because the new
         node has no other way to learn it.
@@ -313,10 +314,11 @@ class Membership:
     def join_if_admitted(self) -> None:
         """Join the group once the log is committed and durable up to the admission entry.
 
-        That entry was appended after this incarnation connected, and was committed by a majority that excludes it. The
-        log up to that entry therefore contains everything that an earlier incarnation helped to commit. A candidate
-        that an earlier incarnation voted for in a later term can no longer win, because every majority without this
-        node includes a node that has the entry and only votes for candidates that have it too.
+        An incarnation is this node with one particular data directory. The entry was appended after the current
+        incarnation connected, and was committed by a majority that excludes it. The log up to that entry therefore
+        contains everything that an earlier incarnation helped to commit. A candidate that an earlier incarnation voted
+        for in a later term can no longer win, because every majority without this node includes a node that has the
+        entry and only votes for candidates that have it too.
         """
         members = self._members
         if members.joined or self._admission is None:
@@ -337,7 +339,7 @@ class Membership:
             members.report()
             self._runtime.update_role()
 
-    # Connections.
+    # Accepting and rejecting connections from peers.
 
     def connected(self, peer: Peer, hello: Hello) -> None:
         self._avoid_second_group(hello)
@@ -355,7 +357,8 @@ class Membership:
     def rejection_reason(self, other: Hello) -> tuple[str, str] | None:
         """Return an error code and a message if an authenticated peer must be rejected, or None if it may connect.
 
-        As a side effect, the peer may be registered as a guest.
+        As a side effect, the peer may be registered as a guest: a node that claims to be a member but is not in this
+        node's log yet.
         """
         me, meta, members, config = self._me, self._meta, self._members, self._runtime.config
         if other.cluster_id and meta.cluster_id and other.cluster_id != meta.cluster_id:
@@ -401,7 +404,7 @@ class Membership:
         hint = f"add it with 'members add {other.node_id}'"
         return "member", f"node {other.node_id} is not a member of the Raft group of {me}; {hint}"
 
-    # Nodes that missed their own removal.
+    # Detecting nodes that were removed from the group but never received the log entry that removed them.
 
     def was_removed(self, other: Hello, if_unknown: bool = False) -> bool:
         """Return whether the other node still considers itself a member although its removal was applied here.

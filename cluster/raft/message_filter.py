@@ -20,13 +20,13 @@ class MessageFilter(MessageFilterFields):
         self._leader = leader
         self._newest: tuple[int, float] = (0, -inf)
 
-    # Implements the "oneconn" safeguard, which is listed in docs/raft.md.
+    # Implements the "oneconn" safeguard (docs/raft.md): late messages from a replaced connection are not processed.
     def is_from_current_connection(self, peer: Peer, message: list[Any]) -> bool:
         """Return whether a message belongs to the peer's current connection and arrived in order.
 
         The network layer keeps one connection per peer, and this check drops any stale message that still gets through:
         a response to a message sent before the connection was opened, or an append that is older than the leader's
-        latest one. pysyncobj keeps reading a replaced connection alongside the new one (hazard s10 in docs/raft.md).
+        latest one. pysyncobj keeps reading a replaced connection alongside the new one.
         """
         if not peer.connected:
             return False
@@ -42,18 +42,18 @@ class MessageFilter(MessageFilterFields):
             return False
         return True
 
-    # Implements the "stepdown" safeguard, which is listed in docs/raft.md.
+    # Implements the "stepdown" safeguard (docs/raft.md): a deposed leader does not keep acting as the leader.
     def shows_later_term(self, message: list[Any]) -> bool:
         """Return whether a response has a higher term, which makes this node step down. pysyncobj ignores this case."""
         return message[0] in m.ANSWERS and message[1] > self._engine.term
 
-    # Implements the "ackterm" safeguard, which is listed in docs/raft.md.
+    # Implements the "ackterm" safeguard (docs/raft.md): acknowledgments from an earlier term cannot commit entries.
     def is_from_current_term(self, message: list[Any]) -> bool:
         """Return False for a response from another term, or to a message sent before this node became the leader.
 
         pysyncobj's responses carry no term, so a delayed response from an earlier term can wrongly advance a follower's
-        match index (hazard s03 in docs/raft.md). The timestamp is checked as well, because a follower that has already
-        reached the new term rejects an old append with that new term.
+        match index. The timestamp is checked as well, because a follower that has already reached the new term rejects
+        an old append with that new term.
         """
         return message[0] not in m.ANSWERS or (
             message[1] == self._engine.term and message[m.SENT] >= self._leader.leading_since

@@ -154,7 +154,7 @@ class RaftNode:
             self._runtime.machine.role_changed(False, self.term, None)
         self._fatal(why)
 
-    # Role changes.
+    # Switching between follower, candidate and leader.
 
     @property
     def node_id(self) -> str:
@@ -188,7 +188,7 @@ class RaftNode:
             self._runtime.machine.role_changed(leading, self.term, leader)
         self._arm_timer()
 
-    # Messages and connections.
+    # Handling messages and connection events from peers.
 
     def _on_frame(self, peer_id: str, payload: bytes) -> None:
         try:
@@ -316,14 +316,14 @@ class RaftNode:
         if not late and self._changes.current is None:
             self._transfer.transfer_if_disk_stalled(now)
 
-    # Implements the "latetimers" safeguard, which is listed in docs/raft.md.
+    # Implements the "latetimers" safeguard (docs/raft.md): a pause of this process is not mistaken for a failure of its
+    # peers.
     def _is_late(self, lateness_s: float) -> bool:
         """Return whether the timer fired so late that the sockets must be read before acting on a timeout.
 
         After a process pause, pysyncobj runs its timers before it reads its sockets, so a follower that was stopped for
-        half a second deposed a healthy leader in 20 out of 20 trials (hazard R5 in docs/raft.md). The timeout is
-        deferred at most LATE_ROUNDS_MAX times in a row, so that a permanently overloaded node can still start an
-        election.
+        half a second deposed a healthy leader in 20 out of 20 trials. The timeout is deferred at most LATE_ROUNDS_MAX
+        times in a row, so that a permanently overloaded node can still start an election.
         """
         if lateness_s < TIMER_LATE_S or self._late_rounds >= LATE_ROUNDS_MAX:
             self._late_rounds = 0

@@ -96,11 +96,12 @@ class RaftLog(RaftLogFields):
         self._apply_later = False
         self.apply()
 
-    # Implements the "poison" safeguard, which is listed in docs/raft.md.
+    # Implements the "poison" safeguard (docs/raft.md): a command that cannot be applied is never skipped or retried
+    # forever.
     def _apply_command(self, index: int, term: int, command: bytes) -> None:
         """Apply one command, and stop the node if the command fails or the state machine does not recognize it.
 
-        pysyncobj would either skip the command or retry it forever on every node (hazards s16 and s17 in docs/raft.md).
+        pysyncobj would either skip the command or retry it forever on every node.
         """
         try:
             self._runtime.machine.apply(index, term, command)

@@ -41,12 +41,12 @@ class Runtime(RuntimeFields):
         """Must be called when a deadline may have moved earlier."""
 
     def election_timeout(self) -> float:
-        """See ``EngineEvents``."""
+        """Return a new random election timeout, in seconds."""
         config = self.config
         return config.election_min_s + (config.election_max_s - config.election_min_s) * self.env.random.random()
 
     def send(self, peer: str, payload: bytes) -> bool:
-        """See ``EngineEvents``."""
+        """Send a message to a peer. Returns False if it could not be sent."""
         return self.net.send(peer, payload)
 
     def soon(self, call: Callable[..., None], *args: Any) -> None:

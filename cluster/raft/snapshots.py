@@ -40,13 +40,12 @@ HOLD_FACTOR: Final = 4
 """Snapshot transfers can delay log compaction until the log reaches this multiple of ``compact_bytes``."""
 
 
-# Implements the "startup" safeguard, which is listed in docs/raft.md.
+# Implements the "startup" safeguard (docs/raft.md): a crash during log compaction does not lose acknowledged entries.
 def restore(runtime: Runtime) -> tuple[int, MemberList | None]:
     """Load the newest snapshot, and keep the log entries that follow it.
 
     pysyncobj clears the whole log if the snapshot is newer than the log's first entry, so a crash between writing the
-    snapshot and compacting the log loses acknowledged entries (hazard s06 in docs/raft.md). It also ignores an
-    unreadable snapshot (hazard s12 in docs/raft.md).
+    snapshot and compacting the log loses acknowledged entries. It also ignores an unreadable snapshot.
 
     Returns:
         The applied index, and the members at that index if there was a snapshot.
@@ -262,7 +261,7 @@ class Compaction(CompactionFields):
 
     def compact_if_due(self) -> None:
         if self._journal.loaded_bytes > self._loaded_max and not self._log.installing:
-            # Unload slightly more than necessary, so that this does not run after every entry.
+            # Evict slightly more entries from memory than necessary, so that this does not run after every entry.
             self._journal.unload(self._log.applied_index, int(self._loaded_max * 0.9), MEMBERS_PREFIX)
         if self._journal.size_bytes < self._compact_at or self._saving or self._log.installing or self._runtime.stopped:
             return
@@ -393,19 +392,18 @@ class SnapshotReceiver(SnapshotReceiverFields):
         arrived, self._arrived, self._incoming = bytes(self._arrived), bytearray(), None
         self._install(peer, sent, identity, arrived)
 
-    # Implements the "snapseq" safeguard, which is listed in docs/raft.md.
+    # Implements the "snapseq" safeguard (docs/raft.md): missing or repeated chunks cannot corrupt a snapshot.
     def _collect(self, identity: Identity, offset: int, data: bytes) -> None:
         """Accept a chunk only if it has the next expected offset. A chunk of another snapshot restarts the transfer.
 
-        pysyncobj's chunks have no offset, so after a quick reconnect it can assemble a corrupt snapshot (hazard s05 in
-        docs/raft.md).
+        pysyncobj's chunks have no offset, so after a quick reconnect it can assemble a corrupt snapshot.
         """
         if self._incoming != identity:
             self._incoming, self._arrived = identity, bytearray()
         if offset == len(self._arrived) and offset + len(data) <= identity.size:
             self._arrived += data
 
-    # Implements the "snapkeep" safeguard, which is listed in docs/raft.md.
+    # Implements the "snapkeep" safeguard (docs/raft.md): an old snapshot cannot roll back this node's state.
     def _is_obsolete(self, index: int) -> bool:
         """Return whether a snapshot at ``index`` is already covered by committed entries and must not be installed."""
         return index <= self._log.commit_index
@@ -444,12 +442,12 @@ class SnapshotReceiver(SnapshotReceiverFields):
         done = partial(self._runtime.guard, self._saved, identity, peer, peer.connected_at, self._engine.term, sent)
         self._runtime.storage.snapshots.save(index, identity.term, data, done)
 
-    # Implements the "failstop" safeguard, which is listed in docs/raft.md.
+    # Implements the "failstop" safeguard (docs/raft.md): a snapshot that failed to load is never acknowledged.
     def _load(self, identity: Identity, data: bytes) -> bool:
         """Load a received snapshot into the state machine, and return whether that succeeded.
 
         After a checksum mismatch the leader sends the snapshot again. Any other failure stops the node. pysyncobj would
-        log the error and acknowledge its own last index (hazard s05 in docs/raft.md).
+        log the error and acknowledge its own last index.
         """
         if zlib.crc32(data) != identity.crc:
             logger.error(
@@ -484,11 +482,11 @@ class SnapshotReceiver(SnapshotReceiverFields):
         self._follower.on_progress()
         self._runtime.update_role()
 
-    # Implements the "snapkeep" safeguard, which is listed in docs/raft.md.
+    # Implements the "snapkeep" safeguard (docs/raft.md): installing a snapshot does not delete acknowledged entries.
     def _trim_log(self, index: int, term: int) -> None:
         """Trim the log up to the snapshot, and keep the later entries if they are consistent with it.
 
-        pysyncobj clears the whole log for every snapshot, including acknowledged entries (hazard s04 in docs/raft.md).
+        pysyncobj clears the whole log for every snapshot, including acknowledged entries.
         """
         journal, first = self._runtime.journal, self._log.first
         if first <= index <= journal[-1][1] and journal[index - first][2] == term:

@@ -74,7 +74,7 @@ class Batcher(BatcherFields):
         return self._in_flight is None and not self.queue.queued and not self._dispatching
 
     def open(self, epoch: int) -> None:
-        """Start accepting requests for this epoch."""
+        """Start accepting requests for this epoch, which is the Raft term in which this node is the leader."""
         self.queue.epoch = epoch
         self.kick()
 
@@ -101,7 +101,7 @@ class Batcher(BatcherFields):
                 self._propose(single)
 
         def soon() -> None:
-            # Defer the call until the current batch has been applied. It still runs before the next batch is sealed.
+            # Defer the call until the current batch has been applied. It still runs before the next batch is built.
             self._env.call_soon(between_batches)
 
         soon()

@@ -10,10 +10,10 @@ from tenure.cluster._wire import ClusterClockFields
 class ClusterClock(ClusterClockFields):
     """Provides the timestamps for batches while this node is the Raft leader.
 
-    After its epoch entry, a leader uses the timestamp ``T_B + (now - a)``, where ``T_B`` is the timestamp of the last
-    accepted batch before that entry and ``a`` is when this node applied that batch. A batch is always timestamped
-    before it is applied, so cluster time cannot run ahead of real time. The base stays fixed for the whole epoch,
-    because each update would make cluster time fall behind by one commit latency.
+    After its first batch (the epoch entry), a leader uses the timestamp ``T_B + (now - a)``, where ``T_B`` is the
+    timestamp of the last accepted batch before that entry and ``a`` is when this node applied that batch. A batch is
+    always timestamped before it is applied, so cluster time cannot run ahead of real time. The base stays fixed for the
+    whole epoch, because each update would make cluster time fall behind by one commit latency.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -25,7 +25,7 @@ class ClusterClock(ClusterClockFields):
         self.leading = False
 
     def applied(self, time_ms: int) -> None:
-        """Record the cluster time after applying a batch or loading a snapshot. Not called for epoch entries."""
+        """Record the cluster time after loading a snapshot or applying any batch but a new leader's first."""
         self._last_ms = time_ms
         self._last_at = self._clock()
 
@@ -34,7 +34,7 @@ class ClusterClock(ClusterClockFields):
         return self._clock() - self._last_at
 
     def begin(self) -> None:
-        """Set the reference point for the timestamps of a new epoch, after this node has applied its epoch entry."""
+        """Set the reference point for timestamps, after this node has applied its first batch as the leader."""
         self._base_ms = self._last_ms
         self._base_at = self._last_at
         self.leading = True

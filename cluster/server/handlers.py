@@ -99,8 +99,8 @@ class CandidateHandler:
         now_ms = self._context.cluster_clock.stamp()
         revision, last_token, candidates = table.candidates(name, now_ms)
         free_in_ms = max(0, table.next_free(name, 1, now_ms) - now_ms)
-        # During the grace period after a restore, even a free name is not granted. Report this separately, so that the
-        # client does not mistake it for contention.
+        # During the grace period after a restore, even a free lock cannot be acquired. Report this separately, so that
+        # the client does not mistake it for contention.
         grants_in_ms = max(0, table.grants_from - now_ms)
         event = table.next_event - 1
         return replies.encode(Status.OK, now_ms, revision, last_token, free_in_ms, grants_in_ms, event, candidates)

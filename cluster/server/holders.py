@@ -1,4 +1,4 @@
-"""Tracks the current and previous holders of selected names, for metrics only."""
+"""Tracks the current and previous holders of selected leases, for metrics only."""
 
 from __future__ import annotations
 

@@ -174,8 +174,8 @@ class RequestHandler(RequestHandlerFields):
             if any(map(self._waits.queues.length, names)) and not self._waits.holds(acq_id, names):
                 return self._waits.reject(client.number, rid, acq_id, names, pack(operation))
             if code == Op.ACQUIRE_ALL:
-                # Limit the queued work, because the table checks every holder of every name before it rejects
-                # ACQUIRE_ALL, and one batch could refer to a thousand full leader groups.
+                # Limit the queued work, because the table checks every holder of every requested lock before it rejects
+                # ACQUIRE_ALL, and one batch could refer to a thousand locks with many holders each.
                 to_check = sum(map(context.table.chain_length, names))
                 if self._leases_to_check and self._leases_to_check + to_check > SET_LOOKS_QUEUED_MAX:
                     return replies.overloaded("SET_LOOKS_QUEUED_MAX")

@@ -37,10 +37,11 @@ LEASE_SNAPSHOT_BYTES: Final = 80
 SWEEP_INTERVAL_S = 1.0
 # Delay before the next sweep if one sweep could not remove all expired leases.
 SWEEP_AGAIN_S = 0.02
-# Events after which the name may be granted to a waiter.
+# Events that free a lock, so that a waiting client may be able to acquire it.
 _FREEING_EVENTS = frozenset({Event.RELEASED, Event.EXPIRED, Event.FREED, Event.VACATED, Event.ABANDONED})
 _EPOCH = pack([int(Op.EPOCH)])
-# Statuses of operations that were interrupted by a leader change. The next Raft leader proposes INIT again.
+# Statuses of operations that were interrupted by a leader change. If that happens to INIT, the operation that
+# initializes a new group, the next Raft leader proposes it again.
 _STOPPED_SERVING = (Status.WRONG_EPOCH, Status.NOT_LEADER, Status.CLOSING, Status.UNSURE)
 
 
@@ -86,7 +87,7 @@ class Server(ServerFields, ServerContext):
         self.watches.drop_connection(client.number)
         self.record_watches.drop_connection(client.number)
 
-    # Called by the log.
+    # Callbacks from the Raft log (the ``ports.StateMachine`` interface).
 
     def apply(self, index: int, term: int, command: bytes) -> None:
         level, epoch, stamp = header_of(command)
@@ -175,7 +176,7 @@ class Server(ServerFields, ServerContext):
         return int((self.env.wall() - (self.cluster_clock.idle_s() if applied else 0.0)) * 1000)
 
     def _open(self, epoch: int) -> None:
-        """Start serving clients, after this node has applied its own epoch entry."""
+        """Start serving clients, after this node has applied its first batch as the leader."""
         self._opening = 0
         self.record_changes.restart()
         init = b"" if self.table.cluster_id else self._init()
@@ -254,7 +255,7 @@ class Server(ServerFields, ServerContext):
             self.on_cluster_id(self.table.cluster_id)
 
     def _read_events(self, events: bytes) -> tuple[dict[bytes, list[Any]], bytes]:
-        """Return the names that became free, each with how its last lease ended, and the revocation notifications."""
+        """Return the locks that became free, each with how its last lease ended, and the revocation notifications."""
         freed: dict[bytes, list[Any]] = {}
         pushes: list[bytes] = []
         for kind, name, slot, token, node_id, detail in replies.events_of(events):
@@ -300,7 +301,7 @@ class Server(ServerFields, ServerContext):
         if reply != replies.OK and self.batcher.serving:
             self._arm_sweep()
 
-    # Called for clients and operators.
+    # Client connections, status reporting and shutdown.
 
     def client_connected(self, connection: Connection) -> None:
         if self._closed:

@@ -26,7 +26,7 @@ TICK_S = 0.001
 
 
 class WaitHandler:
-    """Handles WAIT requests, and tells the wait queues when a waiter can be proposed.
+    """Handles WAIT requests, and tells the wait queues when a waiting client can try to acquire its lock.
 
     Attributes:
         queues: the waiters for each name.
@@ -40,7 +40,7 @@ class WaitHandler:
         self._undecided_bytes = 0
 
     def stop_serving(self, refusal: bytes) -> None:
-        """Redirect the waiters to the next Raft leader. The batcher replies to those that were already proposed."""
+        """Redirect waiting clients to the next Raft leader. The batcher replies to requests already submitted."""
         for waiter in self.queues.drain():
             if not waiter.proposed:
                 self._context.reply(waiter.number, waiter.rid, refusal)
@@ -99,7 +99,7 @@ class WaitHandler:
             return replies.overloaded("REQUESTS_QUEUED_MAX")
 
         def answered(reply: bytes) -> None:
-            # Another client may hold the name by now, for example if ``_return_grant`` was just releasing the lease.
+            # Another client may hold the lock by now, for example if ``_return_grant`` was just releasing the lease.
             ended = waits and unpack(reply)[0] == Status.HELD
             self._context.reply(number, rid, replies.WRONG_EPOCH if ended else reply)
 
@@ -135,7 +135,7 @@ class WaitHandler:
         self.queues.remove(waiter)
         self._context.reply(waiter.number, waiter.rid, replies.CANCELLED)
 
-    # Called by the queues.
+    # Callbacks from the wait queues.
 
     def alive(self, waiter: QueuedAcquire) -> bool:
         client = self._context.connections.get(waiter.number)
@@ -182,7 +182,7 @@ class WaitHandler:
             self._return_grant(waiter)
 
     def _return_grant(self, waiter: QueuedAcquire) -> None:
-        """Release names that were granted to a connection that has since closed.
+        """Release leases that were granted to a connection that has since closed.
 
         This is only safe if the client has no other connection to this node, because it then has no pending requests
         and any later request is ordered after the release. A client that has reconnected either retries with the same
@@ -241,7 +241,7 @@ class WaitHandler:
         now_ms = self._context.cluster_clock.stamp()
         left_ms = self._context.table.grants_from - now_ms
         if left_ms > 0:
-            # The name is free, but the grace period after a restore has not ended. Do not report this as contention.
+            # The lock is free, but the grace period after a restore has not ended. Do not report this as contention.
             return replies.encode(Status.NOT_YET, left_ms)
         row = self._context.table.first_to_end(name, now_ms)
         if row is None:

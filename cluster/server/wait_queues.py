@@ -1,4 +1,4 @@
-"""First-come, first-served queues of the acquisitions that are waiting for each name.
+"""First-come, first-served queues of the acquisitions that are waiting for each lock, keyed by lease name.
 
 A waiter joins the queue of each of its names on arrival and stays there while its attempt is in flight, so that no
 later waiter can overtake it. It is only proposed when it is first in all of its queues. A new Raft leader starts with
@@ -65,7 +65,7 @@ class WaitRules(Protocol):
         """Return whether data was recently received on the waiter's connection."""
 
     def free_in_s(self, waiter: QueuedAcquire, name: bytes) -> float:
-        """Return the seconds until the name could be granted to the waiter, or 0 or less if it can be now."""
+        """Return the seconds until the waiter could acquire this lock, or 0 or less if it can now."""
 
     def propose(self, waiter: QueuedAcquire) -> None: ...
     def unresponsive(self, waiter: QueuedAcquire) -> None:
@@ -99,7 +99,7 @@ class WaitQueues(WaitQueuesFields):
         self.weight = 0
 
     def arrive(self, waiter: QueuedAcquire) -> None:
-        """Add the waiter to the queue of each of its names, and propose it if it is first in all of them."""
+        """Queue the waiter for each lock that it requested, and submit its request if it is first in every queue."""
         self.count += 1
         self.weight += waiter.weight
         self._by_connection.setdefault(waiter.number, {})[waiter.acq_id] = waiter
@@ -132,15 +132,15 @@ class WaitQueues(WaitQueuesFields):
         return self._ends.get(name)
 
     def freed(self, names: Iterable[bytes]) -> None:
-        """Check the queues of names that have become free."""
+        """Check the wait queues of locks that have become free."""
         for name in names:
             if name in self._queues:
                 self.try_grant(name)
 
     def try_grant(self, name: bytes) -> None:
-        """Propose the first waiter for a name, provided that it is also first in the queues of its other names.
+        """Submit the request of a lock's first waiter, if it is also first in line for the other locks it needs.
 
-        If one of its names is still held, set a timer to try again instead.
+        If one of those locks is still held, set a timer to try again instead.
         """
         waiter = self.first(name)
         if waiter is None or waiter.proposed or any(self.first(other) is not waiter for other in waiter.names):

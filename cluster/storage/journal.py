@@ -20,7 +20,7 @@ from tenure.cluster.storage.segments import SegmentLog
 
 logger = logging.getLogger(__name__)
 
-# Unloading this many entries takes about 3 ms.
+# Evicting this many entries from memory takes about 3 ms.
 UNLOAD_MAX_ENTRIES: Final = 1 << 14
 
 
@@ -218,11 +218,11 @@ class Journal(JournalFields):
         )
         self._kept = [entry for entry in self._kept if self._old_terms and entry[1] >= self[0][1]]
 
-    # Unloaded entries.
+    # Evicting old entries from memory, and reading them back from disk.
 
     @property
     def loaded_from(self) -> int:
-        """The index of the first loaded entry."""
+        """The index of the first entry that is still in memory."""
         return self._entries[0][1]
 
     def in_memory(self) -> list[Entry]:
@@ -269,7 +269,7 @@ class Journal(JournalFields):
         )
         self._log.read(index, starts, next(later, self._log.settled), done)
 
-    # Durability.
+    # Flushing and syncing to disk.
 
     def flush(self) -> None:
         """Write all buffered records to the kernel, so that they survive ``kill -9``.
@@ -310,7 +310,7 @@ class Journal(JournalFields):
             self._reported = True
             self.on_error(error)
 
-    # Term, vote and commit index.
+    # Storing the Raft term and vote. The commit index is not stored.
 
     def setCurrentTerm(self, term: int, voted_for: str | None) -> None:
         """Save the term and the vote. If this raises OSError, the node must not act on either."""

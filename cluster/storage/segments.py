@@ -118,7 +118,7 @@ class SegmentLog(SegmentLogFields):
         """The total seconds spent in syncs. Includes the current one, so that a stalled disk is visible."""
         return self._sync_s + (0.0 if self._group is None else self._env.clock() - self._group_began_s)
 
-    # Opening.
+    # Creating or reopening the journal.
 
     def create(self) -> None:
         """Create an empty journal. May raise OSError."""
@@ -161,7 +161,7 @@ class SegmentLog(SegmentLogFields):
             segment.file.pwrite(bytes(segment.header.capacity - segment.used), segment.used)
         segment.file.datasync()
 
-    # Appending.
+    # Appending records.
 
     def append(self, kind: int, index: int, term: int, data: bytes) -> int:
         """Buffer one record and return its position.
@@ -236,7 +236,7 @@ class SegmentLog(SegmentLogFields):
         self._keep_from = position
 
     def close(self) -> None:
-        """Sync and seal the remaining records, and close the files. The disk thread must be stopped first."""
+        """Sync the remaining records, mark them as durable, and close the files. Stop the disk thread first."""
         if self.failed is None:
             try:
                 self._settle_now()
@@ -258,7 +258,7 @@ class SegmentLog(SegmentLogFields):
         self._settle_now()
         self._drop(self._keep_from)
 
-    # Reading.
+    # Reading entries back from disk.
 
     def read(
         self, index: int, starts: Sequence[int], end: int, done: Callable[[list[Entry], BaseException | None], None]

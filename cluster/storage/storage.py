@@ -169,7 +169,7 @@ def _open_files(env: Env, disk: Disk, directory: str, synced: bool, segment_byte
         journal = _open_journal(found, files, meta)
         if not meta.incarnation:
             # Write the meta file last, so that a directory with a meta file always has a journal. A restored directory
-            # already has both, and only needs an incarnation.
+            # already has both, and only needs its random id (``incarnation``).
             meta.save(incarnation=env.entropy(INCARNATION_BYTES))
     except BaseException:
         files.abandon()

@@ -93,7 +93,7 @@ cdef class FastPath:
         try:
             added = self._disk.add(command, index, term)
         except OSError:
-            leader._sync(index)  # This hits the same error again and handles it.
+            leader._sync(index)  # The Python code gets the same OSError and handles it.
             return index
         if not added:
             leader._write_to_journal(command, index, term)
@@ -221,7 +221,7 @@ cdef class FastPath:
         try:
             added = self._disk.add(command, index, entry_term)
         except OSError:
-            self._follower.acknowledge(peer, term, sent, index)  # This hits the same error again and handles it.
+            self._follower.acknowledge(peer, term, sent, index)  # This gets the same OSError and handles it.
             return 0
         if not added:
             self._journal.add(command, index, entry_term)

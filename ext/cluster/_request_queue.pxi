@@ -30,12 +30,12 @@ cdef class RequestQueue:
     cdef public Py_ssize_t max_ops
     cdef Py_ssize_t _max_bytes
     cdef Py_ssize_t _queue_max
-    cdef Py_ssize_t _bytes_max  # queued bytes at which new acquisitions are diverted
+    cdef Py_ssize_t _bytes_max  # queued bytes at which new acquisitions take the slow path
     cdef Entry *_entries         # the live queue is _entries[_head:_tail]
     cdef Py_ssize_t _head
     cdef Py_ssize_t _tail
-    cdef Py_ssize_t _room        # entries allocated
-    cdef uint8_t *_bytes         # their operations are _bytes[_bytes_head:_bytes_tail]
+    cdef Py_ssize_t _room        # capacity of _entries
+    cdef uint8_t *_bytes         # the encoded operations are _bytes[_bytes_head:_bytes_tail]
     cdef Py_ssize_t _bytes_head
     cdef Py_ssize_t _bytes_tail
     cdef Py_ssize_t _bytes_room
@@ -68,8 +68,8 @@ cdef class RequestQueue:
 
     @epoch.setter
     def epoch(self, uint64_t epoch):
-        # A request is only valid in its own epoch. Otherwise a stale copy, left in the socket buffer of a paused node,
-        # could still take effect.
+        # A request is only valid in the epoch (the leader's Raft term) that it was sent for. Otherwise a stale copy,
+        # left in the socket buffer of a paused node, could still take effect.
         cdef Py_ssize_t i
         if epoch and epoch != self._epoch:
             for i in range(self._head, self._tail):
@@ -173,7 +173,7 @@ cdef class RequestQueue:
             at = entry.prev - self._base
         self._dead += dropped
         if not self.queued:
-            # Clear the dropped entries now. They count toward the limits until a batch is sealed, which never happens
+            # Clear the dropped entries now. They count toward the limits until a batch is built, which never happens
             # with an empty queue, so they could block all new requests.
             self._consume(self._tail, self._bytes_tail - self._bytes_head)
         return dropped

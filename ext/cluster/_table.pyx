@@ -17,7 +17,7 @@ operation:
     table/leases.pxi      leases and sessions         table/terms.pxi       parameters shared between leases
     table/records.pxi     records and fenced writes   table/listing.pxi     sorted listings
 
-The labels I1 to I10 in comments refer to the invariants in ``docs/architecture.md``.
+The invariants that the table maintains are listed in ``docs/architecture.md``.
 """
 
 cimport cython
@@ -109,7 +109,7 @@ cdef class LeaseTable:
         raise TypeError("a LeaseTable cannot be pickled or copied; use snapshot() instead")
 
     def apply(self, bytes batch not None):
-        """Apply one batch, preserving invariants I1 to I7 and I10.
+        """Apply one batch of operations from the Raft log.
 
         The time is linear in the size of the batch, plus up to SWEEP_MAX_PER_BATCH lease expirations and any sessions
         that ended.
@@ -130,7 +130,7 @@ cdef class LeaseTable:
         return bytes_in(&t.replies), bytes_in(&t.events)
 
     def snapshot(self):
-        """Serialize the whole state in its canonical form (invariant I6), in linear time."""
+        """Serialize the whole state in linear time. Identical states produce identical bytes."""
         return self.freeze()()[:]
 
     def freeze(self):
@@ -176,12 +176,12 @@ cdef class LeaseTable:
 
     @property
     def time_ms(self):
-        """The cluster time in milliseconds (invariant I3)."""
+        """The cluster time in milliseconds. It never decreases."""
         return self.table.time_ms
 
     @property
     def epoch(self):
-        """The Raft term of the leader whose batches are accepted (invariant I3)."""
+        """The Raft term of the leader whose batches are accepted. It never decreases."""
         return self.table.epoch
 
     @property
@@ -191,12 +191,12 @@ cdef class LeaseTable:
 
     @property
     def next_token(self):
-        """The fencing token of the next lease (invariant I2)."""
+        """The fencing token of the next lease. Tokens always increase and are never reused."""
         return self.table.next_token
 
     @property
     def next_event(self):
-        """The number of the next event. Numbers are consecutive, except for a jump at INIT."""
+        """The number of the next event. Numbers are consecutive, except for a jump when the group is initialized."""
         return self.table.next_event
 
     @property
@@ -226,7 +226,7 @@ cdef class LeaseTable:
 
     @property
     def record_bytes(self):
-        """The total size of the records' keys, bound lease names and values."""
+        """The total size of the records' keys and values, and of the names of the leases that protect them."""
         return self.table.record_bytes
 
     @property
@@ -246,7 +246,7 @@ cdef class LeaseTable:
 
     @property
     def cluster_id(self):
-        """The 16-byte cluster id, or empty bytes before INIT."""
+        """The 16-byte cluster id, or empty bytes until the Raft group is initialized."""
         return PyBytes_FromStringAndSize(<const char *>self.table.cluster_id, ID_BYTES if self.table.formed else 0)
 
     def next_deadline(self):
@@ -270,7 +270,7 @@ cdef class LeaseTable:
         return PyBytes_FromStringAndSize(<const char *>session_text(s), s.owner_size)
 
     def next_free(self, bytes name not None, int64_t max_leaders, int64_t now_ms):
-        """Return 0 if the name can be granted at ``now_ms``, otherwise the earliest time at which that may change.
+        """Return 0 if the lock can be acquired at ``now_ms``, otherwise the earliest time at which that may change.
 
         That is when the first of its leases ends, or when the grace period after a restore ends.
         """
@@ -278,7 +278,7 @@ cdef class LeaseTable:
         return next_grant_time(&self.table, &text, max_leaders, later(now_ms, self.table.time_ms))
 
     def holds(self, bytes name not None, bytes acq_id not None, int64_t now_ms):
-        """Return whether the acquisition with this id holds the name at ``now_ms``."""
+        """Return whether the acquisition with this id holds a lease on ``name`` at ``now_ms``."""
         cdef Text text = name_in(&self.table, name)
         cdef Slot *slot = find_name(&self.table, &text)
         cdef Survey found
@@ -289,7 +289,7 @@ cdef class LeaseTable:
         return found.mine != 0
 
     def record(self, bytes key not None):
-        """Return a record as ``(name, version, token, value)``, or None. ``name`` is empty if it is not bound."""
+        """Return a record as ``(lease name, version, token, value)``, or None. The lease name may be empty."""
         cdef Text text = name_in(&self.table, key)
         return record_of(&self.table, &text)
 

@@ -39,7 +39,7 @@ cdef enum:
 cdef enum:
     OTHER = 0  # must take the slow path
     NEW = 1  # creates state, and is rejected first under load
-    NAMED = 2  # like NEW, and must not overtake the waiters for its name
+    NAMED = 2  # like NEW, but must not overtake clients waiting for the same lock
     KEEP = 3  # renews, releases or checks a lease; rejecting it could make a client lose its lease
 
 cdef struct Entry:
@@ -48,14 +48,14 @@ cdef struct Entry:
     uint64_t rid  # the request id, or the ticket of a slow-path operation
     int64_t prev  # sequence number of the connection's previous operation, or -1
     uint32_t size   # bytes of the operation
-    uint32_t kind   # HOT, SLOW or DEAD
+    uint32_t kind   # HOT (fast path), SLOW (slow path) or DEAD (connection closed)
 
 
 cdef struct ReplyTo:
     # The destination of one reply in a batch.
     int64_t conn
     uint64_t rid
-    uint32_t kind   # HOT or SLOW
+    uint32_t kind   # HOT (fast path) or SLOW (slow path)
     uint32_t group  # index of the connection's output; only used during route()
 
 

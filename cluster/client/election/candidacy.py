@@ -1,4 +1,4 @@
-"""Registers candidates for strategic elections. A ``Candidacy`` is one reference to such a registration."""
+"""Registers candidates for elections that a strategy decides. A ``Candidacy`` is a handle to one registration."""
 
 from __future__ import annotations
 

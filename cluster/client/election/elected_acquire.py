@@ -54,7 +54,7 @@ class ClaimRequest(AcquireRequest):
     If the claim is rejected although the lock is free, the result is None and the reply is stored in ``refused``.
     """
 
-    refused: Reply = []  # noqa: RUF012  (replaced, never changed)
+    refused: Reply = []  # noqa: RUF012  (the shared default is never mutated)
 
     def __init__(
         self,

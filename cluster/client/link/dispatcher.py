@@ -91,7 +91,7 @@ class Dispatcher(CallLoop, LinkOwner):
         self.on_dial_failed: Callable[[], object] | None = None
         self.link = LeaderLink(env, connector, hello, self)
 
-    # From any thread.
+    # The following methods may be called from any thread.
 
     def start(self, call: Call[Any], waiter: Waiter | None) -> None:
         call.waiter = waiter
@@ -214,7 +214,7 @@ class Dispatcher(CallLoop, LinkOwner):
         request.taken_over()
 
     def _drain(self) -> None:
-        # Call ``pump`` once for the whole inbox instead of scheduling it for each request.
+        # Process all queued calls first and then send their requests together, instead of scheduling a send for each.
         self._pump_scheduled = True
         super()._drain()
         self.pump()
@@ -232,7 +232,7 @@ class Dispatcher(CallLoop, LinkOwner):
         own = b"" if anonymous else self._id_prefix
         return own + self._env.entropy(ID_BYTES - len(own))
 
-    # On the I/O thread.
+    # The following methods must be called on the I/O thread.
 
     def expiry(self, lease_ms: int) -> float:
         """Return the time by which a lease granted or extended now will have expired, allowing for a short failover."""
@@ -244,7 +244,8 @@ class Dispatcher(CallLoop, LinkOwner):
 
     @property
     def callers_busy(self) -> bool:
-        # The order matters: a calling thread posts its remaining work to the inbox before it leaves ``ask``.
+        # Check in this order, because a calling thread adds its remaining work to ``_inbox`` before it removes its
+        # request from ``_sending_directly``.
         return bool(self._sending_directly or self._inbox)
 
     @property
@@ -358,7 +359,7 @@ class Dispatcher(CallLoop, LinkOwner):
         self._in_flight += not request.waits
         connection.send(request, operation, self.link.epoch, now)
 
-    # Called by the link: see LinkOwner.
+    # Callbacks from the connection to the Raft leader (the ``LinkOwner`` interface).
 
     def pushed(self, push: list[Any]) -> None:
         for listener in self.listeners:
@@ -438,7 +439,7 @@ class Dispatcher(CallLoop, LinkOwner):
             request.reached = ""
             moved = self.link.epoch != reply[1]
             self.link.epoch = int(reply[1])
-            # Retry immediately with the new epoch. Back off if the node rejected the same epoch that it reports.
+            # If the node reported a new epoch (the leader's Raft term), retry with it immediately. Otherwise back off.
             self._retry(request, first=moved, pause=not moved)
         elif status == Status.NOT_LEADER:
             self.link.not_leader(connection, str(reply[1]))

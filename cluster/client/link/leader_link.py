@@ -106,7 +106,7 @@ class LeaderLink:
         self.leading = False
         self.epoch = 0
 
-    # Called by the owner.
+    # Methods that the dispatcher calls.
 
     def want(self) -> None:
         """Start searching for the Raft leader and monitoring the connection, unless that is already happening."""
@@ -178,10 +178,10 @@ class LeaderLink:
 
     @property
     def awake(self) -> bool:
-        """Whether the leader is connected and the periodic timer is running, so that ``want`` has nothing to do."""
+        """Whether the client is connected to the Raft leader and the periodic health check is running."""
         return self.leading and self._tick_timer is not None
 
-    # Called by the connection.
+    # Callbacks from ``NodeConnection``.
 
     def replied(self, connection: NodeConnection, request: Request, reply: list[Any], base: float) -> None:
         if request is not self._probe:
@@ -220,7 +220,7 @@ class LeaderLink:
         self.leading = False
 
     def _deposed(self, leader: str) -> None:
-        """Resume the search because the connected node is not the leader. ``leader`` is its hint, or empty."""
+        """Resume the search because this node is not the leader. ``leader`` is the node it redirects to, if any."""
         self._leader_lost()
         own = self.connection is not None and leader == self.connection.node_id
         self._search.named("" if own else leader, self._env.clock())

@@ -123,7 +123,7 @@ class LeaderSearch:
         return self._random.uniform(0.0, min(PAUSE_MAX_S, max(PAUSE_MIN_S, BACKOFF_FRACTION * (now - self._began))))
 
     def reached(self, address: str, node_id: str, leader: str, now: float) -> None:
-        """Record that the node at ``address`` responded but is not the leader. ``leader`` is its hint, or empty."""
+        """Record that the node at ``address`` is not the leader. ``leader`` is the node it redirects to, if any."""
         self._node_at[address] = node_id
         self._failures[address] = _Failure("it is not the Raft leader, and knows no reachable one", None)
         self.named("" if leader == node_id else leader, now)

@@ -53,7 +53,7 @@ class Request(Awaited):
     timer: Timer | None = None
     retry_count = 0
     reached = ""
-    connection_pending: dict[int, Any] = {}  # noqa: RUF012  (replaced, never changed)
+    connection_pending: dict[int, Any] = {}  # noqa: RUF012  (the shared default is never mutated)
 
     def ask(self) -> bool:
         """Try to send the request directly from the calling thread. Returns False to leave it to the I/O thread."""

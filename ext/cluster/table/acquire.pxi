@@ -46,7 +46,7 @@ cdef inline void survey_name(const Table *t, const Text *name, const Operation *
 
 
 cdef void remove_expired(Table *t, const Text *name) noexcept nogil:
-    """Remove the expired leases on a name in slot order, in one pass, before the name is granted (invariant I7)."""
+    """Remove a lock's expired leases in slot order, so that their expiry events precede the next grant."""
     cdef Slot *slot = find_name(t, name)
     cdef uint32_t *link
     cdef Lease *l
@@ -123,7 +123,7 @@ cdef inline void note_lease_time(Table *t, uint64_t lease_ms) noexcept nogil:
 
 
 cdef uint32_t grant(Table *t, const Operation *o, const Text *name, uint32_t session) noexcept nogil:
-    """Grant a free slot (invariant I1) with the next fencing token (I2). Returns the lease, or 0 if out of memory."""
+    """Create a lease in a free slot, with the next fencing token. Returns the lease, or 0 if out of memory."""
     cdef uint32_t ref = new_lease(t, o, name)
     cdef Lease *l
     if ref == 0:
@@ -181,7 +181,7 @@ cdef void acquire(Table *t, const Operation *o) noexcept nogil:
     cdef int limit
     survey_name(t, &o.name, o, &found)
     if found.mine:
-        reply_grant(t, lease_at(&t.arena, found.mine))  # A retry gets the same lease (invariant I5).
+        reply_grant(t, lease_at(&t.arena, found.mine))  # A retry gets the same lease.
         return
     if not may_be_granted_now(t, o, &session):
         return
@@ -208,7 +208,7 @@ cdef void acquire(Table *t, const Operation *o) noexcept nogil:
 cdef bint grant_missing(
     Table *t, const Operation *o, uint32_t *refs, uint32_t missing, uint32_t session
 ) noexcept nogil:
-    """Grant the names whose ``refs`` are 0, which must all have a free slot.
+    """Grant a lease on each requested lock that is not held yet (0 in ``refs``). Each must have a free slot.
 
     Returns False if a limit is exceeded or memory runs out.
     """

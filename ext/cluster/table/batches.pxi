@@ -102,7 +102,7 @@ cdef void apply_batch(Table *t, const uint8_t *batch, size_t size) noexcept nogi
         if h.epoch < t.epoch:
             refuse(t, &h)
             return
-        # An epoch entry does not advance time (invariant I3), because the leader took its timestamp before it had
+        # A new leader's first batch does not advance cluster time, because the leader took its timestamp before it had
         # applied all earlier batches.
         t.epoch = h.epoch
         reply_number(t, OK, <uint64_t>t.time_ms)

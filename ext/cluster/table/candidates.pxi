@@ -1,13 +1,14 @@
-# Candidates for strategic elections, their claims and their statistics. Included by _table.pyx.
+# Stores election candidates and their statistics, and checks whose turn it is to acquire the lease. Included by
+# _table.pyx.
 #
 # A roster lists the candidates for one name in order of registration. Expired candidates are ignored, and an empty
 # roster is removed. The roster's revision comes from the token counter, and is updated on every change except a refresh
 # or an expiry. Expiry can only reduce the number of candidates, so the revision and that number together identify a
 # state of the roster.
 #
-# Each client runs the election strategy on its own view of the roster. When a client claims the name, the table checks
+# Each client runs the election strategy on its own view of the roster. When a client claims the lease, the table checks
 # atomically that the view is still current and that it is the client's turn. Different views therefore cannot produce
-# two holders, and a winner that never claims the name only delays the runner-up by a fixed time.
+# two holders, and a winner that never claims the lease only delays the runner-up by a fixed time.
 
 
 cdef enum:
@@ -23,7 +24,7 @@ cdef struct Candidate:
     uint64_t successes
     uint64_t failures
     uint32_t next  # the next candidate in order of registration
-    uint32_t info  # reference to its info, or 0
+    uint32_t info  # reference to its encoded weight, rank and metadata, or 0
     uint16_t info_size
     uint8_t node_size
     uint8_t text[1]          # the node id
@@ -36,7 +37,7 @@ cdef struct Roster:
     uint32_t first
     uint32_t count  # includes expired candidates
     uint8_t name_size
-    uint8_t text[1]          # the name
+    uint8_t text[1]          # the lease name
 
 
 cdef inline Candidate *candidate_at(const Arena *a, uint32_t ref) noexcept nogil:
@@ -84,7 +85,7 @@ cdef bint is_rostered(const Arena *a, uint32_t ref, const void *key) noexcept no
 
 
 cdef inline Slot *find_roster(const Table *t, const Text *name) noexcept nogil:
-    """Return the index slot of a name's roster, or NULL. The name's hash must be set."""
+    """Return the index slot of the candidate list for a lease name, or NULL. The name's hash must be set."""
     return index_find(&t.rosters, name.hash, &t.arena, is_rostered, name) if t.roster_count else NULL
 
 
@@ -150,7 +151,7 @@ cdef bint prune(Table *t, Slot *slot, uint32_t removed) noexcept nogil:
 
 
 cdef void prune_all(Table *t) noexcept nogil:
-    """Prune every roster. Returns immediately if no candidate can have expired yet."""
+    """Remove the expired candidates of all elections. Returns immediately if none can have expired yet."""
     cdef size_t slots = index_slots(&t.rosters)
     cdef size_t i
     cdef uint32_t ref
@@ -175,7 +176,7 @@ cdef inline void note_candidate_end(Table *t, int64_t deadline) noexcept nogil:
 
 
 cdef uint32_t add_roster(Table *t, const Text *name) noexcept nogil:
-    """Create a roster for a name whose hash is set. Returns 0 and changes nothing if out of memory."""
+    """Create the candidate list for an already hashed name. Returns 0 and changes nothing if out of memory."""
     cdef uint32_t ref
     cdef Roster *s
     if not index_reserve(&t.rosters):
@@ -380,7 +381,7 @@ cdef void candidate_unregister(Table *t, const Operation *o) noexcept nogil:
 
 
 cdef bint may_claim(Table *t, const Operation *o) noexcept nogil:
-    """Return whether a candidate may claim a free name, and write the error reply if not.
+    """Return whether a candidate may acquire a free lock, and write the error reply if not.
 
     The first claim starts the election, and each candidate's turn is measured from that time.
     """
@@ -404,7 +405,7 @@ cdef bint may_claim(Table *t, const Operation *o) noexcept nogil:
 
 
 cdef void note_start(Table *t, const Lease *l, const Text *name) noexcept nogil:
-    """After a grant, close the name's election and record the start time in the winning candidate's statistics."""
+    """After a lease is granted, end its election and record the start time in the winner's statistics."""
     cdef Slot *slot = find_roster(t, name)
     cdef Roster *s
     cdef Text node = node_of(&t.arena, l)

@@ -59,7 +59,7 @@ cdef bint heap_reserve(Heap *h, uint32_t count) noexcept nogil:
 
 
 cdef void sift_up(Heap *h, const Arena *arena, uint32_t hole, const Entry *entry) noexcept nogil:
-    """Put ``entry`` at ``hole`` or above it."""
+    """Move ``entry`` up from the vacant position ``hole`` until the heap is ordered again."""
     cdef uint32_t parent
     cdef const Entry *above
     while hole:
@@ -73,7 +73,7 @@ cdef void sift_up(Heap *h, const Arena *arena, uint32_t hole, const Entry *entry
 
 
 cdef void sift_down(Heap *h, const Arena *arena, uint32_t hole, const Entry *entry) noexcept nogil:
-    """Put ``entry`` at ``hole`` or below it."""
+    """Move ``entry`` down from the vacant position ``hole`` until the heap is ordered again."""
     cdef uint32_t child
     cdef uint32_t last
     cdef uint32_t i

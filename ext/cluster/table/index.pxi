@@ -105,7 +105,7 @@ cdef inline Slot *probe(
 
 
 cdef inline Slots *slots_for(Index *x, uint32_t hash) noexcept nogil:
-    """Return the slot array for this hash, which is the old one until the key's cluster has been migrated."""
+    """Return the slot array for this hash. During a resize, that is the old array until the key is migrated."""
     if x.old.at != NULL and ((home_of(&x.old, hash) - x.cursor) & x.old.mask) < x.ahead:
         return &x.old
     return &x.now
@@ -156,7 +156,7 @@ cdef void move_slots(Index *x) noexcept nogil:
     """Migrate a few old slots. A cluster of occupied slots is never split, because lookups stop at an empty slot."""
     cdef uint32_t budget = MOVES_PER_CHANGE
     cdef Slot *slot
-    # The last cluster may have grown past the slot where the migration started.
+    # The last run of occupied slots may have grown past the slot where the migration started.
     while (x.ahead and budget) or x.old.at[x.cursor].ref:
         slot = &x.old.at[x.cursor]
         if slot.ref:

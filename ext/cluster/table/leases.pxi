@@ -21,10 +21,10 @@ cdef extern from *:
 
 cdef struct Lease:
     uint64_t token
-    int64_t deadline  # for a dead lease, the time at which it frees its slot
+    int64_t deadline  # if released before its minimum lease time, when it frees its slot
     int64_t granted  # time of the grant
     uint8_t id[ID_BYTES]  # the acquisition id
-    uint32_t terms  # reference to its Terms
+    uint32_t terms  # reference to its shared parameters (a Terms struct)
     uint32_t session  # reference to its Session, or 0
     uint32_t before  # previous lease in the session, or the position in the deadline heap if it has none
     uint32_t after  # next lease in the session
@@ -352,7 +352,7 @@ cdef uint32_t next_to_end(Table *t, int64_t until, uint32_t steps) noexcept nogi
 
 
 cdef void sweep(Table *t) noexcept nogil:
-    """Expire leases in order of end time and token, up to the limit for one batch (invariant I7)."""
+    """Expire leases in order of end time and token, up to the limit for one batch."""
     cdef uint32_t left_over = t.limits.sweep_max
     cdef uint32_t ref
     end_sessions(t, t.time_ms)

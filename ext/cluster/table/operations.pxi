@@ -1,14 +1,14 @@
 # Lease and session operations other than grants, and operations on the whole group. Included by _table.pyx.
 #
-# RESTORE turns a saved state into the initial state of a new Raft group. After the state was saved, its names may have
+# RESTORE turns a saved state into the initial state of a new Raft group. After the state was saved, leases may have
 # been granted to holders that are still running. RESTORE therefore ends all leases and starts a grace period, as long
 # as the longest lease time ever used, in which nothing is granted.
 
 
 cdef Slot *find_holder(const Table *t, const Operation *o, uint32_t *holder) noexcept nogil:
-    """Set ``holder`` to the unexpired lease with this id and token (invariant I4), or to 0.
+    """Set ``holder`` to the unexpired lease with this id and token, or to 0.
 
-    Dead leases are included. Returns the index slot of the name.
+    This includes released leases that still occupy a slot. Returns the index slot of the name.
     """
     cdef Slot *slot = find_name(t, &o.name)
     cdef uint32_t ref = slot.ref if slot != NULL else 0
@@ -48,7 +48,7 @@ cdef void extend_or_check(Table *t, const Operation *o) noexcept nogil:
 cdef void hand_over(Table *t, const Operation *o) noexcept nogil:
     """Transfer a live lease to a new acquisition id, keeping its token and detaching it from its session.
 
-    Retrying the operation has no further effect (invariant I5).
+    Retrying the operation has no further effect.
     """
     cdef Slot *slot = find_name(t, &o.name)
     cdef Survey found

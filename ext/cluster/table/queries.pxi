@@ -44,7 +44,7 @@ cdef int64_t earliest_end(Table *t) noexcept nogil:
 
 
 cdef int64_t next_grant_time(const Table *t, const Text *name, int64_t max_leaders, int64_t now) noexcept nogil:
-    """Return 0 if the name could be granted at ``now``, otherwise the earliest time at which that may change."""
+    """Return 0 if the lock could be acquired at ``now``, otherwise the earliest time at which that may change."""
     cdef Survey found
     cdef Slot *slot = find_name(t, name)
     if now < t.grants_from:
@@ -136,7 +136,7 @@ cdef const Slot *next_in(
     while True:
         slot = &slots.at[i & slots.mask]
         if slot.ref == 0:
-            # The last cluster may wrap around to the first slot.
+            # The last run of occupied slots may wrap around to the first slot.
             if found != NULL or i >= slots.mask:
                 return found
             if slots == &x.old:

@@ -1,9 +1,9 @@
 # Records, write deduplication, and the RECORD_PUT and RECORD_DELETE operations. Included by _table.pyx.
 #
 # A write under a lease binds the record to that lease's name, and from then on it can only be written with a live token
-# for that name (invariant I10). Recent write ids are remembered, so that a retried write is not applied twice.
-# ``forgotten`` is the version of the newest write that is no longer remembered. Versions come from the token counter,
-# so they are never reused.
+# for that name. Recent write ids are remembered, so that a retried write is not applied twice. ``forgotten`` is the
+# version of the newest write that is no longer remembered. Versions come from the token counter, so they are never
+# reused.
 
 
 cdef struct Content:
@@ -22,7 +22,7 @@ cdef struct Record:
 cdef struct Write:
     uint64_t version
     uint64_t token
-    uint32_t newer       # the next write
+    uint32_t newer       # the next newer write in the deduplication history
     uint8_t id[ID_BYTES]
 
 
@@ -104,7 +104,7 @@ cdef inline uint32_t hash_id(const Table *t, const uint8_t *id) noexcept nogil:
 
 
 cdef inline uint32_t find_write(const Table *t, const uint8_t *id) noexcept nogil:
-    """Return the remembered write with this id, or 0."""
+    """Return the write with this id from the deduplication history, or 0."""
     cdef Slot *slot
     if t.write_count == 0:
         return 0
@@ -125,7 +125,7 @@ cdef void forget_oldest(Table *t) noexcept nogil:
 
 
 cdef bint remember(Table *t, const uint8_t *id, uint64_t version, uint64_t token) noexcept nogil:
-    """Remember a write, and forget the oldest one if the limit is exceeded. Returns False if out of memory."""
+    """Add a write to the deduplication history, evicting the oldest if it is full. Returns False if out of memory."""
     cdef uint32_t ref
     cdef Write *w
     if not index_reserve(&t.writes):
@@ -209,7 +209,7 @@ cdef bint is_live_token(const Table *t, const Text *given, uint64_t token) noexc
 
 
 cdef inline bint is_fenced(const Table *t, const Operation *o, const Text *bound) noexcept nogil:
-    """Return whether fencing rejects this write to a record bound to ``bound``, which is empty if it is unbound."""
+    """Return whether fencing rejects this write. ``bound`` names the lease that protects the record, if any."""
     if bound.size and not same_text(bound, &o.lease_name):
         return True
     return o.lease_name.size and not is_live_token(t, &o.lease_name, o.lease_token)

@@ -253,7 +253,7 @@ cdef bint load_writes(SnapshotLoader *g) noexcept nogil:
 cdef bint sort_and_check_chain(const Table *t, Slot *head) noexcept nogil:
     """Sort a name's leases by slot, and validate them.
 
-    Returns False if a slot or a live acquisition id occurs twice, or if there are too many holders (invariant I1).
+    Returns False if a slot or a live acquisition id occurs twice, or if there are too many holders.
     """
     cdef Survey found
     head.ref = sorted_chain(&t.arena, head.ref, compare_ids)

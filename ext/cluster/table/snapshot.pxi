@@ -1,5 +1,4 @@
-# Serializes the state in canonical form (invariant I6), incrementally, while the table keeps changing. Included by
-# _table.pyx.
+# Serializes the state in canonical form, incrementally, while the table keeps changing. Included by _table.pyx.
 #
 # A snapshot is one msgpack array, with every value in its shortest encoding:
 #

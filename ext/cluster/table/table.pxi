@@ -42,12 +42,12 @@ cdef struct Table:
     uint8_t level
     bint formed             # whether cluster_id is set
     uint8_t cluster_id[ID_BYTES]
-    uint32_t lease_count  # includes dead leases, and expired ones that have not been swept
+    uint32_t lease_count  # includes released and expired leases that have not been removed yet
     uint64_t text_bytes  # total size of the leases' names, node ids and metadata
     uint32_t session_count  # live sessions
     uint32_t session_records  # live sessions, plus ended ones that still have leases
     uint32_t record_count
-    uint64_t record_bytes  # total size of the keys, bound names and values
+    uint64_t record_bytes  # total size of the keys, lease names and values
     uint32_t write_count  # writes in the deduplication history
     uint32_t oldest_write
     uint32_t newest_write
