@@ -1,4 +1,4 @@
-"""Tests steps and submissions that run in the application's transaction, against real databases."""
+"""Tests steps that run in the application's transaction, against real databases."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import itertools
 import re
 import threading
 from collections.abc import Callable, Iterator
-from datetime import datetime, timedelta, timezone
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -19,11 +18,9 @@ from tenure.core.runtime.steps import without_loop
 from tenure.jobs import sweep
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.storage.access import BackendAccess
-from tenure.jobs.transactions import databases, outbox, step_table
-from tenure.jobs.worker import dispatcher
-from tenure.testing import Crash, FakeCoordinator, JobDriver, eventually, every_crash
-from tests.jobs.support_jobs import DAY, QUICK, Killed, crash, kill, pages, stored
+from tenure.jobs.transactions import databases, step_table
+from tenure.testing import Crash, FakeCoordinator, JobDriver, every_crash
+from tests.jobs.support_jobs import QUICK, Killed, crash, kill, pages, stored
 from tests.jobs.support_transactions import POSTGRESQL, SQLITE, Shop, awaited
 from tests.support_postgres import running_postgres
 
@@ -161,7 +158,9 @@ def test_error_in_a_step_rolls_back_and_is_retried(shop: Shop, fake: FakeCoordin
 
 @every_kind
 @pytest.mark.parametrize("method", ["commit", "rollback"])
-def test_step_that_ends_its_own_transaction_fails_the_run(shop: Shop, fake: FakeCoordinator, method: str) -> None:
+def test_step_that_ends_its_own_transaction_fails_the_run(
+    shop: Shop, fake: FakeCoordinator, kind: str, method: str
+) -> None:
     async def function(run: Any, db: Any) -> None:
         async def do() -> None:
             await shop.credit(db)
@@ -170,13 +169,30 @@ def test_step_that_ends_its_own_transaction_fails_the_run(shop: Shop, fake: Fake
         await shop.step(run, do, connection=db)
 
     job = shop.job(fake, function, **QUICK)
+    prevented = method == "commit" and ("session" in kind or "scoped" in kind)
+    advice = r"undo any writes.* delete any row of tenure_steps whose step_key is '[0-9a-f-]{36}'$"
     for _ in range(2):
         run = run_once(job)
         assert (run.state, run.attempts, run.doubt) == ("failed", 1, None)
         assert "must not commit or roll back" in run.error
-        assert re.search(r"delete any row of tenure_steps whose step_key is '[0-9a-f-]{36}'$", run.error)
+        assert re.search("Nothing was committed" if prevented else advice, run.error)
         fake.jobs.retry("job", "a")
-    assert len(shop.credits) <= 1
+    assert len(shop.credits) <= (0 if prevented else 1)
+
+
+@kinds("session+sqlite", "async-session+asyncpg")
+def test_session_may_use_savepoints_in_a_step_and_commit_after_it(shop: Shop, fake: FakeCoordinator) -> None:
+    async def function(run: Any, db: Any) -> None:
+        async def do() -> None:
+            savepoint = await awaited(db.begin_nested())
+            await shop.credit(db)
+            await awaited(savepoint.commit())
+
+        await shop.step(run, do, connection=db)
+        await shop.credit(db, "bob")
+        await shop.end(db, "commit")
+
+    assert (run_once(shop.job(fake, function)).state, shop.credits) == ("done", ["ada", "bob"])
 
 
 @every_kind
@@ -439,155 +455,3 @@ def test_autocommit_and_the_transaction_of_a_test_are_not_refused(
     with engine.connect() as outer, outer.begin():
         run = tenure.job(fake, "job")(function).run("a")
     assert "AUTOCOMMIT" in (run.error or "")
-
-
-# The outbox.
-
-
-def submit(shop: Shop, job: Any, id: str, method: str = "commit", **options: Any) -> None:
-    async def place_order() -> None:
-        async with shop.connect() as db:
-            await shop.begin(db)
-            assert await awaited(job.submit(id, "Zoë", connection=db, **options)) is True
-            await shop.end(db, method)
-
-    shop.do(place_order())
-
-
-def move(store: tenure.Coordinator) -> None:
-    mover = outbox.OutboxMover(JobStorage(store))
-    mover.wanted = True
-    without_loop(mover.drain())
-
-
-@kinds(*POSTGRESQL)
-@pytest.mark.shows("K32")
-def test_run_exists_only_if_its_transaction_commits(shop: Shop, store: tenure.Coordinator) -> None:
-    job = crediting(shop, store)
-    for id, method in (("kept", "commit"), ("undone", "rollback"), ("kept", "commit")):
-        submit(shop, job, id, method)
-    move(store)
-    assert [run.id for run in store.jobs.runs("job")] == ["kept"]
-    assert stored(store, "kept").args == ["Zoë"]
-    assert shop.query("SELECT id FROM tenure_outbox") == []
-
-
-@pytest.mark.parametrize("found_by", ["notification", "poll"])
-def test_worker_takes_rows_that_commit_out_of_order(
-    shop: Shop, store: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, found_by: str
-) -> None:
-    monkeypatch.setattr(dispatcher, "POLL_S", 3600.0 if found_by == "notification" else 0.05)
-    monkeypatch.setattr(dispatcher, "OUTBOX_STAGGER_S", (0.0,) if found_by == "notification" else ())
-    psycopg = pytest.importorskip("psycopg")
-    with crediting(shop, store) as job, psycopg.connect(shop.url) as slow, psycopg.connect(shop.url) as quick:
-        # Two transactions with the same ids in opposite order must not deadlock.
-        for db, id in ((slow, "x"), (quick, "y"), (slow, "y"), (quick, "x"), (slow, "slow"), (quick, "quick")):
-            job.submit(id, connection=db)
-        quick.commit()
-        eventually(lambda: len(shop.credits) == 3, PATIENCE_S, "the first commit's runs are done")
-        slow.commit()
-        eventually(lambda: "slow" in shop.credits, PATIENCE_S, "the second commit's run is done")
-    assert shop.credits == ["quick", "slow", "x", "y"]
-
-
-def test_run_is_created_once_wherever_its_mover_crashes(
-    shop: Shop, store: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    job, left = crediting(shop, store), [0]
-    real = BackendAccess._call
-
-    async def interrupted(self: BackendAccess, make: Any) -> Any:
-        result = await real(self, make)
-        left[0] -= 1
-        if left[0] == 0:
-            raise Killed
-        return result
-
-    monkeypatch.setattr(BackendAccess, "_call", interrupted)
-    for place in itertools.count(1):
-        submit(shop, job, str(place))
-        left[0] = place
-        with contextlib.suppress(Killed):
-            move(store)
-        reached, left[0] = left[0] <= 0, 0
-        # The run may finish before its row is moved again.
-        for _ in range(2):
-            for run in list(store.jobs.runs("job")):
-                job.run(run.id)
-            move(store)
-        assert shop.credits == sorted(map(str, range(1, place + 1)))
-        assert (shop.query("SELECT id FROM tenure_outbox"), list(store.jobs.runs("job"))) == ([], [])
-        if not reached:
-            break
-    assert place > 4
-
-
-def test_outbox_keeps_the_time_of_a_delayed_run(shop: Shop, store: tenure.Coordinator) -> None:
-    job, at = crediting(shop, store), datetime.now(timezone.utc).replace(microsecond=0) + timedelta(days=3)
-    submit(shop, job, "at", at=at)
-    submit(shop, job, "delay", delay=timedelta(days=3))
-    move(store)
-    runs = {run.id: run for run in store.jobs.runs("job", state="scheduled")}
-    assert runs["at"].due == at
-    assert at - timedelta(seconds=5) <= (runs["delay"].due or at) <= at + timedelta(hours=1)
-
-
-def test_error_about_a_missing_run_mentions_the_outbox(shop: Shop, store: tenure.Coordinator) -> None:
-    submit(shop, crediting(shop, store), "a")
-    for command in (store.jobs.run, store.jobs.cancel):
-        with pytest.raises(tenure.UsageError, match="may still be in the outbox"):
-            command("job", "a")
-        with pytest.raises(tenure.UsageError, match="never submitted"):
-            command("other", "a")
-
-
-def test_unreadable_outbox_row_is_reported_and_does_not_block_others(
-    shop: Shop, store: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(outbox, "PAGE", 1)
-    job = crediting(shop, store)
-    submit(shop, job, "of a later release")
-    shop.query("""UPDATE tenure_outbox SET written = now() - interval '1 hour', value = '{"format": 99}'""")
-    (problem,) = store.jobs.problems()
-    assert (problem.id, "tenure_outbox" in problem.message) == ("job:no_worker", True)
-    submit(shop, job, "a")
-    move(store)
-    assert [run.id for run in store.jobs.runs("job")] == ["a"]
-    assert len(shop.query("SELECT id FROM tenure_outbox")) == 1
-
-
-def test_run_is_suspect_if_its_row_is_older_than_a_possible_loss(shop: Shop, store: tenure.Coordinator) -> None:
-    job = crediting(shop, store)
-    submit(shop, job, "before")
-    submit(shop, job, "not due yet", delay=DAY)
-    store.jobs.declare_restore()
-    submit(shop, job, "after")
-    move(store)
-    assert [run.id for run in store.jobs.runs("job") if run.suspect_since] == ["before"]
-    assert job.run("before").state == "done"
-
-
-def test_submit_is_refused_on_another_database_and_leaves_the_transaction_intact(
-    shop: Shop, store: tenure.Coordinator, fake: FakeCoordinator, server: Callable[[], str], tmp_path: Path
-) -> None:
-    shop.query("CREATE DATABASE other")
-    other = Shop("psycopg", lambda: server().replace("/postgres?", "/other?"), tmp_path)
-    psycopg = pytest.importorskip("psycopg")
-    with psycopg.connect(other.url) as db, tenure.connect(other.url, timeout=PATIENCE_S) as neighbour:
-        with pytest.raises(tenure.UsageError, match="the store is local"):
-            crediting(shop, fake).submit("a", connection=db)
-        with pytest.raises(tenure.UsageError, match="another database"):
-            crediting(shop, store).submit("a", connection=db)
-        assert crediting(other, neighbour).submit("a", connection=db)
-        with pytest.raises(tenure.UsageError, match="another database"):
-            crediting(shop, store).submit("a", connection=db)
-    assert len(other.query("SELECT id FROM tenure_outbox")) == 1
-
-
-@kinds("sqlite")
-def test_submit_with_a_connection_reaches_a_job_driver(shop: Shop, fake: FakeCoordinator) -> None:
-    job = crediting(shop, fake)
-    with JobDriver(job) as driver:
-        submit(shop, job, "a")
-        driver.advance(0)
-    assert shop.credits == ["a"]

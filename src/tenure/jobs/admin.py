@@ -34,6 +34,7 @@ from tenure.jobs.records import (
 from tenure.jobs.status import Doubt, JobState, RunFailure, RunState
 from tenure.jobs.storage import JobStorage, job_name, run_lease_name, slot
 from tenure.jobs.times import ms_of
+from tenure.jobs.transactions.outbox import OutboxMover
 from tenure.jobs.values import RunId, id_text, pack
 
 P = ParamSpec("P")
@@ -422,21 +423,23 @@ class AsyncJobs:
         With ``skip_loss_check``, this also works while the backend is still determining whether the store lost writes.
         """
         storage = self._storage
-        if skip_loss_check:
-            run = await storage.peek(job_name(name), slot(id))
-        else:
+        if not skip_loss_check:
             await storage.refresh_controls()
-            run = await storage.load(job_name(name), slot(id))
+        read = storage.peek if skip_loss_check else storage.load
+        run = await read(job_name(name), slot(id))
+        if run is None and storage.backend.outbox is not None:
+            await OutboxMover(storage).move_run(name, id)
+            run = await read(name, slot(id))
         if run is None or run.finished:
-            hint = await self._why_missing(name, "it has finished") if run is None else f"it is {run.state}"
+            hint = "it was never submitted, or it has finished" if run is None else f"it is {run.state}"
             raise UsageError(f"job {name!r} has no open run {id!r}", hint)
         return run
 
-    async def _why_missing(self, name: str, otherwise: str = "its retention has passed") -> str:
+    async def _why_missing(self, name: str) -> str:
         outbox = self._storage.backend.outbox
         if outbox is not None and name in await self._storage.call_outbox(outbox.backlog):
             return "it may still be in the outbox table, where submitted runs wait until a worker picks them up"
-        return f"it was never submitted, or {otherwise}"
+        return "it was never submitted, or its retention has passed"
 
 
 def _step_without_result(run: StoredRun, name: str | None) -> Step | None:

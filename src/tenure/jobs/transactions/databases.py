@@ -255,6 +255,15 @@ def autocommits(connection: Any) -> bool:
     return getattr(driver, "autocommit", None) is True or bool(connection._is_autocommit_isolation())
 
 
+def _reject_commit(session: Any) -> None:
+    """Stop a step from committing its session, which would save its writes without recording the step as done."""
+    if not session.in_nested_transaction():
+        raise NonRetryableError(
+            "a step with connection= must not commit or roll back by itself. Nothing was committed: replace "
+            "session.commit() with session.flush(), and retry the run"
+        )
+
+
 class _SqlAlchemy(Database):
     """Adapter for a SQLAlchemy ``Connection`` or ``Session``, blocking or asyncio."""
 
@@ -300,12 +309,16 @@ class _SqlAlchemy(Database):
             except BaseException:
                 target.rollback()
                 raise
+            if self._is_session:
+                sys.modules["sqlalchemy"].event.listen(target, "before_commit", _reject_commit)
 
         await self._call(begin)
 
     async def _end(self, error: BaseException | None) -> None:
         def end(target: Any) -> None:
             try:
+                if self._is_session:
+                    sys.modules["sqlalchemy"].event.remove(target, "before_commit", _reject_commit)
                 if error is None:
                     target.commit()
             finally:

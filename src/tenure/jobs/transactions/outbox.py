@@ -150,7 +150,7 @@ def submit_deferred_in_test() -> bool:
 
 
 class OutboxMover:
-    """Turns the outbox rows of all jobs into runs. Must be used on the I/O thread.
+    """Turns the outbox rows of all jobs into runs. An instance must only be used by one thread.
 
     Attributes:
         wanted: set this when there may be new rows, then call ``drain`` unless it is already running.
@@ -167,7 +167,13 @@ class OutboxMover:
             while after := await self._move_page(after):
                 pass
 
-    async def _move_page(self, after: int) -> int:
+    async def move_run(self, job: str, id: str) -> None:
+        """Move only the rows of one run, so that a command for that run does not have to wait for a worker."""
+        after = 0
+        while after := await self._move_page(after, only=(job, id)):
+            pass
+
+    async def _move_page(self, after: int, only: tuple[str, str] | None = None) -> int:
         """Move one page of rows. Return the last row id to continue from, or 0 if this was the last page."""
         storage, outbox = self._storage, self._storage.backend.outbox
         assert outbox is not None
@@ -175,7 +181,7 @@ class OutboxMover:
         moved: list[int] = []
         first: dict[tuple[str, str], StoredRun] = {}
         for row in rows:
-            if (run := _run_of(row)) is not None:
+            if (run := _run_of(row)) is not None and only in (None, (run.job, run.id)):
                 moved.append(row.id)
                 first.setdefault((run.job, run.id), run)
         # If this worker dies before deleting the rows, the next worker sees that the runs exist and only deletes them.

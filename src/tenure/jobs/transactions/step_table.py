@@ -215,8 +215,9 @@ class StepTransaction:
 
     def _ended_by_user(self) -> NonRetryableError:
         return NonRetryableError(
-            f"step {self._name!r} has connection=, so it must not commit or roll back by itself. Remove that call, and "
-            f"check its writes. Before you retry, delete any row of tenure_steps whose step_key is '{self._row[1]}'"
+            f"step {self._name!r} has connection=, so it must not commit or roll back. Before you retry, remove that "
+            "call, undo any writes that it committed, "
+            f"and delete any row of tenure_steps whose step_key is '{self._row[1]}'"
         )
 
     # Deleting old rows.
