@@ -162,6 +162,28 @@ def test_flask_session_guards_the_dashboard(url: str, monkeypatch: pytest.Monkey
         jobs.coordinator.close()
 
 
+RESTRICTED = """
+from prepare import ada, coordinator
+from django.contrib.auth.models import Permission
+from django.test import Client
+
+client = Client(headers={"X-Tenure": "1"})
+client.force_login(ada)
+for status, paused in ((403, False), (200, True)):
+    response = client.post("/tenure/api/job", {"command": "pause", "name": "mail"}, "application/json")
+    assert (response.status_code, client.get("/tenure/api/job?name=mail").json()["paused"]) == (status, paused)
+    ada.user_permissions.add(Permission.objects.get(codename="change_user"))
+"""
+
+
+def test_django_dashboard_is_read_only_without_the_permission(tmp_path: Path) -> None:
+    pytest.importorskip("django")
+    urls = DJANGO["urls.py"].replace('django.urls")', 'django.urls"), {"permission": "auth.change_user"}')
+    files = {**DJANGO, "urls.py": urls, "visit.py": RESTRICTED}
+    with Servers(tmp_path, files, DJANGO_SETTINGS_MODULE="settings") as servers:
+        servers.run("python visit.py")
+
+
 def test_django_admits_only_staff_and_checks_the_csrf_token(tmp_path: Path) -> None:
     pytest.importorskip("django")
     with Servers(tmp_path, DJANGO, DJANGO_SETTINGS_MODULE="settings") as servers:

@@ -1,4 +1,7 @@
-"""URLs that serve the dashboard to staff users: ``path("tenure/", include("tenure.integrations.django.urls"))``."""
+"""URLs that serve the dashboard to staff users: ``path("tenure/", include("tenure.integrations.django.urls"))``.
+
+To make it read-only for users who lack a permission, pass ``{"permission": "app.codename"}`` to ``path`` as well.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from tenure.web.hosted import HostedDashboard, HostRequest
 _dashboard: Final = HostedDashboard(coordinator)
 
 
-def _dashboard_view(request: HttpRequest, path: str = "") -> HttpResponse:
+def _dashboard_view(request: HttpRequest, path: str = "", permission: str | None = None) -> HttpResponse:
     user: Any = getattr(request, "user", None)
     if user is None:
         raise UsageError(
@@ -28,13 +31,14 @@ def _dashboard_view(request: HttpRequest, path: str = "") -> HttpResponse:
     if not user.is_authenticated and not path:
         return _redirect_to_login(request)
     is_staff = user.is_active and getattr(user, "is_staff", False)
+    is_admin = is_staff and (permission is None or user.has_perm(permission))
     csrf = settings.CSRF_HEADER_NAME.removeprefix("HTTP_").replace("_", "-"), get_token(request)
     query = request.GET.urlencode().encode()
     # Only read JSON bodies, because the CSRF check has already consumed the body of a form submission.
     body = request.body if request.content_type == "application/json" else b""
     host_request = HostRequest(request.method or "GET", path, query, request.headers.items(), body, csrf)
     response = _dashboard.handle_blocking(
-        host_request, DashboardUser(user.get_username(), admin=True) if is_staff else None
+        host_request, DashboardUser(user.get_username(), admin=is_admin) if is_staff else None
     )
     return HttpResponse(response.body, status=response.status, headers=response.headers)
 
