@@ -214,7 +214,11 @@ class Node:
             raise
         node.raft.start()
         if not storage.meta.joined and not config.single:
-            logger.info("node.waits node=%s for=%s until they respond", node.address, ",".join(node.others))
+            logger.info(
+                "node.waits node=%s for=%s hint=a node without data must reach its peers first",
+                node.address,
+                ",".join(node.others),
+            )
         return node
 
     async def ready(self, timeout_s: float) -> None:
@@ -283,7 +287,7 @@ class Node:
             if 0 < left == len(members) // 2:
                 hint = (
                     "no leases can be granted until a node comes back; "
-                    "short-lived programs should use connect instead of join"
+                    "unless you are stopping the whole group, use connect instead of join in programs that exit"
                 )
                 logger.warning(
                     "node.takes_majority node=%s left=%d members=%d hint=%s", self.address, left, len(members), hint

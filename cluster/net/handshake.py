@@ -72,7 +72,10 @@ _CODES: Final[Mapping[str, tuple[type[CoordinationError], str]]] = {
     "cluster": (AuthenticationError, "check the addresses; the two sides belong to different clusters"),
     "duplicate": (AuthenticationError, "give each node its own address, and list each address once"),
     "identity": (AuthenticationError, "list each node under the address that it advertises"),
-    "member": (AuthenticationError, "use the same peer list on all nodes, with each node's advertised address"),
+    "member": (
+        AuthenticationError,
+        "add a new node with 'tenure members add', or use the same list of advertised addresses on all nodes",
+    ),
     "removed": (
         AuthenticationError,
         "this node was removed from its Raft group; to add it again, start it with an empty data directory",

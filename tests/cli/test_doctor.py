@@ -16,6 +16,7 @@ from tests.support_cluster import NodeGroup
 
 HEALTHY: dict[str, Any] = {
     "has_quorum": True,
+    "cluster_id": "ab",
     "machine": "",
     "syncs": 1000,
     "sync_s": 2.0,
@@ -55,6 +56,15 @@ def test_each_node_problem_is_found(changes: dict[str, Any], severity: str, text
     ((reported, what),) = found(changes)
     assert reported == severity
     assert text in what
+
+
+def test_advice_without_a_quorum_names_the_node_to_recover_from() -> None:
+    survivor = {**HEALTHY, "has_quorum": False}
+    state = GroupState(ADDRESSES, {ADDRESSES[0]: {**survivor, "cluster_id": ""}, ADDRESSES[1]: survivor}, [])
+    report = " ".join(f"{each.text} {each.remedy}" for check in CHECKS for each in check(state))
+    assert f"node {ADDRESSES[0]} has no data" in report
+    assert f"keep the data directory of {ADDRESSES[1]} and" in report
+    assert "members remove" not in report
 
 
 def test_too_few_members_are_reported() -> None:

@@ -168,8 +168,9 @@ def test_resolve_all_applies_only_to_given_step(tenure_coordinator: tenure.Coord
         lambda run, step: run.step(step, lambda key: 1 / 0)
     )
     assert {job.run(id, step).state for id, step in (("a", "mail"), ("b", "charge"), ("c", "mail"))} == {"in_doubt"}
+    assert jobs("show cli-doubts a --json")["steps_begun"] == [[None, "mail", "unknown"]]
     assert "either run ids or --all" in jobs("resolve cli-doubts --done", 2)
-    assert "step 'mail' of run 'b' is not in doubt" in jobs("resolve cli-doubts b --step mail --done", 2)
+    assert "step 'mail' of run 'b' is not in doubt" in jobs("resolve cli-doubts --step mail --done b", 2)
     assert jobs("resolve cli-doubts --all --step mail --done --json") == {"resolved": ["a", "c"], "errors": {}}
     assert [job.run(id, "unused").state for id in "abc"] == ["done", "in_doubt", "done"]
 
@@ -271,9 +272,20 @@ def test_list_says_how_many_split_off_items_are_still_open(tmp_path: Path, jobs:
             coordinator.jobs.run_now("billing")
             eventually(lambda: [run.outcome for run in coordinator.jobs.state("billing").runs] == ["completed"], 60)
         for run, still_open in zip(coordinator.jobs.runs("billing"), (2, 1), strict=True):
-            assert f"completed, 2 split off ({still_open} still open)" in jobs("list", 1, url)
+            assert f"completed, 2 retried separately ({still_open} still open)" in jobs("list", 1, url)
+            assert "separate runs: 2" in jobs(f"show billing {run.id.rpartition(':')[0]}", 0, url)
             coordinator.jobs.cancel("billing", run.id)
-        assert "completed, 2 split off (none still open)" in jobs("show billing", 0, url)
+        assert "completed, 2 retried separately (none still open)" in jobs("show billing", 0, url)
+
+
+def test_show_does_not_claim_that_a_suspect_call_was_sent(tmp_path: Path, jobs: Command) -> None:
+    url = f"sqlite:///{tmp_path}/suspect.db"
+    with tenure.connect(url) as coordinator:
+        job = tenure.job(coordinator, "mail")(lambda run: run.step("send", str))
+        job.submit("a")
+        coordinator.jobs.declare_restore()
+        assert job.run("a").state == "in_doubt"
+    assert "never, or after " in jobs("show mail a", 0, url)
 
 
 @pytest.mark.fast

@@ -200,7 +200,9 @@ def test_delayed_takeover_is_logged_once_as_a_warning_unless_it_is_brief(
     witness._check_descendants(SimpleNamespace(process=76, mark=1, origin=None, clients=[b"a"]), processes._RETRY_S)
     assert died == [[b"a"]]
     logged = [(each.levelname, each.getMessage()) for each in caplog.records if each.name == processes.logger.name]
-    assert logged == [("WARNING", "witness.waiting process=76 running=77")] * warnings
+    assert [(level, text.partition(" hint=")[0]) for level, text in logged] == [
+        ("WARNING", "witness.waiting process=76 running=77")
+    ] * warnings
 
 
 @pytest.mark.shows("J9")

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import tenure
+from tenure.cli.main import run
 from tenure.core.backend import LOSSES_KEPT, Loss, with_loss
 from tenure.stores import Document, monitor
 from tenure.stores.providers.postgresql import epoch
@@ -124,6 +125,22 @@ def test_losses_are_unknown_during_grace_period(server: DurablePostgres, url: st
         with pytest.raises(tenure.Unavailable, match="grace period") as caught:
             backend.run(backend.losses(600.0))
         assert caught.value.answered
+
+
+def test_commands_explain_the_grace_period(
+    server: DurablePostgres, url: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure.cli.main.configure_logging", lambda *_: None)
+    with tenure.connect(f"{url}?grace=600") as coordinator:
+        assert decided_losses(coordinator) == ()
+        tenure.job(coordinator, "mail")(lambda run: None).submit("a")
+    simulate_crash(server, url)
+    for command in (["doctor"], ["jobs", "list"]):
+        run([*command, "--connect", f"{url}?grace=600"], prog="tenure")
+    output = capsys.readouterr().out
+    assert "may have been lost" not in output
+    assert "until the store's grace period ends" in output
+    assert "not granting leases" in output
 
 
 @pytest.mark.parametrize("survives", [True, False])

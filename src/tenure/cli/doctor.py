@@ -85,10 +85,13 @@ def _check_store(url: str, timeout_s: float) -> Iterator[Finding]:
         )
     if root.cause is not None:
         since = f"since {_utc(root.suspect_since)}" if root.suspect_since else "before that"
-        trusted = not root.incidents and all(loss.until < root.began for loss in root.losses)
-        yield Finding(
-            "notice",
-            f"the store's last {_CAUSES[root.cause]} was at {_utc(root.began)}",
-            "no acknowledged writes were lost" if trusted else f"writes {since} may have been lost",
-        )
+        if any(each.trust == "lost" for each in root.incidents) or any(
+            each.until >= root.began for each in root.losses
+        ):
+            outcome = f"writes {since} may have been lost"
+        elif root.incidents:
+            outcome = "tenure will determine whether any writes were lost when the grace period ends"
+        else:
+            outcome = "no acknowledged writes were lost"
+        yield Finding("notice", f"the store's last {_CAUSES[root.cause]} was at {_utc(root.began)}", outcome)
     yield Finding("notice", f"guarantees of {target.shown}", " ".join(promises.sentences()))

@@ -164,7 +164,7 @@ def resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
         if (call := calls.get(run.id)) is None:
             return f"{run.id}: the result is stored, and the run continues"
         stop = f". Make sure that the worker {call.node_id} has stopped" if call.node_id else ""
-        return f"{run.id}: step {call.step} {'is marked as done' if args.done else 'will be repeated' + stop}"
+        return f"{run.id}: step {call.step} {'is marked as done' if args.done else 'will be retried' + stop}"
 
     return _apply(coordinator, args, runs, "resolved", command, line)
 

@@ -97,7 +97,7 @@ Work = Callable[[Coordinator, argparse.Namespace], int]
 def _action(usage: str, summary: str, description: str, example: str, work: Work) -> Action:
     def declare(parser: Parser) -> None:
         words = [word for word in usage.split() if not word.startswith("--")]
-        parser.usage = " ".join([parser.prog, *words, "--connect URL|HOST:PORT [OPTIONS]"])
+        parser.usage = " ".join([parser.prog, *words, "[--connect URL|HOST:PORT] [OPTIONS]"])
         for word in usage.split():
             name, settings = ARGUMENTS[word]
             parser.add_argument(name, **settings)
@@ -122,7 +122,7 @@ def _runs_table(runs: Sequence[RunState], limit: int | None = None) -> str:
             run.id,
             run.state + " (suspect)" * bool(run.suspect_since),
             run.version,
-            run.attempts,
+            None if run.state == "done" else run.attempts,
             run.items or None,
             _item(run.after),
             moment(run.due),
@@ -131,15 +131,20 @@ def _runs_table(runs: Sequence[RunState], limit: int | None = None) -> str:
         for run in runs[:limit]
     ]
     more = f"... and {len(runs) - len(rows)} more. 'tenure jobs list JOB' lists them all.\n" * (len(rows) < len(runs))
-    return table(("job", "run", "state", "version", "attempts", "items", "after", "due", "error"), rows) + more
+    return table(("job", "run", "state", "version", "attempts", "items", "last item", "due", "error"), rows) + more
 
 
 def _item(item: Item | None) -> int | str | None:
     return item if item is None or isinstance(item, int) else item_text(item)
 
 
+def _sent(call: Doubt) -> str:
+    # After lost writes, there is no record of a call, and ``sent`` is only the earliest time at which it was possible.
+    return moment(call.sent) if call.node_id else f"never, or after {moment(call.sent)}"
+
+
 def _calls_table(calls: Sequence[Doubt]) -> str:
-    rows = [(call.job, call.id, call.step, call.key, call.token, call.node_id, moment(call.sent)) for call in calls]
+    rows = [(call.job, call.id, call.step, call.key, call.token, call.node_id, _sent(call)) for call in calls]
     return table(("job", "run", "step", "key", "token", "worker", "sent"), rows)
 
 
@@ -149,7 +154,7 @@ def _problems_table(problems: Sequence[Problem]) -> str:
 
 
 def _jobs_table(jobs: Sequence[JobState]) -> str:
-    head = ("job", "kind", "schedule", "next", "last", "workers", "open", "items", "after", "error")
+    head = ("job", "kind", "schedule", "next", "last", "workers", "open", "items", "last item", "error")
     return table(head, [_job_row(job) for job in jobs])
 
 
@@ -180,7 +185,7 @@ def _current_error(job: JobState) -> str | None:
 def _outcome(run: ScheduledRun) -> str:
     if not run.items_split:
         return run.outcome
-    return f"{run.outcome}, {run.items_split} split off ({run.items_open or 'none'} still open)"
+    return f"{run.outcome}, {run.items_split} retried separately ({run.items_open or 'none'} still open)"
 
 
 def _history_row(run: ScheduledRun) -> tuple[object, ...]:
@@ -189,7 +194,7 @@ def _history_row(run: ScheduledRun) -> tuple[object, ...]:
 
 
 def _describe_job(job: JobState) -> str:
-    paused = "paused" if job.paused else f"paused below version {job.below}" if job.below else "not paused"
+    paused = "paused" if job.paused else f"paused below version {job.below}" if job.below else "enabled"
     lines = [f"{job.name} is {paused}"]
     if job.requested:
         lines.append("an extra run was requested, and has not started yet")
@@ -242,6 +247,8 @@ def _list(coordinator: Coordinator, args: argparse.Namespace) -> int:
             emit(_describe_job(jobs[0]))
         else:
             emit(_runs_table(runs))
+        if not coordinator.ready():
+            emit("\nThe backend is not granting leases at the moment, so runs may wait. 'tenure doctor' shows why.\n")
         _section("Problems", problems and _problems_table(problems))
         _section("Runs that have failed or are in doubt", overview and runs and _runs_table(runs, ROWS_MAX))
         _section("Calls that may have happened twice", duplicates and _calls_table(duplicates))
@@ -279,7 +286,7 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
             name,
             "done" if step.done else "unknown" if step.intents else "not done",
         )
-        for work in (record.work if run.state == "cancelled" else ())
+        for work in (record.work if run.state != "done" else ())
         for name, step in work.steps.items()
     ]
     if args.json:
@@ -288,8 +295,11 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
         return 0
     emit(_runs_table([run]))
     if items:
-        emit(f"\nItems in progress: {printable(', '.join(map(item_text, items)))}\n")
-    _section("Steps that had started when the run was cancelled", begun and table(("item", "step", "outcome"), begun))
+        emit(f"\nIds of the unfinished items: {printable(', '.join(map(item_text, items)))}\n")
+    if record.items_split:
+        emit(f"\nItems that failed and became separate runs: {record.items_split}. ")
+        emit(f"'tenure jobs list {printable(run.job)}' shows those that are still unfinished.\n")
+    _section("Steps that have started", begun and table(("item", "step", "outcome"), begun))
     for failure in record.failures[-1:]:
         title = f"Last failed attempt, at {moment(status.moment(failure.at))}"
         _section(title, job_runs.traceback_text(record.traceback, failure.error))

@@ -184,7 +184,7 @@ def _dispatch(argv: list[str], prog: str) -> int:
         at = argv.index("--")
         argv, rest = argv[:at], argv[at + 1 :]
     parser = make_parser(name, action, prog)
-    args = parser.finish(parser.parse_args(argv))
+    args = parser.finish(parser.parse_intermixed_args(argv))
     args.rest = rest
     if command in RAFT_COMMANDS and isinstance(getattr(args, "connect", None), str):
         raise UsageError(

@@ -70,7 +70,7 @@ class Promises:
                 "Tokens and events are ordered across all names.",
             ]
         return [
-            f"Data loss is detected. No lease is granted for {self.grace:g} s afterwards, "
+            f"If the store ever crashes or loses data, no lease is granted for {self.grace:g} s, "
             "and an outage of that length ends all leases."
             if self.grace
             else "There is no grace period after data loss, so stop all lease holders before you restore a backup.",

@@ -183,7 +183,9 @@ class Tenure(Application):
             ready = await self.coordinator.aio.ready(timeout=READY_TIMEOUT_S)
         except CoordinationError as error:
             return JSONResponse({"ready": False, "reason": str(error)}, 503)
-        return JSONResponse({"ready": ready}, 200 if ready else 503)
+        if not ready:
+            return JSONResponse({"ready": False, "reason": "the backend is reachable, but cannot grant leases"}, 503)
+        return JSONResponse({"ready": True})
 
     def _check_running(self) -> None:
         if not self._is_running:

@@ -35,6 +35,7 @@ SLOW_RUN_DEFAULT_S: Final = 15 * 60.0
 COMPETITOR_TURNS: Final = 2
 # If a schedule's saved position is further in the future than this, a worker with a wrong clock must have written it.
 CURSOR_AHEAD_MAX_S: Final = 60.0
+_BLOCKED_HINT: Final = "Check whether another process holds the lease on the job's name or one of its resources."
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,20 +156,19 @@ def _no_worker(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         return
     newest = max((worker.jobs.get(job.name, 0) for worker in job.workers), default=0)
     usable_version = newest if newest >= job.control.below else 0
+    absent = "No worker has this job"
+    if job.in_grace_period:
+        absent = "Workers cannot take this job until the store's grace period ends"
     due = [run for run in _unpaused(job) if run.state != "scheduled" or _ready_since(job, run) <= now]
     if runs := [run for run in due if run.version > usable_version]:
         needed = max(runs[0].version, job.control.below)
-        reason = (
-            f"The newest worker has version {newest}, but version {needed} is required"
-            if newest
-            else "No worker has this job"
-        )
+        reason = f"The newest worker has version {newest}, but version {needed} is required" if newest else absent
         since = min(now, *(run.updated for run in runs))
         yield Diagnosis(
             "no_worker", since, f"{_runs(runs, 'is waiting', 'are waiting')}. {reason}.", len(runs), runs[0]
         )
     elif not usable_version and (job.next_ms is not None or job.requested):
-        reason = f"All its workers are paused below version {job.control.below}" if newest else "No worker has this job"
+        reason = f"All its workers are paused below version {job.control.below}" if newest else absent
         since = max((run.ended for run in job.history.runs), default=job.cursor.last_ms / 1000)
         yield Diagnosis("no_worker", min(since, now), f"{reason}, so its scheduled runs will not start.")
 
@@ -214,7 +214,10 @@ def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     )
     if job.next_ms is not None and is_late(max(job.next_ms / 1000, _resumed_at(job)), allowed_delay_s):
         blocked = ", because an earlier run is still in progress" if running else ""
-        yield Diagnosis("overdue", job.next_ms / 1000, f"The run for {run_id(job.next_ms)} has not started{blocked}.")
+        message = f"The run for {run_id(job.next_ms)} has not started{blocked}."
+        if job.workers and not running:
+            message += f" {_BLOCKED_HINT}"
+        yield Diagnosis("overdue", job.next_ms / 1000, message)
     requested = job.requested and not job.control.request_is_paused
     if requested and is_late(max(job.control.requested_ms / 1000, _resumed_at(job)), allowed_delay_s):
         yield Diagnosis("overdue", job.control.requested_ms / 1000, "The run that was requested has not started.")
@@ -254,8 +257,7 @@ def _skipping(job: JobStatus, now: float) -> Iterator[Diagnosis]:
             f"The runs scheduled from {run_id(skip.first_ms)} to {run_id(skip.last_ms)} were missed, and none has run "
             "since."
         )
-        hint = "Check whether another process holds the lease on the job's name or one of its resources."
-        yield Diagnosis("overdue", since, f"{message} {hint}")
+        yield Diagnosis("overdue", since, f"{message} {_BLOCKED_HINT}")
 
 
 def _in_doubt(job: JobStatus, now: float) -> Iterator[Diagnosis]:

@@ -27,7 +27,7 @@ _OMITTED: Final = "  ... {} frames omitted ...\n"
 HISTORY_LENGTH: Final = 20
 SKIPS_KEPT: Final = 50
 PAUSES_KEPT: Final = 50
-_INTERNAL_MODULES: Final = ("tenure.jobs.", "tenure.core.runtime.")
+_INTERNAL_MODULES: Final = ("tenure.jobs.", "tenure.integrations.", "tenure.core.runtime.")
 
 _PASSWORD: Final = re.compile(
     r"(://[^\s:/@]*:)\S+(?=@)|((?:password|passwd|pwd|secret|token|key)=)[^\s&;'\"]+", re.IGNORECASE

@@ -200,6 +200,7 @@ class JobStatus:
             oldest first.
         outbox: the number of this job's submissions in the outbox, and when the oldest was inserted.
         unreadable: the error message, if some of the job's records could not be decoded.
+        in_grace_period: the store grants no leases after a crash or failover, so workers cannot register yet.
     """
 
     about: Registration
@@ -213,6 +214,7 @@ class JobStatus:
     competitors: list[list[tuple[float, float]]] = field(default_factory=list)
     outbox: tuple[int, float] | None = None
     unreadable: str | None = None
+    in_grace_period: bool = False
 
     @property
     def name(self) -> str:
@@ -255,6 +257,7 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
     duplicates = await storage.duplicates("" if name is None else name_slot(name))
     records, live = await storage.workers(), await storage.live_workers()
     workers = [worker for lease, worker in sorted(records.items()) if lease in live]
+    in_grace_period = not workers and not await storage.grants_leases()
     outbox = storage.backend.outbox
     submitted = {} if outbox is None else await storage.call_outbox(outbox.backlog)
     for key in {
@@ -269,6 +272,7 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
         job.workers = [worker for worker in workers if key in worker.jobs]
         job.saturated = [worker for worker in workers if key in worker.saturated]
         job.outbox = submitted.get(key)
+        job.in_grace_period = in_grace_period
         job.duplicates = [each for each in duplicates if each.job == key]
         job.unreadable = next((error.detail for each, error in problems if each == key), None)
         await _add_newest_run(storage, job)

@@ -64,19 +64,23 @@ def _gather(args: argparse.Namespace) -> GroupState:
 
 
 def _missing(state: GroupState) -> Iterator[Finding]:
+    has_quorum = any(node["has_quorum"] for node in state.nodes.values())
     for address in state.members:
         if address not in state.nodes:
-            yield Finding(
-                "error",
-                f"node {address} is not responding",
-                "start it, or if it is permanently lost, run: tenure members remove " + address,
-            )
-    if not any(node["has_quorum"] for node in state.nodes.values()):
-        yield Finding(
-            "error",
-            "the Raft group has no quorum, so it cannot grant leases",
-            "start the nodes that are not responding",
+            # Removing a member requires a quorum.
+            remove = f", or if it is permanently lost, run: tenure members remove {address}" if has_quorum else ""
+            yield Finding("error", f"node {address} is not responding", f"start it{remove}")
+    if has_quorum:
+        return
+    remedy = "start the nodes that are down, and check the network between them"
+    if survivors := [address for address, node in state.nodes.items() if node["cluster_id"]]:
+        remedy += (
+            f". If a majority has permanently lost its data, keep the data directory of {', '.join(survivors)} and see "
+            "'tenure recover --help'"
         )
+        for address in sorted(state.nodes.keys() - survivors):
+            yield Finding("error", f"node {address} has no data, so it cannot vote", "check its data directory")
+    yield Finding("error", "the Raft group has no quorum, so it cannot grant leases", remedy)
 
 
 def _number_of_members(state: GroupState) -> Iterator[Finding]:

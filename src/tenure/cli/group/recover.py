@@ -139,7 +139,7 @@ def _report(args: argparse.Namespace, survivor: Survivor, state: NewGroupState, 
         f"found           a log up to index {backup.index} of term {survivor.last_term}, in a group of "
         f"{', '.join(backup.members)}\n"
         "may be lost     writes that the other nodes acknowledged but this node never received\n"
-        f"also kept       entries after index {survivor.covered}, which may never have been acknowledged\n"
+        f"also kept       entries after index {survivor.covered}, even if the last ones were never acknowledged\n"
     )
     emit_new_group(report)
     if args.yes:

@@ -66,6 +66,8 @@ def execute(args: argparse.Namespace) -> int:
             ],
         )
     )
-    if status.leader and status.leader != status.node_id:
+    if exit_status:
+        emit("\nThis is only one node's view, and other nodes may have more data. To check all, run: tenure doctor\n")
+    elif status.leader != status.node_id:
         emit("\nOnly the Raft leader knows each member's lag. To see it, run: tenure members list\n")
     return exit_status

@@ -443,7 +443,12 @@ class ProcessMonitor:
                 self._on_death(list(peer.clients))
             elif pause_s < _RETRY_MAX_S:
                 if pause_s < _WARN_AT_PAUSE_S <= pause_s * _BACKOFF_FACTOR:
-                    logger.warning("witness.waiting process=%d running=%d", peer.process, found[0])
+                    logger.warning(
+                        "witness.waiting process=%d running=%d hint=a lease holder has exited, but its leases are "
+                        "not freed early while a process that may be its child is running",
+                        peer.process,
+                        found[0],
+                    )
                 self._env.call_later(pause_s, self._check_descendants, peer, pause_s * _BACKOFF_FACTOR)
 
         self._env.on_work_thread(lambda: found.append(find_running_descendant(peer.mark, peer.origin)), on_checked)

@@ -98,6 +98,10 @@ class BackendAccess:
 
     # Methods that acquire and release leases.
 
+    async def grants_leases(self) -> bool:
+        """See ``Coordinator.ready``."""
+        return await self._call(lambda backend, timeout_s: backend.ready(timeout_s))
+
     async def acquire(self, name: str, lease_time: float, wait_time: float = 0.0) -> AnyLease | None:
         """Acquire a lease that is renewed until it is released."""
         got = self.coordinator.acquire(name, lease_time=lease_time, wait_time=wait_time, auto_extend=True)

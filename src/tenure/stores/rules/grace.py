@@ -106,7 +106,7 @@ class Grace:
         yield from self._documents.read(ROOT)
         if left_s := (yield from self.left()):
             raise refused(
-                f"the store is new or may have lost writes, and its grace period lasts another {left_s:.1f} s",
+                f"the store is new, or has crashed or failed over, and its grace period lasts another {left_s:.1f} s",
                 "jobs resume automatically after that",
             )
         self._known = (self._documents.epoch_changes, self._known[1])
