@@ -1,7 +1,7 @@
 """Adds and removes members. The Raft leader makes one change at a time, through the log.
 
 A new node starts out as *joining*, like a learner in etcd: it receives the log but does not count toward a majority. It
-must reach an admission entry, just like a member that lost its data (see ``membership``), before the leader appends the
+must catch up with the log, just like a member that lost its data (see ``membership``), before the leader appends the
 member list that includes it. A removed node is *leaving*: it keeps receiving the log until it has learned of its
 removal.
 """

@@ -312,7 +312,7 @@ class Membership:
             self.join_if_admitted()
 
     def join_if_admitted(self) -> None:
-        """Join the group once the log is committed and durable up to the admission entry.
+        """Join the group once the log is committed and durable up to the index that the leader requires for joining.
 
         An incarnation is this node with one particular data directory. The entry was appended after the current
         incarnation connected, and was committed by a majority that excludes it. The log up to that entry therefore
@@ -327,7 +327,7 @@ class Membership:
         if term != self._engine.term:
             self._admission = None
         elif self._log.commit_index >= index and self._log.durable_index >= index:
-            # Drop the configured member list (index 0), which the admission entry supersedes.
+            # Drop the configured member list (index 0), because the list from the leader supersedes it.
             lists = [each for each in members.lists if each.index]
             # Do not vote in this term, because this node may have voted in it before losing its data. Save the members
             # without their incarnation ids, which are only recorded by the nodes that formed the group.

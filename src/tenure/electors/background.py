@@ -1,4 +1,4 @@
-"""The process-wide event loop and thread pools behind the future and thread electors and the blocking latch.
+"""The process-wide event loop and thread pools, used by ``LeaderLatch`` and by the electors that return futures.
 
 User code always runs on a pool thread, because a callback that blocked the loop would delay every other run.
 """

@@ -153,12 +153,12 @@ class _Gate(ABC):
             )
             if needs_durable_record and promises.records == "may_lose_writes":
                 raise UsageError(
-                    f"{promises.store} may lose the record that {id!r} is done in a restart or a failover",
+                    f"{promises.store} may lose the completion record of {id!r} during a restart or a failover",
                     "pass is_applied, or accept that it may run again (--allow-ephemeral, or allow_ephemeral=True)",
                 )
             if needs_durable_record and promises.raft_group and (await self._call(self._coordinator.status)).ephemeral:
                 raise UsageError(
-                    f"the Raft nodes are ephemeral, so the record that {id!r} is done is lost if they all restart",
+                    f"the Raft nodes are ephemeral, so the completion record of {id!r} is lost if they all restart",
                     "give them a data directory, or accept that it may run again "
                     "(--allow-ephemeral, or allow_ephemeral=True)",
                 )

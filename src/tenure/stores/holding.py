@@ -84,7 +84,7 @@ def _make_urgent(task: Task[Any], lease: StoreLease) -> None:
 
 
 def _provisional(spec: AcquireSpec) -> AcquireSpec:
-    """Return the short-lived options that ``acquire_all`` uses for its leases while it waits for another one."""
+    """Return the options for the short leases that ``acquire_all`` holds while it waits for the remaining ones."""
     return spec._replace(lease_ms=min(spec.lease_ms, PROVISIONAL_MS), min_ms=0, auto_extend=True, free_early=True)
 
 
