@@ -1,4 +1,4 @@
-"""Validates argument types and lengths of operations outside the fast path. The lease table checks numeric ranges."""
+"""Validates the type and length of each argument outside the fast path. The lease table checks numeric ranges."""
 
 from __future__ import annotations
 

@@ -133,10 +133,7 @@ def is_url(target: object) -> bool:
 
 
 def find(url: str, namespace: str | None = None) -> Target:
-    """Parse a store URL, or raise ``UsageError`` if it is invalid.
-
-    The errors do not quote parameter values, because a value may be part of a password that was not percent-encoded.
-    """
+    """Parse a store URL, or raise ``UsageError`` if it is invalid."""
     base, _, query = _with_encoded_password(url.strip()).partition("?")
     scheme = base.partition(":")[0].lower()
     tenure_params: dict[str, str] = {}

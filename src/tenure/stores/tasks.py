@@ -77,7 +77,7 @@ class Task(Awaited, Generic[T]):
 
     Attributes:
         until: the deadline of the call. The rule may extend it.
-        outcome_unknown: whether a swap was sent but no response was received.
+        outcome_unknown: whether a conditional write was sent but no response was received.
         wanted: a callback that returns whether a failed rule should still be retried.
         ended: a callback that receives the error, or None, when the task finishes. It runs before the result is
             delivered.
@@ -144,7 +144,7 @@ class Task(Awaited, Generic[T]):
             self.undo(value)
 
     def close(self) -> None:
-        """Cancel the call. If a swap is in flight, wait for its result first, so that the cleanup can undo it."""
+        """Cancel the call. If a write is in flight, wait for its result first, so that the cleanup can undo it."""
         self._given_up = True
         if not self._swapping():
             self._end(None, closing_error(self._description, applied_unknown=self._in_doubt()))

@@ -139,7 +139,7 @@ class MysqlStore(Store):
             cursor.execute(_READ, {"namespace": self.namespace, "key": key})
             value, version, microseconds, epoch, same_server, read_only = cursor.fetchone()
             if read_only not in (0, "OFF"):
-                # Do not raise ``Unavailable``, which means "not applied", because a swap may have succeeded just before
+                # Do not raise ``Unavailable``, which means "not applied", since a write may have succeeded just before
                 # this read. The exception also closes the pooled connections to the former primary.
                 raise ConnectionError("the server is read-only and may be a replica; use the URL of the primary")
             if same_server:

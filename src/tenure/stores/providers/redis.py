@@ -91,7 +91,7 @@ class RedisStore(Store):
 
     def open(self, timeout: float) -> Promises:
         promises = self.refresh(timeout)
-        # Check the ZREM permission up front. A swap adds the new member before removing the old one, so it would
+        # Check the ZREM permission up front. A write adds the new member before removing the old one, so it would
         # otherwise fail halfway.
         with contextlib.suppress(redis.ResponseError):
             self._call(timeout, lambda connection, left: execute(connection, left, b"ZREM", self._key, b""))

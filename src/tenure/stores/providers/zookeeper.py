@@ -5,7 +5,7 @@ creates only persistent znodes, so leases do not depend on ZooKeeper sessions.
 
 A znode's version restarts at zero when it is deleted and recreated, so a delayed swap could match the wrong document.
 The adapter therefore uses the write id as the version. A znode's data starts with that id, and the znode has one child
-named after the id, which each swap replaces.
+named after the id, which each conditional write replaces.
 """
 
 from __future__ import annotations

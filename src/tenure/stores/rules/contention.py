@@ -1,6 +1,6 @@
 """Keeps a high-latency client from starving when a nearby client constantly rewrites the same document.
 
-With compare-and-swap alone, the distant client always loses, because the document changes again before its swap
+With compare-and-swap alone, the distant client always loses, because the document changes again before its write
 arrives. A client that keeps losing therefore writes a priority request to a second, uncontended document. The writers
 of a busy document read that request once per tick, and pause at the start of each tick while it is active. All
 processes derive the ticks from the same clock, so their pauses overlap. This affects only fairness, not safety.
@@ -21,7 +21,7 @@ GAP_S: Final = 0.3
 # A client requests priority once this many swaps in a row have failed and it has been trying for ``PRIORITY_AFTER_S``.
 FAILED_SWAPS_MIN: Final = 3
 PRIORITY_AFTER_S: Final = 0.15
-# The pause must last for three round trips: one for a swap that is already in flight, one for the slow client's next
+# The pause must last for three round trips: one for a write that is already in flight, one for the slow client's next
 # swap, which is rejected, and one for its successful retry.
 PAUSE_ROUND_TRIPS: Final = 3
 PAUSE_MAX_S: Final = 1.0
@@ -34,7 +34,7 @@ class Race:
 
     Attributes:
         pause_max_s: the maximum number of seconds that this client may still pause to let other clients write.
-        round_trip_s: how long this client's last rejected swap took.
+        round_trip_s: how long this client's last rejected conditional write took.
         priority_until: when this client's priority request expires.
         request: the last known state of the document that holds priority requests.
         checked: whether this client has already checked for priority requests from other clients.

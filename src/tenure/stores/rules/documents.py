@@ -32,7 +32,7 @@ STAMPS_MAX: Final = 50_000
 UNANSWERED_KEPT: Final = 16
 # The maximum number of edits that are combined into one write. More would delay the timers on the I/O thread.
 COMBINED_MAX: Final = 128
-# The size limit for a swap that combines several edits. It is needed because each edit checks the available space
+# The size limit for a write that combines several edits. It is needed because each edit checks the available space
 # without accounting for the others.
 COMBINED_MAX_BYTES: Final = 160 * 1024
 _RENEWALS_ADD_BYTES: Final = 1024
@@ -50,7 +50,7 @@ class Clocks(Protocol):
 
 
 class Blocked(Exception):
-    """The store rejected a swap because a former holder's fenced transaction is still open."""
+    """The store rejected a conditional write because a former holder's fenced transaction is still open."""
 
 
 def refused(detail: str, hint: str) -> Unavailable:
@@ -90,7 +90,7 @@ class Changed(Generic[B, T]):
         value: the return value of the edit function.
         body: the document after the edit. It must not be modified.
         epoch: the store's epoch.
-        began: a monotonic time from before the swap was sent.
+        began: a monotonic time from before the conditional write was sent.
     """
 
     value: T
@@ -178,7 +178,7 @@ class Documents:
         self.records = RecordCache(enabled=not reuses_versions)
         self._cache: OrderedDict[str, tuple[Seen, Body]] = OrderedDict()
         self._waiting: dict[str, dict[_Edit, None]] = {}
-        # For each key, the expected versions of the swaps that have not received a response.
+        # For each key, the expected versions of the conditional writes that have not received a response.
         self._unanswered: OrderedDict[str, deque[object]] = OrderedDict()
         self._expiry_by_stamp: OrderedDict[str, float] = OrderedDict()
         # For each key, when this process last checked whether a slower client has asked other writers to pause, and
@@ -308,7 +308,7 @@ class Documents:
         return answers
 
     def write(self, key: str, draft: Draft[B], grow_to: int = DOCUMENT_MAX_BYTES) -> Swap:
-        """Build the swap that replaces the draft's original document with the edited one."""
+        """Build the conditional write that replaces the draft's original document with the edited one."""
         body = draft.body
         body.streak = min(body.streak + 1, BUSY_STREAK) if self._just_written(body) else 0
         body.at, body.wall = self.time_in(body), round(self.wall(), 3)
@@ -340,9 +340,9 @@ class Documents:
     ) -> Rule[Changed[B, T]]:
         """Apply ``edit`` to a document and write it back, retrying until the compare-and-swap succeeds.
 
-        A cached document may be used to attempt a swap, but a result is only returned once the store has confirmed it.
-        Concurrent edits of the same document are combined into one swap, so they add no round trips. ``edit`` may be
-        called several times, even after a swap that included it was applied but its response was lost.
+        A cached document may be used to attempt a write, but a result is only returned once the store has confirmed it.
+        Concurrent edits of the same document are combined into one write, so they add no round trips. ``edit`` may be
+        called several times, even after a conditional write that included it was applied but its response was lost.
 
         Raise ``Blocked``, or any exception that ``edit`` raises. See ``Race`` for ``pause_max_s``.
         """
@@ -385,8 +385,8 @@ class Documents:
             before = before or decode(kind, key, seen.value)
             draft, outcomes = _apply(edits, before, seen)
             if not draft.force and seen.version in self._unanswered.get(key, ()):
-                # An earlier swap that expects this version may still be applied, which would invalidate these results.
-                # Writing a new version makes that swap fail.
+                # An earlier write that expects this version may still be applied, which would invalidate these results.
+                # Writing a new version makes that conditional write fail.
                 draft = Draft(copy(before), seen, force=True)
             if draft.force:
                 if (yield from self.pause_for_priority(key, before, race)):
@@ -424,7 +424,7 @@ class Documents:
             seen, before, fresh = seen._replace(blocked=False) if seen.blocked else seen, None, not late
 
     def _send(self, swap: Swap, race: Race, writers: list[_Edit]) -> Rule[tuple[bool, Seen]]:
-        """Send a swap, and keep it in ``_unanswered`` until a response arrives."""
+        """Send a conditional write, and keep it in ``_unanswered`` until a response arrives."""
         versions = self._unanswered.get(swap.key) or deque(maxlen=UNANSWERED_KEPT)
         _remember(self._unanswered, swap.key, versions)
         versions.append(swap.version)

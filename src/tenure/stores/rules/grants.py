@@ -122,7 +122,7 @@ class GrantRules:
         """Remove any holder or waiter entry that the attempts of this acquisition have written."""
 
         def edit(draft: Draft[NameBody]) -> None:
-            # Always write a new version, so that an earlier swap that is still in flight fails.
+            # Always write a new version, so that an earlier conditional write that is still in flight fails.
             draft.force = True
             waiters.leave(draft.body, lambda waiter: waiter.id == request.id)
             if mine := holder(draft.body, request.id):

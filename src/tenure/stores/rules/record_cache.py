@@ -22,7 +22,7 @@ class Cached(NamedTuple):
 class RecordCache:
     """An LRU cache of records that are not bound to a lease.
 
-    Entries may be stale, so they may be used to attempt a swap, but must never be returned as a result.
+    Entries may be stale, so they may be used to attempt a conditional write, but must never be returned as a result.
 
     Args:
         enabled: False for a store that reuses versions, where a stale version could match again after the key is

@@ -61,7 +61,7 @@ class RecordWrite:
     """The state of one record write, which is kept across retries. The first fields match those of ``Write``.
 
     Attributes:
-        sent_on: if a swap was sent and its outcome is unknown, the document and the record version that it expected.
+        sent_on: if a write was sent and its outcome is unknown, the document and the record version that it expected.
         noted: whether this write is counted in ``Hold.writes``.
     """
 
@@ -103,7 +103,7 @@ class RecordWrite:
                 self._count(hold)
                 if last is None:
                     yield from self._note(rules, hold, body.name)
-            # If the lease entry is updated during the swap, ``hold.written`` is replaced. Keeping a reference to the
+            # If the lease entry is updated during the write, ``hold.written`` is replaced. Keeping a reference to the
             # old dict ensures that this write is not cached in that case.
             written = hold.written if hold else {}
             noted_at = last.noted_at if isinstance(last, LastWrite) else documents.clock()
@@ -138,7 +138,7 @@ class RecordWrite:
     def end(self) -> bool:
         """Clean up after the last attempt.
 
-        Return False if a swap may still be applied. The record's key then stays in the lease until ``invalidate`` runs.
+        Return False if a write may still be applied. The key then stays in the lease until ``invalidate`` runs.
         """
         if self.hold is not None and self.noted and self.sent_on is None:
             self.noted = False
@@ -158,7 +158,7 @@ class RecordWrite:
         self.end()
 
     def _applied_version(self, seen: Seen, body: RecordBody) -> int:
-        """Return the version written by an earlier swap whose response was lost, or 0 if it was not applied."""
+        """Return the version created by an earlier write whose response was lost, or 0 if it was not applied."""
         if self.sent_on is None or self.sent_on[0].version == seen.version:
             return 0
         recent, before = body.recent, self.sent_on[1]

@@ -41,11 +41,13 @@ class Together(NamedTuple):
 
 
 class QueuedEdit:
-    """An edit that is waiting for another task to finish writing the same key. That task may write it too.
+    """An edit that is waiting for another task to finish writing the same key.
+
+    The other task may include this edit in its own write.
 
     Attributes:
         done: whether the edit is finished, so that the waiting task can leave the queue.
-        unanswered: the number of swaps that include the edit and have not received a response.
+        unanswered: the number of conditional writes that include the edit and have not received a response.
         on_done: a callback that resumes the waiting task.
     """
 

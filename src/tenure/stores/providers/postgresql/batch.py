@@ -25,7 +25,7 @@ class RequestBatch:
 
     Attributes:
         encoded: the argument for the procedure.
-        durable: the swaps that must survive a crash.
+        durable: the conditional writes that must survive a crash.
     """
 
     def __init__(self, requests: Sequence[Read | Swap]) -> None:
