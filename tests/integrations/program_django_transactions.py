@@ -144,6 +144,13 @@ class InProduction(unittest.TestCase):
         with JobDriver([hooked, invoice], raise_errors=False) as driver:
             assert (driver.run("a").state, invoices()) == ("done", ["child"])
 
+    def test_submit_survives_an_earlier_commit_hook_that_raises(self) -> None:
+        with contextlib.suppress(ZeroDivisionError), transaction.atomic():
+            transaction.on_commit(lambda: 1 / 0)
+            plain.submit("after-hook")
+        # This raises UsageError if the run does not exist.
+        coordinator.jobs.cancel("plain", "after-hook")
+
     def test_submit_follows_the_transaction(self) -> None:
         submit_three(invoice.submit, "")
         submit_three(async_to_sync(async_invoice.submit), "async-")

@@ -95,3 +95,32 @@ def test_documented_unit_tests_pass_without_configuration(tmp_path: Path, monkey
     monkeypatch.delenv("TENURE_CONNECT", raising=False)
     result = run_pytest(tmp_path, FILES)
     assert "3 passed" in result.stdout, result.stdout + result.stderr
+
+
+POOL_AT_EXIT = """
+import threading, flask
+from tenure.integrations.flask import Tenure
+from tenure.testing import eventually
+
+jobs, started = Tenure(flask.Flask("shop")), threading.Event()
+
+@jobs.job("render")
+def render(run):
+    from concurrent.futures import ProcessPoolExecutor
+
+    with ProcessPoolExecutor(1) as pool:
+        pool.submit(int).result()
+        started.set()
+        eventually(jobs._runners.get()._stop.done, 60)
+        print("result", pool.submit(int, "17").result(), flush=True)
+
+if __name__ == "__main__":
+    jobs.start()
+    render.submit("a")
+    started.wait()
+"""
+
+
+def test_job_can_use_a_process_pool_while_its_process_exits(tmp_path: Path) -> None:
+    with Servers(tmp_path, {"pool.py": POOL_AT_EXIT}, TENURE_CONNECT="local") as servers:
+        assert "result 17" in servers.run("python pool.py")

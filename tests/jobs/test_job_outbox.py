@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import subprocess
+import sys
 from collections.abc import Callable
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
@@ -137,6 +139,16 @@ def test_command_applies_to_a_run_in_the_outbox(
     assert len(shop.query("SELECT id FROM tenure_outbox")) == 1
     move(store)
     assert [store.jobs.run("job", id).state for id in ("a", "other")] == [state, "scheduled"]
+
+
+@pytest.mark.parametrize("selection", ["a", "--state=ready"])
+def test_command_line_cancels_a_run_in_the_outbox(shop: Shop, store: tenure.Coordinator, selection: str) -> None:
+    job = crediting(shop, store)
+    job.run("registers the job")
+    submit(shop, job, "a")
+    command = [sys.executable, "-m", "tenure", "jobs", "cancel", "job", selection, "--connect", f"{shop.url}&grace=0"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.stdout == "a is cancelled\n", done.stderr
 
 
 def test_unreadable_outbox_row_is_reported_and_does_not_block_others(

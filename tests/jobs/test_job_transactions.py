@@ -455,3 +455,30 @@ def test_autocommit_and_the_transaction_of_a_test_are_not_refused(
     with engine.connect() as outer, outer.begin():
         run = tenure.job(fake, "job")(function).run("a")
     assert "AUTOCOMMIT" in (run.error or "")
+
+
+@pytest.mark.parametrize(
+    ("backend", "began_by", "state"),
+    [
+        ("local", "job", "failed"),
+        ("local", "caller", "done"),
+        ("memory://?namespace=outer", "caller", "failed"),
+        ("memory://?namespace=no-outer", None, "done"),
+    ],
+)
+def test_session_may_join_an_outer_transaction_only_in_tests(
+    orm: tuple[Any, Any, Any], backend: str, began_by: str | None, state: str
+) -> None:
+    engine, new_session, invoice = orm
+
+    def function(run: Any) -> None:
+        if began_by == "job":
+            outer.exec_driver_sql("SELECT 1")
+        with new_session(outer) as session:
+            run.step("invoice", lambda key: session.add(invoice()), connection=session)
+
+    with tenure.connect(backend) as coordinator, engine.connect() as outer:
+        if began_by == "caller":
+            outer.begin()
+        run = tenure.job(coordinator, "job")(function).run("a")
+    assert (run.state, "already in one" in (run.error or "")) == (state, state == "failed")

@@ -18,6 +18,7 @@ from tenure.core.plain import plain
 from tenure.jobs import bulk
 from tenure.jobs.status import RunState, group_failures
 from tenure.jobs.storage import JobStorage
+from tenure.jobs.transactions.outbox import OutboxMover
 
 EXIT_PARTLY_DONE: Final = 1
 PROGRESS_EVERY: Final = 100
@@ -100,6 +101,7 @@ def _selected(coordinator: Coordinator, args: argparse.Namespace, *flags: str) -
     if bool(args.ids) + len(given) != 1:
         choices = " or ".join(f"--{flag}" for flag in flags)
         raise UsageError("the run selection is missing or ambiguous", f"pass either run ids or {choices}")
+    asyncio.run(OutboxMover(JobStorage(coordinator.aio)).move(args.job, args.ids))
     if args.ids:
         return [coordinator.jobs.run(args.job, id) for id in dict.fromkeys(args.ids)]
     runs = coordinator.jobs.state(args.job).open

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import concurrent.futures.thread  # Registers its exit handler before ours, so that ours runs first.
+import concurrent.futures.process  # Registers its exit handler before ours, so that ours runs first.
+import concurrent.futures.thread  # Imported for the same reason.
 import logging
 import os
 import sys

@@ -427,8 +427,8 @@ class AsyncJobs:
             await storage.refresh_controls()
         read = storage.peek if skip_loss_check else storage.load
         run = await read(job_name(name), slot(id))
-        if run is None and storage.backend.outbox is not None:
-            await OutboxMover(storage).move_run(name, id)
+        if run is None:
+            await OutboxMover(storage).move(name, [id])
             run = await read(name, slot(id))
         if run is None or run.finished:
             hint = "it was never submitted, or it has finished" if run is None else f"it is {run.state}"

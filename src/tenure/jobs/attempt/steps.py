@@ -32,7 +32,7 @@ from tenure.jobs.storage import slot
 from tenure.jobs.times import ms_of, run_id
 from tenure.jobs.transactions.databases import Database, database_of
 from tenure.jobs.transactions.step_table import StepTransaction
-from tenure.jobs.transactions.uncommitted import uncommitted
+from tenure.jobs.transactions.uncommitted import has_outer_transaction, uncommitted
 from tenure.jobs.values import item_key, pack, unpack
 from tenure.observe.jobs import log_fields
 
@@ -266,7 +266,7 @@ class Steps:
         A rollback would undo the step's writes, although the step would still be recorded as done.
         """
         invocation, name = self.invocation, options.name
-        if options.database is not None and await options.database.in_transaction():
+        if options.database is not None and await has_outer_transaction(options.database, invocation.storage.backend):
             raise invocation.rejection(
                 f"step {name!r} begins its own transaction, but its connection= is already in one: commit or roll "
                 "back before the step. With psycopg and SQLAlchemy, even a SELECT begins a transaction"

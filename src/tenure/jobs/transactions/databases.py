@@ -40,11 +40,13 @@ class Database(ABC):
         is_async: True for an asyncio connection.
         identity: the Django database alias or the SQLAlchemy ``Connection``, if any. The check for uncommitted writes
             uses it to ignore the transaction that tenure itself has opened.
+        bound_to: the SQLAlchemy ``Connection`` that a session is bound to, if any.
     """
 
     dialect: Dialect
     is_async = False
     identity: object = None
+    bound_to: Any = None
 
     @abstractmethod
     async def execute(self, sql: str, *values: object) -> Rows:
@@ -271,7 +273,9 @@ class _SqlAlchemy(Database):
         self._given = given
         self.is_async = hasattr(given, "run_sync")
         self._is_session = hasattr(given, "get_bind")
-        self.dialect = _dialect((given.get_bind() if self._is_session else given).dialect.name)
+        bind = given.get_bind() if self._is_session else given
+        self.dialect = _dialect(bind.dialect.name)
+        self.bound_to = bind if self._is_session and hasattr(bind, "in_transaction") else None
 
     async def _call(self, function: Callable[[Any], T]) -> T:
         result: T = await self._given.run_sync(function) if self.is_async else function(self._given)

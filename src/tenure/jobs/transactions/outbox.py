@@ -8,7 +8,7 @@ orders would deadlock.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from typing import Any, Final
 
 from tenure.core.backend import OutboxRow
@@ -101,17 +101,43 @@ class _Deferred:
     def __init__(self, storage: JobStorage, run: StoredRun, add: Add) -> None:
         self._storage, self._run, self._add = JobStorage(storage.coordinator.blocking), run, add
         self.called = False
+        self._error: Exception | None = None
 
     def __call__(self) -> None:
+        if self._error is not None:
+            raise self._error
+        self.submit()
+
+    def submit(self) -> None:
         if not self.called:
             self.called = True
-            without_loop(self._add(self._storage, self._run))
+            try:
+                without_loop(self._add(self._storage, self._run))
+            except Exception as error:
+                self._error = error
+                raise
+
+    def register(self, connection: Any) -> None:
+        """Submit the run after the commit, even if one of the application's own callbacks raises.
+
+        Django skips the remaining callbacks after an exception, so the run is submitted ahead of any that may raise. An
+        error is only logged at that point, and is raised from the usual position, after the earlier callbacks have run.
+        """
+        connection.on_commit(self)
+        callbacks = connection.run_on_commit
+        may_raise = (
+            index for index, (_, call, robust) in enumerate(callbacks) if not robust and not isinstance(call, _Deferred)
+        )
+        # A ``TestCase`` finds new callbacks by their position, so they must stay in order there.
+        if not is_in_test_case(connection) and (first := next(may_raise, None)) is not None:
+            connection.on_commit(self.submit, robust=True)
+            callbacks.insert(first, callbacks.pop())
 
 
 async def _submit_on_commit(storage: JobStorage, run: StoredRun, database: DjangoDatabase, add: Add) -> bool:
     if not await database.in_transaction():
         return await add(storage, run)
-    await database.call(lambda connection: connection.on_commit(_Deferred(storage, run, add)))
+    await database.call(_Deferred(storage, run, add).register)
     return True
 
 
@@ -167,13 +193,19 @@ class OutboxMover:
             while after := await self._move_page(after):
                 pass
 
-    async def move_run(self, job: str, id: str) -> None:
-        """Move only the rows of one run, so that a command for that run does not have to wait for a worker."""
+    async def move(self, job: str, ids: Collection[str]) -> None:
+        """Move the rows of these runs, or of the whole job if ``ids`` is empty, so that a command can act on them."""
+
+        def selects(run: StoredRun) -> bool:
+            return run.job == job and (not ids or run.id in ids)
+
+        if self._storage.backend.outbox is None:
+            return
         after = 0
-        while after := await self._move_page(after, only=(job, id)):
+        while after := await self._move_page(after, selects):
             pass
 
-    async def _move_page(self, after: int, only: tuple[str, str] | None = None) -> int:
+    async def _move_page(self, after: int, selects: Callable[[StoredRun], bool] = lambda run: True) -> int:
         """Move one page of rows. Return the last row id to continue from, or 0 if this was the last page."""
         storage, outbox = self._storage, self._storage.backend.outbox
         assert outbox is not None
@@ -181,7 +213,7 @@ class OutboxMover:
         moved: list[int] = []
         first: dict[tuple[str, str], StoredRun] = {}
         for row in rows:
-            if (run := _run_of(row)) is not None and only in (None, (run.job, run.id)):
+            if (run := _run_of(row)) is not None and selects(run):
                 moved.append(row.id)
                 first.setdefault((run.job, run.id), run)
         # If this worker dies before deleting the rows, the next worker sees that the runs exist and only deletes them.

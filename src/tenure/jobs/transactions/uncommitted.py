@@ -12,7 +12,8 @@ import threading
 from contextvars import ContextVar
 from typing import Any, Final
 
-from tenure.jobs.transactions.databases import autocommits, has_own_django_thread, is_open, on_django_thread
+from tenure.core.backend import Backend
+from tenure.jobs.transactions.databases import Database, autocommits, has_own_django_thread, is_open, on_django_thread
 
 _WRITES: Final = re.compile(
     r"\s*(?:(?:--[^\n]*\n|/\*.*?\*/)\s*)*"
@@ -62,6 +63,19 @@ async def uncommitted(*, blocks: bool, ignore: object = None) -> str | None:
             if connection.alias != ignore:
                 return f"Django's database {connection.alias!r} is in a transaction"
     return None
+
+
+async def has_outer_transaction(database: Database, backend: Backend) -> bool:
+    """Return whether a step on this connection would join an open transaction instead of committing its own.
+
+    A test on the ``local`` backend may bind its sessions to a transaction that it began before the job was called.
+    """
+    if await database.in_transaction():
+        return True
+    if (outer := database.bound_to) is None or not outer.in_transaction():
+        return False
+    usage = _usage.get()
+    return backend.promises.store != "local" or (usage is not None and outer in usage.began)
 
 
 def django_connections() -> list[Any]:
