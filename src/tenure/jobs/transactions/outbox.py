@@ -102,6 +102,8 @@ class _Deferred:
         self._storage, self._run, self._add = JobStorage(storage.coordinator.blocking), run, add
         self.called = False
         self._error: Exception | None = None
+        # The number of earlier submissions in the transaction, which all precede the application's callbacks.
+        self._position: int = 0
 
     def __call__(self) -> None:
         if self._error is not None:
@@ -120,18 +122,17 @@ class _Deferred:
     def register(self, connection: Any) -> None:
         """Submit the run after the commit, even if one of the application's own callbacks raises.
 
-        Django skips the remaining callbacks after an exception, so the run is submitted ahead of any that may raise. An
+        Django skips the remaining callbacks after an exception, so the run is submitted ahead of them. An
         error is only logged at that point, and is raised from the usual position, after the earlier callbacks have run.
         """
-        connection.on_commit(self)
         callbacks = connection.run_on_commit
-        may_raise = (
-            index for index, (_, call, robust) in enumerate(callbacks) if not robust and not isinstance(call, _Deferred)
-        )
+        previous = next((call for _, call, _ in reversed(callbacks) if isinstance(call, _Deferred)), None)
+        self._position = 0 if previous is None else min(previous._position + 1, len(callbacks))
         # A ``TestCase`` finds new callbacks by their position, so they must stay in order there.
-        if not is_in_test_case(connection) and (first := next(may_raise, None)) is not None:
+        if self._position < len(callbacks) and not is_in_test_case(connection):
             connection.on_commit(self.submit, robust=True)
-            callbacks.insert(first, callbacks.pop())
+            callbacks.insert(self._position, callbacks.pop())
+        connection.on_commit(self)
 
 
 async def _submit_on_commit(storage: JobStorage, run: StoredRun, database: DjangoDatabase, add: Add) -> bool:
