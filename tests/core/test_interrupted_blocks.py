@@ -169,17 +169,22 @@ def test_interrupt_releases_the_lease_except_at_the_known_points(
     coordinator: tenure.Coordinator, form: Form, caplog: pytest.LogCaptureFixture
 ) -> None:
     leaks = set()
-    for at in range(1, 2000):
-        caplog.clear()
-        run = form(coordinator)
-        where = interrupted_at(at, run, SOURCES, anywhere=False)
-        if not where:
+    # The number of points before a given line depends on whether the I/O thread replies before the caller waits, so a
+    # pass can skip a point. Make another pass if a known point was missed.
+    for _ in range(20):
+        for at in range(1, 2000):
+            caplog.clear()
+            run = form(coordinator)
+            where = interrupted_at(at, run, SOURCES, anywhere=False)
+            if not where:
+                break
+            if left_held(coordinator):
+                leaks.add(where)
+                # A ``Limit`` references the lease of each open block, so it is never reported as dropped.
+                assert form in (limit, async_limit) or "lease.handle_dropped name=job" in caplog.text, where
+        assert at > 50
+        if len(leaks) >= len(FORMS[form]):
             break
-        if left_held(coordinator):
-            leaks.add(where)
-            # A ``Limit`` keeps a reference to the lease of each open block, so its handle is never reported as dropped.
-            assert form in (limit, async_limit) or "lease.handle_dropped name=job" in caplog.text, where
-    assert at > 50
     assert sorted(where.split()[-1] for where in leaks) == FORMS[form], leaks
 
 
