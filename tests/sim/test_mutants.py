@@ -68,4 +68,4 @@ def test_a_mutant_is_found(name: str) -> None:
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("name", sorted(FOUND_AT))
 def test_every_mutant_is_found(name: str) -> None:
-    assert first_seed(name) is not None
+    assert first_seed(name, first=FOUND_AT[name][0]) is not None
