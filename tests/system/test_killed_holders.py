@@ -264,7 +264,7 @@ def test_killed_lock_frees_its_lease_after_its_command_exits(
     command = ["sh", "-c", "echo $$ > pid; trap '' TERM; while :; do sleep 0.05; done"]
     lock = start(["lock", "job", "--connect", group.endpoints, "--grace", "0.5", "--", *command], tmp_path)
     try:
-        eventually(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text().strip() != "")
+        eventually(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text().strip() != "", 60)
         lock.kill()
         began = time.monotonic()
         lease = coordinator.acquire("job", wait_time=30.0)

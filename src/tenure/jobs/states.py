@@ -58,7 +58,7 @@ FAILURES_KEPT: Final = 10
 FAILURES_MAX_BYTES: Final = 2048
 STEP_NAMES_KEPT: Final = 10
 WORKER_LOST: Final = (
-    "its worker died or lost its lease (in an outage, or because C code held the GIL for longer than lease_time)"
+    "its worker died or lost its lease (in an outage, or because C code held the GIL; if so, increase lease_time)"
 )
 
 
