@@ -20,9 +20,15 @@ pytest.importorskip("starlette")
 
 
 @pytest.fixture(scope="module")
-def admin(tenure_group: NodeGroup) -> Iterator[tenure.Coordinator]:
-    tenure_group.start()
-    with tenure.connect(tenure_group.endpoints, role="admin") as coordinator:
+def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeGroup]:
+    """Provide a separate Raft group, because the dashboard would also show the jobs that other tests leave behind."""
+    with NodeGroup(tmp_path_factory.mktemp("group")) as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def admin(group: NodeGroup) -> Iterator[tenure.Coordinator]:
+    with tenure.connect(group.endpoints, role="admin") as coordinator:
         yield coordinator
 
 
@@ -107,19 +113,19 @@ def test_search_keeps_focus_during_updates_and_opens_free_lock(
 
 
 def test_killed_raft_leader_is_shown_as_unreachable(
-    browser: Browser, url: str, admin: tenure.Coordinator, tenure_group: NodeGroup
+    browser: Browser, url: str, admin: tenure.Coordinator, group: NodeGroup
 ) -> None:
     leader = admin.status().leader
     browser.screen(height=620)
     browser.open(f"{url}/#/store", ADMIN)
     browser.sees("#members", f"{leader} Leader", "Make leader")
     browser.sees("#promises", *admin.promises.sentences())
-    (node,) = [node for node in tenure_group.nodes if node.address == leader]
+    (node,) = [node for node in group.nodes if node.address == leader]
     node.kill()
     eventually(lambda: f"Raft leader {leader}" not in browser.text("#health"), 4.0, "the page has changed")
     browser.sees("#members", f"{leader} Unreachable", "Leader")
     browser.screenshot("group")
-    tenure_group.start()
+    group.start()
 
 
 def test_a_wrong_password_shows_nothing(browser: Browser, url: str) -> None:
