@@ -11,6 +11,7 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
+from tenure.jobs.records import StoredRun
 from tenure.jobs.storage import JobStorage
 from tests.jobs.simulation.backends import SimulatedStore
 from tests.jobs.simulation.processes import Process
@@ -74,6 +75,29 @@ def test_scheduled_run_lost_before_cursor_write_is_recovered(name: str, monkeypa
         return await write(storage, request)
 
     monkeypatch.setattr(JobStorage, "_write", lose_the_run)
+    monkeypatch.setattr(world, "_crash_store", lambda: None)
+    found = world.run()
+    assert any(key.startswith("job/run/") for key in lost)
+    assert (found.unsafe, found.stuck, found.hidden) == ([], [], [])
+
+
+def test_failed_item_survives_the_loss_of_its_new_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    world, create = World("store", "lost writes", 0, ["parallel"], ["service errors"], faults_s=30), JobStorage.create
+    lost: list[str] = []
+    store = world.server
+    assert isinstance(store, SimulatedStore)
+
+    async def lose_the_item(storage: JobStorage, run: StoredRun, **options: Any) -> bool:
+        if run.parent is None or lost:
+            return await create(storage, run, **options)
+        # Let the other items finish, so that the loop's record is not written during the period that is lost.
+        await asyncio.sleep(4.0)
+        began = world.timeline.now
+        created = await create(storage, run, **options)
+        lost.extend(store.lose_writes(world.timeline.now - began, 0.0))
+        return created
+
+    monkeypatch.setattr(JobStorage, "create", lose_the_item)
     monkeypatch.setattr(world, "_crash_store", lambda: None)
     found = world.run()
     assert any(key.startswith("job/run/") for key in lost)

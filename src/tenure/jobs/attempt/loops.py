@@ -342,9 +342,23 @@ class Loop:
             self._pause_after_misses()
 
     async def _create_split_run(self) -> None:
-        run, storage, claim = self._run, self._storage, self._claim
+        """Create the separate run for the item in ``run.split``, and then remove the item from the loop.
+
+        A failover may lose the new run but keep the loop's last write. To notice that, save the loop again and then
+        read the new run. If a later failover loses the run, it also loses that save, so the loop's next write fails.
+        """
+        run = self._run
         assert run.split is not None
-        item = replace(run.split, args=run.args, job=run.job)
+        await self._insert(replace(run.split, args=run.args, job=run.job))
+        await self._claim.save()
+        found = await self._storage.peek(run.job, slot(run.split.id))
+        if found is None or found.instance != run.instance:
+            # The next attempt creates the run again, after it has checked which steps may already have been executed.
+            raise EndAttempt(states.postponed(run, "the store has lost the run of a failed item", self._storage.now()))
+        run.split = None
+
+    async def _insert(self, item: StoredRun) -> None:
+        run, storage, claim = self._run, self._storage, self._claim
         item.suspect_since, item.checked_until = run.suspect_since, run.checked_until
         claim.check()
         while not await storage.create(item):
@@ -361,7 +375,6 @@ class Loop:
         if item.current.open_step():
             # The outcome of the item's pending step may have been reported before this new run existed.
             await storage.wake_if_resolved(run.job, item.id)
-        run.split = None
 
     def _pause_after_misses(self) -> None:
         misses, storage = self._run.misses, self._storage
