@@ -76,6 +76,9 @@ async def _command(world: World, coordinator: tenure.aio.Coordinator) -> None:
     if command in ("pause", "resume", "run_now"):
         world.timeline.note(f"{process.name}: {command} {name}")
         await getattr(jobs, command)(name)
+        if command == "pause":
+            # The job may be resumed before the observer's next poll.
+            world.paused_at[name] = world.timeline.now
         return
     runs = list(await jobs.runs())
     if command == "resolve":

@@ -55,7 +55,6 @@ class Observer:
         self.hidden: list[str] = []
         self.ended: dict[Run, str] = {}
         self.listed: set[str] = set()
-        self._paused_at = dict.fromkeys(self._application.specs, 0.0)
 
     async def watch(self) -> None:
         """Poll until all work has finished or the deadline has passed."""
@@ -65,6 +64,9 @@ class Observer:
             with contextlib.suppress(CoordinationError):
                 left = await self._poll()
         self.stuck += left
+        # An abandoned call may have reported a duplicate while the last poll was in progress.
+        with contextlib.suppress(CoordinationError):
+            self.listed |= {each.key for each in await self._jobs.duplicates()}
         self.unsafe += [*self._repeated(), *([] if left else self._missing())]
 
     def _allowed_s(self) -> float:
@@ -132,7 +134,7 @@ class Observer:
     async def _read_job(self, name: str, ids: list[str]) -> None:
         job = await self._jobs.state(name)
         if job.paused:
-            self._paused_at[name] = self._timeline.now + POLL_S
+            self._world.paused_at[name] = self._timeline.now + POLL_S
             if self._world.calm:
                 await self._jobs.resume(name)
         for run in job.runs:
@@ -148,7 +150,8 @@ class Observer:
                     self.stuck.append(f"{name} {id} was skipped, although the store has lost nothing")
 
     def _is_stuck(self, name: str, due_since: float) -> bool:
-        since = max(due_since, self._application.active_at[name], self._paused_at[name], self._world.disturbed_at)
+        paused_at = self._world.paused_at.get(name, 0.0)
+        since = max(due_since, self._application.active_at[name], paused_at, self._world.disturbed_at)
         return self._timeline.now - since > STUCK_S
 
     def _check_health(self, left: dict[Run, float], problems: list[Problem]) -> None:

@@ -106,6 +106,7 @@ class World:
         self.forgotten: set[Run] = set()
         self.erased: set[str] = set()
         self.disturbed_at = 0.0
+        self.paused_at: dict[str, float] = {}
         self.stopping: list[str] = []
         self._workers: dict[Process, asyncio.Future[None]] = {}
         self._victims: dict[Process, Program] = {}
