@@ -22,7 +22,7 @@ from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import RESERVED_BYTES, Invocation
 from tenure.jobs.attempt.supervisor import AttemptSupervisor
 from tenure.jobs.codec import size_of
-from tenure.jobs.records import Work, describe
+from tenure.jobs.records import StoredRun, Work, describe
 from tenure.jobs.storage import ID_MAX_CHARACTERS, slot
 from tenure.jobs.values import Item, as_item, item_text
 
