@@ -85,7 +85,7 @@ def test_call_without_reply_is_detected(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_late_reply_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "TOLD_SLACK_S", -20.0)
+    monkeypatch.setattr(worker, "RETURN_SLACK_S", -20.0)
     with pytest.raises(Violation, match="but the limit is"):
         run(1, 2.0, injector=NoFaults)
 
