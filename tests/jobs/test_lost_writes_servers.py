@@ -11,9 +11,11 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.jobs.storage import JobStorage
 from tenure.stores.rules import losses
 from tests.jobs.support_jobs import stepping
 from tests.jobs.support_lost_writes import ITEMS, LOOPS, PLAIN, Shop, until
+from tests.jobs.test_job_outbox import move
 from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_redis import download_backup, follow, sentinel_url, watched
 from tests.stores.support_servers import Redis
@@ -238,6 +240,35 @@ def test_physical_restore_of_postgresql(
                 coordinator.jobs.declare_restore()
 
     check_keyed_steps_continue(Shop(), url, lambda: base_backup(server), restore, noticed_by == "a survivor")
+
+
+def test_outbox_rows_survive_the_loss_of_their_new_runs(
+    server: DurablePostgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The server loses writes after a worker has created the runs, and before it deletes their rows."""
+    create_runs = JobStorage.for_each
+    with tenure.connect(f"{server.url}?{GRACE}", timeout=30) as coordinator:
+        job = stepping(coordinator, pytest.fail)
+
+        def submit(id: str) -> None:
+            with server.psycopg.connect(server.url) as db:
+                job.submit(id, connection=db)
+
+        async def create_runs_and_lose_them(*args: Any) -> None:
+            await create_runs(*args)
+            monkeypatch.undo()
+            restore_base_backup(server, new_timeline=True)
+            server.execute("ALTER TABLE tenure_outbox ALTER id RESTART WITH 2")
+            submit("reuses the id of a lost row")
+
+        submit("replicated")
+        base_backup(server)
+        submit("lost with its transaction")
+        monkeypatch.setattr(JobStorage, "for_each", create_runs_and_lose_them)
+        move(coordinator)
+        move(coordinator)
+        assert {run.id for run in coordinator.jobs.runs("job")} == {"replicated", "reuses the id of a lost row"}
+        assert server.execute("SELECT id FROM tenure_outbox") == []
 
 
 @long

@@ -99,12 +99,18 @@ class Loss(NamedTuple):
 
 
 class OutboxRow(NamedTuple):
-    """A submitted run in the outbox table. ``written`` is the server's Unix timestamp of the insert."""
+    """A submitted run in the outbox table.
+
+    Attributes:
+        written: the server's Unix timestamp of the insert.
+        epoch: the store's epoch when the row was read. It changes with every crash, failover and restore.
+    """
 
     id: int
     job: str
     written: float
     value: bytes
+    epoch: str
 
 
 class Outbox(Protocol):
@@ -125,7 +131,12 @@ class Outbox(Protocol):
     def rows(self, after: int, limit: int, timeout: float) -> list[OutboxRow]:
         """Return the rows with ids greater than ``after``, in ascending order."""
 
-    def delete(self, ids: Sequence[int], timeout: float) -> None: ...
+    def delete(self, ids: Sequence[int], epoch: str, timeout: float) -> None:
+        """Delete rows that were read in ``epoch``, or do nothing if the epoch has changed since then.
+
+        After a failover, the runs that were created from the rows may be lost, and the ids may belong to new rows.
+        """
+
     def backlog(self, timeout: float) -> dict[str, tuple[int, float]]:
         """Return the number of rows and the timestamp of the oldest row for each job."""
 

@@ -145,14 +145,17 @@ class OutboxStore(SimulatedStore):
         return self.identity_query
 
     def rows(self, after: int, limit: int, timeout: float) -> list[OutboxRow]:
+        epoch = self._info.epoch
         rows = sorted(
-            OutboxRow(int(key.removeprefix(OUTBOX)), row.document.holder, row.written, row.document.value)
+            OutboxRow(int(key.removeprefix(OUTBOX)), row.document.holder, row.written, row.document.value, epoch)
             for key, row in self._rows.items()
             if key.startswith(OUTBOX)
         )
         return [row for row in rows if row.id > after][:limit]
 
-    def delete(self, ids: Sequence[int], timeout: float) -> None:
+    def delete(self, ids: Sequence[int], epoch: str, timeout: float) -> None:
+        if epoch != self._info.epoch:
+            return
         for key in (f"{OUTBOX}{id}" for id in ids):
             self._log.append(_Change(self._timeline.now, key, self._rows.pop(key, None), True))
 

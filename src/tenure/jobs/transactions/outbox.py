@@ -220,7 +220,7 @@ class OutboxMover:
         # If this worker dies before deleting the rows, the next worker sees that the runs exist and only deletes them.
         await storage.for_each(list(first.values()), storage.create)
         if moved:
-            await storage.call_outbox(lambda timeout_s: outbox.delete(moved, timeout_s))
+            await storage.call_outbox(lambda timeout_s: outbox.delete(moved, rows[0].epoch, timeout_s))
         return rows[-1].id if len(rows) == PAGE else 0
 
 

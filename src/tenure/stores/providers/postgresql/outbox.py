@@ -8,7 +8,8 @@ from typing import Final
 
 from tenure.core.backend import OutboxRow
 from tenure.stores.providers.postgresql.connection import Rows
-from tenure.stores.providers.postgresql.schema import DATABASE_OID
+from tenure.stores.providers.postgresql.epoch import ESTABLISH
+from tenure.stores.providers.postgresql.schema import CURRENT_EPOCH, DATABASE_OID
 from tenure.stores.rules.names import RECORDS
 
 # The server's start time is included because a physical copy has the same object ids as the original database.
@@ -16,9 +17,10 @@ _IDENTITY: Final = f"""SELECT concat_ws(' ', (extract(epoch FROM pg_postmaster_s
     {DATABASE_OID}, to_regclass('tenure_outbox')::oid)"""
 _INSERT: Final = """WITH added AS (INSERT INTO tenure_outbox (namespace, job, value) VALUES (?, ?, ?))
     SELECT pg_notify(?, ?)"""
-_ROWS: Final = """SELECT id, job, extract(epoch FROM written), value FROM tenure_outbox
+_ROWS: Final = f"""SELECT id, job, extract(epoch FROM written), value, ({CURRENT_EPOCH}) FROM tenure_outbox
     WHERE namespace = $1 AND id > $2 ORDER BY id LIMIT $3"""
-_DELETE: Final = "DELETE FROM tenure_outbox WHERE namespace = $1 AND id = ANY (string_to_array($2, ',')::bigint[])"
+_DELETE: Final = f"""DELETE FROM tenure_outbox
+    WHERE namespace = $1 AND id = ANY (string_to_array($2, ',')::bigint[]) AND ({CURRENT_EPOCH}) = $3"""
 _BACKLOG: Final = (
     "SELECT job, count(*), extract(epoch FROM min(written)) FROM tenure_outbox WHERE namespace = $1 GROUP BY job"
 )
@@ -44,11 +46,16 @@ class PostgresOutbox:
         return str(self._run(_IDENTITY, time.monotonic() + timeout)[0][0].decode())
 
     def rows(self, after: int, limit: int, timeout: float) -> list[OutboxRow]:
-        rows = self._run(_ROWS, time.monotonic() + timeout, self._namespace, str(after), str(limit))
-        return [OutboxRow(int(id), job.decode(), float(written), value) for id, job, written, value in rows]
+        deadline = time.monotonic() + timeout
+        while (rows := self._run(_ROWS, deadline, self._namespace, str(after), str(limit))) and not rows[0][-1]:
+            self._run(ESTABLISH, deadline)
+        return [
+            OutboxRow(int(id), job.decode(), float(written), value, epoch.decode())
+            for id, job, written, value, epoch in rows
+        ]
 
-    def delete(self, ids: Sequence[int], timeout: float) -> None:
-        self._run(_DELETE, time.monotonic() + timeout, self._namespace, ",".join(map(str, ids)))
+    def delete(self, ids: Sequence[int], epoch: str, timeout: float) -> None:
+        self._run(_DELETE, time.monotonic() + timeout, self._namespace, ",".join(map(str, ids)), epoch)
 
     def backlog(self, timeout: float) -> dict[str, tuple[int, float]]:
         rows = self._run(_BACKLOG, time.monotonic() + timeout, self._namespace)
