@@ -153,7 +153,9 @@ def test_application_serves_without_backend_and_starts_work_when_it_appears(tmp_
         refused = httpx.post(f"{url}/prices/reset")
         assert refused.status_code == 503
         assert "is not the leader" in refused.text
-        assert status(f"{url}/readyz") == 503
+        not_ready = httpx.get(f"{url}/readyz")
+        assert not_ready.status_code == 503
+        assert node not in not_ready.text
         assert httpx.get(f"{url}/healthz").json() == {"leads": []}
         servers.start(f"python -m tenure node --listen {node} --single")
         servers.wait_for("prices refreshed")

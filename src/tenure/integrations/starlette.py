@@ -182,7 +182,8 @@ class Tenure(Application):
         try:
             ready = await self.coordinator.aio.ready(timeout=READY_TIMEOUT_S)
         except CoordinationError as error:
-            return JSONResponse({"ready": False, "reason": str(error)}, 503)
+            # The error's message contains internal addresses, and this endpoint needs no password.
+            return JSONResponse({"ready": False, "reason": f"cannot use the backend ({type(error).__name__})"}, 503)
         if not ready:
             return JSONResponse({"ready": False, "reason": "the backend is reachable, but cannot grant leases"}, 503)
         return JSONResponse({"ready": True})
