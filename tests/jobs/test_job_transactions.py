@@ -482,3 +482,14 @@ def test_session_may_join_an_outer_transaction_only_in_tests(
             outer.begin()
         run = tenure.job(coordinator, "job")(function).run("a")
     assert (run.state, "already in one" in (run.error or "")) == (state, state == "failed")
+
+
+def test_session_without_a_default_engine_is_refused(orm: tuple[Any, Any, Any], fake: FakeCoordinator) -> None:
+    engine, new_session, invoice = orm
+
+    def function(run: Any) -> None:
+        with new_session(binds={invoice: engine}) as session:
+            run.step("invoice", pytest.fail, connection=session)
+
+    run = run_once(tenure.job(fake, "job")(function))
+    assert (run.state, "Session(engine)" in run.error) == ("failed", True)

@@ -273,7 +273,13 @@ class _SqlAlchemy(Database):
         self._given = given
         self.is_async = hasattr(given, "run_sync")
         self._is_session = hasattr(given, "get_bind")
-        bind = given.get_bind() if self._is_session else given
+        try:
+            bind = given.get_bind() if self._is_session else given
+        except sys.modules["sqlalchemy"].exc.UnboundExecutionError:
+            raise UsageError(
+                "connection= needs a session that is bound to one database, but this session has no default engine",
+                "create it with Session(engine), and write only to that database",
+            ) from None
         self.dialect = _dialect(bind.dialect.name)
         self.bound_to = bind if self._is_session and hasattr(bind, "in_transaction") else None
 
