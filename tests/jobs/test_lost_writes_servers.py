@@ -12,6 +12,7 @@ import pytest
 
 import tenure
 from tenure.jobs.storage import JobStorage
+from tenure.jobs.transactions import step_table
 from tenure.stores.rules import losses
 from tests.jobs.support_jobs import stepping
 from tests.jobs.support_lost_writes import ITEMS, LOOPS, PLAIN, Shop, until
@@ -153,6 +154,14 @@ def promote(standby: DurablePostgres) -> None:
     standby.set("synchronous_standby_names", "")
 
 
+def disconnect(primary: DurablePostgres, standby: DurablePostgres) -> None:
+    """Let the standby catch up, and then stop its replication."""
+    ((written,),) = primary.execute("SELECT pg_current_wal_lsn()::text")
+    until(lambda: standby.execute(f"SELECT pg_last_wal_replay_lsn() >= '{written}'")[0][0], "the standby has caught up")
+    standby.set("primary_conninfo", "")
+    until(lambda: not primary.execute("SELECT pid FROM pg_stat_replication"), "the standby is disconnected")
+
+
 def url_of_both(primary: DurablePostgres, standby: DurablePostgres) -> str:
     hosts = f"127.0.0.1:{primary.port},127.0.0.1:{standby.port}"
     return f"postgresql://shop@{hosts}/postgres?target_session_attrs=read-write&{GRACE}"
@@ -190,20 +199,49 @@ def test_failover_to_an_asynchronous_standby(server: DurablePostgres, survivor: 
         url = url_of_both(server, standby)
         check_unkeyed_step_is_refused(url)
 
-        def fall_behind() -> None:
-            ((written,),) = server.execute("SELECT pg_current_wal_lsn()::text")
-            until(
-                lambda: standby.execute(f"SELECT pg_last_wal_replay_lsn() >= '{written}'")[0][0],
-                "the standby has caught up",
-            )
-            standby.set("primary_conninfo", "")
-            until(lambda: not server.execute("SELECT pid FROM pg_stat_replication"), "the standby is disconnected")
-
         def fail_over() -> None:
             server.stop()
             promote(standby)
 
-        check_keyed_steps_continue(Shop(EXPIRED_KEY_S), url, fall_behind, fail_over, survivor)
+        check_keyed_steps_continue(Shop(EXPIRED_KEY_S), url, lambda: disconnect(server, standby), fail_over, survivor)
+
+
+def test_step_is_repeated_if_a_failover_loses_only_its_transaction(
+    server: DurablePostgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server.execute(f"CREATE TABLE credits (run text); {step_table.CREATE}")
+    commit = step_table.StepTransaction._commit
+
+    async def commit_and_fail_over(*args: Any) -> str:
+        monkeypatch.undo()
+        disconnect(server, standby)
+        stored = await commit(*args)
+        server.stop()
+        promote(standby)
+        return stored
+
+    def function(run: Any) -> None:
+        def credit(key: str) -> None:
+            db.execute("INSERT INTO credits VALUES (%s)", [run.id])
+            if run.id == "first":
+                job.submit("follow-up", connection=db)
+
+        with contextlib.closing(server.psycopg.connect(database)) as db:
+            run.step("credit", credit, connection=db)
+
+    monkeypatch.setattr(step_table.StepTransaction, "_commit", commit_and_fail_over)
+    with DurablePostgres(server).running() as standby:
+        until(lambda: server.execute("SELECT state FROM pg_stat_replication") == [("streaming",)], "the standby is up")
+        database = url_of_both(server, standby).removesuffix(f"&{GRACE}")
+        # The worker's lease, which is limited by the grace period, has to outlast the failover.
+        with tenure.connect(f"{database}&grace=6") as coordinator, tenure.job(coordinator, "job")(function) as job:
+            job.submit("first")
+            until(lambda: coordinator.jobs.run("job", "first").state == "done", "the first run is done")
+            assert ("first",) in standby.execute("SELECT run FROM credits")
+            until(
+                lambda: standby.execute("SELECT run FROM credits ORDER BY run") == [("first",), ("follow-up",)],
+                "each run has written once",
+            )
 
 
 def base_backup(server: DurablePostgres) -> None:

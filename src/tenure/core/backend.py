@@ -257,6 +257,13 @@ class Backend(ABC):
         """Return the server's current Unix time, or None if it is unknown. Thread-safe, and does no I/O."""
         return None
 
+    def epoch_changes(self) -> int:
+        """Return a counter that increases when a response reveals a crash, failover or restore of a store.
+
+        This method is thread-safe and does no I/O.
+        """
+        return 0
+
     def known_losses(self) -> tuple[Loss, ...] | None:
         """Return the data loss events known as of the server's last response, oldest first.
 

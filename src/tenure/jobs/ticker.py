@@ -184,8 +184,11 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
     found = await storage.read(Cursor, job.name)
     control, losses = storage.control(job.name), await storage.losses()
     cursor = found or _new_cursor(job, losses)
-    if await _newest_was_lost(job, cursor, losses):
+    if await _newest_was_lost(job, cursor, cursor.last_ms, losses):
         cursor.last_ms, cursor.newest = cursor.last_ms - 1, None
+    elif await _newest_was_lost(job, cursor, cursor.followed_ms, losses):
+        # Move back to before the ``run_now`` request, which can be 1 ms earlier than the time in its run's id.
+        cursor.followed_ms, cursor.newest = cursor.followed_ms - 2, None
     _remember_cursor(job, cursor)
     decision, run = Decision(None, cursor.last_ms, []), None
     if not _is_paused(job):
@@ -205,9 +208,9 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
     return cursor, decision, run
 
 
-async def _newest_was_lost(job: Definition, cursor: Cursor, losses: Sequence[Loss]) -> bool:
-    """Return whether the store lost the newest run but kept the cursor update, so the run must be created again."""
-    if cursor.newest != run_id(cursor.last_ms) or not any(ms_of(loss.until) >= cursor.last_ms for loss in losses):
+async def _newest_was_lost(job: Definition, cursor: Cursor, due_ms: int, losses: Sequence[Loss]) -> bool:
+    """Return whether the newest run was due at ``due_ms``, and the store lost it but kept the cursor update."""
+    if cursor.newest != run_id(due_ms) or not any(ms_of(loss.until) >= due_ms for loss in losses):
         return False
     return await job.storage.peek(job.name, slot(cursor.newest)) is None
 

@@ -178,6 +178,9 @@ class StoreBackend(Backend):
     def server_wall(self) -> float | None:
         return self.documents.likely_store_time()
 
+    def epoch_changes(self) -> int:
+        return self.documents.epoch_changes
+
     def known_losses(self) -> tuple[Loss, ...] | None:
         return () if self.documents.epoch == "" else self.grace.known_losses()
 

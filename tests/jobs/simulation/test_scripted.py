@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
 import pytest
@@ -102,6 +102,78 @@ def test_failed_item_survives_the_loss_of_its_new_run(monkeypatch: pytest.Monkey
     found = world.run()
     assert any(key.startswith("job/run/") for key in lost)
     assert (found.unsafe, found.stuck, found.hidden) == ([], [], [])
+
+
+def _lose_new_run(
+    world: World, monkeypatch: pytest.MonkeyPatch, matches: Callable[[StoredRun], object], after_s: float
+) -> list[str]:
+    """Roll back the first matching run ``after_s`` seconds after its creation. The result receives the lost keys."""
+    store, create = world.server, JobStorage.create
+    assert isinstance(store, SimulatedStore)
+    lost: list[str] = []
+
+    async def create_and_lose(storage: JobStorage, run: StoredRun, **options: Any) -> bool:
+        if lost or not matches(run):
+            return await create(storage, run, **options)
+        await asyncio.sleep(0.05)
+        began = world.timeline.now
+        created = await create(storage, run, **options)
+        await asyncio.sleep(after_s)
+        lost.extend(store.lose_writes(world.timeline.now - began, 0.0))
+        return created
+
+    monkeypatch.setattr(JobStorage, "create", create_and_lose)
+    return lost
+
+
+def test_manual_run_is_recreated_if_only_its_request_survives(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    process, coordinator = world.connect("worker")
+    lost, calls = _lose_new_run(world, monkeypatch, lambda run: run.requested, 0.0), []
+
+    async def function(run: Any) -> None:
+        calls.append(run.id)
+
+    async def main() -> None:
+        async with tenure.aio.job(coordinator, "job", every=30 * 86_400)(function):
+            await asyncio.sleep(1)
+            await coordinator.jobs.run_now("job")
+            await asyncio.sleep(200)
+
+    _finish(process, main())
+    assert lost
+    assert len(calls) == 1
+
+
+def test_recreated_item_is_suspect_although_its_loop_survived(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    process, coordinator = world.connect("worker")
+    lost = _lose_new_run(world, monkeypatch, lambda run: run.parent, 0.5)
+    charges, errors = [], [ConnectionError()]
+
+    async def items(run: Any, after: str | None) -> list[str]:
+        return [] if after else ["fails once", "outlasts the grace period"]
+
+    async def charge(key: str) -> None:
+        charges.append(key)
+
+    async def function(run: Any, item: str) -> None:
+        if item == "outlasts the grace period":
+            await asyncio.sleep(40)
+            await JobStorage(coordinator).losses()
+        elif errors:
+            raise errors.pop()
+        else:
+            await run.step("charge", charge)
+
+    async def main() -> None:
+        define = tenure.aio.job(coordinator, "job", each=items, item_concurrency=2, concurrency=2, backoff=(0, 0))
+        async with define(function) as job:
+            await asyncio.sleep(1)
+            await job.submit("a")
+            await asyncio.sleep(100)
+
+    _finish(process, main())
+    assert lost
+    assert (len(charges), _finish(process, coordinator.jobs.run("job", "a:fails once")).state) == (1, "in_doubt")
 
 
 @pytest.mark.parametrize("backend", ["store", "local"])

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import copy
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import Protocol
 
 from tenure.core.errors import CoordinationError, LossReason, UsageError, VersionConflictError, lost_error
@@ -100,6 +100,23 @@ def check(state: ViewState) -> None:
     if state.over() and state.reason:
         error = lost_error(state.shown, state.token, state.reason, state.detail)
         raise ClaimLost(error) from error
+
+
+@contextlib.asynccontextmanager
+async def checking_for_failover(
+    storage: JobStorage, run: StoredRun, save: Callable[[], Awaitable[None]]
+) -> AsyncIterator[None]:
+    """Make sure that the run's later writes cannot survive a failover that loses the writes made in this block.
+
+    After the block, ``save`` writes the run without recording that progress yet. If the store has failed over by then,
+    this raises EndAttempt, and the next attempt repeats the block. A later failover that loses the block's writes also
+    loses that save, so the run's next conditional write fails.
+    """
+    epoch_changes = storage.backend.epoch_changes()
+    yield
+    await save()
+    if storage.backend.epoch_changes() != epoch_changes:
+        raise EndAttempt(states.postponed(run, "the store crashed or failed over during the attempt", storage.now()))
 
 
 class _Mutex:
@@ -213,8 +230,10 @@ class Claim:
         if self._unwritable is not None:
             raise ClaimLost(self._unwritable)
         # The conditional write succeeds only if the store still has all earlier writes made under this claim. A
-        # successful write therefore proves that none of them has been lost.
-        for loss in self.storage.backend.known_losses() or ():
+        # successful write therefore proves that none of them has been lost. It proves nothing about the separate run
+        # of an item in ``run.split``, which would inherit ``checked_until`` if it had to be created again.
+        losses = self.storage.backend.known_losses() if self.run.split is None else None
+        for loss in losses or ():
             if self._claimed_at < loss.first_version and not self.worker_lease._state.over():
                 self.run.checked_until = max(self.run.checked_until, loss.until)
         try:

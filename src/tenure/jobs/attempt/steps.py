@@ -6,6 +6,7 @@ A call with an unknown outcome is repeated only when that is known to be safe.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import logging
 import math
@@ -21,7 +22,7 @@ from tenure.core.arguments import shown
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
 from tenure.jobs import states
-from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
+from tenure.jobs.attempt.claim import ClaimLost, EndAttempt, checking_for_failover
 from tenure.jobs.attempt.invocation import RESERVED_BYTES, Invocation, add_frames
 from tenure.jobs.attempt.placeholder import MissingResult, refuse_if_captured
 from tenure.jobs.codec import encode
@@ -423,12 +424,18 @@ class Steps:
             return self._done(options.name, await job.call(options.do, step.key))
 
         transaction = StepTransaction(invocation, database, options.name, step.key)
-        try:
-            resolution = await transaction.perform(do)
-        except Exception as error:
-            invocation.refusal = error
-            raise
-        job.probe("after", options.name)
+        # The application's database may also be the store, in which case a failover can lose the commit.
+        async with (
+            checking_for_failover(invocation.storage, invocation.run, invocation.save)
+            if invocation.storage.may_lose_writes()
+            else contextlib.nullcontext()
+        ):
+            try:
+                resolution = await transaction.perform(do)
+            except Exception as error:
+                invocation.refusal = error
+                raise
+            job.probe("after", options.name)
         step.finish(resolution)
         states.step_done(invocation.run)
         await invocation.save()
