@@ -104,6 +104,13 @@ def commits(run: Any) -> None:
     run.step("invoice", lambda key: transaction.commit(), connection=connection)
 
 
+@job("disconnects", each=lambda run, after: [] if after else ["a", "b"], max_attempts=1)
+def disconnects(run: Any, item: str) -> None:
+    if item == "a":
+        query("SELECT pg_terminate_backend(pg_backend_pid())")
+    add(item)
+
+
 def submit_three(submit: Any, prefix: str) -> None:
     """Submit three runs, two of them in transactions that are rolled back."""
     with transaction.atomic():
@@ -128,6 +135,11 @@ class InProduction(unittest.TestCase):
 
     def test_step_that_leaves_a_transaction_open_is_not_done(self) -> None:
         assert "not recorded as done" in (asyncio.run(left_open.run("a")).error or "")
+
+    @unittest.skipUnless(connection.vendor == "postgresql", "needs pg_terminate_backend")
+    def test_loop_reconnects_in_the_callers_thread(self) -> None:
+        disconnects.run("loop")
+        assert invoices() == ["b"]
 
     def test_step_that_commits_fails_the_run(self) -> None:
         run = commits.run("a")

@@ -58,6 +58,21 @@ def test_run_exists_only_if_its_transaction_commits(shop: Shop, store: tenure.Co
     assert shop.query("SELECT id FROM tenure_outbox") == []
 
 
+def test_submit_uses_the_writer_of_a_routing_session(shop: Shop, store: tenure.Coordinator) -> None:
+    psycopg, sqlalchemy, orm = map(pytest.importorskip, ("psycopg", "sqlalchemy", "sqlalchemy.orm"))
+    options = {"creator": lambda: psycopg.connect(shop.url), "poolclass": sqlalchemy.NullPool}
+    writer = sqlalchemy.create_engine("postgresql+psycopg://", **options)
+    reader = writer.execution_options(isolation_level="AUTOCOMMIT")
+    job = crediting(shop, store)
+    with orm.Session() as session:
+        session.get_bind = lambda mapper=None, clause=None: writer if getattr(clause, "is_dml", False) else reader
+        for id, end in (("undone", session.rollback), ("kept", session.commit)):
+            job.submit(id, connection=session)
+            end()
+    move(store)
+    assert [run.id for run in store.jobs.runs("job")] == ["kept"]
+
+
 @pytest.mark.parametrize("found_by", ["notification", "poll"])
 def test_worker_takes_rows_that_commit_out_of_order(
     shop: Shop, store: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, found_by: str

@@ -76,8 +76,9 @@ class _Project(ThreadedApplication):
 
     @contextlib.contextmanager
     def _around(self) -> Iterator[None]:
-        # Leave the connections alone when ``job.run`` executes in the caller's thread, which may have an open cursor.
+        # Keep working connections open when ``job.run`` executes in the caller's thread, which may have an open cursor.
         if not threading.current_thread().name.startswith(_OUR_THREADS):
+            _close_broken_connections()
             yield
             return
         nested = _this_thread.in_call
@@ -117,6 +118,14 @@ def _close_connections() -> None:
     """
     if not _in_atomic_block():
         connections.close_all()
+
+
+def _close_broken_connections() -> None:
+    """Close the connections that the server has dropped, so that the next loop item reconnects."""
+    for each in connections.all(initialized_only=True):
+        is_idle = each.connection is not None and each.autocommit and not each.in_atomic_block
+        if is_idle and each.errors_occurred and not each.is_usable():
+            each.close()
 
 
 def _close_stale_connections() -> None:

@@ -288,7 +288,10 @@ class _SqlAlchemy(Database):
         return result
 
     def _connection(self, target: Any) -> Any:
-        return target.connection() if self._is_session else target
+        if not self._is_session:
+            return target
+        # Ask for the connection of an INSERT, because the session may send reads and writes to different engines.
+        return target.connection(bind_arguments={"clause": sys.modules["sqlalchemy"].table("tenure_steps").insert()})
 
     async def execute(self, sql: str, *values: object) -> Rows:
         statement = sys.modules["sqlalchemy"].text(_numbered(sql, ":p"))

@@ -26,7 +26,8 @@ QUERY: Final = """SELECT pg_is_in_recovery(), current_setting('fsync'), current_
     FROM pg_stat_replication r)"""
 
 _POOLED: Final = (
-    "A connection pooler is in use, so waiters poll instead of being notified. Connect directly for faster takeovers"
+    "A connection pooler is in use, so waiters poll instead of being notified, and leases can expire while the pool "
+    "is full. Connect directly, or give tenure its own pool"
 )
 _NOT_FLUSHED: Final = "A crash can lose committed writes. Set fsync and synchronous_commit to on"
 _ASYNCHRONOUS: Final = (
