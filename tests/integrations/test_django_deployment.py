@@ -89,7 +89,7 @@ def test_deployment_check_names_the_jobs_that_do_not_accept_lost_writes(project:
     with Redis().running() as server:
         printed = check_deployment(project, server.url)
     assert "(tenure.W003) The store (redis) may lose writes" in printed
-    assert "in these jobs: mail." in printed
+    assert "Check these jobs: mail." in printed
 
 
 @long

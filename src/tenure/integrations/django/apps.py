@@ -92,12 +92,12 @@ def check_lost_writes(**_: Any) -> list[Any]:
     if promises.records != "may_lose_writes":
         return []
     text = (
-        f"The store ({promises.store}) may lose writes, so steps without key_ttl or connection fail in these jobs: "
-        f"{names}."
+        f"The store ({promises.store}) may lose writes, so any step without key_ttl or connection will fail. "
+        f"Check these jobs: {names}."
     )
     hint = (
         "Set accept_lost_writes=True on each job whose steps may be repeated after such a loss, or use a durable "
-        "store. "
+        "store. Use UUIDs as run ids if a failover of your database can reuse primary keys. "
         "If every step has key_ttl or connection, add this id to SILENCED_SYSTEM_CHECKS."
     )
     return [checks.Warning(text, hint, id="tenure.W003")]

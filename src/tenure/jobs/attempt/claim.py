@@ -240,8 +240,8 @@ class Claim:
             yield
         except CoordinationError as error:
             self.withdraw(LossReason.NOT_HELD)
-            changed = isinstance(error, VersionConflictError)
-            self._unwritable = "the run was cancelled, or another worker has taken over" if changed else str(error)
+            conflict = "the run was cancelled, another worker has taken over, or the store lost writes"
+            self._unwritable = conflict if isinstance(error, VersionConflictError) else str(error)
             raise ClaimLost(self._unwritable) from error
         self.writes += 1
         self.job.unwritable_since = None

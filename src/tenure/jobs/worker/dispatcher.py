@@ -450,8 +450,8 @@ class JobDispatcher:
         self._unlisted.add(job.name)
         if first and not job.accept_lost_writes and not job.single_attempt and self.storage.may_lose_writes():
             log.warning(
-                "job.may_lose_writes name=%s store=%s hint=steps without key_ttl will be refused unless the job has "
-                "accept_lost_writes=True",
+                "job.may_lose_writes name=%s store=%s hint=steps without key_ttl or connection will be refused "
+                "unless the job has accept_lost_writes=True",
                 job.name,
                 self.backend.promises.store,
             )
