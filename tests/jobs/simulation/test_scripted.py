@@ -40,6 +40,31 @@ async def _serve(world: World, coordinator: tenure.aio.Coordinator, seconds: flo
         await asyncio.sleep(seconds)
 
 
+def test_idle_worker_finds_run_whose_entry_was_lost(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, write = world.server, JobStorage._write
+    assert isinstance(store, SimulatedStore)
+    process, coordinator = world.connect("worker")
+
+    async def lose_the_entry(storage: JobStorage, request: Write) -> Any:
+        if request.key.startswith(b"job/run/"):
+            monkeypatch.undo()
+            assert store.lose_writes(0.2, 0.0)
+        return await write(storage, request)
+
+    async def function(run: Any) -> None:
+        pass
+
+    async def main() -> None:
+        async with tenure.aio.job(coordinator, "job")(function) as job:
+            await asyncio.sleep(1)
+            await job.submit("a")
+            await asyncio.sleep(60)
+
+    monkeypatch.setattr(JobStorage, "_write", lose_the_entry)
+    _finish(process, main())
+    assert _finish(process, coordinator.jobs.run("job", "a")).state == "done"
+
+
 def test_new_worker_finds_run_whose_entry_was_lost(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     store, write = world.server, JobStorage._write
     assert isinstance(store, SimulatedStore)
@@ -142,6 +167,34 @@ def test_manual_run_is_recreated_if_only_its_request_survives(world: World, monk
     _finish(process, main())
     assert lost
     assert len(calls) == 1
+
+
+def test_crash_that_keeps_an_items_new_run_does_not_stop_the_loop(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, create = world.server, JobStorage.create
+    assert isinstance(store, SimulatedStore)
+    process, coordinator = world.connect("worker")
+    errors = []
+
+    async def create_and_crash(storage: JobStorage, run: StoredRun, **options: Any) -> bool:
+        created = await create(storage, run, **options)
+        if run.parent:
+            store.crash(0.0)
+        return created
+
+    async def items(run: Any, after: int | None) -> list[int]:
+        return [] if after else [1]
+
+    async def function(run: Any, item: int) -> None:
+        raise ValueError
+
+    async def on_error(run: Any, error: BaseException) -> None:
+        errors.append(error)
+
+    monkeypatch.setattr(JobStorage, "create", create_and_crash)
+    job = tenure.aio.job(coordinator, "job", each=items, on_error=on_error)(function)
+    assert (_finish(process, job.run("a")).state, len(errors)) == ("done", 1)
 
 
 def test_recreated_item_is_suspect_although_its_loop_survived(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

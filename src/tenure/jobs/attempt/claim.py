@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import copy
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
 from tenure.core.errors import CoordinationError, LossReason, UsageError, VersionConflictError, lost_error
@@ -100,23 +100,6 @@ def check(state: ViewState) -> None:
     if state.over() and state.reason:
         error = lost_error(state.shown, state.token, state.reason, state.detail)
         raise ClaimLost(error) from error
-
-
-@contextlib.asynccontextmanager
-async def checking_for_failover(
-    storage: JobStorage, run: StoredRun, save: Callable[[], Awaitable[None]]
-) -> AsyncIterator[None]:
-    """Make sure that the run's later writes cannot survive a failover that loses the writes made in this block.
-
-    After the block, ``save`` writes the run without recording that progress yet. If the store has failed over by then,
-    this raises EndAttempt, and the next attempt repeats the block. A later failover that loses the block's writes also
-    loses that save, so the run's next conditional write fails.
-    """
-    epoch_changes = storage.backend.epoch_changes()
-    yield
-    await save()
-    if storage.backend.epoch_changes() != epoch_changes:
-        raise EndAttempt(states.postponed(run, "the store crashed or failed over during the attempt", storage.now()))
 
 
 class _Mutex:

@@ -18,7 +18,7 @@ from tenure.core.errors import CoordinationError
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
 from tenure.jobs import states
 from tenure.jobs.attempt.calls import job_function, next_page
-from tenure.jobs.attempt.claim import ClaimLost, EndAttempt, checking_for_failover
+from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import RESERVED_BYTES, Invocation
 from tenure.jobs.attempt.supervisor import AttemptSupervisor
 from tenure.jobs.codec import size_of
@@ -342,11 +342,22 @@ class Loop:
             self._pause_after_misses()
 
     async def _create_split_run(self) -> None:
-        """Create the separate run for the item in ``run.split``, and then remove the item from the loop."""
-        run = self._run
+        """Create the separate run for the item in ``run.split``, and then remove the item from the loop.
+
+        A failover may lose the new run but keep the loop's last write. To notice that, save the loop again, and look
+        for the new run if the epoch has changed. If a later failover loses the run, it also loses that save, so the
+        loop's next write fails.
+        """
+        run, storage = self._run, self._storage
         assert run.split is not None
-        async with checking_for_failover(self._storage, run, self._claim.save):
-            await self._insert(replace(run.split, args=run.args, job=run.job))
+        epoch_changes = storage.backend.epoch_changes()
+        await self._insert(replace(run.split, args=run.args, job=run.job))
+        await self._claim.save()
+        if storage.backend.epoch_changes() != epoch_changes:
+            found = await storage.peek(run.job, slot(run.split.id))
+            if found is None or found.instance != run.instance:
+                # The next attempt creates the run again, after checking which steps may already have been executed.
+                raise EndAttempt(states.postponed(run, "the store has lost the run of a failed item", storage.now()))
         run.split = None
 
     async def _insert(self, item: StoredRun) -> None:

@@ -6,7 +6,6 @@ A call with an unknown outcome is repeated only when that is known to be safe.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import inspect
 import logging
 import math
@@ -22,7 +21,7 @@ from tenure.core.arguments import shown
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
 from tenure.jobs import states
-from tenure.jobs.attempt.claim import ClaimLost, EndAttempt, checking_for_failover
+from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import RESERVED_BYTES, Invocation, add_frames
 from tenure.jobs.attempt.placeholder import MissingResult, refuse_if_captured
 from tenure.jobs.codec import encode
@@ -424,18 +423,23 @@ class Steps:
             return self._done(options.name, await job.call(options.do, step.key))
 
         transaction = StepTransaction(invocation, database, options.name, step.key)
-        # The application's database may also be the store, in which case a failover can lose the commit.
-        async with (
-            checking_for_failover(invocation.storage, invocation.run, invocation.save)
-            if invocation.storage.may_lose_writes()
-            else contextlib.nullcontext()
-        ):
-            try:
-                resolution = await transaction.perform(do)
-            except Exception as error:
-                invocation.refusal = error
-                raise
-            job.probe("after", options.name)
+        storage, backend = invocation.storage, invocation.storage.backend
+        may_lose_commit = database.dialect == backend.promises.store == "postgresql" and storage.may_lose_writes()
+        epoch_changes = backend.epoch_changes()
+        try:
+            resolution = await transaction.perform(do)
+        except Exception as error:
+            invocation.refusal = error
+            raise
+        job.probe("after", options.name)
+        if may_lose_commit:
+            # The store may be the same server, so save the run once before recording the step as done. If the server
+            # has failed over by then, the next attempt checks the step's row. If a later failover loses the commit, it
+            # also loses this save, so the run's next write fails.
+            await invocation.save()
+            if backend.epoch_changes() != epoch_changes:
+                why = f"the store crashed or failed over during step {options.name!r}"
+                raise EndAttempt(states.postponed(invocation.run, why, storage.now()))
         step.finish(resolution)
         states.step_done(invocation.run)
         await invocation.save()

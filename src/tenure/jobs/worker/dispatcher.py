@@ -430,6 +430,9 @@ class JobDispatcher:
     # Periodic tasks.
 
     async def _register(self) -> None:
+        # An idle worker has no other reason to ask whether a failover lost writes, but it has to repair the queue.
+        with contextlib.suppress(Unavailable):
+            await self.storage.losses()
         losses = self.backend.known_losses()
         if losses is not None and losses != self._losses:
             self._reset_caches()
