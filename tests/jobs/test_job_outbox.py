@@ -64,8 +64,13 @@ def test_submit_uses_the_writer_of_a_routing_session(shop: Shop, store: tenure.C
     writer = sqlalchemy.create_engine("postgresql+psycopg://", **options)
     reader = writer.execution_options(isolation_level="AUTOCOMMIT")
     job = crediting(shop, store)
+
+    def route(mapper: Any = None, clause: Any = None) -> Any:
+        is_write = isinstance(clause, (sqlalchemy.Update, sqlalchemy.Delete))
+        return clause.table.info.get("engine", writer) if is_write else reader
+
     with orm.Session() as session:
-        session.get_bind = lambda mapper=None, clause=None: writer if getattr(clause, "is_dml", False) else reader
+        session.get_bind = route
         for id, end in (("undone", session.rollback), ("kept", session.commit)):
             job.submit(id, connection=session)
             end()

@@ -106,6 +106,26 @@ def test_scheduled_run_lost_before_cursor_write_is_recovered(name: str, monkeypa
     assert (found.unsafe, found.stuck, found.hidden) == ([], [], [])
 
 
+def test_lost_scheduled_run_is_repeated_by_a_worker_that_kept_its_lease(world: World) -> None:
+    store, calls = world.server, []
+    assert isinstance(store, SimulatedStore)
+    process, coordinator = world.connect("worker")
+
+    async def function(run: Any) -> None:
+        calls.append(run.id)
+        if len(calls) == 1:
+            process.call_later(1.0, store.lose_writes, 2.0, 0.0)
+            raise ConnectionError
+
+    async def main() -> None:
+        await asyncio.sleep((590 - process.wall()) % 600)
+        async with tenure.aio.job(coordinator, "job", every=600, backoff=(10, 10))(function):
+            await asyncio.sleep(100)
+
+    _finish(process, main())
+    assert calls == [calls[0]] * 2
+
+
 def test_failed_item_survives_the_loss_of_its_new_run(monkeypatch: pytest.MonkeyPatch) -> None:
     world, create = World("store", "lost writes", 0, ["parallel"], ["service errors"], faults_s=30), JobStorage.create
     lost: list[str] = []

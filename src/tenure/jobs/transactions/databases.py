@@ -6,6 +6,7 @@ All methods are coroutines, but they never suspend when the connection is a bloc
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import re
 import sys
@@ -266,6 +267,16 @@ def _reject_commit(session: Any) -> None:
         )
 
 
+@functools.cache
+def _sample_write() -> Any:
+    """Return a statement that makes a session choose its primary engine if it routes reads and writes separately.
+
+    It is an UPDATE, because the routing example in SQLAlchemy's documentation does not check for INSERT.
+    """
+    sqlalchemy = sys.modules["sqlalchemy"]
+    return sqlalchemy.Table("tenure_steps", sqlalchemy.MetaData()).update()
+
+
 class _SqlAlchemy(Database):
     """Adapter for a SQLAlchemy ``Connection`` or ``Session``, blocking or asyncio."""
 
@@ -288,10 +299,7 @@ class _SqlAlchemy(Database):
         return result
 
     def _connection(self, target: Any) -> Any:
-        if not self._is_session:
-            return target
-        # Ask for the connection of an INSERT, because the session may send reads and writes to different engines.
-        return target.connection(bind_arguments={"clause": sys.modules["sqlalchemy"].table("tenure_steps").insert()})
+        return target.connection(bind_arguments={"clause": _sample_write()}) if self._is_session else target
 
     async def execute(self, sql: str, *values: object) -> Rows:
         statement = sys.modules["sqlalchemy"].text(_numbered(sql, ":p"))

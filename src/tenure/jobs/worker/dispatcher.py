@@ -437,6 +437,9 @@ class JobDispatcher:
         if losses is not None and losses != self._losses:
             self._reset_caches()
             self._losses = losses
+            # Check the schedules now, because their latest runs may have been lost.
+            for served in self._served:
+                served.reconsider()
         waiting = [served for served in self._served if not served.registered and not served.stopping]
 
         async def guarded(served: ServedJob) -> bool:
