@@ -146,9 +146,11 @@ async def tick(job: Definition, worker: Worker, waiting_since_ms: int) -> Tick:
     storage, plan = job.storage, job.plan
     assert plan is not None
     await storage.refresh_controls(worker.controls_age_s)
+    # Read the clock first, because a scheduled time can pass while ``_next`` writes the cursor.
+    began_ms = ms_of(storage.earliest())
     cursor, run = await _next(job, waiting_since_ms)
     if run is None:
-        again_ms = plan.after(ms_of(storage.earliest()))
+        again_ms = plan.after(began_ms)
         if plan.catch_up == "none" and (first_ms := plan.after(cursor.last_ms)) < again_ms and not _is_paused(job):
             again_ms = min(again_ms, first_ms + plan.jitter_ms + MISSED_AFTER_MS)
         return Tick(Disposition("not_now"), again_ms / 1000)

@@ -126,6 +126,33 @@ def test_lost_scheduled_run_is_repeated_by_a_worker_that_kept_its_lease(world: W
     assert calls == [calls[0]] * 2
 
 
+def test_time_that_passes_during_a_schedule_check_is_not_skipped(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    process, coordinator = world.connect("worker")
+    write, calls = JobStorage._write, []
+
+    async def record_the_skip_slowly(storage: JobStorage, request: Write) -> Any:
+        if request.key.startswith(b"job/cursor/") and b"paused" in (request.value or b""):
+            monkeypatch.undo()
+            await asyncio.sleep(2)
+        return await write(storage, request)
+
+    async def function(run: Any) -> None:
+        calls.append(run.id)
+
+    async def main() -> None:
+        await asyncio.sleep(-process.wall() % 60 + 30)
+        async with tenure.aio.job(coordinator, "job", every=60)(function):
+            await asyncio.sleep(1)
+            await coordinator.jobs.pause("job")
+            await asyncio.sleep(-process.wall() % 60 + 59)
+            await coordinator.jobs.resume("job")
+            await asyncio.sleep(30)
+
+    monkeypatch.setattr(JobStorage, "_write", record_the_skip_slowly)
+    _finish(process, main())
+    assert len(calls) == 1
+
+
 def test_failed_item_survives_the_loss_of_its_new_run(monkeypatch: pytest.MonkeyPatch) -> None:
     world, create = World("store", "lost writes", 0, ["parallel"], ["service errors"], faults_s=30), JobStorage.create
     lost: list[str] = []
