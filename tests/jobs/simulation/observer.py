@@ -79,6 +79,7 @@ class Observer:
         world = self._world
         self.listed |= {each.key for each in await self._jobs.duplicates()}
         await self._cancel_hanging()
+        await self._notice_late_cancellations()
         left = await self._unfinished()
         if not world.calm:
             if any(self._is_stuck(name, since) for (name, _), since in left.items()):
@@ -107,6 +108,15 @@ class Observer:
             if (found is None or found.state != "cancelled") and not over.done():
                 # Another worker has finished the run, so only the service can end this call.
                 over.set_result(None)
+
+    async def _notice_late_cancellations(self) -> None:
+        """A run that was done can be reopened by lost writes, and then be cancelled."""
+        if self._world.fault != "lost writes":
+            return
+        for run in sorted(run for run in self._world.cancelled if self.ended.get(run) == "done"):
+            found = await JobStorage(self._coordinator).peek(*run)
+            if found is not None and found.state == "cancelled":
+                self.ended[run] = "cancelled"
 
     def _expected(self) -> Iterator[tuple[Run, float]]:
         """Yield every run that must finish, along with the time at which it became due."""
