@@ -192,7 +192,10 @@ class Members(MembersFields):
 
     def replaced(self) -> None:
         """Reload the member lists after a snapshot was installed."""
-        before, base = self.lists[0], self._base()
+        # After a restart, the first list may date from an earlier membership of this address. Compare with the list
+        # that was in effect when the current one began, because the snapshot may precede the entry that adds this node.
+        applied = [each for each in self.lists[1:] if each.index <= self._meta.member_since]
+        before, base = applied[-1] if applied else self.lists[0], self._base()
         self.lists = [base, *self.lists_in_log(base.index)]
         self.update()
         self._stop_if_removed(before)
