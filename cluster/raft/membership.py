@@ -422,7 +422,9 @@ class Membership:
             return False
         if term == 0:
             return True
-        later = [each for each in self._members.lists_in_log(index) if each.index <= log.applied_index]
+        # With a term of -1, the entry at ``index`` may be an addition that the node applied and then lost in a crash.
+        after = index - 1 if term < 0 else index
+        later = [each for each in self._members.lists_in_log(after) if each.index <= log.applied_index]
         if any(other.node_id in each.names for each in later):
             return True
         if index >= log.first:
