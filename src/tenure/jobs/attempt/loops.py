@@ -344,20 +344,17 @@ class Loop:
     async def _create_split_run(self) -> None:
         """Create the separate run for the item in ``run.split``, and then remove the item from the loop.
 
-        A failover may lose the new run but keep the loop's last write. To notice that, save the loop again, and look
-        for the new run if the epoch has changed. If a later failover loses the run, it also loses that save, so the
-        loop's next write fails.
+        A failover may lose the new run but keep the loop's last write. To notice that, save the loop again and then
+        read the new run. If a later failover loses the run, it also loses that save, so the loop's next write fails.
         """
-        run, storage = self._run, self._storage
+        run = self._run
         assert run.split is not None
-        epoch_changes = storage.backend.epoch_changes()
         await self._insert(replace(run.split, args=run.args, job=run.job))
         await self._claim.save()
-        if storage.backend.epoch_changes() != epoch_changes:
-            found = await storage.peek(run.job, slot(run.split.id))
-            if found is None or found.instance != run.instance:
-                # The next attempt creates the run again, after checking which steps may already have been executed.
-                raise EndAttempt(states.postponed(run, "the store has lost the run of a failed item", storage.now()))
+        found = await self._storage.peek(run.job, slot(run.split.id))
+        if found is None or found.instance != run.instance:
+            # The next attempt creates the run again, after it has checked which steps may already have been executed.
+            raise EndAttempt(states.postponed(run, "the store has lost the run of a failed item", self._storage.now()))
         run.split = None
 
     async def _insert(self, item: StoredRun) -> None:
