@@ -28,6 +28,16 @@ async def until(done: Callable[[], bool]) -> None:
     raise AssertionError("the condition was never met")
 
 
+async def commit_until(commit: Callable[[], None], done: Callable[[], bool]) -> None:
+    """Commit repeatedly, because a burst that outlasts the server's time slice is split into several batches."""
+
+    def commit_and_check() -> bool:
+        commit()
+        return done()
+
+    await until(commit_and_check)
+
+
 @pytest.mark.shows("G5")
 def test_large_state_reads_do_not_starve_other_clients() -> None:
     async def scenario(node: LocalNode) -> None:
@@ -113,8 +123,7 @@ def test_deferred_rejections_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatc
         holder.send(acquire(b"o" * 16, name=b"other"))
         numbers = crowd.send(*[acquire(b"c%015d" % number, metadata=bytes(4000)) for number in range(30)])
         await until(lambda: numbers[-1] in crowd.answers)
-        commit()
-        await until(lambda: all(number in crowd.answers for number in numbers))
+        await commit_until(commit, lambda: all(number in crowd.answers for number in numbers))
         refused = [crowd.answers[number] for number in numbers if crowd.answers[number][0] != Status.HELD]
         assert refused == [[int(Status.OVERLOADED), "REFUSALS_QUEUED_MAX_BYTES"]] * len(refused)
         assert 0 < len(refused) < 30
@@ -190,8 +199,7 @@ def test_cost_of_queued_acquire_all_requests_is_bounded(monkeypatch: pytest.Monk
         await until(lambda: numbers[-1] in greedy.answers)
         assert [number in greedy.answers for number in numbers] == [False, False, True, True, True]
         assert greedy.answers[numbers[-1]] == [int(Status.OVERLOADED), "SET_LOOKS_QUEUED_MAX"]
-        commit()
-        await until(lambda: all(number in greedy.answers for number in numbers))
+        await commit_until(commit, lambda: all(number in greedy.answers for number in numbers))
         assert [greedy.answers[number][0] for number in numbers[:2]] == [Status.HELD] * 2
         asked = greedy.send(many[0])[0]
         await turns()
@@ -262,8 +270,7 @@ def test_total_number_of_sessions_is_bounded(monkeypatch: pytest.MonkeyPatch) ->
         await until(lambda: numbers[-1] in greedy.answers)
         refusal = [int(Status.OVERLOADED), "SESSIONS_SERVED_MAX"]
         assert [greedy.answers.get(number) for number in numbers] == [None] * 50 + [refusal] * 10
-        commit()
-        await until(lambda: all(number in greedy.answers for number in numbers))
+        await commit_until(commit, lambda: all(number in greedy.answers for number in numbers))
         assert [greedy.answers[number][0] for number in numbers[:50]] == [Status.OK] * 50
         assert await other.ask(opened) == refusal
         # Existing sessions can still be renewed.
@@ -290,8 +297,7 @@ def test_sessions_per_connection_are_bounded(monkeypatch: pytest.MonkeyPatch) ->
             numbers = greedy.send(*[brief] * 5, *[long] * 20)
             await until(lambda: numbers[-1] in greedy.answers)
             assert [greedy.answers.get(number) for number in numbers] == [None] * 20 + [refusal] * 5
-            commit()
-            await until(lambda: all(number in greedy.answers for number in numbers))
+            await commit_until(commit, lambda: all(number in greedy.answers for number in numbers))
         assert [greedy.answers[number][0] for number in numbers[:20]] == [Status.OK] * 20
         assert await greedy.ask(long) == refusal
         # Expired sessions do not count toward the limit.
