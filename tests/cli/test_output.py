@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -120,7 +121,8 @@ def test_output_queue_is_bounded_and_counts_dropped_lines() -> None:
         own.write("<again>\n")
         while not received.endswith(b"<again>\n"):
             received += os.read(read, 1 << 16)
-        # The writer thread may already have taken one line off the queue.
-        assert received.splitlines()[-2].decode() in [
-            f"tenure: {count} lines were dropped because the output was not being read" for count in (2, 3)
-        ]
+        # The writer thread takes one line off the queue at an arbitrary time, which can split the report in two.
+        reports = re.findall(rb"tenure: (\d+) lines were dropped because the output was not being read", received)
+        written = len(re.findall(rb"<\d+>", received))
+        assert written in (LINES_MAX, LINES_MAX + 1)
+        assert written + sum(map(int, reports)) == LINES_MAX + 3
