@@ -23,10 +23,13 @@ print(time.monotonic(), flush=True)
 """
 
 
-def run(program: str, *, within_s: float = 10.0) -> tuple[int, str, str, float]:
-    """Run a program and return its exit status, stdout, stderr and run time in seconds, excluding imports."""
+def run(program: str, *, within_s: float = 10.0, first: str = "") -> tuple[int, str, str, float]:
+    """Run a program and return its exit status, stdout, stderr and run time in seconds, excluding imports.
+
+    ``first`` is a line of code to run before tenure is imported.
+    """
     done = subprocess.run(
-        [sys.executable, "-c", HEAD + textwrap.dedent(program)],
+        [sys.executable, "-c", first + HEAD + textwrap.dedent(program)],
         cwd=ROOT,
         capture_output=True,
         text=True,
@@ -126,6 +129,43 @@ def test_exit_completes_pending_releases_but_keeps_held_leases(forked: bool) -> 
     )
     assert (status, out) == (0, "1 0\n")
     assert err.startswith("client.closed_with_leases count=1")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs __cxa_atexit")
+def test_io_event_after_the_interpreter_has_shut_down_does_not_crash_the_process() -> None:
+    status, _, err, _ = run(
+        """
+        import asyncio, ctypes
+        from tenure.core.runtime.env import LoopEnv
+        from tenure.core.runtime.io_thread import IoThread
+        async def watch():
+            asyncio.get_running_loop().add_reader(read, print)
+        read, write = os.pipe()
+        io = IoThread("io", LoopEnv)
+        io.run(watch())
+        # C's exit handlers run after Python has shut down, in reverse order: wake the loop, and give it time to crash.
+        libc = ctypes.CDLL(None)
+        libc.__cxa_atexit(libc.usleep, 300_000, None)
+        libc.__cxa_atexit(libc.close, write, None)
+        # The loop is waiting for events once its thread has used no CPU time between two polls.
+        clock, used = time.pthread_getcpuclockid(io._thread.ident), [None]
+        eventually(lambda: used.append(time.clock_gettime(clock)) or used[-1] == used[-2])
+        """
+    )
+    assert (status, err) == (0, "")
+
+
+def test_exit_handler_registered_before_import_can_still_use_the_background_loop() -> None:
+    status, out, err, _ = run(
+        """
+        from tenure.electors.background import background
+        async def work():
+            print("running")
+        background()
+        """,
+        first="import atexit; atexit.register(lambda: background().wait(work()))",
+    )
+    assert (status, out, err) == (0, "running\n", "")
 
 
 @pytest.mark.shows("D3")

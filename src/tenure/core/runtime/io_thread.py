@@ -31,6 +31,7 @@ class _IoThreadState(threading.local):
 
 
 _thread_state: Final = _IoThreadState()
+_running: Final[PerProcess[set[IoThread[Any]]]] = PerProcess(set)
 
 
 class IoThread(Generic[E_co]):
@@ -49,6 +50,7 @@ class IoThread(Generic[E_co]):
         self._process = this_process()
         self.env = make_env(self._loop)
         self.at_end: Callable[[], Coroutine[Any, Any, None]] | None = None
+        self._inactive = threading.Event()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         try:
             self._thread.start()
@@ -71,6 +73,7 @@ class IoThread(Generic[E_co]):
                 None, "tenure-resolver", lambda: resolvers.append(threading.current_thread())
             )
         )
+        _running.get().add(self)
         try:
             self._loop.run_forever()
         finally:
@@ -82,6 +85,8 @@ class IoThread(Generic[E_co]):
             self._loop.run_until_complete(self._loop.shutdown_asyncgens())
             self.env.close()
             self._loop.close()
+            _running.get().discard(self)
+            self._inactive.set()
             # Join the resolver threads, because the program may fork next. Stop waiting as soon as one is stuck in a
             # DNS lookup.
             for resolver in resolvers:
@@ -111,6 +116,17 @@ class IoThread(Generic[E_co]):
             return
         if threading.current_thread() is not self._thread:
             self._thread.join(JOIN_S)
+
+    def park(self) -> None:
+        """Block the thread forever, and wait up to ``JOIN_S`` for that to happen. Only for use at interpreter exit."""
+
+        def block() -> None:
+            self._inactive.set()
+            threading.Event().wait()
+
+        with contextlib.suppress(RuntimeError):
+            self.call(block)
+            self._inactive.wait(JOIN_S)
 
 
 class IoService(Generic[T]):
@@ -183,4 +199,25 @@ def _run_exit_hooks() -> None:
             logger.exception("client.leave_failed")
 
 
+class _ParkThreads:
+    """An ``atexit`` handler that parks all I/O threads, after every other handler has run.
+
+    uvloop calls into Python whenever a socket or timer wakes it, which is a segmentation fault once the interpreter
+    has shut down. The application's handlers may run after this one and still need the threads, so the work is done
+    in ``__del__``: ``atexit`` drops its references only after it has called all handlers.
+    """
+
+    _exiting = False
+
+    def __call__(self) -> None:
+        self._exiting = True
+
+    def __del__(self) -> None:
+        # A child of ``multiprocessing`` drops the inherited handlers without calling them.
+        if self._exiting:
+            for thread in list(_running.get()):
+                thread.park()
+
+
+atexit.register(_ParkThreads())
 atexit.register(_run_exit_hooks)
