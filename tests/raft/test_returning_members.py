@@ -160,6 +160,27 @@ def test_removed_node_that_never_received_its_addition_is_not_readded() -> None:
     assert_readd_rejected(w)
 
 
+class FsyncWorld(World):
+    durability = "fsync"
+
+
+def test_removed_node_that_lost_its_addition_in_a_crash_is_not_readded() -> None:
+    w = FsyncWorld("ABC")
+    w.form("A")
+    start_adding(w, "A", "D", "ABC", "BC")
+    addition = w["A"].last
+    exchange(w, "A", "BC")
+    # D applies the committed entry, but crashes before its disk thread has written it.
+    w.deliver_all("A", "D")
+    w.kill("D")
+    removed = change(w, "A", "remove", "D")
+    exchange(w, "A", "BC")
+    assert removed.kind == "done"
+    w.restart("D")
+    assert w["D"].last < w["D"].storage.meta.member_since == addition
+    assert_readd_rejected(w)
+
+
 def test_node_with_applied_addition_learns_of_removal_after_compaction() -> None:
     w = World("ABC", tail_bytes=0)
     w.form("A")
@@ -236,6 +257,35 @@ def test_removal_of_earlier_incarnation_does_not_stop_node() -> None:
     exchange(w, "B", "CD", 12)
     assert not w["D"].fatal
     assert result.kind == "done"
+
+
+def test_readded_node_survives_a_snapshot_from_before_its_addition() -> None:
+    w = formed_group("ABCD", tail_bytes=0)
+    w.compact("A")
+    w.kill("D")
+    change(w, "A", "remove", "D")
+    exchange(w, "A", "BC")
+    w.wipe("D")
+    w.restart("D")
+    # D catches up from A's snapshot, but the entry that adds it is lost with A.
+    start_adding(w, "A", "D", "ABC", "BC")
+    w.kill("A")
+    w.kill("D")
+    w.elect("B", "C")
+    w.propose("B", "y0")
+    exchange(w, "B", "C")
+    w.compact("B")
+    w.restart("D")
+    assert w["D"].storage.meta.joined
+    assert "D" in w["D"].raft._members.lists[0].names, "D's snapshot dates from its earlier membership"
+    assert w["B"].raft._log.first > w["D"].last, "D needs B's snapshot, which does not list it"
+    result = change(w, "B", "add", "D", b"again")
+    assert w.can_connect("B", "D")
+    w.link("B", "D")
+    exchange(w, "B", "CD", 12)
+    assert not w["D"].fatal
+    assert result.kind == "done"
+    assert members(w, "D") == "ABCD"
 
 
 def joined_and_not_added() -> World:

@@ -228,12 +228,3 @@ def test_votes_sent_before_restart_do_not_elect_node() -> None:
 
 def test_removed_node_with_unapplied_addition_is_not_readded() -> None:
     play("members", [1433])
-
-
-@pytest.mark.parametrize(("profile", "seed"), [("pairs", 1122), ("members", 1108)])
-def test_readded_node_survives_a_snapshot_from_before_its_addition(profile: str, seed: int) -> None:
-    play(profile, [seed])
-
-
-def test_removed_node_that_lost_its_addition_in_a_crash_is_not_readded() -> None:
-    play("pairs", [2016])
