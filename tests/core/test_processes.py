@@ -9,6 +9,7 @@ import time
 
 import pytest
 
+from tenure.core.runtime.io_thread import JOIN_S
 from tenure.testing import free_ports
 from tests.project_files import ROOT
 
@@ -166,6 +167,43 @@ def test_exit_handler_registered_before_import_can_still_use_the_background_loop
         first="import atexit; atexit.register(lambda: background().wait(work()))",
     )
     assert (status, out, err) == (0, "running\n", "")
+
+
+CLOSABLE = {
+    "coordinator": "resource = coordinator",
+    "latch": "resource = tenure.LeaderLatch(coordinator); resource.start('a'); resource.wait()",
+    "elector": "resource = ThreadLeaderElector(coordinator); resource.run_if_leader('a', int).result()",
+    "job": "resource = tenure.job(coordinator, 'a')(work); resource.start(); resource.submit('1'); ran.wait()",
+    "supervisor": "resource = tenure.recipes.Supervisor(coordinator, ['a'].copy, work); resource.start(); ran.wait()",
+    "history": "resource = History(MemorySink())",
+}
+
+
+@pytest.mark.parametrize(
+    "kept_by", ["sys.modules['owner'] = Owner()", "atexit.register(id, Owner())"], ids=["module", "atexit"]
+)
+@pytest.mark.parametrize("kind", CLOSABLE)
+def test_close_in_a_finalizer_does_not_block_exit(kind: str, kept_by: str) -> None:
+    status, out, err, _ = run(
+        f"""
+        import atexit
+        from tenure.electors import ThreadLeaderElector
+        from tenure.observe.history import History, MemorySink
+        class Owner:
+            def __del__(self):
+                began = time.monotonic()
+                resource.close()
+                os.write(1, b"%f" % (time.monotonic() - began))
+        def work(_):
+            ran.set()
+        coordinator, ran = tenure.local(), threading.Event()
+        {CLOSABLE[kind]}
+        {kept_by}
+        """
+    )
+    assert status == 0
+    assert "Exception ignored" not in err
+    assert float(out) < JOIN_S
 
 
 @pytest.mark.shows("D3")

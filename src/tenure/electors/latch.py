@@ -15,7 +15,7 @@ from tenure.core import arguments
 from tenure.core.errors import UsageError
 from tenure.core.lease import AsyncLease, Lease, mark_if_interrupted
 from tenure.core.runtime.forks import exit_forked_child, this_process
-from tenure.core.runtime.io_thread import on_io_thread
+from tenure.core.runtime.io_thread import on_io_thread, threads_stopped
 from tenure.core.runtime.thread_pool import run_in_pool
 from tenure.electors import context
 from tenure.electors.aio_latch import (
@@ -238,7 +238,7 @@ class LeaderLatch(BlockingState):
         """
         self._closed = True
         inner = self._inner
-        if inner is None or this_process() is not self._started_in:
+        if inner is None or this_process() is not self._started_in or threads_stopped():
             return
         lease = inner._callback_lease
         in_callback = lease is not None and context.current_lease(lease.name) is lease._for_threads()

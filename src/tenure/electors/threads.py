@@ -12,6 +12,7 @@ from tenure.core import arguments
 from tenure.core.errors import UsageError
 from tenure.core.lease import AsyncLease
 from tenure.core.runtime.forks import PerProcess, exit_forked_child
+from tenure.core.runtime.io_thread import threads_stopped
 from tenure.core.runtime.thread_pool import ThreadPool, run_in_pool
 from tenure.electors.background import background
 from tenure.electors.base import AnyCoordinator, BlockingGroupState
@@ -156,6 +157,8 @@ class ThreadLeaderElector(BackgroundMixin):
         runs = self._runs
         runs.closed = True
         live = list(runs.live)
+        if threads_stopped():
+            return not live
         if live:
             background().stop_waiting(live)
         pending = concurrent.futures.wait(live, limit_s).not_done

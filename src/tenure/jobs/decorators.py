@@ -15,7 +15,7 @@ from tenure.core.arguments import Seconds
 from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import UsageError
 from tenure.core.runtime.forks import this_process
-from tenure.core.runtime.io_thread import on_io_thread
+from tenure.core.runtime.io_thread import on_io_thread, threads_stopped
 from tenure.core.runtime.steps import without_loop
 from tenure.core.runtime.thread_pool import ThreadPool
 from tenure.electors import context
@@ -401,7 +401,7 @@ class Job(_JobBase[F_co]):
         Calling this more than once is safe. When called from the job's own function, it does not wait.
         """
         self._stop_new_runs()
-        if self._served is not None and self._may_wait() and not on_io_thread():
+        if self._served is not None and self._may_wait() and not on_io_thread() and not threads_stopped():
             while not self._threads.pool.close(60.0):
                 pass
             concurrent.futures.wait([self._served.gone], UNREGISTER_WAIT_S)

@@ -16,6 +16,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from tenure.core.runtime.env import boot_clock
 from tenure.core.runtime.forks import PerProcess
+from tenure.core.runtime.io_thread import threads_stopped
 
 log = logging.getLogger(__name__)
 
@@ -84,6 +85,8 @@ class DeliveryQueue(Generic[T]):
 
     def close(self, limit_s: float) -> bool:
         """Deliver the pending entries and stop the thread. Return whether that finished within ``limit_s``."""
+        if threads_stopped():
+            return False
         feed = self._feeds.get()
         feed.entries.put(_Stop())
         feed.thread.join(limit_s)

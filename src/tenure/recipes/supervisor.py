@@ -18,6 +18,7 @@ from tenure.core.errors import UsageError
 from tenure.core.lease import mark_if_interrupted
 from tenure.core.limits import MAX_LEADERS_MAX, RENEWED_LEASE_S
 from tenure.core.runtime.forks import exit_forked_child, this_process
+from tenure.core.runtime.io_thread import threads_stopped
 from tenure.core.runtime.steps import settled, without_loop
 from tenure.core.values import Record
 from tenure.electors import context
@@ -335,7 +336,7 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
         """
         if self._thread is not None and self._started_in is this_process():
             self._closed.set()
-            if _calling.get() is not self:
+            if _calling.get() is not self and not threads_stopped():
                 self._thread.join()
 
     def __enter__(self) -> Supervisor:

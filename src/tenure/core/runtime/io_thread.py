@@ -32,6 +32,7 @@ class _IoThreadState(threading.local):
 
 _thread_state: Final = _IoThreadState()
 _running: Final[PerProcess[set[IoThread[Any]]]] = PerProcess(set)
+_parked: Final = threading.Event()
 
 
 class IoThread(Generic[E_co]):
@@ -61,7 +62,7 @@ class IoThread(Generic[E_co]):
 
     @property
     def alive(self) -> bool:
-        return self._thread.is_alive()
+        return self._thread.is_alive() and not threads_stopped()
 
     def _run(self) -> None:
         _thread_state.is_io_thread = True
@@ -108,7 +109,7 @@ class IoThread(Generic[E_co]):
 
     def stop(self) -> None:
         """Stop the loop and, unless called on the I/O thread itself, wait up to ``JOIN_S`` for the thread to exit."""
-        if self._process is not this_process():
+        if self._process is not this_process() or threads_stopped():
             return
         try:
             self._loop.call_soon_threadsafe(self._loop.stop)
@@ -191,6 +192,14 @@ def on_io_thread() -> bool:
     return _thread_state.is_io_thread
 
 
+def threads_stopped() -> bool:
+    """Return whether interpreter exit has stopped the background threads, so that waiting for one would hang.
+
+    Application code can still run at that point, for example a ``__del__`` method that calls ``close``.
+    """
+    return _parked.is_set()
+
+
 def _run_exit_hooks() -> None:
     for hook in list(_exit_hooks.get()):
         try:
@@ -217,6 +226,7 @@ class _ParkThreads:
         if self._exiting:
             for thread in list(_running.get()):
                 thread.park()
+            _parked.set()
 
 
 atexit.register(_ParkThreads())
