@@ -206,8 +206,9 @@ def test_failover_to_an_asynchronous_standby(server: DurablePostgres, survivor: 
         check_keyed_steps_continue(Shop(EXPIRED_KEY_S), url, lambda: disconnect(server, standby), fail_over, survivor)
 
 
+@pytest.mark.parametrize("standby_is_visible", [False, pytest.param(True, marks=long)])
 def test_step_is_repeated_if_a_failover_loses_only_its_transaction(
-    server: DurablePostgres, monkeypatch: pytest.MonkeyPatch
+    server: DurablePostgres, monkeypatch: pytest.MonkeyPatch, standby_is_visible: bool
 ) -> None:
     server.execute(f"CREATE TABLE credits (run text); {step_table.CREATE}")
     commit = step_table.StepTransaction._commit
@@ -231,10 +232,16 @@ def test_step_is_repeated_if_a_failover_loses_only_its_transaction(
 
     monkeypatch.setattr(step_table.StepTransaction, "_commit", commit_and_fail_over)
     with DurablePostgres(server).running() as standby:
-        until(lambda: server.execute("SELECT state FROM pg_stat_replication") == [("streaming",)], "the standby is up")
+        until(lambda: server.execute("SELECT count(replay_lsn) FROM pg_stat_replication")[0][0], "the standby is up")
+        if not standby_is_visible:
+            # tenure takes a client with this name for a WAL archiver.
+            standby.set("primary_conninfo", f"{server.url}?application_name=pg_receivewal")
+            names = "SELECT application_name FROM pg_stat_replication"
+            until(lambda: server.execute(names) == [("pg_receivewal",)], "the standby has reconnected")
         database = url_of_both(server, standby).removesuffix(f"&{GRACE}")
         # The worker's lease, which is limited by the grace period, has to outlast the failover.
         with tenure.connect(f"{database}&grace=6") as coordinator, tenure.job(coordinator, "job")(function) as job:
+            assert coordinator.promises.records == ("may_lose_writes" if standby_is_visible else "durable")
             job.submit("first")
             until(lambda: coordinator.jobs.run("job", "first").state == "done", "the first run is done")
             assert ("first",) in standby.execute("SELECT run FROM credits")

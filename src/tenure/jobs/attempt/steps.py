@@ -424,7 +424,6 @@ class Steps:
 
         transaction = StepTransaction(invocation, database, options.name, step.key)
         storage, backend = invocation.storage, invocation.storage.backend
-        may_lose_commit = database.dialect == backend.promises.store == "postgresql" and storage.may_lose_writes()
         epoch_changes = backend.epoch_changes()
         try:
             resolution = await transaction.perform(do)
@@ -432,10 +431,11 @@ class Steps:
             invocation.refusal = error
             raise
         job.probe("after", options.name)
-        if may_lose_commit:
+        if database.dialect == backend.promises.store == "postgresql":
             # The store may be the same server, so save the run once before recording the step as done. If the server
             # has failed over by then, the next attempt checks the step's row. If a later failover loses the commit, it
-            # also loses this save, so the run's next write fails.
+            # also loses this save, so the run's next write fails. This is needed even if the store appears durable,
+            # because a standby that is reconnecting or restoring from an archive cannot be seen.
             await invocation.save()
             if backend.epoch_changes() != epoch_changes:
                 why = f"the store crashed or failed over during step {options.name!r}"
