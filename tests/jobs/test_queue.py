@@ -18,8 +18,8 @@ from tenure.jobs.worker import dispatcher
 from tenure.testing import eventually
 from tests.jobs.support_queue import Counts, add_idle_runs, backend, kinds, workers
 
-# This is longer than all of a worker's poll intervals, except the one for delayed runs.
-WINDOW_S = 20.0
+# This covers all of a worker's poll intervals, and each long run is polled for cancellation twice.
+WINDOW_S = 60.0
 
 
 @pytest.fixture(scope="module", params=["postgresql", "redis", "raft"])

@@ -172,9 +172,11 @@ class AttemptSupervisor:
 
     async def _poll_for_cancel(self) -> None:
         claim, now = self.claim, self.pool.clock()
+        # This costs one request for each run, so it is less frequent than the single poll for all other commands.
+        interval_s = max(CANCEL_POLL_S, 2 * claim.worker.controls_age_s)
         if claim.writes != self._writes or claim.settled:
             self._writes, self._checked_at = claim.writes, now
-        elif now - self._checked_at >= max(CANCEL_POLL_S, claim.worker.controls_age_s):
+        elif now - self._checked_at >= interval_s:
             self._checked_at = now
             with contextlib.suppress(CoordinationError):
                 await claim.is_current(claim.storage)
