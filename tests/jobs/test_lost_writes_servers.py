@@ -251,6 +251,38 @@ def test_step_is_repeated_if_a_failover_loses_only_its_transaction(
             )
 
 
+@pytest.mark.parametrize("same_database", [True, pytest.param(False, marks=long)])
+def test_run_finishes_if_the_store_crashes_right_after_a_step_commits(
+    server: DurablePostgres, monkeypatch: pytest.MonkeyPatch, same_database: bool
+) -> None:
+    server.execute("CREATE DATABASE other")
+    commit, results = step_table.StepTransaction._commit, []
+
+    async def commit_and_crash(*args: Any) -> str:
+        stored = await commit(*args)
+        monkeypatch.undo()
+        server.crash_one_backend()
+        return stored
+
+    def credit(key: str) -> object:
+        # A result that cannot be stored is only available if the same attempt continues.
+        results.append(object() if same_database else 17)
+        return results[-1]
+
+    def function(run: Any) -> None:
+        with contextlib.closing(
+            server.psycopg.connect(server.url, dbname="postgres" if same_database else "other")
+        ) as db:
+            assert [run.step("credit", credit, connection=db)] == results
+
+    monkeypatch.setattr(step_table.StepTransaction, "_commit", commit_and_crash)
+    with tenure.connect(f"{server.url}?grace=6") as coordinator:
+        job = tenure.job(coordinator, "job")(function)
+        assert job.run("first").state == ("done" if same_database else "waiting")
+        with job:
+            until(lambda: coordinator.jobs.run("job", "first").state == "done", "the run is done")
+
+
 def base_backup(server: DurablePostgres) -> None:
     server.tool("pg_basebackup", "-d", server.url, "-D", "backup", "--no-sync", "--checkpoint=fast")
 

@@ -433,13 +433,16 @@ class Steps:
         job.probe("after", options.name)
         if database.dialect == backend.promises.store == "postgresql":
             # The store may be the same server, so save the run once before recording the step as done. If the server
-            # has failed over by then, the next attempt checks the step's row. If a later failover loses the commit, it
+            # has failed over by then, the step's row has to be checked again. If a later failover loses the commit, it
             # also loses this save, so the run's next write fails. This is needed even if the store appears durable,
             # because a standby that is reconnecting or restoring from an archive cannot be seen.
             await invocation.save()
-            if backend.epoch_changes() != epoch_changes:
-                why = f"the store crashed or failed over during step {options.name!r}"
-                raise EndAttempt(states.postponed(invocation.run, why, storage.now()))
+            while backend.epoch_changes() != epoch_changes:
+                epoch_changes = backend.epoch_changes()
+                if not await transaction.confirm():
+                    why = f"the store crashed or failed over during step {options.name!r}"
+                    raise EndAttempt(states.postponed(invocation.run, why, storage.now()))
+                await invocation.save()
         step.finish(resolution)
         states.step_done(invocation.run)
         await invocation.save()
