@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import concurrent.futures.process  # Registers its exit handler before ours, so that ours runs first.
-import concurrent.futures.thread  # Imported for the same reason.
 import logging
 import os
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
 from tenure._serve import serve
 from tenure.core.errors import UsageError
 from tenure.core.runtime.forks import PerProcess
+from tenure.core.runtime.main_thread import when_main_thread_ends
 from tenure.core.runtime.thread_pool import DaemonExecutor
 from tenure.integrations._application import Application
 from tenure.integrations._environment import check, excluded_names, run_command
@@ -87,10 +86,7 @@ class ThreadedApplication(Application):
         self._runners = PerProcess(self._new_runner)
 
     def _new_runner(self) -> _Runner:
-        # ``atexit`` handlers run too late: by then, a job that is still running could not use a thread pool or start a
-        # thread.
-        register: Any = vars(threading)["_register_atexit"]
-        register(self._stop)
+        when_main_thread_ends(self._stop)
         return _Runner(self)
 
     def _start(self) -> None:

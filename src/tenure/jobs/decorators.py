@@ -6,16 +6,20 @@ import asyncio
 import concurrent.futures
 import contextvars
 import inspect
+import logging
+import time
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final, Generic, Literal, Protocol, TypeVar, cast, overload
+from weakref import WeakSet
 
 from tenure.core.arguments import Seconds
 from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import UsageError
-from tenure.core.runtime.forks import this_process
+from tenure.core.runtime.forks import PerProcess, this_process
 from tenure.core.runtime.io_thread import on_io_thread, threads_stopped
+from tenure.core.runtime.main_thread import when_main_thread_ends
 from tenure.core.runtime.steps import without_loop
 from tenure.core.runtime.thread_pool import ThreadPool
 from tenure.electors import context
@@ -28,6 +32,8 @@ from tenure.jobs.values import RunId
 from tenure.jobs.worker.dispatcher import serve
 from tenure.jobs.worker.served import Runner, ServedJob
 
+log = logging.getLogger(__name__)
+
 AnyCoordinator = Coordinator | AsyncCoordinator
 J = TypeVar("J", bound="_JobBase")
 F = TypeVar("F", bound=Callable[..., object])
@@ -36,6 +42,11 @@ IsLoop_co = TypeVar("IsLoop_co", bound=bool, covariant=True)
 
 # After the last run has ended, ``close`` waits this long for the worker to unregister from the backend.
 UNREGISTER_WAIT_S: Final = 2.0
+# When the main thread ends, the process waits this long for the runs of jobs that were not closed.
+EXIT_WAIT_S: Final = 30.0
+_EXIT_POLL_S: Final = 0.02
+
+_unclosed: Final[PerProcess[WeakSet[ServedJob]]] = PerProcess(WeakSet)
 
 
 class BlockingJobDecorator(Protocol[IsLoop_co]):
@@ -221,7 +232,7 @@ def _may_await(function: Callable[..., object]) -> bool:
 class _Threads:
     """A ``Runner`` that executes a blocking job on a thread pool."""
 
-    alive = True
+    alive = running = True
 
     def __init__(self, job: Definition) -> None:
         self.pool = ThreadPool(f"tenure {job.name}", job.concurrency)
@@ -247,6 +258,10 @@ class _Tasks:
     def alive(self) -> bool:
         return not self._loop.is_closed()
 
+    @property
+    def running(self) -> bool:
+        return self._loop.is_running()
+
     def spawn(self, work: Callable[[], Coroutine[Any, Any, None]], skipped: Callable[[], object]) -> None:
         began = False
 
@@ -271,6 +286,24 @@ class _Tasks:
             self._loop.call_soon_threadsafe(create, context=self._context.copy())
         except RuntimeError:
             skipped()
+
+
+def _close_at_exit() -> None:
+    """Close the remaining jobs, so that no step runs after Python has shut down its thread pools."""
+
+    def can_work(served: ServedJob) -> bool:
+        return served.runner.running and not served.job.storage.coordinator.closed
+
+    jobs = list(_unclosed.get())
+    for served in jobs:
+        if can_work(served) and not served.stopping:
+            log.warning("job.closed_at_exit name=%s reason=%s", served.job.name, "the main thread has ended")
+        served.job.stopping.set()
+        served.stop()
+    deadline = time.monotonic() + EXIT_WAIT_S
+    while time.monotonic() < deadline and any(each.busy and can_work(each) for each in jobs):
+        time.sleep(_EXIT_POLL_S)
+    concurrent.futures.wait([each.gone for each in jobs if can_work(each)], UNREGISTER_WAIT_S)
 
 
 class _JobBase(Generic[F_co]):
@@ -307,9 +340,11 @@ class _JobBase(Generic[F_co]):
                 f"job {self.name!r} has already been started or closed",
                 "a job can only be started once; apply the decorator again to create a new one",
             )
+        when_main_thread_ends(_close_at_exit)
         job.started_at = job.storage.monotonic()
         self._served, self._started_in = ServedJob(job, runner), this_process()
         serve(self._served)
+        _unclosed.get().add(self._served)
 
     def _stop_new_runs(self) -> None:
         self._job.stopping.set()
@@ -389,7 +424,8 @@ class Job(_JobBase[F_co]):
     def start(self) -> None:
         """Start executing runs on daemon threads, and return immediately.
 
-        Raises UsageError if the job has already been started or closed.
+        If the main thread ends before ``close`` is called, the job is closed then, and its runs get up to 30 seconds to
+        finish. Raises UsageError if the job has already been started or closed, or the main thread has ended.
         """
         threads = _Threads(self._job)
         self._start(threads)
@@ -402,8 +438,12 @@ class Job(_JobBase[F_co]):
         """
         self._stop_new_runs()
         if self._served is not None and self._may_wait() and not on_io_thread() and not threads_stopped():
-            while not self._threads.pool.close(60.0):
-                pass
+            try:
+                while not self._threads.pool.close(60.0):
+                    pass
+            finally:
+                # If Ctrl-C interrupted the wait, do not wait again at exit.
+                _unclosed.get().discard(self._served)
             concurrent.futures.wait([self._served.gone], UNREGISTER_WAIT_S)
 
     def __enter__(self) -> Job[F_co]:

@@ -44,6 +44,10 @@ class Runner(Protocol):
 
     @property
     def alive(self) -> bool: ...
+    @property
+    def running(self) -> bool:
+        """Whether work can make progress right now, which is not the case in a stopped event loop."""
+
     def spawn(self, work: Callable[[], Coroutine[Any, Any, None]], skipped: Callable[[], object]) -> None:
         """Schedule ``work`` to run, or call ``skipped`` if the runner has shut down."""
 

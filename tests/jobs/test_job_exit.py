@@ -1,0 +1,78 @@
+"""Tests jobs that are still running when the main thread ends."""
+
+from __future__ import annotations
+
+import textwrap
+
+import pytest
+
+from tests.core.test_processes import run
+
+# The first run is in its step when the main thread ends, and uses a thread pool after the job has been closed.
+PROGRAM = """
+import asyncio, atexit
+coordinator, began = tenure.local(), threading.Event()
+async def work(key):
+    began.set()
+    while not job.closed:
+        await asyncio.sleep(0.01)
+    await asyncio.to_thread(int)
+def blocking(run):
+    run.step("work", lambda key: asyncio.run(work(key)))
+async def awaited(run):
+    await run.step("work", work)
+job = tenure.job(coordinator, "job", concurrency=1)(blocking)
+job.submit("a")
+job.submit("b")
+atexit.register(lambda: print(*sorted(coordinator.jobs.run("job", id).state for id in "ab")))
+"""
+WORKERS = {
+    "never closed": "job.start()",
+    "closed by atexit": "job.start(); atexit.register(job.close)",
+    "on another thread": """
+        def main():
+            with job:
+                threading.main_thread().join()
+        threading.Thread(target=main).start()
+        """,
+    "on another event loop": """
+        job = tenure.aio.job(coordinator, "job", concurrency=1)(awaited)
+        async def main():
+            async with job:
+                await asyncio.sleep(60)
+        threading.Thread(target=asyncio.run, args=[main()], daemon=True).start()
+        """,
+}
+
+
+@pytest.mark.parametrize("worker", WORKERS)
+def test_exit_finishes_the_current_run_and_starts_no_other(worker: str) -> None:
+    status, out, err, _ = run(f"{PROGRAM}{textwrap.dedent(WORKERS[worker])}\nbegan.wait()")
+    assert (status, out) == (0, "done ready\n")
+    assert "job.closed_at_exit name=job" in err
+
+
+def test_hung_run_does_not_block_exit() -> None:
+    status, _, _, took = run(
+        """
+        from tenure.jobs import decorators
+        decorators.EXIT_WAIT_S = 0.5
+        began = threading.Event()
+        job = tenure.job(tenure.local(), "job")(lambda run: (began.set(), threading.Event().wait()))
+        job.submit("a")
+        job.start()
+        began.wait()
+        """
+    )
+    assert status == 0
+    assert 0.5 < took < 10
+
+
+def test_job_cannot_start_after_the_main_thread_has_ended() -> None:
+    _, _, err, _ = run(
+        """
+        import atexit
+        atexit.register(tenure.job(tenure.local(), "job")(print).start)
+        """
+    )
+    assert "UsageError: background work cannot start, because the main thread has ended" in err
