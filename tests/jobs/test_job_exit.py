@@ -14,8 +14,7 @@ import asyncio, atexit
 coordinator, began = tenure.local(), threading.Event()
 async def work(key):
     began.set()
-    while not job.closed:
-        await asyncio.sleep(0.01)
+    eventually(lambda: job.closed)
     await asyncio.to_thread(int)
 def blocking(run):
     run.step("work", lambda key: asyncio.run(work(key)))
@@ -39,7 +38,7 @@ WORKERS = {
         job = tenure.aio.job(coordinator, "job", concurrency=1)(awaited)
         async def main():
             async with job:
-                await asyncio.sleep(60)
+                await asyncio.Event().wait()
         threading.Thread(target=asyncio.run, args=[main()], daemon=True).start()
         """,
 }

@@ -7,7 +7,6 @@ import concurrent.futures
 import contextvars
 import inspect
 import logging
-import time
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from datetime import datetime
@@ -19,7 +18,7 @@ from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import UsageError
 from tenure.core.runtime.forks import PerProcess, this_process
 from tenure.core.runtime.io_thread import on_io_thread, threads_stopped
-from tenure.core.runtime.main_thread import when_main_thread_ends
+from tenure.core.runtime.main_thread import wait_while, when_main_thread_ends
 from tenure.core.runtime.steps import without_loop
 from tenure.core.runtime.thread_pool import ThreadPool
 from tenure.electors import context
@@ -44,7 +43,6 @@ IsLoop_co = TypeVar("IsLoop_co", bound=bool, covariant=True)
 UNREGISTER_WAIT_S: Final = 2.0
 # When the main thread ends, the process waits this long for the runs of jobs that were not closed.
 EXIT_WAIT_S: Final = 30.0
-_EXIT_POLL_S: Final = 0.02
 
 _unclosed: Final[PerProcess[WeakSet[ServedJob]]] = PerProcess(WeakSet)
 
@@ -300,9 +298,7 @@ def _close_at_exit() -> None:
             log.warning("job.closed_at_exit name=%s reason=%s", served.job.name, "the main thread has ended")
         served.job.stopping.set()
         served.stop()
-    deadline = time.monotonic() + EXIT_WAIT_S
-    while time.monotonic() < deadline and any(each.busy and can_work(each) for each in jobs):
-        time.sleep(_EXIT_POLL_S)
+    wait_while(lambda: any(each.busy and can_work(each) for each in jobs), EXIT_WAIT_S)
     concurrent.futures.wait([each.gone for each in jobs if can_work(each)], UNREGISTER_WAIT_S)
 
 
