@@ -47,8 +47,8 @@ ALLOWED_IMPORTERS: dict[str, tuple[str, ...]] = {
         "src/tenure/cli/",
         TESTING,
     ),
-    # A library must not install signal handlers in its host application.
-    "signal": ("src/tenure/_serve.py", "src/tenure/cli/", TESTING),
+    # A library must not install signal handlers in its host application. ``children.py`` only removes one, in a child.
+    "signal": ("src/tenure/_serve.py", "src/tenure/jobs/children.py", "src/tenure/cli/", TESTING),
 }
 # The one exception to the import rule: ``Coordinator.jobs`` imports its class when it is first used.
 LAZY_IMPORT = ("tenure.core.coordinator", "tenure.jobs.admin")

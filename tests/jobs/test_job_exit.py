@@ -1,4 +1,4 @@
-"""Tests jobs that are still running when the main thread ends."""
+"""Tests jobs that are still running when the main thread ends, and the termination of their child processes."""
 
 from __future__ import annotations
 
@@ -75,3 +75,24 @@ def test_job_cannot_start_after_the_main_thread_has_ended() -> None:
         """
     )
     assert "UsageError: background work cannot start, because the main thread has ended" in err
+
+
+def test_child_of_a_job_can_be_terminated_although_the_application_handles_sigterm() -> None:
+    _, out, err, _ = run(
+        """
+        import multiprocessing, signal
+        signal.signal(signal.SIGTERM, lambda *_: print("handled", flush=True))
+        def terminate_child(run):
+            child = multiprocessing.get_context("fork").Process(target=threading.Event().wait, args=[5])
+            child.start()
+            child.terminate()
+            child.join()
+            print(child.exitcode, flush=True)
+        tenure.job(tenure.local(), "job")(terminate_child).run("a")
+        # The application and its own children keep the handler.
+        if pid := os.fork():
+            os.waitpid(pid, 0)
+        signal.raise_signal(signal.SIGTERM)
+        """
+    )
+    assert out.split() == ["-15", "handled", "handled"], err

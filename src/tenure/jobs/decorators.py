@@ -22,6 +22,7 @@ from tenure.core.runtime.main_thread import wait_while, when_main_thread_ends
 from tenure.core.runtime.steps import without_loop
 from tenure.core.runtime.thread_pool import ThreadPool
 from tenure.electors import context
+from tenure.jobs.children import reset_sigterm_in_children
 from tenure.jobs.client import Client
 from tenure.jobs.definition import Definition, JobSettings, LoopSettings, ScheduleSettings, takes
 from tenure.jobs.signatures import F_co, typed_for_loops, typed_run, typed_submit
@@ -309,6 +310,7 @@ class _JobBase(Generic[F_co]):
         self._job, self._client = definition, Client(definition)
         self._served: ServedJob | None = None
         self._started_in: object = None
+        reset_sigterm_in_children()
 
     @property
     def name(self) -> str:
