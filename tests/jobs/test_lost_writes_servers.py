@@ -222,10 +222,12 @@ def test_step_is_repeated_if_a_failover_loses_only_its_transaction(
         return stored
 
     def function(run: Any) -> None:
-        def credit(key: str) -> None:
+        def credit(key: str) -> object:
             db.execute("INSERT INTO credits VALUES (%s)", [run.id])
             if run.id == "first":
                 job.submit("follow-up", connection=db)
+            # With a result that cannot be stored, the attempt looks for the step's row before it gives up.
+            return None if standby_is_visible else object()
 
         with contextlib.closing(server.psycopg.connect(database)) as db:
             run.step("credit", credit, connection=db)
@@ -251,10 +253,13 @@ def test_step_is_repeated_if_a_failover_loses_only_its_transaction(
             )
 
 
-@pytest.mark.parametrize("same_database", [True, pytest.param(False, marks=long)])
+@pytest.mark.parametrize(
+    "case", ["unstorable result", "plain connection", pytest.param("separate database", marks=long)]
+)
 def test_run_finishes_if_the_store_crashes_right_after_a_step_commits(
-    server: DurablePostgres, monkeypatch: pytest.MonkeyPatch, same_database: bool
+    server: DurablePostgres, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
+    sqlalchemy = pytest.importorskip("sqlalchemy")
     server.execute("CREATE DATABASE other")
     commit, results = step_table.StepTransaction._commit, []
 
@@ -264,23 +269,29 @@ def test_run_finishes_if_the_store_crashes_right_after_a_step_commits(
         server.crash_one_backend()
         return stored
 
+    def connect() -> Any:
+        return server.psycopg.connect(server.url, dbname="other" if case == "separate database" else "postgres")
+
     def credit(key: str) -> object:
-        # A result that cannot be stored is only available if the same attempt continues.
-        results.append(object() if same_database else 17)
+        results.append(17 if case == "plain connection" else object())
         return results[-1]
 
     def function(run: Any) -> None:
-        with contextlib.closing(
-            server.psycopg.connect(server.url, dbname="postgres" if same_database else "other")
-        ) as db:
-            assert [run.step("credit", credit, connection=db)] == results
+        engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=connect, poolclass=sqlalchemy.NullPool)
+        with contextlib.closing(connect() if case == "plain connection" else engine.connect()) as db:
+            result = run.step("credit", credit, connection=db)
+            assert case == "separate database" or result == results[0]
+            # This step would be in doubt if it ran on the connection that the crash broke.
+            execute = db.execute if case == "plain connection" else db.exec_driver_sql
+            run.step("mail", lambda key: execute("SELECT 1").fetchone()[0])
 
     monkeypatch.setattr(step_table.StepTransaction, "_commit", commit_and_crash)
     with tenure.connect(f"{server.url}?grace=6") as coordinator:
-        job = tenure.job(coordinator, "job")(function)
-        assert job.run("first").state == ("done" if same_database else "waiting")
+        job = tenure.job(coordinator, "job", max_attempts=1)(function)
+        assert job.run("first").state == ("done" if case == "unstorable result" else "waiting")
         with job:
             until(lambda: coordinator.jobs.run("job", "first").state == "done", "the run is done")
+    assert len(results) == 1
 
 
 def base_backup(server: DurablePostgres) -> None:

@@ -439,9 +439,13 @@ class Steps:
             await invocation.save()
             while backend.epoch_changes() != epoch_changes:
                 epoch_changes = backend.epoch_changes()
-                if not await transaction.confirm():
+                # A new attempt is preferable because it opens new connections, but it would not have the results that
+                # could not be stored.
+                results = (resolution, *invocation.run.current.steps.values())
+                if not (any(each.result_missing for each in results) and await transaction.confirm()):
                     why = f"the store crashed or failed over during step {options.name!r}"
                     raise EndAttempt(states.postponed(invocation.run, why, storage.now()))
+                await transaction.discard_broken_connection()
                 await invocation.save()
         step.finish(resolution)
         states.step_done(invocation.run)

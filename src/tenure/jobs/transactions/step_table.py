@@ -111,6 +111,12 @@ class StepTransaction:
                 return True
         return False
 
+    async def discard_broken_connection(self) -> None:
+        """Use the connection once, so that Django or SQLAlchemy notices if it is broken and reconnects next time."""
+        with contextlib.suppress(Exception):
+            async with self._database.transaction():
+                await self._database.execute("SELECT 1")
+
     async def _create_table(self) -> Exception | None:
         """Create the table. Errors are returned instead of raised, since another worker may have created it first."""
         database = self._database
