@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -266,6 +267,8 @@ def test_run_finishes_if_the_store_crashes_right_after_a_step_commits(
     async def commit_and_crash(*args: Any) -> str:
         stored = await commit(*args)
         monkeypatch.undo()
+        # The periodic cleanup would also reveal the broken connection.
+        monkeypatch.setattr(step_table.StepTransaction, "delete_old_rows", AsyncMock())
         server.crash_one_backend()
         return stored
 

@@ -441,8 +441,9 @@ class Steps:
                 epoch_changes = backend.epoch_changes()
                 # A new attempt is preferable because it opens new connections, but it would not have the results that
                 # could not be stored.
-                results = (resolution, *invocation.run.current.steps.values())
-                if not (any(each.result_missing for each in results) and await transaction.confirm()):
+                steps = invocation.run.current.steps.values()
+                has_unstored = resolution.result_missing or any(each.result_missing for each in steps)
+                if not (has_unstored and await transaction.confirm()):
                     why = f"the store crashed or failed over during step {options.name!r}"
                     raise EndAttempt(states.postponed(invocation.run, why, storage.now()))
                 await transaction.discard_broken_connection()
