@@ -220,6 +220,8 @@ def test_step_is_repeated_if_a_failover_loses_only_its_transaction(
         stored = await commit(*args)
         server.stop()
         promote(standby)
+        # Behave like a framework that reconnects, so that only the missing row can end the attempt.
+        monkeypatch.setattr(step_table.StepTransaction, "reconnect", AsyncMock(return_value=True))
         return stored
 
     def function(run: Any) -> None:
@@ -254,9 +256,7 @@ def test_step_is_repeated_if_a_failover_loses_only_its_transaction(
             )
 
 
-@pytest.mark.parametrize(
-    "case", ["unstorable result", "plain connection", pytest.param("separate database", marks=long)]
-)
+@pytest.mark.parametrize("case", ["SQLAlchemy", "plain connection", pytest.param("separate database", marks=long)])
 def test_run_finishes_if_the_store_crashes_right_after_a_step_commits(
     server: DurablePostgres, monkeypatch: pytest.MonkeyPatch, case: str
 ) -> None:
@@ -276,14 +276,15 @@ def test_run_finishes_if_the_store_crashes_right_after_a_step_commits(
         return server.psycopg.connect(server.url, dbname="other" if case == "separate database" else "postgres")
 
     def credit(key: str) -> object:
-        results.append(17 if case == "plain connection" else object())
+        # This result cannot be stored, so it is only available if the same attempt continues.
+        results.append(object())
         return results[-1]
 
     def function(run: Any) -> None:
         engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=connect, poolclass=sqlalchemy.NullPool)
         with contextlib.closing(connect() if case == "plain connection" else engine.connect()) as db:
             result = run.step("credit", credit, connection=db)
-            assert case == "separate database" or result == results[0]
+            assert case != "SQLAlchemy" or result is results[0]
             # This step would be in doubt if it ran on the connection that the crash broke.
             execute = db.execute if case == "plain connection" else db.exec_driver_sql
             run.step("mail", lambda key: execute("SELECT 1").fetchone()[0])
@@ -291,7 +292,7 @@ def test_run_finishes_if_the_store_crashes_right_after_a_step_commits(
     monkeypatch.setattr(step_table.StepTransaction, "_commit", commit_and_crash)
     with tenure.connect(f"{server.url}?grace=6") as coordinator:
         job = tenure.job(coordinator, "job", max_attempts=1)(function)
-        assert job.run("first").state == ("done" if case == "unstorable result" else "waiting")
+        assert job.run("first").state == ("done" if case == "SQLAlchemy" else "waiting")
         with job:
             until(lambda: coordinator.jobs.run("job", "first").state == "done", "the run is done")
     assert len(results) == 1

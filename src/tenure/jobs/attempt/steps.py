@@ -443,10 +443,9 @@ class Steps:
                 # could not be stored.
                 steps = invocation.run.current.steps.values()
                 has_unstored = resolution.result_missing or any(each.result_missing for each in steps)
-                if not (has_unstored and await transaction.confirm()):
+                if not (has_unstored and await transaction.confirm() and await transaction.reconnect()):
                     why = f"the store crashed or failed over during step {options.name!r}"
                     raise EndAttempt(states.postponed(invocation.run, why, storage.now()))
-                await transaction.discard_broken_connection()
                 await invocation.save()
         step.finish(resolution)
         states.step_done(invocation.run)

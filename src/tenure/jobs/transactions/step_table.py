@@ -111,11 +111,14 @@ class StepTransaction:
                 return True
         return False
 
-    async def discard_broken_connection(self) -> None:
-        """Use the connection once, so that Django or SQLAlchemy notices if it is broken and reconnects next time."""
-        with contextlib.suppress(Exception):
-            async with self._database.transaction():
-                await self._database.execute("SELECT 1")
+    async def reconnect(self) -> bool:
+        """Return whether the application's connection works. Django and SQLAlchemy replace it after one failure."""
+        for _ in range(2):
+            with contextlib.suppress(Exception):
+                async with self._database.transaction():
+                    await self._database.execute("SELECT 1")
+                return True
+        return False
 
     async def _create_table(self) -> Exception | None:
         """Create the table. Errors are returned instead of raised, since another worker may have created it first."""
