@@ -7,7 +7,6 @@ import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 
@@ -220,17 +219,13 @@ def test_step_is_repeated_if_a_failover_loses_only_its_transaction(
         stored = await commit(*args)
         server.stop()
         promote(standby)
-        # Behave like a framework that reconnects, so that only the missing row can end the attempt.
-        monkeypatch.setattr(step_table.StepTransaction, "reconnect", AsyncMock(return_value=True))
         return stored
 
     def function(run: Any) -> None:
-        def credit(key: str) -> object:
+        def credit(key: str) -> None:
             db.execute("INSERT INTO credits VALUES (%s)", [run.id])
             if run.id == "first":
                 job.submit("follow-up", connection=db)
-            # With a result that cannot be stored, the attempt looks for the step's row before it gives up.
-            return None if standby_is_visible else object()
 
         with contextlib.closing(server.psycopg.connect(database)) as db:
             run.step("credit", credit, connection=db)
@@ -256,46 +251,38 @@ def test_step_is_repeated_if_a_failover_loses_only_its_transaction(
             )
 
 
-@pytest.mark.parametrize("case", ["SQLAlchemy", "plain connection", pytest.param("separate database", marks=long)])
-def test_run_finishes_if_the_store_crashes_right_after_a_step_commits(
-    server: DurablePostgres, monkeypatch: pytest.MonkeyPatch, case: str
+def test_steps_keep_their_session_settings_if_the_store_crashes_right_after_a_commit(
+    server: DurablePostgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sqlalchemy = pytest.importorskip("sqlalchemy")
-    server.execute("CREATE DATABASE other")
-    commit, results = step_table.StepTransaction._commit, []
+    server.execute("CREATE TABLE credits (tenant text)")
+    engine = sqlalchemy.create_engine(
+        "postgresql+psycopg://", creator=lambda: server.psycopg.connect(server.url), poolclass=sqlalchemy.NullPool
+    )
+    commit = step_table.StepTransaction._commit
 
     async def commit_and_crash(*args: Any) -> str:
         stored = await commit(*args)
         monkeypatch.undo()
-        # The periodic cleanup would also reveal the broken connection.
-        monkeypatch.setattr(step_table.StepTransaction, "delete_old_rows", AsyncMock())
         server.crash_one_backend()
         return stored
 
-    def connect() -> Any:
-        return server.psycopg.connect(server.url, dbname="other" if case == "separate database" else "postgres")
-
-    def credit(key: str) -> object:
-        # This result cannot be stored, so it is only available if the same attempt continues.
-        results.append(object())
-        return results[-1]
-
     def function(run: Any) -> None:
-        engine = sqlalchemy.create_engine("postgresql+psycopg://", creator=connect, poolclass=sqlalchemy.NullPool)
-        with contextlib.closing(connect() if case == "plain connection" else engine.connect()) as db:
-            result = run.step("credit", credit, connection=db)
-            assert case != "SQLAlchemy" or result is results[0]
-            # This step would be in doubt if it ran on the connection that the crash broke.
-            execute = db.execute if case == "plain connection" else db.exec_driver_sql
-            run.step("mail", lambda key: execute("SELECT 1").fetchone()[0])
+        insert = "INSERT INTO credits VALUES (current_setting('shop.tenant', true))"
+        with engine.connect() as db:
+            db.exec_driver_sql("SET shop.tenant = 'acme'")
+            db.commit()
+            for name in ("first", "second"):
+                run.step(name, lambda key: db.exec_driver_sql(insert), connection=db)
 
     monkeypatch.setattr(step_table.StepTransaction, "_commit", commit_and_crash)
-    with tenure.connect(f"{server.url}?grace=6") as coordinator:
-        job = tenure.job(coordinator, "job", max_attempts=1)(function)
-        assert job.run("first").state == ("done" if case == "SQLAlchemy" else "waiting")
-        with job:
-            until(lambda: coordinator.jobs.run("job", "first").state == "done", "the run is done")
-    assert len(results) == 1
+    with (
+        tenure.connect(f"{server.url}?grace=6") as coordinator,
+        tenure.job(coordinator, "job", max_attempts=1)(function) as job,
+    ):
+        job.submit("first")
+        until(lambda: coordinator.jobs.run("job", "first").state == "done", "the run is done")
+    assert server.execute("SELECT tenant FROM credits") == [("acme",), ("acme",)]
 
 
 def base_backup(server: DurablePostgres) -> None:

@@ -140,9 +140,6 @@ class Outbox(Protocol):
     def backlog(self, timeout: float) -> dict[str, tuple[int, float]]:
         """Return the number of rows and the timestamp of the oldest row for each job."""
 
-    def step_result(self, key: str, instance: str, timeout: float) -> str | None:
-        """Return what a step committed to ``tenure_steps`` in the same database, or None if no such row is visible."""
-
 
 def with_loss(losses: tuple[Loss, ...], new: Loss) -> tuple[Loss, ...]:
     """Append a data loss event. If the list is full, merge the two oldest entries into one that covers both."""

@@ -414,8 +414,8 @@ class Job(_JobBase[F_co]):
         """Submit a run, make one attempt in the current thread, and return the run's state afterwards.
 
         Exceptions from the job's function are not raised, so check the returned state. No attempt is made if the run is
-        not due, the job is paused, or a worker holds the run or one of the job's resources. With ``timeout`` or
-        ``item_concurrency``, the function runs on other threads while the current one waits.
+        not due, the job is paused or closed, or a worker holds the run or one of the job's resources. With ``timeout``
+        or ``item_concurrency``, the function runs on other threads while the current one waits.
         """
         return without_loop(self._client.run(id, args))
 

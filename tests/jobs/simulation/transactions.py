@@ -144,9 +144,6 @@ class OutboxStore(SimulatedStore):
     def identity(self, timeout: float) -> str:
         return self.identity_query
 
-    def step_result(self, key: str, instance: str, timeout: float) -> None:
-        """Find nothing, because the simulated steps write to a separate database."""
-
     def rows(self, after: int, limit: int, timeout: float) -> list[OutboxRow]:
         epoch = self._info.epoch
         rows = sorted(

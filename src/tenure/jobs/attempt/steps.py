@@ -433,20 +433,15 @@ class Steps:
         job.probe("after", options.name)
         if database.dialect == backend.promises.store == "postgresql":
             # The store may be the same server, so save the run once before recording the step as done. If the server
-            # has failed over by then, the step's row has to be checked again. If a later failover loses the commit, it
+            # has failed over by then, the next attempt checks the step's row. If a later failover loses the commit, it
             # also loses this save, so the run's next write fails. This is needed even if the store appears durable,
             # because a standby that is reconnecting or restoring from an archive cannot be seen.
             await invocation.save()
-            while backend.epoch_changes() != epoch_changes:
-                epoch_changes = backend.epoch_changes()
-                # A new attempt is preferable because it opens new connections, but it would not have the results that
-                # could not be stored.
-                steps = invocation.run.current.steps.values()
-                has_unstored = resolution.result_missing or any(each.result_missing for each in steps)
-                if not (has_unstored and await transaction.confirm() and await transaction.reconnect()):
-                    why = f"the store crashed or failed over during step {options.name!r}"
-                    raise EndAttempt(states.postponed(invocation.run, why, storage.now()))
-                await invocation.save()
+            if backend.epoch_changes() != epoch_changes:
+                # Start again even if the commit survived. The application's connection is probably broken, and a new
+                # one would lack the settings that the job's function has made, such as a tenant's ``search_path``.
+                why = f"the store crashed or failed over during step {options.name!r}"
+                raise EndAttempt(states.postponed(invocation.run, why, storage.now()))
         step.finish(resolution)
         states.step_done(invocation.run)
         await invocation.save()

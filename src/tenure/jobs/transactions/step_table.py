@@ -11,11 +11,9 @@ import contextlib
 import json
 import logging
 from collections.abc import Awaitable, Callable
-from functools import partial
 from hashlib import sha256
 from typing import Any, Final
 
-from tenure.core.errors import CoordinationError
 from tenure.jobs import sweep
 from tenure.jobs.attempt.invocation import Invocation
 from tenure.jobs.errors import NonRetryableError
@@ -83,7 +81,6 @@ class StepTransaction:
         self._job, self._run, self._storage = invocation.job, invocation.run, invocation.storage
         self._namespace = self._storage.backend.promises.namespace
         self._row = (self._namespace, key)
-        self._stored = ""
 
     async def perform(self, do: Callable[[], Awaitable[Resolution]]) -> Resolution:
         """Call ``do`` and commit, unless the step's row shows that it has already been committed.
@@ -97,28 +94,6 @@ class StepTransaction:
             return await self._transact(do)
         except _NoTable as error:
             raise refusal or error.__cause__ or error from None
-
-    async def confirm(self) -> bool:
-        """Return whether the commit is known to have survived a crash or failover of the store.
-
-        This reads the step's row through the store, because the application's connection is usually broken by then.
-        """
-        outbox, key, instance = self._storage.backend.outbox, self._row[1], self._run.instance
-        with contextlib.suppress(CoordinationError):
-            if outbox and await self._storage.call_outbox(partial(outbox.step_result, key, instance)) == self._stored:
-                # The runs that were submitted after the commit may still have been lost.
-                await self._after_commit()
-                return True
-        return False
-
-    async def reconnect(self) -> bool:
-        """Return whether the application's connection works. Django and SQLAlchemy replace it after one failure."""
-        for _ in range(2):
-            with contextlib.suppress(Exception):
-                async with self._database.transaction():
-                    await self._database.execute("SELECT 1")
-                return True
-        return False
 
     async def _create_table(self) -> Exception | None:
         """Create the table. Errors are returned instead of raised, since another worker may have created it first."""
@@ -142,11 +117,7 @@ class StepTransaction:
 
     async def _transact(self, do: Callable[[], Awaitable[Resolution]]) -> Resolution:
         # Do not retry ``do`` here after a deadlock, because a rollback does not undo changes to Python objects.
-        self._stored = await self._commit(do)
-        return await self._after_commit()
-
-    async def _after_commit(self) -> Resolution:
-        found = json.loads(self._stored)
+        found = json.loads(await self._commit(do))
         await submit_stored(self._storage, found.get("submitted", []))
         return Resolution(True, "worker", self._storage.now(), found.get("result"), "result" not in found)
 

@@ -24,8 +24,6 @@ _DELETE: Final = f"""DELETE FROM tenure_outbox
 _BACKLOG: Final = (
     "SELECT job, count(*), extract(epoch FROM min(written)) FROM tenure_outbox WHERE namespace = $1 GROUP BY job"
 )
-_SEES_STEPS: Final = "SELECT 1 WHERE has_table_privilege(to_regclass('tenure_steps'), 'SELECT')"
-_STEP_RESULT: Final = "SELECT result FROM tenure_steps WHERE namespace = $1 AND step_key = $2 AND instance = $3"
 
 
 class PostgresOutbox:
@@ -62,8 +60,3 @@ class PostgresOutbox:
     def backlog(self, timeout: float) -> dict[str, tuple[int, float]]:
         rows = self._run(_BACKLOG, time.monotonic() + timeout, self._namespace)
         return {job.decode(): (int(count), float(oldest)) for job, count, oldest in rows}
-
-    def step_result(self, key: str, instance: str, timeout: float) -> str | None:
-        deadline = time.monotonic() + timeout
-        rows = self._run(_SEES_STEPS, deadline) and self._run(_STEP_RESULT, deadline, self._namespace, key, instance)
-        return str(rows[0][0].decode()) if rows else None
