@@ -12,7 +12,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Sequence
-from contextlib import ExitStack
 from pathlib import Path
 from socket import socket
 
@@ -132,16 +131,22 @@ def _exit_on_eof() -> None:
 def free_ports(count: int) -> list[int]:
     """Return distinct loopback ports that were unused at the time of the call.
 
+    Under pytest-xdist, each worker draws from its own share of the ports, so parallel tests never get the same one.
+
     >>> len(set(free_ports(3)))
     3
     """
-    with ExitStack() as stack:
-        ports = []
-        for _ in range(count):
-            probe = stack.enter_context(socket())
+    workers = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1"))
+    worker = int("".join(filter(str.isdigit, os.environ.get("PYTEST_XDIST_WORKER", ""))) or 0)
+    ports: list[int] = []
+    while len(ports) < count:
+        with socket() as probe:
             probe.bind(("127.0.0.1", 0))
-            ports.append(int(probe.getsockname()[1]))
-        return ports
+            port = int(probe.getsockname()[1])
+        # Ignore the lowest bit, because Linux prefers odd ports here.
+        if port // 2 % workers == worker % workers and port not in ports:
+            ports.append(port)
+    return ports
 
 
 if __name__ == "__main__":
