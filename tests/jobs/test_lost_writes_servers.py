@@ -251,14 +251,35 @@ def test_step_is_repeated_if_a_failover_loses_only_its_transaction(
             )
 
 
-def test_steps_keep_their_session_settings_if_the_store_crashes_right_after_a_commit(
-    server: DurablePostgres, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def tenants_written_by_two_steps(server: DurablePostgres) -> list[Any]:
+    """Run a job whose steps depend on a session setting, on a connection that reconnects automatically."""
     sqlalchemy = pytest.importorskip("sqlalchemy")
     server.execute("CREATE TABLE credits (tenant text)")
     engine = sqlalchemy.create_engine(
         "postgresql+psycopg://", creator=lambda: server.psycopg.connect(server.url), poolclass=sqlalchemy.NullPool
     )
+
+    def function(run: Any) -> None:
+        insert = "INSERT INTO credits VALUES (current_setting('shop.tenant', true))"
+        with engine.connect() as db:
+            db.exec_driver_sql("SET shop.tenant = 'acme'")
+            db.exec_driver_sql("SET application_name = 'shop'")
+            db.commit()
+            for name in ("first", "second"):
+                run.step(name, lambda key: db.exec_driver_sql(insert), connection=db)
+
+    with (
+        tenure.connect(f"{server.url}?grace=6") as coordinator,
+        tenure.job(coordinator, "job", max_attempts=1)(function) as job,
+    ):
+        job.submit("first")
+        until(lambda: coordinator.jobs.run("job", "first").state == "done", "the run is done")
+    return list(server.execute("SELECT tenant FROM credits"))
+
+
+def test_steps_keep_their_session_settings_if_the_store_crashes_right_after_a_commit(
+    server: DurablePostgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
     commit = step_table.StepTransaction._commit
 
     async def commit_and_crash(*args: Any) -> str:
@@ -267,22 +288,22 @@ def test_steps_keep_their_session_settings_if_the_store_crashes_right_after_a_co
         server.crash_one_backend()
         return stored
 
-    def function(run: Any) -> None:
-        insert = "INSERT INTO credits VALUES (current_setting('shop.tenant', true))"
-        with engine.connect() as db:
-            db.exec_driver_sql("SET shop.tenant = 'acme'")
-            db.commit()
-            for name in ("first", "second"):
-                run.step(name, lambda key: db.exec_driver_sql(insert), connection=db)
-
     monkeypatch.setattr(step_table.StepTransaction, "_commit", commit_and_crash)
-    with (
-        tenure.connect(f"{server.url}?grace=6") as coordinator,
-        tenure.job(coordinator, "job", max_attempts=1)(function) as job,
-    ):
-        job.submit("first")
-        until(lambda: coordinator.jobs.run("job", "first").state == "done", "the run is done")
-    assert server.execute("SELECT tenant FROM credits") == [("acme",), ("acme",)]
+    assert tenants_written_by_two_steps(server) == [("acme",), ("acme",)]
+
+
+def test_steps_keep_their_session_settings_if_the_connection_breaks_during_cleanup(
+    server: DurablePostgres, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    check_rows = step_table.StepTransaction._check_rows
+
+    async def disconnect_and_check(*args: Any) -> int:
+        monkeypatch.undo()
+        server.execute("SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE application_name = 'shop'")
+        return await check_rows(*args)
+
+    monkeypatch.setattr(step_table.StepTransaction, "_check_rows", disconnect_and_check)
+    assert tenants_written_by_two_steps(server) == [("acme",), ("acme",)]
 
 
 def base_backup(server: DurablePostgres) -> None:

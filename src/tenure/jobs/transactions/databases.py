@@ -32,6 +32,10 @@ _DIALECTS: Final[dict[str, Dialect]] = {
 # The libpq transaction statuses ACTIVE, INTRANS and INERROR.
 _PQ_IN_TRANSACTION: Final = (1, 2, 3)
 _MYSQL_IN_TRANSACTION: Final = 1
+# SQLSTATE prefixes for connection failures, terminated sessions and transaction timeouts.
+_POSTGRESQL_DISCONNECTED: Final = ("08", "57P", "25P03", "25P04")
+# MySQL's codes for a missing privilege, a lock timeout, a deadlock and a query timeout.
+_MYSQL_STILL_CONNECTED: Final = frozenset((1142, 1205, 1213, 3024))
 
 
 class Database(ABC):
@@ -125,6 +129,14 @@ def error_codes(error: BaseException) -> set[object]:
         found.update(getattr(each, name, None) for name in ("sqlstate", "pgcode"))
         found.update(code for code in each.args[:1] if type(code) is int)
     return found
+
+
+def may_have_disconnected(database: Database, error: BaseException) -> bool:
+    """Return False if a driver's error is known to have left the connection open, as a lock timeout does."""
+    codes = error_codes(error)
+    if database.dialect == "postgresql":
+        return not any(isinstance(code, str) and not code.startswith(_POSTGRESQL_DISCONNECTED) for code in codes)
+    return database.dialect == "mysql" and not codes & _MYSQL_STILL_CONNECTED
 
 
 def _with_causes(error: BaseException | None) -> Iterator[BaseException]:

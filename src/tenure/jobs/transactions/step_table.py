@@ -14,12 +14,20 @@ from collections.abc import Awaitable, Callable
 from hashlib import sha256
 from typing import Any, Final
 
-from tenure.jobs import sweep
+from tenure.core.errors import CoordinationError
+from tenure.jobs import states, sweep
+from tenure.jobs.attempt.claim import EndAttempt
 from tenure.jobs.attempt.invocation import Invocation
 from tenure.jobs.errors import NonRetryableError
 from tenure.jobs.records import Resolution, describe
 from tenure.jobs.storage import slot
-from tenure.jobs.transactions.databases import Database, DjangoDatabase, error_codes, is_in_test_case
+from tenure.jobs.transactions.databases import (
+    Database,
+    DjangoDatabase,
+    error_codes,
+    is_in_test_case,
+    may_have_disconnected,
+)
 from tenure.jobs.transactions.outbox import submit_stored, take_deferred
 from tenure.jobs.transactions.uncommitted import uncommitted
 
@@ -225,7 +233,8 @@ class StepTransaction:
     async def delete_old_rows(self) -> None:
         """Periodically delete a few of the job's expired rows.
 
-        This runs after a step, because tenure has no connection of its own to the application's database.
+        This runs after a step, because tenure has no connection of its own to the application's database. Raises
+        EndAttempt if the connection breaks. Other errors are only logged.
         """
         job, now = self._job, self._storage.monotonic()
         if now < job.cleanup_at.get(self._name, now):
@@ -236,6 +245,10 @@ class StepTransaction:
                 job.cleanup_at[self._name] = now
         except Exception as error:
             log.warning("job.steps_not_deleted name=%s step=%s error=%s", job.name, self._name, describe(error))
+            if not isinstance(error, CoordinationError) and may_have_disconnected(self._database, error):
+                # Django and SQLAlchemy would reconnect without the session settings that the job's function has made.
+                why = f"the database connection broke after step {self._name!r}"
+                raise EndAttempt(states.postponed(self._run, why, self._storage.now())) from error
 
     async def _check_rows(self) -> int:
         database, storage, now = self._database, self._storage, self._storage.earliest()
