@@ -7,6 +7,10 @@ A node announces that it is closing by opening a client connection to each peer,
 recognizes. It counts a peer toward the remaining quorum only after that peer has accepted the connection. If two nodes
 close at the same moment, at least one of them therefore knows about the other, so they cannot both assume that the
 other will keep running.
+
+Workers must not start new work during a drain, because they may lose the quorum before they can save the result. The
+draining node therefore notifies its own clients repeatedly, and pings its peers so that they notify theirs. The
+notifications expire, so that workers resume by themselves however the drain ends.
 """
 
 from __future__ import annotations
@@ -19,6 +23,8 @@ from typing import Final
 from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.node import Node
 from tenure.cluster.platform.ports import Connection, Env, Hello
+from tenure.cluster.protocol.codec import frame, pack
+from tenure.cluster.protocol.codes import CLOSING_NODE_PREFIX, Op
 from tenure.core.errors import CoordinationError
 
 logger = logging.getLogger(__name__)
@@ -27,11 +33,15 @@ DRAIN_TIMEOUT_S: Final = 20.0
 # How long to keep running after the last lease is released, because its worker may still be writing history.
 IDLE_S: Final = 0.5
 RETRY_S: Final = 0.2
+# This is also the delay before the first notification, so that a rolling restart does not pause the workers.
+NOTIFY_EVERY_S: Final = 0.25
+
+_PING: Final = frame(pack((1, 0, (int(Op.PING),))))
 
 
 def _announcement_id(hello: Hello) -> bytes:
     """Return the client id that announces this node's shutdown. It is different for each start of the node."""
-    return b"closing:" + bytes(hello.boot or b"")
+    return CLOSING_NODE_PREFIX + bytes(hello.boot or b"")
 
 
 class NodeDrain:
@@ -60,7 +70,7 @@ class NodeDrain:
         self._stop = stop
         self._shared = shared
         self._began: float | None = None
-        self._leases_seen_at = 0.0
+        self._leases_seen_at = self._notified_at = 0.0
         self._announcing: dict[str, asyncio.Task[None]] = {}
         self._announced: dict[str, Connection] = {}
 
@@ -77,7 +87,7 @@ class NodeDrain:
         working = [peer for peer in peers if not node.server.connections.has_client(_announcement_id(peers[peer]))]
         reason = self._reason_to_stop(len(voters) // 2 + 1, len(peers), working, now)
         if self._began is None:
-            self._began = now
+            self._began = self._notified_at = now
             if reason:
                 return True
             logger.info("node.draining node=%s timeout_s=%g", node.address, self.timeout_s)
@@ -93,6 +103,11 @@ class NodeDrain:
                 node.server.table.lease_count,
             )
             return True
+        if now - self._notified_at >= NOTIFY_EVERY_S:
+            self._notified_at = now
+            node.server.notify_draining()
+            for connection in self._announced.values():
+                connection.write(_PING)
         return False
 
     def _reason_to_stop(self, quorum: int, connected: int, working: list[str], now: float) -> str:

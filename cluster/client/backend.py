@@ -208,7 +208,10 @@ class RaftBackend(Backend):
 
         return self.request(Operation(page.about, page.frame, read), timeout_s)
 
-    # The server's clock and its history of restores from backups, which the job engine reads.
+    # Information about the group that the job engine reads.
+
+    def is_draining(self) -> bool:
+        return self._group_info.is_draining()
 
     def server_wall(self) -> float | None:
         # A local node runs in this process, so there is no separate server clock.

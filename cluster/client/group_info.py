@@ -1,18 +1,21 @@
-"""Reads what the job engine needs from the Raft leader's status: its wall clock and the history of restores."""
+"""Tracks what the job engine needs to know about a Raft group: its wall clock, restores, and draining nodes."""
 
 from __future__ import annotations
 
 import functools
-from typing import Final
+from typing import Any, Final
 
 from tenure.cluster.client.link.dispatcher import Dispatcher, LinkListener
 from tenure.cluster.client.operations import MEMBERS, Operation, OperationRequest
 from tenure.cluster.client.replies import Reply
+from tenure.cluster.protocol.codes import Push
 from tenure.core.backend import TIMEOUT_S, Loss
 from tenure.core.errors import Unavailable
 from tenure.core.runtime.call_loop import Call
 
 REFRESH_INTERVAL_S: Final = 60.0
+# A drain is considered over if no notification has arrived for this long.
+DRAINING_EXPIRY_S: Final = 2.0
 
 
 class GroupInfoCache(LinkListener):
@@ -26,7 +29,14 @@ class GroupInfoCache(LinkListener):
         self._dispatcher = dispatcher
         self.losses: tuple[Loss, ...] | None = None
         self._wall_offset: float | None = None
-        self._refresh_at = float("-inf")
+        self._refresh_at = self._draining_until = float("-inf")
+
+    def pushed(self, push: list[Any]) -> None:
+        if push[0] == Push.DRAINING:
+            self._draining_until = self._dispatcher.clock() + DRAINING_EXPIRY_S
+
+    def is_draining(self) -> bool:
+        return self._dispatcher.clock() < self._draining_until
 
     def linked(self, cluster_id: bytes) -> None:
         # Clear the cache, because the group may have been restored since the last connection. Comparing cluster ids

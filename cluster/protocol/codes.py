@@ -1,6 +1,7 @@
 """The numeric codes of operations, reply statuses, events and push messages. See docs/protocol.md."""
 
 from enum import IntEnum
+from typing import Final
 
 
 class Op(IntEnum):
@@ -108,6 +109,11 @@ class Push(IntEnum):
     LEADER = 1
     REVOKED = 2
     MEMBERS = 3
+    DRAINING = 4
+
+
+# A closing node connects to its peers with a client id that starts with this prefix. See ``drain.py``.
+CLOSING_NODE_PREFIX: Final = b"closing:"
 
 
 class RowFlag(IntEnum):

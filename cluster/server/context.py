@@ -9,7 +9,7 @@ from typing import Any
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.platform.ports import Env, ReplicatedLog
 from tenure.cluster.protocol.codec import pack, unpack
-from tenure.cluster.protocol.codes import Op
+from tenure.cluster.protocol.codes import Op, Push
 from tenure.cluster.server import replies
 from tenure.cluster.server.batcher import Batcher
 from tenure.cluster.server.cluster_time import ClusterClock
@@ -91,3 +91,7 @@ class ServerContext(ABC):
             self.batcher.submit(TICK, applied)
         else:
             self.reply(number, rid, replies.overloaded("REQUESTS_QUEUED_MAX"))
+
+    def notify_draining(self) -> None:
+        """Tell this node's clients that the quorum depends on a node that is about to stop."""
+        self.connections.broadcast(replies.push(int(Push.DRAINING)))

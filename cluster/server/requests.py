@@ -8,7 +8,7 @@ from typing import Any, Final
 from tenure.cluster._wire import RequestHandlerFields
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.codec import pack, unpack
-from tenure.cluster.protocol.codes import Op, Status
+from tenure.cluster.protocol.codes import CLOSING_NODE_PREFIX, Op, Status
 from tenure.cluster.protocol.limits import (
     LEASES_PAGE_MAX,
     PAGES_QUEUED_MAX,
@@ -99,6 +99,8 @@ class RequestHandler(RequestHandlerFields):
         context = self._context
         code, *arguments = operation
         if code == Op.PING:
+            if client.connection.hello.incarnation.startswith(CLOSING_NODE_PREFIX):
+                context.notify_draining()
             return replies.OK
         if code == Op.STATUS:
             return replies.encode(Status.OK, context.status())

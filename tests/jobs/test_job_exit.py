@@ -51,11 +51,33 @@ def test_exit_finishes_the_current_run_and_starts_no_other(worker: str) -> None:
     assert "job.closed_at_exit name=job" in err
 
 
+def test_exit_of_a_celery_pool_process_finishes_the_current_run() -> None:
+    pytest.importorskip("celery")
+    _, out, err, _ = run(
+        """
+        import celery, celery.signals, signal
+        app = celery.Celery(broker="memory://")
+        @app.task
+        def start_job():
+            @tenure.job(tenure.local(), "job")
+            def job(run):
+                os.kill(os.getppid(), signal.SIGTERM)
+                run.step("work", lambda key: eventually(lambda: job.closed, 20))
+                os.write(1, b"the step was saved")
+            job.submit("a")
+            job.start()
+        start_job.delay()
+        app.worker_main(["worker", "--concurrency=1"])
+        """
+    )
+    assert "the step was saved" in out, err
+
+
 def test_hung_run_does_not_block_exit() -> None:
     status, _, _, took = run(
         """
-        from tenure.jobs import decorators
-        decorators.EXIT_WAIT_S = 0.5
+        from tenure.jobs import closing
+        closing.CLOSE_JOBS_S = 0.5
         began = threading.Event()
         job = tenure.job(tenure.local(), "job")(lambda run: (began.set(), threading.Event().wait()))
         job.submit("a")

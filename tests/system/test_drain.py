@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -145,3 +147,48 @@ def test_shared_nodes_wait_for_a_worker_that_does_not_run_a_node(group: Group) -
     lease.release()
     for each in closing:
         each.result(30)
+
+
+@pytest.mark.parametrize("loop", [False, True], ids=["runs", "loop"])
+def test_workers_start_no_work_during_a_drain_and_resume_when_the_quorum_is_safe(group: Group, loop: bool) -> None:
+    first, second, _ = group.start()
+    group.opened.append(worker := tenure.connect(group.addresses, timeout=30))
+    calls: list[str] = []
+    finish = threading.Event()
+
+    def send(key: str) -> None:
+        calls.append(key)
+        finish.wait(60)
+
+    def function(run: Any, *item: int) -> None:
+        run.step("send", send)
+
+    each = (lambda run, after: [1, 2][after or 0 :]) if loop else None
+    with tenure.job(worker, "job", each=each, concurrency=1)(function) as job:
+        job.submit("a")
+        eventually(lambda: calls, 30)
+        if not loop:
+            job.submit("b")
+        first.close()
+        closing = group.close(second)
+        eventually(worker._backend.is_draining, 30)
+        finish.set()
+        eventually(lambda: worker.jobs.run("job", "a").state != "running", 30)
+        unfinished = "a" if loop else "b"
+        assert (job.run(unfinished).state, len(calls)) == ("ready", 1)
+
+        group.join(0)
+        closing.result(30)
+        eventually(lambda: worker.jobs.run("job", unfinished).state == "done", 30)
+        assert len(calls) == 2
+
+
+@pytest.mark.parametrize("leader", [1, 2], ids=["the draining node leads", "the other node leads"])
+def test_clients_are_notified_of_a_drain(group: Group, leader: int) -> None:
+    first, second, busy = group.start()
+    hold(busy)
+    first.close()
+    with tenure.connect(group.addresses, role="admin", timeout=30) as admin:
+        admin.transfer_leadership(group.addresses[leader], timeout=30)
+    group.close(second)
+    eventually(busy._backend.is_draining, 30)

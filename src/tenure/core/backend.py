@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from tenure.core import arguments
@@ -22,7 +22,8 @@ from tenure.core.limits import NODE_ID_MAX_BYTES
 from tenure.core.promises import Promises
 from tenure.core.runtime.call_loop import Call, CallLoop
 from tenure.core.runtime.io_thread import IoThread
-from tenure.core.runtime.shutdown import Shutdown
+from tenure.core.runtime.shutdown import CLOSE_POLL_S, Shutdown
+from tenure.core.runtime.steps import without_loop
 from tenure.core.runtime.waiters import TaskWaiter, ThreadWaiter, Waiter
 from tenure.core.values import (
     ClusterStatus,
@@ -39,6 +40,8 @@ from tenure.core.values import (
 
 TIMEOUT_S: Final = 5.0
 CLOSE_LIMIT_S: Final = 5.0
+# How long the runs of an unclosed job get to finish when its coordinator closes or its process exits.
+CLOSE_JOBS_S: Final = 30.0
 CLOSE_GRACE_S: Final = 1.0
 LOSSES_KEPT: Final = 16
 # ``release`` waits for the backend's confirmation if ``lease.reason`` is one of these, because the lease may still
@@ -183,6 +186,8 @@ class Backend(ABC):
         lists_in_order: whether ``records`` returns keys in ascending order.
         limits_records: whether the capacity for records is limited, in which case ``records_used`` is supported.
         outbox: the transactional outbox, or None if the backend does not have one.
+        close_jobs: set by the job engine. ``close_jobs(backend, limit_s, blocking)`` closes the backend's jobs, waits
+            for their runs, and returns the seconds that this took. If ``blocking`` is true, it never suspends.
 
     Args:
         io: the backend's own I/O thread, if it has one. The thread stops when the backend does.
@@ -195,6 +200,7 @@ class Backend(ABC):
     lists_in_order = False
     limits_records = False
     outbox: Outbox | None = None
+    close_jobs: Callable[[Backend, float, bool], Awaitable[float]] | None = None
 
     def __init__(
         self,
@@ -256,6 +262,13 @@ class Backend(ABC):
     def server_wall(self) -> float | None:
         """Return the server's current Unix time, or None if it is unknown. Thread-safe, and does no I/O."""
         return None
+
+    def is_draining(self) -> bool:
+        """Return whether the backend is about to stop, so that new work may be unable to save its results.
+
+        This method is thread-safe and does no I/O.
+        """
+        return False
 
     def epoch_changes(self) -> int:
         """Return a counter that increases when a response reveals a crash, failover or restore of a store.
@@ -440,24 +453,41 @@ class Backend(ABC):
         """Shut down automatically once the backend is garbage-collected and has no leases or pending calls."""
         weakref.finalize(self, self.shutdown.end_when_idle).atexit = False
 
-    def close(self, limit_s: float) -> None:
-        """Close the backend and wait for it to stop. If interrupted, closing continues in the background."""
+    def close(self, limit_s: float | None) -> None:
+        """Close the backend and wait for it to stop. If interrupted, closing continues in the background.
+
+        A limit of None allows ``CLOSE_JOBS_S`` for jobs and then ``CLOSE_LIMIT_S`` for other lease holders.
+        """
         waiter = ThreadWaiter()
         try:
+            limit_s = without_loop(self._finish_jobs(limit_s, blocking=True))
             if self.shutdown.begin(limit_s, lambda: waiter.finish(None)):
                 waiter.wait_for(self.shutdown.longest_s(limit_s) + CLOSE_GRACE_S)
         except BaseException:
-            self.shutdown.begin_and_end(limit_s)
+            self.close_soon(limit_s)
             raise
         self.shutdown.end()
 
-    async def close_async(self, limit_s: float) -> None:
+    async def close_async(self, limit_s: float | None) -> None:
         """The asyncio version of ``close``."""
         try:
+            limit_s = await self._finish_jobs(limit_s, blocking=False)
             waiter = TaskWaiter()
             if self.shutdown.begin(limit_s, lambda: waiter.finish(None)):
                 await waiter.future
         except BaseException:
-            self.shutdown.begin_and_end(limit_s)
+            self.close_soon(limit_s)
             raise
         self.shutdown.end()
+
+    def close_soon(self, limit_s: float | None) -> None:
+        """Close the backend in the background, without letting its jobs finish first."""
+        self.shutdown.begin_and_end(CLOSE_LIMIT_S if limit_s is None else limit_s)
+
+    async def _finish_jobs(self, limit_s: float | None, *, blocking: bool) -> float:
+        """Close the backend's jobs, and return the limit that remains for other lease holders."""
+        took_s = 0.0
+        if self.close_jobs is not None and limit_s != 0 and self.alive():
+            took_s = await self.close_jobs(self, limit_s or CLOSE_JOBS_S, blocking)
+        # Keep a positive limit positive, because 0 would skip draining an embedded node.
+        return CLOSE_LIMIT_S if limit_s is None else max(limit_s - took_s, min(limit_s, CLOSE_POLL_S))

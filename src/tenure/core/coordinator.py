@@ -335,21 +335,25 @@ class Coordinator(CandidateApi):
         backend, timeout_s = self._open("transfer_leadership", timeout)
         return self._run(backend.transfer_leadership(to, timeout_s))
 
-    def close(self, *, limit: arguments.Seconds = CLOSE_LIMIT_S) -> None:
+    def close(self, *, limit: arguments.Seconds | None = None) -> None:
         """Close the coordinator, without releasing leases whose work is still running. Closing twice is harmless.
 
-        The ``lost`` event of every held lease is set, and the holders get up to ``limit`` seconds (0 to 1 day) to
-        finish and release their leases. Any leases that remain are left to expire. Calls that are waiting for a lease
-        raise ``Unavailable``. If several threads call this method, the earliest deadline applies. If the call is
-        interrupted or cancelled, closing continues in the background.
+        First, any jobs that are still running are closed, and their current runs get up to 30 seconds to finish. Then
+        the ``lost`` event of every held lease is set, and the holders get up to 5 seconds to finish and release their
+        leases. Any leases that remain are left to expire. Calls that are waiting for a lease raise ``Unavailable``. If
+        the call is interrupted or cancelled, closing continues in the background without waiting for jobs.
 
         If this process runs a Raft node that the other nodes need for their quorum, the node keeps running until they
         have finished their work, for at most the ``drain_timeout`` passed to ``join``. ``limit=0`` skips that wait.
 
+        Args:
+            limit: the total time for runs and lease holders to finish, in seconds (0 to 1 day), instead of the 30 and 5
+                seconds above. If several threads call this method, the earliest deadline applies.
+
         Raises:
             UsageError: ``limit`` is invalid, or the method was called on the coordinator's I/O thread.
         """
-        limit_s = arguments.limit_s(limit, "limit")
+        limit_s = None if limit is None else arguments.limit_s(limit, "limit")
         if backend := self._backends.close():
             backend.check_blocking()
             backend.close(limit_s)
@@ -363,7 +367,7 @@ class Coordinator(CandidateApi):
 
     def _close_soon(self, limit_s: float) -> None:
         if backend := self._backends.close():
-            backend.shutdown.begin_and_end(limit_s)
+            backend.close_soon(limit_s)
 
     def __repr__(self) -> str:
         return f"<Coordinator {self.node_id} {'closed' if self.closed else 'open'}>"
@@ -516,9 +520,9 @@ class AsyncCoordinator(AsyncCandidateApi):
         """See ``Coordinator.members``."""
         return AsyncGroupMembers(self._backends)
 
-    async def close(self, *, limit: arguments.Seconds = CLOSE_LIMIT_S) -> None:
+    async def close(self, *, limit: arguments.Seconds | None = None) -> None:
         """See ``Coordinator.close``."""
-        limit_s = arguments.limit_s(limit, "limit")
+        limit_s = None if limit is None else arguments.limit_s(limit, "limit")
         if backend := self._backends.close():
             await backend.close_async(limit_s)
 

@@ -14,6 +14,7 @@ from tenure.core.errors import CoordinationError, UsageError
 from tenure.electors.context import AnyLease
 from tenure.jobs import states, status, sweep
 from tenure.jobs.attempt.claim import Claim, owner_of
+from tenure.jobs.closing import ActiveJob
 from tenure.jobs.codec import NewerFormat, encode
 from tenure.jobs.definition import YEARS_MS, Definition, seconds
 from tenure.jobs.executor import LEASE_WAIT_S, attempt, check_claimable, holding
@@ -149,6 +150,13 @@ class Client:
 
     async def run(self, id: RunId, args: Sequence[object]) -> RunState:
         """Submit a run and make one attempt, unless it is not due or another worker holds it."""
+        active = ActiveJob(self._job)
+        try:
+            return await self._run(id, args)
+        finally:
+            active.forget()
+
+    async def _run(self, id: RunId, args: Sequence[object]) -> RunState:
         job, storage, new = self._job, self._storage, await self._new_run(id, args)
         id = new.id
         await storage.refresh_controls()

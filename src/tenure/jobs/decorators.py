@@ -6,46 +6,35 @@ import asyncio
 import concurrent.futures
 import contextvars
 import inspect
-import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from datetime import datetime
-from typing import Any, Final, Generic, Literal, Protocol, TypeVar, cast, overload
-from weakref import WeakSet
+from typing import Any, Generic, Literal, Protocol, TypeVar, cast, overload
 
 from tenure.core.arguments import Seconds
 from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import UsageError
-from tenure.core.runtime.forks import PerProcess, this_process
+from tenure.core.runtime.forks import this_process
 from tenure.core.runtime.io_thread import on_io_thread, threads_stopped
-from tenure.core.runtime.main_thread import wait_while, when_main_thread_ends
 from tenure.core.runtime.steps import without_loop
 from tenure.core.runtime.thread_pool import ThreadPool
 from tenure.electors import context
 from tenure.jobs.children import reset_sigterm_in_children
 from tenure.jobs.client import Client
+from tenure.jobs.closing import UNREGISTER_WAIT_S, ActiveJob, close_jobs_at_exit, is_called_from
 from tenure.jobs.definition import Definition, JobSettings, LoopSettings, ScheduleSettings, takes
 from tenure.jobs.signatures import F_co, typed_for_loops, typed_run, typed_submit
 from tenure.jobs.status import RunState
-from tenure.jobs.storage import JobStorage, is_run_lease_of
+from tenure.jobs.storage import JobStorage
 from tenure.jobs.values import RunId
 from tenure.jobs.worker.dispatcher import serve
 from tenure.jobs.worker.served import Runner, ServedJob
-
-log = logging.getLogger(__name__)
 
 AnyCoordinator = Coordinator | AsyncCoordinator
 J = TypeVar("J", bound="_JobBase")
 F = TypeVar("F", bound=Callable[..., object])
 AsyncF = TypeVar("AsyncF", bound=Callable[..., Awaitable[object]])
 IsLoop_co = TypeVar("IsLoop_co", bound=bool, covariant=True)
-
-# After the last run has ended, ``close`` waits this long for the worker to unregister from the backend.
-UNREGISTER_WAIT_S: Final = 2.0
-# When the main thread ends, the process waits this long for the runs of jobs that were not closed.
-EXIT_WAIT_S: Final = 30.0
-
-_unclosed: Final[PerProcess[WeakSet[ServedJob]]] = PerProcess(WeakSet)
 
 
 class BlockingJobDecorator(Protocol[IsLoop_co]):
@@ -231,7 +220,7 @@ def _may_await(function: Callable[..., object]) -> bool:
 class _Threads:
     """A ``Runner`` that executes a blocking job on a thread pool."""
 
-    alive = running = True
+    alive = True
 
     def __init__(self, job: Definition) -> None:
         self.pool = ThreadPool(f"tenure {job.name}", job.concurrency)
@@ -256,10 +245,6 @@ class _Tasks:
     @property
     def alive(self) -> bool:
         return not self._loop.is_closed()
-
-    @property
-    def running(self) -> bool:
-        return self._loop.is_running()
 
     def spawn(self, work: Callable[[], Coroutine[Any, Any, None]], skipped: Callable[[], object]) -> None:
         began = False
@@ -287,24 +272,10 @@ class _Tasks:
             skipped()
 
 
-def _close_at_exit() -> None:
-    """Close the remaining jobs, so that no step runs after Python has shut down its thread pools."""
-
-    def can_work(served: ServedJob) -> bool:
-        return served.runner.running and not served.job.storage.coordinator.closed
-
-    jobs = list(_unclosed.get())
-    for served in jobs:
-        if can_work(served) and not served.stopping:
-            log.warning("job.closed_at_exit name=%s reason=%s", served.job.name, "the main thread has ended")
-        served.job.stopping.set()
-        served.stop()
-    wait_while(lambda: any(each.busy and can_work(each) for each in jobs), EXIT_WAIT_S)
-    concurrent.futures.wait([each.gone for each in jobs if can_work(each)], UNREGISTER_WAIT_S)
-
-
 class _JobBase(Generic[F_co]):
     """Base class of ``Job`` and ``AsyncJob``."""
+
+    _active: ActiveJob
 
     def __init__(self, definition: Definition) -> None:
         self._job, self._client = definition, Client(definition)
@@ -338,11 +309,11 @@ class _JobBase(Generic[F_co]):
                 f"job {self.name!r} has already been started or closed",
                 "a job can only be started once; apply the decorator again to create a new one",
             )
-        when_main_thread_ends(_close_at_exit)
+        close_jobs_at_exit()
         job.started_at = job.storage.monotonic()
         self._served, self._started_in = ServedJob(job, runner), this_process()
+        self._active = ActiveJob(job, self._served)
         serve(self._served)
-        _unclosed.get().add(self._served)
 
     def _stop_new_runs(self) -> None:
         self._job.stopping.set()
@@ -351,8 +322,7 @@ class _JobBase(Generic[F_co]):
 
     def _may_wait(self) -> bool:
         """Return whether ``close`` may wait. It must not when called from the job itself or in a forked child."""
-        inside = any(is_run_lease_of(self.name, lease.name) for lease in context.leases.get())
-        return self._started_in is this_process() and not inside
+        return self._started_in is this_process() and not is_called_from(self._job)
 
     def _renew(self) -> None:
         """Reset a closed job so that it can be started again, for example between an application's tests."""
@@ -414,16 +384,18 @@ class Job(_JobBase[F_co]):
         """Submit a run, make one attempt in the current thread, and return the run's state afterwards.
 
         Exceptions from the job's function are not raised, so check the returned state. No attempt is made if the run is
-        not due, the job is paused or closed, or a worker holds the run or one of the job's resources. With ``timeout``
-        or ``item_concurrency``, the function runs on other threads while the current one waits.
+        not due, the job is paused or closed, an embedded node is draining, or a worker holds the run or one of the
+        job's resources. With ``timeout`` or ``item_concurrency``, the function runs on other threads while the current
+        one waits.
         """
         return without_loop(self._client.run(id, args))
 
     def start(self) -> None:
         """Start executing runs on daemon threads, and return immediately.
 
-        If the main thread ends before ``close`` is called, the job is closed then, and its runs get up to 30 seconds to
-        finish. Raises UsageError if the job has already been started or closed, or the main thread has ended.
+        If the coordinator closes or the main thread ends before ``close`` is called, the job is closed then, and its
+        runs get up to 30 seconds to finish. Raises UsageError if the job has already been started or closed, or the
+        main thread has ended.
         """
         threads = _Threads(self._job)
         self._start(threads)
@@ -440,8 +412,8 @@ class Job(_JobBase[F_co]):
                 while not self._threads.pool.close(60.0):
                     pass
             finally:
-                # If Ctrl-C interrupted the wait, do not wait again at exit.
-                _unclosed.get().discard(self._served)
+                # If Ctrl-C interrupted the wait, do not wait again when the coordinator closes or at exit.
+                self._active.forget()
             concurrent.futures.wait([self._served.gone], UNREGISTER_WAIT_S)
 
     def __enter__(self) -> Job[F_co]:
@@ -487,8 +459,11 @@ class AsyncJob(_JobBase[F_co]):
         """See ``Job.close``. Cancelling this call does not cancel the runs in progress."""
         self._stop_new_runs()
         if self._served is not None and self._may_wait():
-            while self._tasks.tasks:
-                await asyncio.wait(self._tasks.tasks)
+            try:
+                while self._tasks.tasks:
+                    await asyncio.wait(self._tasks.tasks)
+            finally:
+                self._active.forget()
             await asyncio.wait({asyncio.wrap_future(self._served.gone)}, timeout=UNREGISTER_WAIT_S)
 
     async def __aenter__(self) -> AsyncJob[F_co]:

@@ -295,6 +295,11 @@ class Definition:
             found.zone, found.jitter_ms = str(plan.zone), plan.jitter_ms
         return found
 
+    @property
+    def accepts_work(self) -> bool:
+        """Whether this process can start another run or loop item. Pauses are checked separately."""
+        return not (self.stopping.is_set() or self.abandoned.is_full or self.storage.backend.is_draining())
+
     def should_retry_write(self) -> bool:
         """Return whether to retry a failed write that does not need a lease. During shutdown, retries are limited."""
         if not self.stopping.is_set():

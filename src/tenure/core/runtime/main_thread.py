@@ -11,10 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from tenure.core.errors import UsageError
-from tenure.core.runtime.env import boot_clock
 from tenure.core.runtime.forks import PerProcess
-
-_POLL_S: Final = 0.02
 
 _callbacks: Final[PerProcess[list[Callable[[], object]]]] = PerProcess(list)
 
@@ -36,13 +33,6 @@ def when_main_thread_ends(callback: Callable[[], object]) -> None:
         ) from None
     if callback not in (callbacks := _callbacks.get()):
         callbacks.append(callback)
-
-
-def wait_while(is_busy: Callable[[], bool], timeout_s: float) -> None:
-    """Delay the exit while ``is_busy()`` is true. The timeout is in real time, even if a test uses a manual clock."""
-    deadline = boot_clock() + timeout_s
-    while is_busy() and boot_clock() < deadline:
-        threading.Event().wait(_POLL_S)
 
 
 def _run_callbacks() -> None:

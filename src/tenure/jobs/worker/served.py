@@ -44,10 +44,6 @@ class Runner(Protocol):
 
     @property
     def alive(self) -> bool: ...
-    @property
-    def running(self) -> bool:
-        """Whether work can make progress right now, which is not the case in a stopped event loop."""
-
     def spawn(self, work: Callable[[], Coroutine[Any, Any, None]], skipped: Callable[[], object]) -> None:
         """Schedule ``work`` to run, or call ``skipped`` if the runner has shut down."""
 
@@ -184,7 +180,11 @@ class ServedJob:
         if worker is None or self.registered is None or self.stopping or self.job.abandoned.is_full:
             return
         storage = host.storage
-        if (pause_s := self._resume_at - storage.monotonic()) <= 0:
+        if storage.backend.is_draining():
+            # Afterwards, list the queue again to find the runs that were declined in the meantime.
+            self.finder.forget()
+            self.finder.list_at, pause_s = 0.0, PAUSE_MIN_S
+        elif (pause_s := self._resume_at - storage.monotonic()) <= 0:
             while self.busy < self.job.concurrency and self._start_one(worker):
                 pass
             if self.busy >= self.job.concurrency:
