@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import os
 import queue
+import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -352,3 +354,43 @@ def test_connection_is_dropped_after_standby_wait_times_out(server: DurablePostg
     with server.standby_down(), pytest.raises(TimeoutError):
         store.swap("n/b", None, document(), 0.5)
     eventually(lambda: before - set(server.backends()), TIMEOUT_S, "the connection is closed")
+
+
+@pytest.mark.long
+def test_stalled_disk_does_not_use_up_the_servers_connections(
+    server: DurablePostgres, store: Store, session: Any
+) -> None:
+    # With these settings, a commit sleeps while it holds the lock for writing the WAL. Suspending its server process
+    # then blocks all other commits, as a stalled disk does.
+    session.autocommit = True
+    session.execute("SET commit_delay = 100000; SET commit_siblings = 0; CREATE TABLE stall ()")
+    pid = session.info.backend_pid
+
+    def try_to_write() -> bool:
+        with contextlib.suppress(TimeoutError, tenure.Unavailable):
+            return store.swap(f"n/{os.urandom(4).hex()}", None, document(), 0.5)[0]
+        return False
+
+    def stall() -> bool:
+        os.kill(pid, signal.SIGSTOP)
+        if not try_to_write() and server.backends("wait_event = 'WALWrite'"):
+            return True
+        os.kill(pid, signal.SIGCONT)
+        return False
+
+    def commit_repeatedly() -> None:
+        while not finished.is_set():
+            session.execute("INSERT INTO stall DEFAULT VALUES")
+
+    finished = threading.Event()
+    with ThreadPoolExecutor(1) as threads:
+        threads.submit(commit_repeatedly)
+        try:
+            eventually(stall, 30, "commits are blocked")
+            assert not any(try_to_write() for _ in range(5))
+            waiting = server.backends("wait_event = 'WALWrite'")
+        finally:
+            finished.set()
+            os.kill(pid, signal.SIGCONT)
+    assert len(waiting) == 2
+    eventually(try_to_write, TIMEOUT_S, "writes succeed again")

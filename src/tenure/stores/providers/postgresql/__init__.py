@@ -10,6 +10,7 @@ import logging
 import math
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -28,6 +29,9 @@ logger = logging.getLogger(__name__)
 
 PAGE: Final = 500
 HEARTBEAT_S: Final = 5.0
+# No new connection is used while this many abandoned ones are still waiting for the server's disk.
+STALLED_MAX: Final = 2
+_ABANDONED_KEPT: Final = 32
 _CLOSE_WAIT_S: Final = 0.5
 # How long to wait for a locked row. The wait is shorter in a batch, because it delays the other requests too.
 _ROW_WAIT_IN_BATCH: Final = "50ms"
@@ -54,6 +58,8 @@ _INSTALLATIONS: Final = f"""SELECT nspname, nspname = ANY (current_schemas(true)
         AND (nspname = ANY (current_schemas(true)) OR has_table_privilege(c.oid, 'UPDATE'))
     ORDER BY array_position(current_schemas(true), nspname), nspname"""
 
+_STALLED: Final = """SELECT pid FROM pg_stat_activity
+    WHERE pid = ANY (string_to_array($1, ',')::int[]) AND state = 'active' AND wait_event ILIKE 'wal%'"""
 _PUBLICATIONS: Final = "SELECT DISTINCT pubname FROM pg_publication_tables WHERE tablename = 'tenure_documents'"
 
 _MISSING: Final = ("42P01", "42883")
@@ -81,6 +87,8 @@ class PostgresStore(Store):
         self._closing = threading.Event()
         self._activity = threading.Condition()
         self._statements = 0
+        # The server processes of connections that were closed because they did not respond to a cancel request.
+        self._abandoned: deque[int] = deque(maxlen=_ABANDONED_KEPT)
         self._unconfirmed = Unconfirmed()
         self._commit_levels: set[str] = set()
         self._pooled = False
@@ -219,9 +227,31 @@ class PostgresStore(Store):
             self._activity.wait_for(lambda: not self._statements, _CLOSE_WAIT_S)
 
     def _connect(self, timeout: float) -> PostgresConnection:
-        return PostgresConnection(
+        deadline = time.monotonic() + timeout
+        connection = PostgresConnection(
             {"connect_timeout": math.ceil(timeout_per_host(timeout, self._hosts)), **self._options}, self._closing
         )
+        try:
+            self._check_not_stalled(connection, deadline)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+    def _check_not_stalled(self, connection: PostgresConnection, deadline: float) -> None:
+        """Raise Unavailable while earlier commits are stuck on the server's disk.
+
+        Their server processes ignore cancel requests and closed sockets, so each retry would occupy another one of the
+        server's connection slots. Behind a pooler, the process ids are unknown, but the pool's size is the limit.
+        """
+        if len(pids := self._abandoned.copy()) >= STALLED_MAX and not self._pooled:
+            stalled = connection.execute(_STALLED, [",".join(map(str, pids))], deadline)
+            if len(stalled) >= STALLED_MAX:
+                raise Unavailable(
+                    "earlier commits are still waiting for PostgreSQL's disk", "check the server's storage"
+                )
+            if not stalled:
+                self._abandoned.clear()
 
     def _run(self, sql: str, deadline: float, *values: str | bytes) -> Rows:
         """Run one transaction. ``Unavailable`` and ``UsageError`` mean that it had no effect."""
@@ -239,6 +269,9 @@ class PostgresStore(Store):
             except Cancelled as error:
                 # Keep the connection, because an overloaded server may have no slot for a new one.
                 failure = error
+            except TimeoutError:
+                self._abandoned.append(connection.backend_pid)
+                raise
             except RolledBack as error:
                 if error.state in _FORBIDDEN:
                     hint = (
