@@ -50,7 +50,8 @@ class NodeDrain:
     Args:
         node: a function that returns the node running in this process, if any.
         stop: a function that stops the node.
-        shared: whether each node serves several processes. If so, a peer that is closing may still have busy clients.
+        has_successor: for a node that several processes share, a function that returns whether another process is
+            waiting to take over the node. In that case, the workers need not pause.
     """
 
     def __init__(
@@ -61,14 +62,14 @@ class NodeDrain:
         node: Callable[[], Node | None],
         stop: Callable[[], object],
         *,
-        shared: bool = False,
+        has_successor: Callable[[], bool] | None = None,
     ) -> None:
         self.timeout_s = timeout_s
         self._env = env
         self._sockets = sockets
         self._node = node
         self._stop = stop
-        self._shared = shared
+        self._has_successor = has_successor
         self._began: float | None = None
         self._leases_seen_at = self._notified_at = 0.0
         self._announcing: dict[str, asyncio.Task[None]] = {}
@@ -85,7 +86,7 @@ class NodeDrain:
         for peer in peers.keys() - self._announcing.keys():
             self._announcing[peer] = self._env.spawn(self._announce(node, peer), "tenure-drain")
         working = [peer for peer in peers if not node.server.connections.has_client(_announcement_id(peers[peer]))]
-        reason = self._reason_to_stop(len(voters) // 2 + 1, len(peers), working, now)
+        reason = self._reason_to_stop(node, len(voters) // 2 + 1, len(peers), working, now)
         if self._began is None:
             self._began = self._notified_at = now
             if reason:
@@ -103,21 +104,23 @@ class NodeDrain:
                 node.server.table.lease_count,
             )
             return True
-        if now - self._notified_at >= NOTIFY_EVERY_S:
+        if now - self._notified_at >= NOTIFY_EVERY_S and not (self._has_successor and self._has_successor()):
             self._notified_at = now
             node.server.notify_draining()
             for connection in self._announced.values():
                 connection.write(_PING)
         return False
 
-    def _reason_to_stop(self, quorum: int, connected: int, working: list[str], now: float) -> str:
+    def _reason_to_stop(self, node: Node, quorum: int, connected: int, working: list[str], now: float) -> str:
         """Return why the node may stop now, or an empty string. ``working`` lists connected peers not yet closing."""
         staying = sum(peer in self._announced and self._announced[peer].reason is None for peer in working)
         if staying >= quorum:
             return "quorum_remains"
         if not connected or connected + 1 < quorum:
             return "no_quorum"
-        if not working and not self._shared:
+        # Processes without a node of their own may still be working. A worker renews its leases through a session.
+        table = node.server.table
+        if not working and self._has_successor is None and not (table.lease_count and table.session_count):
             return "all_closing"
         if now - self._leases_seen_at >= IDLE_S:
             return "no_leases"

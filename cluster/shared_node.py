@@ -25,7 +25,7 @@ from tenure.cluster.net.secrets import Secret
 from tenure.cluster.net.tls import Credentials, Tls
 from tenure.cluster.node import Node, NodeConfig
 from tenure.cluster.platform.env import RealEnv
-from tenure.cluster.platform.files import LockedFile
+from tenure.cluster.platform.files import LockedFile, touch
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.storage import Durability
 from tenure.core.arguments import Seconds, limit_s
@@ -41,6 +41,8 @@ logger = logging.getLogger(__name__)
 
 LOCK_SUFFIX: Final = ".lock"
 LOCK_RETRY_S: Final = 0.1
+# Processes that wait for the lock touch its file on each attempt. After this long without a change, none is left.
+SUCCESSOR_EXPIRY_S: Final = 1.0
 # How often the node's process checks that its lock file still exists, because temp directory cleaners may delete it.
 LOCK_FILE_CHECK_S: Final = 0.25
 # How long to keep trying to start the node after getting the lock. The data directory may still be in use by an exiting
@@ -67,10 +69,14 @@ class SharedNode:
         self._sockets = TcpConnector([own, *(peer for peer in config.peers if peer != own)], config.secrets, tls=tls)
         self.endpoints = self._sockets.endpoints
         self._node: Node | None = None
-        self.drain = NodeDrain(env, self._sockets, drain_s, lambda: self._node, self.close, shared=True)
+        self.drain = NodeDrain(
+            env, self._sockets, drain_s, lambda: self._node, self.close, has_successor=self._has_successor
+        )
         self._failure: CoordinationError | None = None
         self._witness: Witness | None = None
         self._lock: LockedFile | None = None
+        self._lock_modified_ns = 0
+        self._successor_seen_at = float("-inf")
         self._blocked_since: float | None = None
         self._backoff_s = FAILURE_BACKOFF_S
         self._settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -178,6 +184,7 @@ class SharedNode:
             while node.failure is None:
                 await asyncio.sleep(LOCK_FILE_CHECK_S)
                 self._keep_lock()
+                self._look_for_successor()
         finally:
             node.close()
         self._node, self._failure = None, node.failure
@@ -197,6 +204,7 @@ class SharedNode:
         try:
             self._lock = LockedFile(path)
         except BlockingIOError:
+            touch(path)
             return False
         except OSError as error:
             raise UsageError(
@@ -217,6 +225,13 @@ class SharedNode:
                 if self._take_lock():
                     old.close()
                     logger.warning("shared_node.lock_restored path=%s", self._socket.path + LOCK_SUFFIX)
+
+    def _look_for_successor(self) -> None:
+        if self._lock is not None and (modified_ns := self._lock.modified_ns()) != self._lock_modified_ns:
+            self._lock_modified_ns, self._successor_seen_at = modified_ns, self._env.clock()
+
+    def _has_successor(self) -> bool:
+        return self._env.clock() - self._successor_seen_at < SUCCESSOR_EXPIRY_S
 
     def _settle(self) -> None:
         if not self._settled.done():

@@ -210,8 +210,8 @@ class RaftBackend(Backend):
 
     # Information about the group that the job engine reads.
 
-    def is_draining(self) -> bool:
-        return self._group_info.is_draining()
+    def draining_until(self) -> float:
+        return self._group_info.draining_until
 
     def server_wall(self) -> float | None:
         # A local node runs in this process, so there is no separate server clock.

@@ -23,20 +23,18 @@ class GroupInfoCache(LinkListener):
 
     Attributes:
         losses: the periods whose writes may have been lost in a restore, or None if not fetched yet.
+        draining_until: see ``Backend.draining_until``.
     """
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
         self.losses: tuple[Loss, ...] | None = None
         self._wall_offset: float | None = None
-        self._refresh_at = self._draining_until = float("-inf")
+        self._refresh_at = self.draining_until = float("-inf")
 
     def pushed(self, push: list[Any]) -> None:
         if push[0] == Push.DRAINING:
-            self._draining_until = self._dispatcher.clock() + DRAINING_EXPIRY_S
-
-    def is_draining(self) -> bool:
-        return self._dispatcher.clock() < self._draining_until
+            self.draining_until = self._dispatcher.clock() + DRAINING_EXPIRY_S
 
     def linked(self, cluster_id: bytes) -> None:
         # Clear the cache, because the group may have been restored since the last connection. Comparing cluster ids

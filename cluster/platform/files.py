@@ -47,6 +47,9 @@ class LockedFile:
         except OSError:
             return False
 
+    def modified_ns(self) -> int:
+        return os.fstat(self._fd).st_mtime_ns
+
     def write_note(self, text: str) -> None:
         """Replace the file's contents with a note for operators. Errors such as a full disk are ignored."""
         with contextlib.suppress(OSError):
@@ -58,6 +61,12 @@ class LockedFile:
         if self._fd >= 0:
             fd, self._fd = self._fd, -1
             os.close(fd)
+
+
+def touch(path: str) -> None:
+    """Update a file's modification time, ignoring errors."""
+    with contextlib.suppress(OSError):
+        os.utime(path)
 
 
 # A node's data files.

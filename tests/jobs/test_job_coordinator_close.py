@@ -88,3 +88,19 @@ def test_cancelled_close_still_closes_the_coordinator(coordinators: Pair) -> Non
             asyncio.run(asyncio.wait_for(worker.aio.close(), 0.1))
         eventually(lambda: worker.closed)
         finish.set()
+
+
+def test_only_running_jobs_can_run_other_jobs_while_close_waits(coordinators: Pair) -> None:
+    (operator, worker), began, finish = coordinators, threading.Barrier(2), threading.Event()
+    other = tenure.job(worker, "other")(lambda run: None)
+    job = tenure.job(worker, "job")(lambda run: (began.wait(), finish.wait(10), other.run("nested")))
+    job.start()
+    job.submit("a")
+    began.wait(30)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(worker.close)
+        eventually(lambda: job.closed)
+        with pytest.raises(tenure.UsageError, match="coordinator is closed"):
+            other.run("late")
+        finish.set()
+    assert operator.jobs.run("other", "nested").state == "done"

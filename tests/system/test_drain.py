@@ -70,6 +70,14 @@ def group(tmp_path_factory: pytest.TempPathFactory, caplog: pytest.LogCaptureFix
     made.pool.shutdown()
 
 
+def is_draining(coordinator: tenure.Coordinator) -> bool:
+    return coordinator._backend.is_draining()
+
+
+def leases_known_to(coordinator: Any) -> int:
+    return int(coordinator._backend.shutdown.drain._node().server.table.lease_count)
+
+
 def hold(coordinator: tenure.Coordinator) -> tenure.Lease:
     lease = coordinator.acquire("work", lease_time=600, timeout=30)
     assert lease is not None
@@ -171,11 +179,13 @@ def test_workers_start_no_work_during_a_drain_and_resume_when_the_quorum_is_safe
             job.submit("b")
         first.close()
         closing = group.close(second)
-        eventually(worker._backend.is_draining, 30)
+        eventually(lambda: is_draining(worker), 30)
         finish.set()
         eventually(lambda: worker.jobs.run("job", "a").state != "running", 30)
         unfinished = "a" if loop else "b"
-        assert (job.run(unfinished).state, len(calls)) == ("ready", 1)
+        notified = worker._backend.draining_until()
+        eventually(lambda: worker._backend.draining_until() > notified + 0.5, 30, "more notifications have arrived")
+        assert (worker.jobs.run("job", unfinished).state, len(calls)) == ("ready", 1)
 
         group.join(0)
         closing.result(30)
@@ -191,4 +201,52 @@ def test_clients_are_notified_of_a_drain(group: Group, leader: int) -> None:
     with tenure.connect(group.addresses, role="admin", timeout=30) as admin:
         admin.transfer_leadership(group.addresses[leader], timeout=30)
     group.close(second)
-    eventually(busy._backend.is_draining, 30)
+    eventually(lambda: is_draining(busy), 30)
+
+
+def test_nodes_that_all_close_wait_for_a_connected_worker(group: Group) -> None:
+    nodes = group.start()
+    group.opened.append(worker := tenure.connect(group.addresses, timeout=30))
+    lease = worker.acquire("work", auto_extend=True)
+    assert lease is not None
+    eventually(lambda: all(leases_known_to(node) for node in nodes), 30, "every node has applied the lease")
+    closing = [group.close(node) for node in nodes]
+    eventually(lambda: is_draining(worker), 10)
+    worker.records.put("result", b"saved")
+    lease.release()
+    for each in closing:
+        each.result(30)
+
+
+def test_workers_are_not_paused_if_another_process_will_take_over_the_shared_node(group: Group) -> None:
+    first, second, busy = group.start(shared=True, drain_timeout=2)
+    successor = group.join(1, shared=True)
+    hold(busy)
+    first.close(limit=0)
+    group.close(second).result(30)
+    group.logged("node.drain_timeout", 1)
+    assert not is_draining(busy)
+
+    busy.state("taken-over", consistent=True, timeout=30)
+    group.close(successor)
+    eventually(lambda: is_draining(busy), 30)
+
+
+def test_direct_run_continues_its_loop_after_a_drain(group: Group) -> None:
+    first, second, busy = group.start()
+    items: list[int] = []
+
+    @tenure.job(busy, "job", each=lambda run, after: [1, 2][after or 0 :])
+    def job(run: Any, item: int) -> None:
+        items.append(item)
+        if item == 1:
+            first.close()
+            group.close(second)
+            eventually(lambda: is_draining(busy), 30)
+
+    hold(busy)
+    call = group.pool.submit(job.run, "a")
+    eventually(lambda: items and busy.jobs.run("job", "a").state == "ready", 30)
+    assert items == [1]
+    group.join(0)
+    assert (call.result(30).state, items) == ("done", [1, 2])

@@ -22,7 +22,7 @@ from tenure.core.limits import NODE_ID_MAX_BYTES
 from tenure.core.promises import Promises
 from tenure.core.runtime.call_loop import Call, CallLoop
 from tenure.core.runtime.io_thread import IoThread
-from tenure.core.runtime.shutdown import CLOSE_POLL_S, Shutdown
+from tenure.core.runtime.shutdown import Shutdown
 from tenure.core.runtime.steps import without_loop
 from tenure.core.runtime.waiters import TaskWaiter, ThreadWaiter, Waiter
 from tenure.core.values import (
@@ -263,12 +263,13 @@ class Backend(ABC):
         """Return the server's current Unix time, or None if it is unknown. Thread-safe, and does no I/O."""
         return None
 
-    def is_draining(self) -> bool:
-        """Return whether the backend is about to stop, so that new work may be unable to save its results.
+    def draining_until(self) -> float:
+        """Return when the latest notification of a drain expires, on ``loop.clock``. Thread-safe, and does no I/O."""
+        return float("-inf")
 
-        This method is thread-safe and does no I/O.
-        """
-        return False
+    def is_draining(self) -> bool:
+        """Return whether the backend is about to stop, so that new work may be unable to save its results."""
+        return self.loop.clock() < self.draining_until()
 
     def epoch_changes(self) -> int:
         """Return a counter that increases when a response reveals a crash, failover or restore of a store.
@@ -486,8 +487,8 @@ class Backend(ABC):
 
     async def _finish_jobs(self, limit_s: float | None, *, blocking: bool) -> float:
         """Close the backend's jobs, and return the limit that remains for other lease holders."""
+        jobs_s = CLOSE_JOBS_S if limit_s is None else limit_s - min(limit_s / 4, CLOSE_LIMIT_S)
         took_s = 0.0
-        if self.close_jobs is not None and limit_s != 0 and self.alive():
-            took_s = await self.close_jobs(self, limit_s or CLOSE_JOBS_S, blocking)
-        # Keep a positive limit positive, because 0 would skip draining an embedded node.
-        return CLOSE_LIMIT_S if limit_s is None else max(limit_s - took_s, min(limit_s, CLOSE_POLL_S))
+        if self.close_jobs is not None and jobs_s and self.alive():
+            took_s = await self.close_jobs(self, jobs_s, blocking)
+        return CLOSE_LIMIT_S if limit_s is None else limit_s - min(took_s, jobs_s)

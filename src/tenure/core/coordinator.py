@@ -348,7 +348,8 @@ class Coordinator(CandidateApi):
 
         Args:
             limit: the total time for runs and lease holders to finish, in seconds (0 to 1 day), instead of the 30 and 5
-                seconds above. If several threads call this method, the earliest deadline applies.
+                seconds above. A quarter of it, or at most 5 seconds, is reserved for the lease holders. If several
+                threads call this method, the earliest deadline applies.
 
         Raises:
             UsageError: ``limit`` is invalid, or the method was called on the coordinator's I/O thread.

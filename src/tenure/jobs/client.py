@@ -28,6 +28,7 @@ from tenure.observe.jobs import submitter_traceparent
 ARGUMENTS_MAX_BYTES: Final = 16_384
 # ``job.run`` receives no notifications, so it checks for a pause at this interval.
 CONTROLS_MAX_AGE_S: Final = 0.5
+DRAIN_POLL_S: Final = 0.1
 HISTORY_S: Final = 2.0
 
 
@@ -150,9 +151,17 @@ class Client:
 
     async def run(self, id: RunId, args: Sequence[object]) -> RunState:
         """Submit a run and make one attempt, unless it is not due or another worker holds it."""
+        backend, stopping = self._storage.backend, self._job.stopping
         active = ActiveJob(self._job)
         try:
-            return await self._run(id, args)
+            while True:
+                while backend.is_draining() and not stopping.is_set():
+                    await self._storage.sleep(DRAIN_POLL_S)
+                notified = backend.draining_until()
+                state = await self._run(id, args)
+                # If a drain has interrupted the attempt, continue afterwards, because the job may have no worker.
+                if state.state != "ready" or backend.draining_until() == notified or stopping.is_set():
+                    return state
         finally:
             active.forget()
 

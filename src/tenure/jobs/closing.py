@@ -11,8 +11,10 @@ import sys
 import threading
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
+from weakref import WeakSet
 
 from tenure.core.backend import CLOSE_JOBS_S, Backend
+from tenure.core.errors import closed_error
 from tenure.core.runtime.env import boot_clock
 from tenure.core.runtime.forks import PerProcess
 from tenure.core.runtime.main_thread import when_main_thread_ends
@@ -20,6 +22,7 @@ from tenure.core.runtime.steps import without_loop
 from tenure.electors import context
 from tenure.jobs.definition import Definition
 from tenure.jobs.storage import is_run_lease_of
+from tenure.observe.jobs import current_call
 
 if TYPE_CHECKING:
     from tenure.jobs.worker.served import ServedJob
@@ -31,12 +34,13 @@ UNREGISTER_WAIT_S: Final = 2.0
 POLL_S: Final = 0.02
 
 _active: Final[PerProcess[dict[ActiveJob, None]]] = PerProcess(dict)
+_closing: Final[WeakSet[Backend]] = WeakSet()
 
 
 class ActiveJob:
     """Registers a started job, or a call of ``job.run`` if ``served`` is None, until ``forget`` is called.
 
-    Create it in the thread or task that calls ``start`` or ``run``.
+    Create it in the thread or task that calls ``start`` or ``run``. Raises UsageError if the coordinator is closing.
     """
 
     def __init__(self, job: Definition, served: ServedJob | None = None) -> None:
@@ -45,7 +49,14 @@ class ActiveJob:
         # Only a started blocking job has its own threads.
         self._needs_thread = None if served is not None and job.storage.blocks else threading.get_ident()
         self.backend.close_jobs = _close_before_backend
+        if served is None and current_call.get() is not None:
+            # This call is part of another job's run, which must be allowed to finish.
+            return
+        # Register before checking, so that a concurrent ``close`` either sees this job or is seen here.
         _active.get()[self] = None
+        if self.backend in _closing:
+            self.forget()
+            raise closed_error(f"job {job.name!r}")
         if served is not None:
             served.gone.add_done_callback(lambda _: self.forget())
 
@@ -92,6 +103,7 @@ def _close_at_exit(**_: object) -> None:
 
 
 async def _close_before_backend(backend: Backend, limit_s: float, blocking: bool) -> float:
+    _closing.add(backend)
     return await _close([each for each in _active.get().copy() if each.backend is backend], limit_s, blocking)
 
 

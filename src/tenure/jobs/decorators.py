@@ -311,9 +311,10 @@ class _JobBase(Generic[F_co]):
             )
         close_jobs_at_exit()
         job.started_at = job.storage.monotonic()
-        self._served, self._started_in = ServedJob(job, runner), this_process()
-        self._active = ActiveJob(job, self._served)
-        serve(self._served)
+        served = ServedJob(job, runner)
+        self._active = ActiveJob(job, served)
+        self._served, self._started_in = served, this_process()
+        serve(served)
 
     def _stop_new_runs(self) -> None:
         self._job.stopping.set()
@@ -384,9 +385,9 @@ class Job(_JobBase[F_co]):
         """Submit a run, make one attempt in the current thread, and return the run's state afterwards.
 
         Exceptions from the job's function are not raised, so check the returned state. No attempt is made if the run is
-        not due, the job is paused or closed, an embedded node is draining, or a worker holds the run or one of the
-        job's resources. With ``timeout`` or ``item_concurrency``, the function runs on other threads while the current
-        one waits.
+        not due, the job is paused or closed, or a worker holds the run or one of the job's resources. With ``timeout``
+        or ``item_concurrency``, the function runs on other threads while the current one waits. While an embedded node
+        is draining, the call waits, and then raises Unavailable if the Raft group has lost its quorum.
         """
         return without_loop(self._client.run(id, args))
 
