@@ -210,8 +210,8 @@ class RaftBackend(Backend):
 
     # Information about the group that the job engine reads.
 
-    def draining_until(self) -> float:
-        return self._group_info.draining_until
+    def drain_period(self) -> tuple[float, float]:
+        return self._group_info.drain_period
 
     def server_wall(self) -> float | None:
         # A local node runs in this process, so there is no separate server clock.

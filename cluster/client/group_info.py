@@ -9,7 +9,7 @@ from tenure.cluster.client.link.dispatcher import Dispatcher, LinkListener
 from tenure.cluster.client.operations import MEMBERS, Operation, OperationRequest
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.protocol.codes import Push
-from tenure.core.backend import TIMEOUT_S, Loss
+from tenure.core.backend import NO_DRAIN, TIMEOUT_S, Loss
 from tenure.core.errors import Unavailable
 from tenure.core.runtime.call_loop import Call
 
@@ -23,18 +23,20 @@ class GroupInfoCache(LinkListener):
 
     Attributes:
         losses: the periods whose writes may have been lost in a restore, or None if not fetched yet.
-        draining_until: see ``Backend.draining_until``.
+        drain_period: see ``Backend.drain_period``.
     """
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
         self.losses: tuple[Loss, ...] | None = None
         self._wall_offset: float | None = None
-        self._refresh_at = self.draining_until = float("-inf")
+        self._refresh_at = float("-inf")
+        self.drain_period = NO_DRAIN
 
     def pushed(self, push: list[Any]) -> None:
         if push[0] == Push.DRAINING:
-            self.draining_until = self._dispatcher.clock() + DRAINING_EXPIRY_S
+            (began, until), now = self.drain_period, self._dispatcher.clock()
+            self.drain_period = (began if now < until else now, now + DRAINING_EXPIRY_S)
 
     def linked(self, cluster_id: bytes) -> None:
         # Clear the cache, because the group may have been restored since the last connection. Comparing cluster ids

@@ -183,8 +183,8 @@ def test_workers_start_no_work_during_a_drain_and_resume_when_the_quorum_is_safe
         finish.set()
         eventually(lambda: worker.jobs.run("job", "a").state != "running", 30)
         unfinished = "a" if loop else "b"
-        notified = worker._backend.draining_until()
-        eventually(lambda: worker._backend.draining_until() > notified + 0.5, 30, "more notifications have arrived")
+        notified = worker._backend.drain_period()[1]
+        eventually(lambda: worker._backend.drain_period()[1] > notified + 0.5, 30, "more notifications have arrived")
         assert (worker.jobs.run("job", unfinished).state, len(calls)) == ("ready", 1)
 
         group.join(0)
@@ -232,7 +232,8 @@ def test_workers_are_not_paused_if_another_process_will_take_over_the_shared_nod
     eventually(lambda: is_draining(busy), 30)
 
 
-def test_direct_run_continues_its_loop_after_a_drain(group: Group) -> None:
+def test_direct_run_continues_its_loop_after_a_drain(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tenure.jobs.definition.DIRECT_RUN_DRAIN_S", 0.0)
     first, second, busy = group.start()
     items: list[int] = []
 
@@ -250,3 +251,29 @@ def test_direct_run_continues_its_loop_after_a_drain(group: Group) -> None:
     assert items == [1]
     group.join(0)
     assert (call.result(30).state, items) == ("done", [1, 2])
+
+
+def test_run_in_progress_can_run_another_job_during_a_drain(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tenure.jobs.definition.DIRECT_RUN_DRAIN_S", 0.0)
+    first, second, busy = group.start()
+    inner = tenure.job(busy, "inner")(lambda run: None)
+
+    @tenure.job(busy, "outer")
+    def outer(run: Any) -> None:
+        first.close()
+        group.close(second)
+        eventually(lambda: is_draining(busy), 30)
+        run.step("inner", lambda key: inner.run("a").state)
+
+    hold(busy)
+    assert group.pool.submit(outer.run, "a").result(20).state == "done"
+    assert busy.jobs.run("inner", "a").state == "done"
+
+
+def test_direct_run_can_start_early_in_a_drain(group: Group) -> None:
+    first, second, busy = group.start()
+    hold(busy)
+    first.close()
+    group.close(second)
+    eventually(lambda: is_draining(busy), 30)
+    assert group.pool.submit(tenure.job(busy, "job")(lambda run: None).run, "a").result(20).state == "done"

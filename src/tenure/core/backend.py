@@ -43,6 +43,7 @@ CLOSE_LIMIT_S: Final = 5.0
 # How long the runs of an unclosed job get to finish when its coordinator closes or its process exits.
 CLOSE_JOBS_S: Final = 30.0
 CLOSE_GRACE_S: Final = 1.0
+NO_DRAIN: Final = (float("-inf"), float("-inf"))
 LOSSES_KEPT: Final = 16
 # ``release`` waits for the backend's confirmation if ``lease.reason`` is one of these, because the lease may still
 # exist there. The empty string means that the lease is still held.
@@ -263,13 +264,18 @@ class Backend(ABC):
         """Return the server's current Unix time, or None if it is unknown. Thread-safe, and does no I/O."""
         return None
 
-    def draining_until(self) -> float:
-        """Return when the latest notification of a drain expires, on ``loop.clock``. Thread-safe, and does no I/O."""
-        return float("-inf")
+    def drain_period(self) -> tuple[float, float]:
+        """Return when the latest drain began and when its last notification expires, on ``loop.clock``.
 
-    def is_draining(self) -> bool:
-        """Return whether the backend is about to stop, so that new work may be unable to save its results."""
-        return self.loop.clock() < self.draining_until()
+        During a drain, the backend is about to stop, so new work may be unable to save its results. This method is
+        thread-safe and does no I/O.
+        """
+        return NO_DRAIN
+
+    def is_draining(self, for_s: float = 0.0) -> bool:
+        """Return whether a drain is in progress and has lasted at least ``for_s`` seconds."""
+        began, until = self.drain_period()
+        return began + for_s <= self.loop.clock() < until
 
     def epoch_changes(self) -> int:
         """Return a counter that increases when a response reveals a crash, failover or restore of a store.

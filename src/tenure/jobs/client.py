@@ -155,12 +155,12 @@ class Client:
         active = ActiveJob(self._job)
         try:
             while True:
-                while backend.is_draining() and not stopping.is_set():
+                while self._job.waits_for_drain(direct=True) and not stopping.is_set():
                     await self._storage.sleep(DRAIN_POLL_S)
-                notified = backend.draining_until()
+                notified = backend.drain_period()
                 state = await self._run(id, args)
                 # If a drain has interrupted the attempt, continue afterwards, because the job may have no worker.
-                if state.state != "ready" or backend.draining_until() == notified or stopping.is_set():
+                if state.state != "ready" or backend.drain_period() == notified or stopping.is_set():
                     return state
         finally:
             active.forget()

@@ -386,8 +386,8 @@ class Job(_JobBase[F_co]):
 
         Exceptions from the job's function are not raised, so check the returned state. No attempt is made if the run is
         not due, the job is paused or closed, or a worker holds the run or one of the job's resources. With ``timeout``
-        or ``item_concurrency``, the function runs on other threads while the current one waits. While an embedded node
-        is draining, the call waits, and then raises Unavailable if the Raft group has lost its quorum.
+        or ``item_concurrency``, the function runs on other threads while the current one waits. If an embedded node has
+        been draining for 10 seconds, the call waits for the drain to end, and raises Unavailable if the quorum is lost.
         """
         return without_loop(self._client.run(id, args))
 

@@ -23,6 +23,7 @@ from tenure.jobs.records import Registration, StoredRun
 from tenure.jobs.states import RetryPolicy
 from tenure.jobs.storage import JobStorage, job_name
 from tenure.jobs.times import CatchUp, Plan, zone_of
+from tenure.observe.jobs import current_call
 
 P = ParamSpec("P")
 First = TypeVar("First")
@@ -39,6 +40,8 @@ RESOURCES_MAX: Final = 62
 ABANDONED_MAX: Final = 20
 # During shutdown, a worker retries saving an outcome for at most this long, because the backend may never come back.
 SHUTDOWN_RETRY_S: Final = 15.0
+# How long ``job.run`` keeps starting work after a drain has begun. This is half the default ``drain_timeout``.
+DIRECT_RUN_DRAIN_S: Final = 10.0
 SLOW_DOWN_MAX_S: Final = 1.0
 DEFAULT_ZONE: Final = timezone(timedelta(0), "UTC")
 """The default time zone, equal to UTC. Framework integrations replace this exact object with their own time zone."""
@@ -295,10 +298,19 @@ class Definition:
             found.zone, found.jitter_ms = str(plan.zone), plan.jitter_ms
         return found
 
-    @property
-    def accepts_work(self) -> bool:
-        """Whether this process can start another run or loop item. Pauses are checked separately."""
-        return not (self.stopping.is_set() or self.abandoned.is_full or self.storage.backend.is_draining())
+    def accepts_work(self, *, direct: bool) -> bool:
+        """Return whether this process can start another run or loop item. Pauses are checked separately."""
+        return not (self.stopping.is_set() or self.abandoned.is_full or self.waits_for_drain(direct=direct))
+
+    def waits_for_drain(self, *, direct: bool) -> bool:
+        """Return whether a drain delays new work. ``direct`` is true for a call of ``job.run``.
+
+        Such a call may belong to a web request that the drain is waiting for, so it may proceed at first. A call from
+        inside another job is never delayed, because that would leave the outer step in doubt.
+        """
+        if direct:
+            return self.storage.backend.is_draining(DIRECT_RUN_DRAIN_S) and current_call.get() is None
+        return self.storage.backend.is_draining()
 
     def should_retry_write(self) -> bool:
         """Return whether to retry a failed write that does not need a lease. During shutdown, retries are limited."""

@@ -178,7 +178,7 @@ async def attempt(job: Definition, worker: Worker, run: StoredRun, resources: Se
     """Claim a run that has passed ``check_claimable``, and execute one attempt."""
     storage, name = job.storage, run_lease_name(job.name, run.id)
     await storage.refresh_controls(worker.controls_age_s)
-    if not job.accepts_work or _is_paused(job, run):
+    if not job.accepts_work(direct=worker.in_callers_thread) or _is_paused(job, run):
         return Disposition("not_now")
     # When taking over, hold the run's lease, because the previous owner may be using it to fence a transaction. See
     # ``Claim.fencing_lease``.

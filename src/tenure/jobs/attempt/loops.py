@@ -187,7 +187,7 @@ class Loop:
 
     async def _stop_if_requested(self) -> None:
         run, job = self._run, self._job
-        if not job.accepts_work or await self._claim.is_paused():
+        if not job.accepts_work(direct=self._claim.worker.in_callers_thread) or await self._claim.is_paused():
             raise EndAttempt(states.handed_back(run))
         self._claim.check()
 
