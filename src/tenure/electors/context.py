@@ -6,6 +6,8 @@ stays in the context after it is lost, so check the lease itself before relying 
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass
 
@@ -26,6 +28,12 @@ class NoLease:
 
 # A stack with the innermost lease last. It is immutable, so that a child task's changes do not affect its parent.
 leases: ContextVar[tuple[AnyLease | NoLease, ...]] = ContextVar("tenure_leases", default=())
+
+# A ``Limit`` enters the context manager that this function returns before it waits for a slot, and calls the value that
+# it yields once it has one. The job engine sets it to treat that wait like time spent in the queue.
+limit_wait: ContextVar[Callable[[], AbstractContextManager[Callable[[], object]]]] = ContextVar(
+    "tenure_limit_wait", default=lambda: nullcontext(lambda: None)
+)
 
 
 def current_lease(name: str | None = None) -> AnyLease | None:

@@ -6,7 +6,7 @@ import functools
 import sys
 import threading
 from collections.abc import Callable
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AbstractContextManager, AsyncExitStack, ExitStack
 from dataclasses import replace
 from typing import Any, Final, Generic, TypeVar, cast
 
@@ -18,6 +18,7 @@ from tenure.core.limits import LEASE_MAX_MS, RENEWED_LEASE_S
 from tenure.electors.base import AnyCoordinator
 from tenure.electors.blocking import LeaderGroupElector, Leading
 from tenure.electors.callables import check_async, check_sync
+from tenure.electors.context import limit_wait
 from tenure.electors.options import ElectionOptions
 from tenure.electors.tasks import AsyncLeaderGroupElector, AsyncLeading
 
@@ -63,6 +64,10 @@ class _Electors(Generic[E]):
         return (
             self._rate_limited if self.limits_rate and not self._coordinator._backend.skips_rate_limits else self._plain
         )
+
+
+def _waiting() -> AbstractContextManager[Callable[[], object]]:
+    return limit_wait.get()()
 
 
 def _owner() -> object:
@@ -133,7 +138,8 @@ class Limit:
         at_most: 1 to 1,024, or up to 256 when using ``per`` on a store.
         per: the period of a rate limit, in seconds or as a ``timedelta``, up to 7 days. Each call costs two backend
             requests, so this is suitable for tens of calls per second.
-        wait_time: how long to wait for a free slot. The default is 30 seconds plus ``per``.
+        wait_time: how long to wait for a free slot. The default is 30 seconds plus ``per``. In a job, the wait does not
+            count toward the job's ``timeout``, and a run that gets no slot at all is retried without using an attempt.
 
     Raises:
         NotLeaderError: on entry, if no slot became free in time.
@@ -166,7 +172,11 @@ class Limit:
 
         @functools.wraps(function)
         def limited(*args: Any, **kwargs: Any) -> Any:
-            with self if self._electors.limits_rate else self._electors.current().leading(self._name):
+            with (
+                _waiting() as admitted,
+                self if self._electors.limits_rate else self._electors.current().leading(self._name),
+            ):
+                admitted()
                 return function(*args, **kwargs)
 
         return cast(F, limited)
@@ -174,9 +184,10 @@ class Limit:
     def __enter__(self) -> Lease:
         body: Leading[Lease] = self._electors.current().leading(self._name)
         if self._electors.limits_rate:
-            with body as lease:
+            with _waiting(), body as lease:
                 return lease
-        lease = body.__enter__()
+        with _waiting():
+            lease = body.__enter__()
         try:
             self._slots.add(_owner(), body)
             return lease
@@ -222,8 +233,10 @@ class AsyncLimit:
         async def limited(*args: Any, **kwargs: Any) -> Any:
             body = self._electors.current().leading(self._name)
             try:
-                async with self if self._electors.limits_rate else body:
-                    return await function(*args, **kwargs)
+                with _waiting() as admitted:
+                    async with self if self._electors.limits_rate else body:
+                        admitted()
+                        return await function(*args, **kwargs)
             except BaseException:
                 # A signal handler may have raised before ``__aexit__`` could release the lease.
                 body._abort()
@@ -234,10 +247,11 @@ class AsyncLimit:
     async def __aenter__(self) -> AsyncLease:
         body = self._electors.current().leading(self._name)
         try:
-            if self._electors.limits_rate:
-                async with body as lease:
-                    return lease
-            lease = await body.__aenter__()
+            with _waiting():
+                if self._electors.limits_rate:
+                    async with body as lease:
+                        return lease
+                lease = await body.__aenter__()
             self._slots.add(_owner(), body)
             return lease
         except BaseException:

@@ -16,7 +16,7 @@ from dataclasses import replace
 from types import FrameType, TracebackType
 from typing import Final
 
-from tenure.core.errors import LossReason
+from tenure.core.errors import LossReason, NotLeaderError
 from tenure.electors import context
 from tenure.electors.context import AnyLease
 from tenure.jobs import states
@@ -32,6 +32,8 @@ from tenure.observe.jobs import CallKind
 # Space reserved in a run's record for pending step calls, an error message, a traceback and the list of failed
 # attempts.
 RESERVED_BYTES: Final = 12_288
+# A run that got no slot of a ``Limit`` is retried after between one and two times this delay.
+LIMIT_RETRY_S: Final = 1.0
 
 Body = Callable[["Invocation"], Awaitable[EndAttempt | None]]
 """Calls user code. Returns None on success or the reason why the attempt ended early, and may raise ClaimLost."""
@@ -75,6 +77,11 @@ class Invocation:
         self.writes = 0
         self._body, self._timeout, self._clock = body, timeout, clock
         self._began = (clock(), self.storage.monotonic())
+        self._limit_waits: set[object] = set()
+        # The call's age when the current waits for a ``Limit`` began, and the total duration of the earlier ones.
+        self._waiting_since = self._waited_s = 0.0
+        self._got_slot = False
+        self._limit_error: BaseException | None = None
         self._states: list[ViewState] = []
         self.lease = self._view(claim.lease_state.shown, claim.token, claim)
 
@@ -100,6 +107,7 @@ class Invocation:
         # must be the lease on the schedule's name.
         for lease in [self.lease, *resources] if self.run.single_attempt else [*resources, self.lease]:
             context.push(lease)
+        context.limit_wait.set(self._waiting_for_limit)
         try:
             self.check_not_withdrawn()
             with self.observation.around_call():
@@ -109,6 +117,39 @@ class Invocation:
         except BaseException as error:
             outcome = error
         self.finish(outcome)
+
+    @contextlib.contextmanager
+    def _waiting_for_limit(self) -> Iterator[Callable[[], object]]:
+        """Suspend the timeout while the call waits for a ``Limit``. See ``context.limit_wait``.
+
+        Otherwise, every call in a long enough wait queue would time out before its turn, and none would succeed.
+        """
+        wait, waits = object(), self._limit_waits
+
+        def end() -> None:
+            with self.claim.guard:
+                if waits == {wait}:
+                    self._waited_s += self.age() - self._waiting_since
+                waits.discard(wait)
+
+        def admitted() -> None:
+            self._got_slot = True
+            end()
+
+        with self.claim.guard:
+            if not waits:
+                self._waiting_since = self.age()
+            waits.add(wait)
+        try:
+            yield admitted
+            admitted()
+        except NotLeaderError as error:
+            # A retry takes the earlier slots again, so it might never get further. Such attempts must be counted.
+            if not self._got_slot:
+                self._limit_error = error
+            raise
+        finally:
+            end()
 
     def finish(self, outcome: BaseException | None) -> None:
         with self.claim.guard:
@@ -179,6 +220,9 @@ class Invocation:
         """Convert an exception from user code into the outcome of the attempt."""
         if isinstance(error, NeverRan):
             return self.rejection(str(error))
+        if error is self._limit_error and not self.run.single_attempt:
+            until = self.storage.now() + LIMIT_RETRY_S * (1 + self.storage.random())
+            return EndAttempt(states.postponed(self.run, f"waiting for a Limit: {describe(error)}", until))
         return self._failure(self.run, error)
 
     def _failure(self, run: StoredRun, error: BaseException) -> EndAttempt:
@@ -207,7 +251,12 @@ class Invocation:
         return max(self._clock() - self._began[0], self.storage.monotonic() - self._began[1])
 
     def time_left(self) -> float:
-        return math.inf if self._timeout is None else self._timeout - self.age()
+        if self._timeout is None:
+            return math.inf
+        with self.claim.guard:
+            # An overdue call must not escape its timeout by starting to wait.
+            left_s = self._timeout + self._waited_s - (self._waiting_since if self._limit_waits else self.age())
+            return math.inf if self._limit_waits and left_s > 0 else left_s
 
     def expire_if_overdue(self) -> None:
         if self.time_left() <= 0 and not self.withdrawn:

@@ -1,0 +1,77 @@
+"""Tests jobs that have to wait for a ``Limit``, as they do during a backlog."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.recipes import Limit
+from tests.support import eventually
+
+FORMS = pytest.mark.parametrize(("per", "decorates"), [(0.01, False), (None, False), (None, True)])
+
+
+@pytest.fixture
+def coordinator() -> Iterator[tenure.Coordinator]:
+    """A coordinator on which the limit ``api`` is occupied for the next 1.5 seconds."""
+    with tenure.local() as made:
+        lease = made.acquire("api", min_lease_time=1.5)
+        assert lease is not None
+        lease.release()
+        yield made
+
+
+@FORMS
+def test_wait_does_not_count_toward_the_timeout(coordinator: tenure.Coordinator, per: Any, decorates: bool) -> None:
+    limit = Limit(coordinator, "api", 1, per=per)
+
+    def send(run: Any) -> None:
+        run.step("send", str)
+
+    def limited(run: Any) -> None:
+        with limit:
+            send(run)
+
+    assert tenure.job(coordinator, "job", timeout=1)(limit(send) if decorates else limited).run("a").state == "done"
+
+
+@FORMS
+def test_async_wait_does_not_count_toward_the_timeout(
+    coordinator: tenure.Coordinator, per: Any, decorates: bool
+) -> None:
+    limit = tenure.aio.Limit(coordinator, "api", 1, per=per)
+
+    async def send(run: Any) -> None:
+        await run.step("send", lambda key: asyncio.sleep(0))
+
+    async def limited(run: Any) -> None:
+        async with limit:
+            await send(run)
+
+    job = tenure.aio.job(coordinator, "job", timeout=1)(limit(send) if decorates else limited)
+    assert asyncio.run(job.run("a")).state == "done"
+
+
+def test_timeout_applies_again_after_the_wait(coordinator: tenure.Coordinator) -> None:
+    finish = threading.Event()
+    hang = Limit(coordinator, "api", 1)(lambda run: finish.wait(30))
+    state = tenure.job(coordinator, "job", timeout=0.2)(hang).run("a")
+    finish.set()
+    assert "TimeoutError" in str(state.error)
+
+
+def test_run_that_gets_no_slot_is_retried_without_using_an_attempt(coordinator: tenure.Coordinator) -> None:
+    job = tenure.job(coordinator, "job", max_attempts=1)(Limit(coordinator, "api", 1, wait_time=0)(lambda run: None))
+    assert job.run("a").state == "waiting"
+    with job:
+        eventually(lambda: coordinator.jobs.run("job", "a").state == "done", 30)
+
+
+def test_run_that_can_never_get_its_second_slot_fails(coordinator: tenure.Coordinator) -> None:
+    send = Limit(coordinator, "mail", 1, per=60, wait_time=0)(lambda: None)
+    assert tenure.job(coordinator, "job", max_attempts=1)(lambda run: (send(), send())).run("a").state == "failed"
