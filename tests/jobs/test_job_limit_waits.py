@@ -73,5 +73,54 @@ def test_run_that_gets_no_slot_is_retried_without_using_an_attempt(coordinator: 
 
 
 def test_run_that_can_never_get_its_second_slot_fails(coordinator: tenure.Coordinator) -> None:
-    send = Limit(coordinator, "mail", 1, per=60, wait_time=0)(lambda: None)
+    send: Any = Limit(coordinator, "mail", 1, per=60, wait_time=0)(lambda: None)
     assert tenure.job(coordinator, "job", max_attempts=1)(lambda run: (send(), send())).run("a").state == "failed"
+
+
+def test_polling_under_a_limit_still_times_out(coordinator: tenure.Coordinator) -> None:
+    poll: Any = Limit(coordinator, "status", 1, per=0.1)(lambda: None)
+    job = tenure.job(coordinator, "job", timeout=0.3)(lambda run: [poll() for _ in range(10)])
+    assert "TimeoutError" in str(job.run("a").error)
+
+
+def test_each_step_can_wait_for_its_own_slot(coordinator: tenure.Coordinator) -> None:
+    send: Any = Limit(coordinator, "mail", 1, per=1.5)(lambda run, name: run.step(name, str))
+    job = tenure.job(coordinator, "job", timeout=1)(lambda run: (send(run, "first"), send(run, "second")))
+    assert job.run("a").state == "done"
+
+
+def test_slot_of_another_limit_does_not_make_the_attempt_count(coordinator: tenure.Coordinator) -> None:
+    function = Limit(coordinator, "outer", 1)(Limit(coordinator, "api", 1, wait_time=0)(lambda run: None))
+    assert tenure.job(coordinator, "job", max_attempts=1)(function).run("a").state == "waiting"
+
+
+@pytest.mark.parametrize("each", [None, lambda run, after: [] if after else [1]], ids=["run", "loop"])
+def test_shutdown_returns_a_waiting_run_to_the_queue(coordinator: tenure.Coordinator, each: Any) -> None:
+    limit, blocker = Limit(coordinator, "mail", 1, wait_time=20), coordinator.acquire("mail")
+    calls: list[str] = []
+    assert blocker is not None
+
+    def function(run: Any, *item: int) -> None:
+        with limit:
+            calls.append(run.id)
+
+    declare = tenure.job(coordinator, "job", each=each, max_attempts=1)
+    with declare(function) as job:
+        job.submit("a")
+        eventually(lambda: coordinator.state("mail").waiters, 10)
+    assert {run.state for run in coordinator.jobs.runs("job")} == {"ready"}
+    blocker.release()
+    with declare(function):
+        eventually(lambda: calls and not list(coordinator.jobs.runs("job")), 15)
+    assert len(calls) == 1
+
+
+def test_abandoned_call_gives_up_its_slot_and_still_reports_its_result(coordinator: tenure.Coordinator) -> None:
+    finish = threading.Event()
+    send: Any = Limit(coordinator, "mail", 1)(lambda key: finish.wait(30))
+    job = tenure.job(coordinator, "job", timeout=0.5)(lambda run: run.step("send", send))
+    assert "TimeoutError" in str(job.run("a").error)
+    assert coordinator.acquire("mail", wait_time=5) is not None
+    finish.set()
+    with job:
+        eventually(lambda: coordinator.jobs.run("job", "a").state == "done", 15)

@@ -29,10 +29,10 @@ class NoLease:
 # A stack with the innermost lease last. It is immutable, so that a child task's changes do not affect its parent.
 leases: ContextVar[tuple[AnyLease | NoLease, ...]] = ContextVar("tenure_leases", default=())
 
-# A ``Limit`` enters the context manager that this function returns before it waits for a slot, and calls the value that
-# it yields once it has one. The job engine sets it to treat that wait like time spent in the queue.
-limit_wait: ContextVar[Callable[[], AbstractContextManager[Callable[[], object]]]] = ContextVar(
-    "tenure_limit_wait", default=lambda: nullcontext(lambda: None)
+# A ``Limit`` passes its name to this function, and enters the result before it waits for a slot. Once it has a slot, it
+# passes it to the yielded function, which may raise. The job engine uses this to keep track of waits and slots.
+limit_wait: ContextVar[Callable[[str], AbstractContextManager[Callable[[AnyLease], object]]]] = ContextVar(
+    "tenure_limit_wait", default=lambda name: nullcontext(lambda slot: None)
 )
 
 

@@ -66,8 +66,8 @@ class _Electors(Generic[E]):
         )
 
 
-def _waiting() -> AbstractContextManager[Callable[[], object]]:
-    return limit_wait.get()()
+def _waiting(name: str) -> AbstractContextManager[Callable[[Lease | AsyncLease], object]]:
+    return limit_wait.get()(name)
 
 
 def _owner() -> object:
@@ -138,8 +138,9 @@ class Limit:
         at_most: 1 to 1,024, or up to 256 when using ``per`` on a store.
         per: the period of a rate limit, in seconds or as a ``timedelta``, up to 7 days. Each call costs two backend
             requests, so this is suitable for tens of calls per second.
-        wait_time: how long to wait for a free slot. The default is 30 seconds plus ``per``. In a job, the wait does not
-            count toward the job's ``timeout``, and a run that gets no slot at all is retried without using an attempt.
+        wait_time: how long to wait for a free slot. The default is 30 seconds plus ``per``. In a job, one wait per step
+            is exempt from the job's ``timeout``, and a run that gets no slot is retried without using an attempt.
+            A call that times out or is cancelled loses its slot, even if its thread is still running.
 
     Raises:
         NotLeaderError: on entry, if no slot became free in time.
@@ -173,10 +174,10 @@ class Limit:
         @functools.wraps(function)
         def limited(*args: Any, **kwargs: Any) -> Any:
             with (
-                _waiting() as admitted,
-                self if self._electors.limits_rate else self._electors.current().leading(self._name),
+                _waiting(self._name) as admitted,
+                self if self._electors.limits_rate else self._electors.current().leading(self._name) as lease,
             ):
-                admitted()
+                admitted(lease)
                 return function(*args, **kwargs)
 
         return cast(F, limited)
@@ -184,10 +185,16 @@ class Limit:
     def __enter__(self) -> Lease:
         body: Leading[Lease] = self._electors.current().leading(self._name)
         if self._electors.limits_rate:
-            with _waiting(), body as lease:
+            with _waiting(self._name) as admitted, body as lease:
+                admitted(lease)
                 return lease
-        with _waiting():
+        with _waiting(self._name) as admitted:
             lease = body.__enter__()
+            try:
+                admitted(lease)
+            except BaseException:
+                body.__exit__(*sys.exc_info())
+                raise
         try:
             self._slots.add(_owner(), body)
             return lease
@@ -233,9 +240,9 @@ class AsyncLimit:
         async def limited(*args: Any, **kwargs: Any) -> Any:
             body = self._electors.current().leading(self._name)
             try:
-                with _waiting() as admitted:
-                    async with self if self._electors.limits_rate else body:
-                        admitted()
+                with _waiting(self._name) as admitted:
+                    async with self if self._electors.limits_rate else body as lease:
+                        admitted(lease)
                         return await function(*args, **kwargs)
             except BaseException:
                 # A signal handler may have raised before ``__aexit__`` could release the lease.
@@ -247,11 +254,13 @@ class AsyncLimit:
     async def __aenter__(self) -> AsyncLease:
         body = self._electors.current().leading(self._name)
         try:
-            with _waiting():
+            with _waiting(self._name) as admitted:
                 if self._electors.limits_rate:
                     async with body as lease:
+                        admitted(lease)
                         return lease
                 lease = await body.__aenter__()
+                admitted(lease)
             self._slots.add(_owner(), body)
             return lease
         except BaseException:

@@ -16,11 +16,12 @@ from dataclasses import replace
 from types import FrameType, TracebackType
 from typing import Final
 
-from tenure.core.errors import LossReason, NotLeaderError
+from tenure.core.errors import LossReason
 from tenure.electors import context
 from tenure.electors.context import AnyLease
 from tenure.jobs import states
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, check
+from tenure.jobs.attempt.limit_waits import LimitWaits
 from tenure.jobs.attempt.observation import Observation
 from tenure.jobs.attempt.views import AsyncLeaseView, LeaseView, Viewed, ViewedResource, ViewState
 from tenure.jobs.definition import NeverRan
@@ -34,6 +35,8 @@ from tenure.observe.jobs import CallKind
 RESERVED_BYTES: Final = 12_288
 # A run that got no slot of a ``Limit`` is retried after between one and two times this delay.
 LIMIT_RETRY_S: Final = 1.0
+# During a shutdown or a drain, a run returns to the queue once it has waited this long for a slot.
+LIMIT_HAND_BACK_S: Final = 2.0
 
 Body = Callable[["Invocation"], Awaitable[EndAttempt | None]]
 """Calls user code. Returns None on success or the reason why the attempt ended early, and may raise ClaimLost."""
@@ -75,13 +78,9 @@ class Invocation:
         self.outcome: BaseException | None = None
         self.finished = self.withdrawn = self.shielded = False
         self.writes = 0
-        self._body, self._timeout, self._clock = body, timeout, clock
+        self._body, self._timeout, self._clock, self._kind = body, timeout, clock, kind
         self._began = (clock(), self.storage.monotonic())
-        self._limit_waits: set[object] = set()
-        # The call's age when the current waits for a ``Limit`` began, and the total duration of the earlier ones.
-        self._waiting_since = self._waited_s = 0.0
-        self._got_slot = False
-        self._limit_error: BaseException | None = None
+        self.limit_waits = LimitWaits(self.age, self._check_admission)
         self._states: list[ViewState] = []
         self.lease = self._view(claim.lease_state.shown, claim.token, claim)
 
@@ -107,7 +106,7 @@ class Invocation:
         # must be the lease on the schedule's name.
         for lease in [self.lease, *resources] if self.run.single_attempt else [*resources, self.lease]:
             context.push(lease)
-        context.limit_wait.set(self._waiting_for_limit)
+        context.limit_wait.set(self.limit_waits.waiting)
         try:
             self.check_not_withdrawn()
             with self.observation.around_call():
@@ -117,39 +116,6 @@ class Invocation:
         except BaseException as error:
             outcome = error
         self.finish(outcome)
-
-    @contextlib.contextmanager
-    def _waiting_for_limit(self) -> Iterator[Callable[[], object]]:
-        """Suspend the timeout while the call waits for a ``Limit``. See ``context.limit_wait``.
-
-        Otherwise, every call in a long enough wait queue would time out before its turn, and none would succeed.
-        """
-        wait, waits = object(), self._limit_waits
-
-        def end() -> None:
-            with self.claim.guard:
-                if waits == {wait}:
-                    self._waited_s += self.age() - self._waiting_since
-                waits.discard(wait)
-
-        def admitted() -> None:
-            self._got_slot = True
-            end()
-
-        with self.claim.guard:
-            if not waits:
-                self._waiting_since = self.age()
-            waits.add(wait)
-        try:
-            yield admitted
-            admitted()
-        except NotLeaderError as error:
-            # A retry takes the earlier slots again, so it might never get further. Such attempts must be counted.
-            if not self._got_slot:
-                self._limit_error = error
-            raise
-        finally:
-            end()
 
     def finish(self, outcome: BaseException | None) -> None:
         with self.claim.guard:
@@ -174,6 +140,11 @@ class Invocation:
     def check_not_withdrawn(self) -> None:
         if self.withdrawn:
             raise ClaimLost(self.outcome)
+
+    def _check_admission(self) -> None:
+        # A background task inherits the call's context, and may go on using limits after the call has returned.
+        if not self.finished:
+            self.check_not_withdrawn()
 
     async def save(self) -> None:
         """Publish this call's progress and save the run. Raises ClaimLost if the write is not confirmed."""
@@ -220,9 +191,9 @@ class Invocation:
         """Convert an exception from user code into the outcome of the attempt."""
         if isinstance(error, NeverRan):
             return self.rejection(str(error))
-        if error is self._limit_error and not self.run.single_attempt:
+        if self.limit_waits.got_no_slot(error) and not self.run.single_attempt:
             until = self.storage.now() + LIMIT_RETRY_S * (1 + self.storage.random())
-            return EndAttempt(states.postponed(self.run, f"waiting for a Limit: {describe(error)}", until))
+            return EndAttempt(states.postponed(self.run, "waiting for a free slot of a Limit", until))
         return self._failure(self.run, error)
 
     def _failure(self, run: StoredRun, error: BaseException) -> EndAttempt:
@@ -253,10 +224,18 @@ class Invocation:
     def time_left(self) -> float:
         if self._timeout is None:
             return math.inf
-        with self.claim.guard:
-            # An overdue call must not escape its timeout by starting to wait.
-            left_s = self._timeout + self._waited_s - (self._waiting_since if self._limit_waits else self.age())
-            return math.inf if self._limit_waits and left_s > 0 else left_s
+        age, suspended = self.limit_waits.counted_age()
+        return math.inf if suspended and age < self._timeout else self._timeout - age
+
+    def hand_back_if_queued(self) -> bool:
+        """Abandon the call if it is only waiting for a ``Limit`` and can be repeated safely. Return True if it was."""
+        work = self.published
+        if self.limit_waits.queued_s() < LIMIT_HAND_BACK_S or self.run.single_attempt or self._kind != "attempt":
+            return False
+        if work.open_step() or any(step.result_missing for step in work.steps.values()):
+            return False
+        self.withdraw(lambda: EndAttempt(states.handed_back(self._run_with(work))))
+        return True
 
     def expire_if_overdue(self) -> None:
         if self.time_left() <= 0 and not self.withdrawn:

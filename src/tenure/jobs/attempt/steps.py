@@ -197,6 +197,7 @@ class Steps:
         if name in self._reached:
             raise rejection(f"step {name!r} was reached twice: each step needs its own name")
         self._reached.add(name)
+        self.invocation.limit_waits.step_reached()
         if not _takes_key(do) or not (lookup is None or _takes_key(lookup)):
             raise rejection(
                 f"step {name!r}: do and lookup must be functions that take the key, such as lambda key: charge(key)"

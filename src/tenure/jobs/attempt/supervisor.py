@@ -120,12 +120,19 @@ class AttemptSupervisor:
             for invocation in self.running if only is None else [only]:
                 if invocation.finished or now >= self._give_up_at or (own_s := invocation.time_left()) <= 0:
                     return await self._collect(invocation)
+                if self._is_winding_down() and invocation.hand_back_if_queued():
+                    return await self._collect(invocation)
                 left_s = min(left_s, own_s)
             if now >= until:
                 return None
             await pool.wait(min(max(left_s, 0.0), WAIT_MAX_S))
             self._log_if_stopping()
             await self._poll_for_cancel()
+
+    def _is_winding_down(self) -> bool:
+        # This never applies to ``job.run``, because there may be no worker to continue the run.
+        job = self.claim.job
+        return not self.claim.worker.in_callers_thread and (job.stopping.is_set() or job.waits_for_drain(direct=False))
 
     async def _collect(self, invocation: Invocation) -> Invocation:
         def withdraw() -> None:
@@ -150,6 +157,7 @@ class AttemptSupervisor:
             if abandoned := not invocation.finished:
                 job.abandoned.add(invocation)
         if abandoned:
+            invocation.limit_waits.release_slots()
             log.warning(
                 "job.abandoned name=%s id=%s hung_calls=%d",
                 job.name,

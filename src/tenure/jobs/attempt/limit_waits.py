@@ -1,0 +1,92 @@
+"""Tracks how one call of user code waits for ``Limit`` objects, so that a backlog does not make its run fail."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Iterator
+
+from tenure.core.errors import NotLeaderError, UsageError
+from tenure.electors.context import AnyLease
+
+
+class LimitWaits:
+    """The waits of one invocation. Thread-safe.
+
+    Between two steps, the first wait for each limit suspends the timeout. Otherwise, every call in a long enough wait
+    queue would time out before its turn. Further waits do count, so that an endless polling loop still times out.
+
+    Args:
+        age: returns the seconds since the call started.
+        check: raises if the call has been abandoned.
+    """
+
+    def __init__(self, age: Callable[[], float], check: Callable[[], object]) -> None:
+        self._age, self._check = age, check
+        self._lock = threading.RLock()
+        self._seen_since_step: set[str] = set()
+        self._admitted: set[str] = set()
+        self._suspending: dict[object, str] = {}
+        self._suspended_at = self._suspended_s = 0.0
+        self._slots: list[AnyLease] = []
+        self._errors: list[BaseException] = []
+
+    def step_reached(self) -> None:
+        self._seen_since_step = set()
+
+    @contextlib.contextmanager
+    def waiting(self, name: str) -> Iterator[Callable[[AnyLease], object]]:
+        """Implement ``context.limit_wait``."""
+        wait = object()
+
+        def admitted(slot: AnyLease) -> None:
+            with self._lock:
+                self._admitted.add(name)
+                self._slots = [each for each in (*self._slots, slot) if not each._state.reason]
+            self._end(wait)
+            self._check()
+
+        with self._lock:
+            if name not in self._seen_since_step:
+                self._seen_since_step.add(name)
+                self._suspended_at = self._suspended_at if self._suspending else self._age()
+                self._suspending[wait] = name
+        try:
+            yield admitted
+        except NotLeaderError as error:
+            # A retry takes the earlier slots again, so it might never get further. Such attempts must be counted.
+            if name not in self._admitted:
+                self._errors.append(error)
+            raise
+        finally:
+            self._end(wait)
+
+    def _end(self, wait: object) -> None:
+        with self._lock:
+            if self._suspending.pop(wait, None) is not None and not self._suspending:
+                self._suspended_s += self._age() - self._suspended_at
+
+    def release_slots(self) -> None:
+        """Release the slots of a call that was abandoned but is still running, so that it cannot block other runs."""
+        with self._lock:
+            slots, self._slots = self._slots, []
+        for slot in slots:
+            with contextlib.suppress(UsageError):
+                slot._release_soon()
+
+    def counted_age(self) -> tuple[float, bool]:
+        """Return the seconds that count toward the timeout, and whether the timeout is suspended now."""
+        with self._lock:
+            suspended = bool(self._suspending)
+            return (self._suspended_at if suspended else self._age()) - self._suspended_s, suspended
+
+    def queued_s(self) -> float:
+        """Return how long the call has been waiting for its first slot of a limit, or 0 if it is not."""
+        with self._lock:
+            return self._age() - self._suspended_at if set(self._suspending.values()) - self._admitted else 0.0
+
+    def got_no_slot(self, error: BaseException) -> bool:
+        """Return whether an exception, or every member of an exception group, ended a wait for a first slot."""
+        members = getattr(error, "exceptions", None)
+        errors = members if isinstance(members, tuple) and members else (error,)
+        return all(any(each is own for own in self._errors) for each in errors)
