@@ -129,7 +129,7 @@ class ReceivedMail(NamedTuple):
     text: str
 
 
-MailFault = Literal["busy", "early_close", "refused_recipient", "late_close"]
+MailFault = Literal["busy", "early_close", "refused_recipient", "refused_message", "late_close"]
 
 
 class _HangUp(asyncio.Protocol):
@@ -146,8 +146,8 @@ class MailServer(ExitStack):
 
     Attributes:
         faults: each new connection consumes the first of these. ``"busy"`` greets with 421, ``"early_close"`` closes
-            before the greeting, ``"refused_recipient"`` replies to RCPT with 450, and ``"late_close"`` accepts the
-            message but closes before replying.
+            before the greeting, ``"refused_recipient"`` replies to RCPT with 450, ``"refused_message"`` replies to DATA
+            with 451, and ``"late_close"`` accepts the message but closes before replying.
     """
 
     def __init__(self) -> None:
@@ -184,6 +184,8 @@ class MailServer(ExitStack):
         return "250 OK"
 
     async def handle_DATA(self, server: Any, session: object, envelope: Any) -> str:
+        if self._fault_of.get(server) == "refused_message":
+            return "451 Try again later"
         message = message_from_bytes(envelope.content)
         self.mails.append(ReceivedMail(envelope.rcpt_tos[0], message["Subject"], str(message.get_payload()).strip()))
         if self._fault_of.get(server) == "late_close":

@@ -4,7 +4,7 @@ import os
 import time
 from contextlib import contextmanager
 from datetime import datetime, timedelta, timezone
-from smtplib import SMTPConnectError, SMTPRecipientsRefused, SMTPSenderRefused
+from smtplib import SMTPConnectError, SMTPDataError, SMTPRecipientsRefused, SMTPSenderRefused
 
 from stage import run, sql, three_workers
 
@@ -35,7 +35,8 @@ def deliver(user, subject, key):
 def send(run, user, subject):
     # Connect before the step, because errors outside a step are always safe to retry.
     with connect() as sendmail:
-        run.step("mail", lambda key: sendmail(user, subject, key), retry_on=(SMTPSenderRefused, SMTPRecipientsRefused))
+        refused = (SMTPSenderRefused, SMTPRecipientsRefused, SMTPDataError)
+        run.step("mail", lambda key: sendmail(user, subject, key), retry_on=refused)
 
 
 def work():

@@ -78,7 +78,7 @@ with JobDriver(bill, raise_errors=False) as driver:
 def test_receipt_is_retried_until_the_server_may_have_accepted_it(tmp_path: Path) -> None:
     with open_shop(tmp_path, PROGRAMS["billing"].replace('cron="0 2 * * *", ', ""), customers=1) as shop:
         shop.mail.start()
-        shop.mail.faults = ["busy", "early_close", "refused_recipient", "late_close"]
+        shop.mail.faults = ["busy", "early_close", "refused_recipient", "refused_message", "late_close"]
         shop.reader.save("drive.py", DRIVE_ONE_NIGHT)
         assert "open: ['in_doubt']" in shop.reader.run("python drive.py")
         assert (shop.mail.faults, shop.mail.recipients()) == ([], ["cus_001@example.com"])
