@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import sqlite3
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -124,3 +126,42 @@ def test_abandoned_call_gives_up_its_slot_and_still_reports_its_result(coordinat
     finish.set()
     with job:
         eventually(lambda: coordinator.jobs.run("job", "a").state == "done", 15)
+
+
+def test_cleanup_can_use_a_limit_after_a_timeout(coordinator: tenure.Coordinator) -> None:
+    cleaned = threading.Event()
+
+    @tenure.aio.job(coordinator, "job", timeout=0.2)
+    async def job(run: Any) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            async with tenure.aio.Limit(coordinator, "mail", 1):
+                cleaned.set()
+
+    asyncio.run(job.run("a"))
+    assert cleaned.is_set()
+
+
+def test_limit_named_after_a_lease_of_the_job_fails_the_run(coordinator: tenure.Coordinator) -> None:
+    job = tenure.job(coordinator, "sync", every=3600)(Limit(coordinator, "sync", 1, wait_time=0)(lambda run: None))
+    state = job.run("a")
+    assert state.state == "failed"
+    assert "give the Limit a different name" in str(state.error)
+
+
+def test_shutdown_does_not_abandon_a_wait_inside_a_transaction(
+    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure.jobs.attempt.invocation.LIMIT_HAND_BACK_S", 0.1)
+    write = Limit(coordinator, "api", 1)(lambda key: None)
+
+    @tenure.job(coordinator, "job")
+    def job(run: Any) -> None:
+        with contextlib.closing(sqlite3.connect(":memory:")) as connection:
+            run.step("write", write, connection=connection)
+
+    with job:
+        job.submit("a")
+        eventually(lambda: coordinator.jobs.run("job", "a").state != "ready", 10)
+    assert coordinator.jobs.run("job", "a").state == "done"

@@ -104,9 +104,9 @@ async def _call_function(invocation: Invocation) -> EndAttempt | None:
         steps.ended,
         invocation.rejection("this attempt is over: run.step can only be called while the job's function is running"),
     )
-    if steps.busy or steps.unawaited:
+    if invocation.in_step or steps.unawaited:
         ended = ended or invocation.rejection("the job's function returned before a step had ended: await each step")
-    while steps.busy:
+    while invocation.in_step:
         await invocation.storage.sleep(0.01)
     if isinstance(ended, ClaimLost):
         raise ended

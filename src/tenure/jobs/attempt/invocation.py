@@ -61,6 +61,7 @@ class Invocation:
         finished: the user code has returned.
         withdrawn: the supervisor abandoned the call before it returned, for example after a timeout.
         shielded: a write is in flight, so the task must not be cancelled.
+        in_step: a step is in progress.
         writes: the number of confirmed writes made by this call.
     """
 
@@ -76,11 +77,11 @@ class Invocation:
         self.observation = Observation(call_of(claim.run, work, kind), clock)
         self.refusal: BaseException | None = None
         self.outcome: BaseException | None = None
-        self.finished = self.withdrawn = self.shielded = False
+        self.finished = self.withdrawn = self.shielded = self.in_step = False
         self.writes = 0
         self._body, self._timeout, self._clock, self._kind = body, timeout, clock, kind
         self._began = (clock(), self.storage.monotonic())
-        self.limit_waits = LimitWaits(self.age, self._check_admission)
+        self.limit_waits = LimitWaits(self.age, lambda: self.withdrawn, self.job.resources)
         self._states: list[ViewState] = []
         self.lease = self._view(claim.lease_state.shown, claim.token, claim)
 
@@ -140,11 +141,6 @@ class Invocation:
     def check_not_withdrawn(self) -> None:
         if self.withdrawn:
             raise ClaimLost(self.outcome)
-
-    def _check_admission(self) -> None:
-        # A background task inherits the call's context, and may go on using limits after the call has returned.
-        if not self.finished:
-            self.check_not_withdrawn()
 
     async def save(self) -> None:
         """Publish this call's progress and save the run. Raises ClaimLost if the write is not confirmed."""
@@ -232,7 +228,7 @@ class Invocation:
         work = self.published
         if self.limit_waits.queued_s() < LIMIT_HAND_BACK_S or self.run.single_attempt or self._kind != "attempt":
             return False
-        if work.open_step() or any(step.result_missing for step in work.steps.values()):
+        if self.in_step or any(step.result_missing for step in work.steps.values()):
             return False
         self.withdraw(lambda: EndAttempt(states.handed_back(self._run_with(work))))
         return True

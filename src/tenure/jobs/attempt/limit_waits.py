@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterator
 
 from tenure.core.errors import NotLeaderError, UsageError
 from tenure.electors.context import AnyLease
+from tenure.jobs.attempt.claim import ClaimLost
+from tenure.jobs.errors import NonRetryableError
 
 
 class LimitWaits:
@@ -18,11 +20,13 @@ class LimitWaits:
 
     Args:
         age: returns the seconds since the call started.
-        check: raises if the call has been abandoned.
+        is_withdrawn: returns whether the call has timed out, been cancelled or returned to the queue.
+        resources: the lease names that the run itself holds.
     """
 
-    def __init__(self, age: Callable[[], float], check: Callable[[], object]) -> None:
-        self._age, self._check = age, check
+    def __init__(self, age: Callable[[], float], is_withdrawn: Callable[[], bool], resources: tuple[str, ...]) -> None:
+        self._age, self._is_withdrawn, self._resources = age, is_withdrawn, resources
+        self._abandoned = False
         self._lock = threading.RLock()
         self._seen_since_step: set[str] = set()
         self._admitted: set[str] = set()
@@ -37,14 +41,20 @@ class LimitWaits:
     @contextlib.contextmanager
     def waiting(self, name: str) -> Iterator[Callable[[AnyLease], object]]:
         """Implement ``context.limit_wait``."""
-        wait = object()
+        if name in self._resources:
+            raise NonRetryableError(f"this job already holds the lease {name!r}: give the Limit a different name")
+        wait, was_withdrawn = object(), self._is_withdrawn()
 
         def admitted(slot: AnyLease) -> None:
             with self._lock:
                 self._admitted.add(name)
                 self._slots = [each for each in (*self._slots, slot) if not each._state.reason]
             self._end(wait)
-            self._check()
+            if self._abandoned:
+                self.release_slots()
+            # A wait that began after the timeout may belong to cleanup code, which must still run.
+            if self._is_withdrawn() and not was_withdrawn:
+                raise ClaimLost("the attempt ended while it was waiting for a Limit")
 
         with self._lock:
             if name not in self._seen_since_step:
@@ -69,7 +79,7 @@ class LimitWaits:
     def release_slots(self) -> None:
         """Release the slots of a call that was abandoned but is still running, so that it cannot block other runs."""
         with self._lock:
-            slots, self._slots = self._slots, []
+            slots, self._slots, self._abandoned = self._slots, [], True
         for slot in slots:
             with contextlib.suppress(UsageError):
                 slot._release_soon()

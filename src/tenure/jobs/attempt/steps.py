@@ -138,14 +138,12 @@ class Steps:
 
     Attributes:
         ended: the exception that ends this call. It is remembered here in case the job's function catches it.
-        busy: a step is in progress.
         unawaited: the names of async steps that were called but have not been awaited yet.
     """
 
     def __init__(self, invocation: Invocation) -> None:
         self.invocation = invocation
         self.ended: EndAttempt | ClaimLost | None = None
-        self.busy = False
         self.unawaited: list[str] = []
         self._reached: set[str] = set()
         # Results that could not be stored, by step name.
@@ -155,13 +153,13 @@ class Steps:
         invocation, name = self.invocation, request.name
         if name in self.unawaited:
             self.unawaited.remove(name)
-        if self.ended is None and self.busy:
+        if self.ended is None and invocation.in_step:
             self.ended = invocation.rejection(
                 f"step {name!r} began during another step: steps cannot be nested or run concurrently"
             )
         if self.ended is not None:
             raise self.ended
-        self.busy = True
+        invocation.in_step = True
         try:
             options = self._checked(request)
             step = invocation.run.current.steps.get(name)
@@ -183,7 +181,7 @@ class Steps:
                 raise self.ended from error
             raise
         finally:
-            self.busy = False
+            invocation.in_step = False
 
     def _checked(self, request: StepRequest) -> _StepOptions:
         name, do, key_ttl, lookup, repeat_after, retry_on, connection, unknown = request
