@@ -394,3 +394,20 @@ def test_stalled_disk_does_not_use_up_the_servers_connections(
             os.kill(pid, signal.SIGCONT)
     assert len(waiting) == 2
     eventually(try_to_write, TIMEOUT_S, "writes succeed again")
+
+
+def test_step_that_timed_out_stops_waiting_for_a_locked_table(server: DurablePostgres, session: Any) -> None:
+    server.execute("CREATE TABLE migrating ()")
+    session.execute("LOCK migrating")
+    disconnected = threading.Event()
+
+    def function(run: Any) -> None:
+        try:
+            with psycopg.connect(server.url) as db:
+                run.step("write", lambda key: db.execute("INSERT INTO migrating DEFAULT VALUES"), connection=db)
+        finally:
+            disconnected.set()
+
+    with tenure.local() as coordinator:
+        assert "TimeoutError" in str(tenure.job(coordinator, "job", timeout=2)(function).run("a").error)
+        assert disconnected.wait(10)

@@ -59,9 +59,9 @@ _REPLACE: Final = (
 _TERMINATE: Final = """SELECT pg_terminate_backend(pid) FROM pg_locks
     WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND (classid::bigint << 32 | objid::bigint) = {lock}
     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"""
-_LIMIT_IDLE: Final = """CASE
-    WHEN current_setting('idle_in_transaction_session_timeout')::interval NOT BETWEEN '1ms' AND '{ms}ms'
-    THEN set_config('idle_in_transaction_session_timeout', '{ms}', true) END"""
+_LOWER_TIMEOUT: Final = """CASE
+    WHEN current_setting('{setting}')::interval NOT BETWEEN '1ms' AND '{ms}ms'
+    THEN set_config('{setting}', '{ms}', true) END"""
 
 # Prefix of the ``result`` column while the step's transaction is still open. It cannot be mistaken for JSON.
 _PENDING: Final = "pending "
@@ -69,6 +69,8 @@ _PENDING: Final = "pending "
 # ``timeout`` if that is longer.
 IDLE_S: Final = 60.0
 IDLE_MAX_MS: Final = 2**31 - 1
+# A statement gets this much longer than the job's ``timeout``, so that the attempt fails with a TimeoutError first.
+STATEMENT_MARGIN_S: Final = 1.0
 CLEANUP_ROWS: Final = 20
 
 _NO_TABLE: Final = frozenset(("42P01", 1146))
@@ -148,15 +150,25 @@ class StepTransaction:
                 invocation.check()
         return stored
 
-    def _limit_idle(self) -> str:
-        """Return SQL that sets an idle timeout, so that the server eventually releases a frozen worker's locks."""
+    def _limit_time(self) -> str:
+        """Return SQL that sets the transaction's timeouts.
+
+        The idle timeout releases a frozen worker's locks. The statement timeout ends the query of a call that the job
+        has abandoned, because such queries could use up the server's connections while a table is locked.
+        """
         idle_s = max(IDLE_S, self._job.lease_time, self._job.timeout or 0.0)
-        return _LIMIT_IDLE.format(ms=min(round(idle_s * 1000), IDLE_MAX_MS))
+        limits = {"idle_in_transaction_session_timeout": idle_s}
+        if self._job.timeout is not None:
+            limits["statement_timeout"] = self._job.timeout + STATEMENT_MARGIN_S
+        calls = (
+            _LOWER_TIMEOUT.format(setting=name, ms=min(round(s * 1000), IDLE_MAX_MS)) for name, s in limits.items()
+        )
+        return f"concat({', '.join(calls)})"
 
     async def _terminate_earlier_attempt(self) -> None:
         """Terminate the transaction of an earlier attempt whose worker is frozen or whose thread was abandoned."""
         database, lock = self._database, int.from_bytes(sha256(" ".join(self._row).encode()).digest()[:8], "big") >> 1
-        ((free, _),) = await database.execute(f"SELECT pg_try_advisory_xact_lock({lock}) AS free, {self._limit_idle()}")
+        ((free, _),) = await database.execute(f"SELECT pg_try_advisory_xact_lock({lock}) AS free, {self._limit_time()}")
         if not free:
             self._invocation.check()
             await database.execute(_TERMINATE.format(lock=lock))
@@ -268,7 +280,7 @@ class StepTransaction:
             changes.setdefault(("DELETE FROM tenure_steps", ()) if over and ended else postpone, []).append(key)
         async with database.transaction():
             if database.dialect == "postgresql":
-                await database.execute(f"SELECT set_config('lock_timeout', '1s', true), {self._limit_idle()}")
+                await database.execute(f"SELECT set_config('lock_timeout', '1s', true), {self._limit_time()}")
             for (sql, own), keys in changes.items():
                 await database.execute(
                     f"{sql} {due} AND step_key IN ({', '.join('?' * len(keys))})", *own, *values, *keys
