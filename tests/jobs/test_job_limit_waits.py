@@ -100,21 +100,26 @@ def test_slot_of_another_limit_does_not_make_the_attempt_count(coordinator: tenu
 def test_shutdown_returns_a_waiting_run_to_the_queue(coordinator: tenure.Coordinator, each: Any) -> None:
     limit, blocker = Limit(coordinator, "mail", 1, wait_time=20), coordinator.acquire("mail")
     calls: list[str] = []
+    cleaned = threading.Event()
     assert blocker is not None
 
     def function(run: Any, *item: int) -> None:
-        with limit:
-            calls.append(run.id)
+        try:
+            with limit:
+                calls.append(run.id)
+        finally:
+            cleaned.set()
 
     declare = tenure.job(coordinator, "job", each=each, max_attempts=1)
     with declare(function) as job:
         job.submit("a")
         eventually(lambda: coordinator.state("mail").waiters, 10)
-    assert {run.state for run in coordinator.jobs.runs("job")} == {"ready"}
+    assert [(run.id, run.state) for run in coordinator.jobs.runs("job")] == [("a", "ready")]
+    assert cleaned.is_set()
     blocker.release()
     with declare(function):
         eventually(lambda: calls and not list(coordinator.jobs.runs("job")), 15)
-    assert len(calls) == 1
+    assert calls == ["a"]
 
 
 def test_abandoned_call_gives_up_its_slot_and_still_reports_its_result(coordinator: tenure.Coordinator) -> None:
@@ -165,3 +170,13 @@ def test_shutdown_does_not_abandon_a_wait_inside_a_transaction(
         job.submit("a")
         eventually(lambda: coordinator.jobs.run("job", "a").state != "ready", 10)
     assert coordinator.jobs.run("job", "a").state == "done"
+
+
+def test_cancelled_run_stops_waiting(coordinator: tenure.Coordinator) -> None:
+    blocker = coordinator.acquire("mail")
+    assert blocker is not None
+    with blocker, tenure.job(coordinator, "job")(Limit(coordinator, "mail", 1)(lambda run: None)) as job:
+        job.submit("a")
+        eventually(lambda: coordinator.state("mail").waiters, 10)
+        coordinator.jobs.cancel("job", "a")
+        eventually(lambda: not coordinator.state("mail").waiters, 10)

@@ -303,6 +303,8 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
     for failure in record.failures[-1:]:
         title = f"Last failed attempt, at {moment(status.moment(failure.at))}"
         _section(title, job_runs.traceback_text(record.traceback, failure.error))
+        if record.current.open_step() and len(record.failures) > 1:
+            emit("This error may come from a later attempt than the call whose outcome is unknown.\n")
     for name in missing:
         emit(f"\nStep {printable(name)} is done, but its result could not be stored. If the run needs it, supply it ")
         emit(f"with 'tenure jobs resolve JOB ID --step {printable(name)} --done --result JSON'.\n")

@@ -14,6 +14,7 @@ import threading
 from _thread import LockType, allocate_lock
 from collections import deque
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary
 
@@ -22,6 +23,9 @@ from tenure.core.errors import Indeterminate
 logger = logging.getLogger(__name__)
 
 ALIVE_CHECK_S: Final = 1.0
+
+# A blocked thread calls this function every ``ALIVE_CHECK_S``. It can end the wait by raising, like a signal handler.
+while_blocked: Final[ContextVar[Callable[[], object]]] = ContextVar("tenure_while_blocked", default=lambda: None)
 
 
 class Waiter(Protocol):
@@ -116,8 +120,8 @@ class ThreadWaiter:
             BaseException: the call's error, or an exception from a signal handler, such as KeyboardInterrupt.
             Indeterminate: the I/O thread has stopped.
         """
-        # The timeout is only needed to detect a dead I/O thread, since signals interrupt the wait anyway.
         while not self.wait_for(ALIVE_CHECK_S):
+            while_blocked.get()()
             if not alive() and not self.done:
                 raise Indeterminate(
                     "the client's I/O thread has stopped unexpectedly",

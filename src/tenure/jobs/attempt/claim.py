@@ -34,13 +34,14 @@ class EndAttempt(BaseException):
         retry_after: the delay in seconds that the external service requested.
         reported: observers and ``on_error`` have already been notified.
         timed_out: the call exceeded the job's timeout.
+        got_no_slot: the call stopped waiting for a ``Limit``.
         call, step: the call of user code and the step in which the attempt ended, if any.
     """
 
     def __init__(self, transition: Transition, cause: BaseException | None = None) -> None:
         super().__init__(transition.error)
         self.transition, self.cause = transition, cause
-        self.refused = self.reported = self.timed_out = False
+        self.refused = self.reported = self.timed_out = self.got_no_slot = False
         self.call: JobCall | None = None
         self.step: str | None = None
         self.retry_after: float | None = None

@@ -189,7 +189,7 @@ class Invocation:
             return self.rejection(str(error))
         if self.limit_waits.got_no_slot(error) and not self.run.single_attempt:
             until = self.storage.now() + LIMIT_RETRY_S * (1 + self.storage.random())
-            return EndAttempt(states.postponed(self.run, "waiting for a free slot of a Limit", until))
+            return _without_slot(states.postponed(self.run, "waiting for a free slot of a Limit", until))
         return self._failure(self.run, error)
 
     def _failure(self, run: StoredRun, error: BaseException) -> EndAttempt:
@@ -224,13 +224,17 @@ class Invocation:
         return math.inf if suspended and age < self._timeout else self._timeout - age
 
     def hand_back_if_queued(self) -> bool:
-        """Abandon the call if it is only waiting for a ``Limit`` and can be repeated safely. Return True if it was."""
+        """End the call if it is only waiting for a ``Limit``. Return True if its task must be cancelled for that."""
         work = self.published
         if self.limit_waits.queued_s() < LIMIT_HAND_BACK_S or self.run.single_attempt or self._kind != "attempt":
             return False
         if self.in_step or any(step.result_missing for step in work.steps.values()):
             return False
-        self.withdraw(lambda: EndAttempt(states.handed_back(self._run_with(work))))
+        ended = _without_slot(states.handed_back(self._run_with(work)))
+        if self.storage.blocks:
+            self.limit_waits.interrupt(ended)
+            return False
+        self.withdraw(lambda: ended)
         return True
 
     def expire_if_overdue(self) -> None:
@@ -258,6 +262,12 @@ class Invocation:
             # If the claim has already ended, ``over()`` records why, and ``finish`` then keeps that reason.
             state.over()
             state.finish(reason, detail)
+
+
+def _without_slot(transition: states.Transition) -> EndAttempt:
+    ended = EndAttempt(transition)
+    ended.got_no_slot = True
+    return ended
 
 
 def add_frames(error: BaseException, frames: list[FrameType]) -> None:

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 
 from tenure.core.errors import NotLeaderError, UsageError
+from tenure.core.runtime.waiters import while_blocked
 from tenure.electors.context import AnyLease
 from tenure.jobs.attempt.claim import ClaimLost
 from tenure.jobs.errors import NonRetryableError
@@ -27,6 +28,7 @@ class LimitWaits:
     def __init__(self, age: Callable[[], float], is_withdrawn: Callable[[], bool], resources: tuple[str, ...]) -> None:
         self._age, self._is_withdrawn, self._resources = age, is_withdrawn, resources
         self._abandoned = False
+        self._interruption: BaseException | None = None
         self._lock = threading.RLock()
         self._seen_since_step: set[str] = set()
         self._admitted: set[str] = set()
@@ -44,24 +46,38 @@ class LimitWaits:
         if name in self._resources:
             raise NonRetryableError(f"this job already holds the lease {name!r}: give the Limit a different name")
         wait, was_withdrawn = object(), self._is_withdrawn()
+        is_waiting = True
+
+        def check() -> None:
+            # A wait that began after the timeout may belong to cleanup code, which must still run.
+            if self._is_withdrawn() and not was_withdrawn:
+                raise ClaimLost("the attempt ended while it was waiting for a Limit")
+
+        def interrupt() -> None:
+            if is_waiting:
+                check()
+                if self._interruption is not None:
+                    raise self._interruption
 
         def admitted(slot: AnyLease) -> None:
+            nonlocal is_waiting
+            is_waiting = False
             with self._lock:
                 self._admitted.add(name)
                 self._slots = [each for each in (*self._slots, slot) if not each._state.reason]
             self._end(wait)
             if self._abandoned:
                 self.release_slots()
-            # A wait that began after the timeout may belong to cleanup code, which must still run.
-            if self._is_withdrawn() and not was_withdrawn:
-                raise ClaimLost("the attempt ended while it was waiting for a Limit")
+            check()
 
         with self._lock:
             if name not in self._seen_since_step:
                 self._seen_since_step.add(name)
                 self._suspended_at = self._suspended_at if self._suspending else self._age()
                 self._suspending[wait] = name
+        previous = while_blocked.get()
         try:
+            while_blocked.set(interrupt)
             yield admitted
         except NotLeaderError as error:
             # A retry takes the earlier slots again, so it might never get further. Such attempts must be counted.
@@ -69,12 +85,20 @@ class LimitWaits:
                 self._errors.append(error)
             raise
         finally:
+            is_waiting = False
+            while_blocked.set(previous)
             self._end(wait)
+
+    def interrupt(self, error: BaseException) -> None:
+        """Make the blocking wait that is in progress raise ``error``, unless it gets its slot first."""
+        with self._lock:
+            self._interruption = error if self._suspending else None
 
     def _end(self, wait: object) -> None:
         with self._lock:
             if self._suspending.pop(wait, None) is not None and not self._suspending:
                 self._suspended_s += self._age() - self._suspended_at
+                self._interruption = None
 
     def release_slots(self) -> None:
         """Release the slots of a call that was abandoned but is still running, so that it cannot block other runs."""

@@ -310,6 +310,9 @@ class Loop:
             raise ended
         # If the claim was lost, the item probably failed for that reason, so the failure must not count against it.
         self._claim.check()
+        if ended.got_no_slot and self._supervisor.width == 1:
+            # Nothing has failed, so keep the items in order.
+            raise ended
         if self._run.split is not None:
             # ``run.split`` still holds an earlier item whose retry run has not been created, and has room for only one.
             raise EndAttempt(states.handed_back(self._run))
