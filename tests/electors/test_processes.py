@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import pytest
 
 import tenure
+from tenure.core.runtime.env import boot_clock
 from tests.electors.program_background import FORMS as DETACHED
 from tests.electors.program_elector import FORMS
 from tests.support import eventually
@@ -113,14 +114,20 @@ def assert_only_the_interrupt(stderr_text: str, number: signal.Signals) -> None:
 
 
 @pytest.mark.shows("rule 4")
-def test_killed_holder_keeps_lease_until_it_expires(node: Node, tmp_path: Path) -> None:
-    with Program(node, "killed", "blocking", tmp_path, 1.0) as program:
+def test_killed_holder_without_a_witness_keeps_lease_until_it_expires(
+    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Otherwise, this process would see the holder die and free its lease within milliseconds.
+    monkeypatch.setenv("TENURE_WITNESS", "0")
+    with Program(node, "killed", "blocking", tmp_path, 4.0) as program:
         program.wait_for("begun")
+        asked_at = boot_clock()
         (info,) = node.coordinator.leases("killed")
         program.process.kill()
         program.process.wait()
-        assert node.coordinator.acquire("killed") is None
-        with node.coordinator.acquire("killed", wait_time=10) as successor:
+        with node.coordinator.acquire("killed", wait_time=20) as successor:
+            # Compare times, because a pause of this process can outlast the lease. Nodes count whole milliseconds.
+            assert boot_clock() - asked_at > info.expires_in - 0.002 > 0
             assert successor.token > info.token
 
 
