@@ -302,6 +302,7 @@ function runSheet(job, run) {
     steps.length > 0 && [h("h3", "Steps"), h("ol.events", { id: "steps" }, steps)],
     attempts.length > 0 && [h("h3", "Recent attempts"), h("ol.events", { id: "attempts" }, attempts.reverse())],
     run.traceback && [h("h3", "Traceback of the last failed attempt"), traceback(run.traceback, run.failures.at(-1)?.error)],
+    run.traceback && openStep(run) && run.failures.length > 1 && h("p.soft", "This error may come from a later attempt than the call whose outcome is unknown."),
   ];
 }
 
