@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sqlite3
+import sys
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -12,7 +13,9 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.jobs.health import NO_SLOT_ATTEMPTS
 from tenure.recipes import Limit
+from tenure.testing import FakeCoordinator, JobDriver
 from tests.support import eventually
 
 FORMS = pytest.mark.parametrize(("per", "decorates"), [(0.01, False), (None, False), (None, True)])
@@ -72,6 +75,37 @@ def test_run_that_gets_no_slot_is_retried_without_using_an_attempt(coordinator: 
     assert job.run("a").state == "waiting"
     with job:
         eventually(lambda: coordinator.jobs.run("job", "a").state == "done", 30)
+
+
+def test_run_that_never_gets_a_slot_backs_off_and_is_reported(tenure_fake: FakeCoordinator) -> None:
+    blocker = tenure_fake.acquire("api", lease_time=3600)
+    assert blocker is not None
+    job = tenure.job(tenure_fake, "job", max_attempts=1)(Limit(tenure_fake, "api", 1, wait_time=0)(lambda run: None))
+    with JobDriver(job):
+        for _ in range(NO_SLOT_ATTEMPTS):
+            assert not tenure_fake.jobs.problems()
+            tenure_fake.clock.advance(30)
+            due = job.run("a").due
+        tenure_fake.clock.advance(14)
+        assert job.run("a").due == due, "the run was retried without a backoff"
+        (problem,) = tenure_fake.jobs.problems()
+        assert (problem.kind, "slot of a Limit" in problem.message) == ("overdue", True)
+        blocker.release()
+        tenure_fake.clock.advance(17)
+        assert job.run("a").state == "done"
+        assert not tenure_fake.jobs.problems()
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="task groups require Python 3.11")
+def test_expired_wait_in_a_task_group_does_not_use_an_attempt(coordinator: tenure.Coordinator) -> None:
+    send: Any = tenure.aio.Limit(coordinator, "api", 1, wait_time=0)(asyncio.sleep)
+
+    @tenure.aio.job(coordinator, "job", max_attempts=1)
+    async def job(run: Any) -> None:
+        async with vars(asyncio)["TaskGroup"]() as group:
+            group.create_task(send(0))
+
+    assert asyncio.run(job.run("a")).state == "waiting"
 
 
 def test_run_that_can_never_get_its_second_slot_fails(coordinator: tenure.Coordinator) -> None:

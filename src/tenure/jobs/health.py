@@ -26,6 +26,8 @@ OVERDUE_S: Final = 30.0
 BACKLOG_S: Final = 10 * 60.0
 # A run that has been failing for this long is reported even though it is still being retried.
 RETRYING_S: Final = 60.0
+# A run that is still waiting for a slot of a ``Limit`` after this many attempts is reported as overdue.
+NO_SLOT_ATTEMPTS: Final = 20
 # A run is reported as too slow when it makes no progress for this multiple of the slowest recent run's duration, and
 # for at least ``SLOW_RUN_MIN_S``.
 SLOW_RUN_FACTOR: Final = 3
@@ -85,6 +87,7 @@ def findings(job: JobStatus, now: float) -> list[Diagnosis]:
         _failed,
         _no_worker,
         _overdue,
+        _no_slot,
         _outbox,
         _skipping,
         _in_doubt,
@@ -221,6 +224,14 @@ def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     requested = job.requested and not job.control.request_is_paused
     if requested and is_late(max(job.control.requested_ms / 1000, _resumed_at(job)), allowed_delay_s):
         yield Diagnosis("overdue", job.control.requested_ms / 1000, "The run that was requested has not started.")
+
+
+def _no_slot(job: JobStatus, now: float) -> Iterator[Diagnosis]:
+    waiting = [run for run in job.open if run.error == states.NO_SLOT and not _is_paused(job, run)]
+    if runs := [run for run in waiting if run.current.attempt >= NO_SLOT_ATTEMPTS]:
+        what = "repeatedly found no free slot of a Limit"
+        message = f"{_runs(runs, f'has {what}', f'have {what}')}. Check who holds the slots, or raise the limit."
+        yield Diagnosis("overdue", min(run.began or now for run in runs), message, len(runs), runs[0])
 
 
 def _outbox(job: JobStatus, now: float) -> Iterator[Diagnosis]:

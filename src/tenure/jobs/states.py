@@ -57,6 +57,7 @@ KEY_TTL_FRACTION: Final = 0.9
 FAILURES_KEPT: Final = 10
 FAILURES_MAX_BYTES: Final = 2048
 STEP_NAMES_KEPT: Final = 10
+NO_SLOT: Final = "waiting for a free slot of a Limit"
 WORKER_LOST: Final = (
     "its worker died or lost its lease (in an outage, or because C code held the GIL; if so, increase lease_time)"
 )

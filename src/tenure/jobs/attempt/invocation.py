@@ -33,8 +33,8 @@ from tenure.observe.jobs import CallKind
 # Space reserved in a run's record for pending step calls, an error message, a traceback and the list of failed
 # attempts.
 RESERVED_BYTES: Final = 12_288
-# A run that got no slot of a ``Limit`` is retried after between one and two times this delay.
-LIMIT_RETRY_S: Final = 1.0
+# The backoff for a run that got no slot of a ``Limit``. Such attempts are not counted, so ``max_attempts`` is unused.
+LIMIT_BACKOFF: Final = states.RetryPolicy(max_attempts=0, first=2.0, longest=30.0)
 # During a shutdown or a drain, a run returns to the queue once it has waited this long for a slot.
 LIMIT_HAND_BACK_S: Final = 2.0
 
@@ -188,8 +188,8 @@ class Invocation:
         if isinstance(error, NeverRan):
             return self.rejection(str(error))
         if self.limit_waits.got_no_slot(error) and not self.run.single_attempt:
-            until = self.storage.now() + LIMIT_RETRY_S * (1 + self.storage.random())
-            return _without_slot(states.postponed(self.run, "waiting for a free slot of a Limit", until))
+            until = self.storage.now() + LIMIT_BACKOFF.delay(self.run.current.attempt, self.storage.random())
+            return _without_slot(states.postponed(self.run, states.NO_SLOT, until))
         return self._failure(self.run, error)
 
     def _failure(self, run: StoredRun, error: BaseException) -> EndAttempt:
