@@ -396,15 +396,20 @@ def test_stalled_disk_does_not_use_up_the_servers_connections(
     eventually(try_to_write, TIMEOUT_S, "writes succeed again")
 
 
-def test_step_that_timed_out_stops_waiting_for_a_locked_table(server: DurablePostgres, session: Any) -> None:
-    server.execute("CREATE TABLE migrating ()")
-    session.execute("LOCK migrating")
+@pytest.mark.parametrize("locked", ["child", "parent"])
+def test_step_that_timed_out_stops_waiting_for_a_locked_table(
+    server: DurablePostgres, session: Any, locked: str
+) -> None:
+    # Like Django's foreign keys, this one is checked during COMMIT.
+    server.execute("CREATE TABLE IF NOT EXISTS parent (id int PRIMARY KEY)")
+    server.execute("CREATE TABLE IF NOT EXISTS child (id int REFERENCES parent DEFERRABLE INITIALLY DEFERRED)")
+    session.execute(f"LOCK {locked}")
     disconnected = threading.Event()
 
     def function(run: Any) -> None:
         try:
             with psycopg.connect(server.url) as db:
-                run.step("write", lambda key: db.execute("INSERT INTO migrating DEFAULT VALUES"), connection=db)
+                run.step("write", lambda key: db.execute("INSERT INTO child VALUES (1)"), connection=db)
         finally:
             disconnected.set()
 

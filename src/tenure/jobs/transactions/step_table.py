@@ -159,7 +159,8 @@ class StepTransaction:
         idle_s = max(IDLE_S, self._job.lease_time, self._job.timeout or 0.0)
         limits = {"idle_in_transaction_session_timeout": idle_s}
         if self._job.timeout is not None:
-            limits["statement_timeout"] = self._job.timeout + STATEMENT_MARGIN_S
+            # Deferred constraints wait for their locks during COMMIT, where only ``lock_timeout`` applies.
+            limits["statement_timeout"] = limits["lock_timeout"] = self._job.timeout + STATEMENT_MARGIN_S
         calls = (
             _LOWER_TIMEOUT.format(setting=name, ms=min(round(s * 1000), IDLE_MAX_MS)) for name, s in limits.items()
         )
