@@ -167,6 +167,30 @@ def test_abandoned_call_gives_up_its_slot_and_still_reports_its_result(coordinat
         eventually(lambda: coordinator.jobs.run("job", "a").state == "done", 15)
 
 
+def test_losing_a_slot_does_not_cancel_an_async_step(coordinator: tenure.Coordinator) -> None:
+    sent: list[str] = []
+
+    @tenure.aio.job(coordinator, "job")
+    async def job(run: Any) -> None:
+        async with tenure.aio.Limit(coordinator, "mail", 1) as slot:
+
+            async def send(key: str) -> None:
+                await asyncio.to_thread(coordinator.revoke, "mail")
+                await asyncio.to_thread(slot.lost.wait, 10)
+                await asyncio.to_thread(coordinator.state, "mail")
+                sent.append(key)
+
+            await run.step("send", send)
+
+    async def work() -> None:
+        async with job:
+            await job.submit("a")
+            await asyncio.to_thread(eventually, lambda: coordinator.jobs.run("job", "a").state == "done", 20)
+
+    asyncio.run(work())
+    assert len(sent) == 1
+
+
 def test_cleanup_can_use_a_limit_after_a_timeout(coordinator: tenure.Coordinator) -> None:
     cleaned = threading.Event()
 

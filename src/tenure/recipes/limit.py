@@ -21,6 +21,7 @@ from tenure.electors.callables import check_async, check_sync
 from tenure.electors.context import limit_wait
 from tenure.electors.options import ElectionOptions
 from tenure.electors.tasks import AsyncLeaderGroupElector, AsyncLeading
+from tenure.observe.jobs import current_call
 
 B = TypeVar("B")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -52,6 +53,8 @@ class _Electors(Generic[E]):
         self.limits_rate, self._coordinator = per is not None, coordinator
         self._too_large_for_a_store = per is not None and at_most > STORE_RATE_MAX
         self._plain: E = kind(coordinator, options)
+        # Cancelling a step because its slot was lost would leave the run in doubt.
+        self._in_job: E = kind(coordinator, replace(options, on_lost="signal"))
         self._rate_limited: E = kind(coordinator, replace(options, min_lease_time=period))
 
     def current(self) -> E:
@@ -61,9 +64,9 @@ class _Electors(Generic[E]):
                 f"got at_most={self._plain.options.max_leaders}",
                 "choose a shorter period, such as at_most=100, per=360 for 1,000 an hour",
             )
-        return (
-            self._rate_limited if self.limits_rate and not self._coordinator._backend.skips_rate_limits else self._plain
-        )
+        if self.limits_rate and not self._coordinator._backend.skips_rate_limits:
+            return self._rate_limited
+        return self._plain if current_call.get() is None else self._in_job
 
 
 def _waiting(name: str) -> AbstractContextManager[Callable[[Lease | AsyncLease], object]]:
@@ -217,7 +220,10 @@ class Limit:
 
 
 class AsyncLimit:
-    """The asyncio version of ``Limit``. Use it as ``async with limit:``, or as ``@limit`` on a coroutine function."""
+    """The asyncio version of ``Limit``. Use it as ``async with limit:``, or as ``@limit`` on a coroutine function.
+
+    If the slot's lease is lost, the block is cancelled. In a job, it is allowed to finish instead.
+    """
 
     def __init__(
         self,
