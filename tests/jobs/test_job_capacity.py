@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import threading
+from typing import Any
 
 import pytest
 
 import tenure
 from tenure.cluster.protocol.limits import RECORDS_MAX_BYTES
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
-from tenure.jobs import Job, sweep
-from tenure.jobs.storage import job_storage, keys
+from tenure.jobs import Job, capacity, sweep
+from tenure.jobs.storage import JobStorage, keys
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import (
     DAY,
@@ -158,13 +160,12 @@ def test_busy_worker_archives_without_waiting_for_the_next_sweep(
         assert not any(job.submit(str(number)) for number in range(10))
 
 
-@pytest.mark.parametrize("filled", [job_storage.FULL_THRESHOLD - 0.005, pytest.param(0.0, marks=pytest.mark.long)])
+@pytest.mark.parametrize("filled", [capacity.FULL_THRESHOLD - 0.005, pytest.param(0.0, marks=pytest.mark.long)])
 @pytest.mark.slow
 def test_submit_is_refused_while_open_runs_can_still_finish_and_be_cancelled(
     tenure_local: tenure.Coordinator, filled: float
 ) -> None:
-    for number in range(int(filled * RECORDS_MAX_BYTES / RECORD_VALUE_MAX_BYTES)):
-        tenure_local.records.put(f"filler/{number}", bytes(RECORD_VALUE_MAX_BYTES))
+    fill(tenure_local, filled)
     job = tenure.job(tenure_local, "job")(lambda run, text: run.step("charge", lambda key: text[:4000]))
     with pytest.raises(tenure.Unavailable, match="reserved so that open runs can finish"):
         all(job.submit(str(number), "x" * 16_000) for number in itertools.count())
@@ -174,3 +175,53 @@ def test_submit_is_refused_while_open_runs_can_still_finish_and_be_cancelled(
         eventually(lambda: not entries(tenure_local), 100)
         assert job.submit("later", "")
     assert [tenure_local.jobs.run("job", id).state for id in "01"] == ["cancelled", "done"]
+
+
+def fill(coordinator: tenure.Coordinator, fraction: float) -> None:
+    for number in range(int(fraction * RECORDS_MAX_BYTES / RECORD_VALUE_MAX_BYTES)):
+        coordinator.records.put(f"filler/{number}", bytes(RECORD_VALUE_MAX_BYTES))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loop", [False, True], ids=["backlog", "loop"])
+def test_failing_runs_do_not_use_up_the_space_that_they_need_to_finish(
+    tenure_local: tenure.Coordinator, caplog: pytest.LogCaptureFixture, loop: bool
+) -> None:
+    recovered = threading.Event()
+    sent: list[int] = []
+
+    def function(run: Any, number: int) -> None:
+        run.step("render", lambda key: "x" * 4000)
+        if number % 2 and not recovered.is_set():
+            raise ConnectionRefusedError
+        run.step("send", lambda key: sent.append(number))
+
+    job = tenure.job(tenure_local, "job", each=pages(list(range(300))) if loop else None)(function)
+    assert job.submit("all") if loop else all(job.submit(str(number), number) for number in range(300))
+    fill(tenure_local, 0.99)
+    with job:
+        eventually(lambda: caplog.text.count("job.storage_nearly_full") >= 2 or "RECORDS_MAX" in caplog.text, 60)
+        recovered.set()
+        assert "RECORDS_MAX" not in caplog.text
+        eventually(lambda: not entries(tenure_local), 60)
+    assert sorted(sent) == list(range(300))
+
+
+def test_backpressure_applies_only_to_failures_at_a_new_peak(tenure_fake: FakeCoordinator, job: Job) -> None:
+    storage = JobStorage(tenure_fake)
+    backpressure = capacity.Backpressure(storage, "job")
+
+    def delay_after(excess: float, *, failed: bool = True) -> float:
+        tenure_fake.clock.advance(301)
+        storage.shared.capacity_used = capacity.BACKPRESSURE_THRESHOLD + excess
+        backpressure.attempt_ended(failed=failed)
+        return backpressure.delay_s()
+
+    assert delay_after(0) == 0
+    delays = [delay_after(number / 1000) for number in range(1, 13)]
+    assert 0 < delays[0] <= 1
+    assert 149 < delays[-1] <= 300
+    assert delay_after(0.005) == delay_after(0.1, failed=False) == 0
+    assert delay_after(0.1) > 149
+    storage.shared.capacity_used = capacity.BACKPRESSURE_THRESHOLD
+    assert (backpressure.delay_s(), backpressure.is_active) == (0, False)

@@ -12,7 +12,7 @@ from weakref import WeakSet
 from tenure.core.arguments import Seconds
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.electors.context import AnyLease
-from tenure.jobs import states, status, sweep
+from tenure.jobs import capacity, states, status, sweep
 from tenure.jobs.attempt.claim import Claim, owner_of
 from tenure.jobs.closing import ActiveJob
 from tenure.jobs.codec import NewerFormat, encode
@@ -88,7 +88,7 @@ def not_submittable(name: str) -> UsageError:
 async def add_run(storage: JobStorage, run: StoredRun) -> bool:
     """Store a new run. Returns False if its id is already in use, and raises Unavailable if the backend is full."""
     try:
-        await storage.check_capacity(2 * len(encode(run)))
+        await capacity.check_room(storage, 2 * len(encode(run)))
     except CoordinationError:
         if await status.read_run(storage, run.job, run.id) is None:
             raise

@@ -11,7 +11,7 @@ from typing import Final, Literal, NamedTuple
 from tenure.core.errors import CoordinationError, UsageError, VersionConflictError
 from tenure.core.lease_state import TIMED_OUT
 from tenure.electors.context import AnyLease
-from tenure.jobs import states
+from tenure.jobs import capacity, states
 from tenure.jobs.attempt.calls import job_function
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, Worker
 from tenure.jobs.attempt.loops import Loop
@@ -48,10 +48,12 @@ class Disposition(NamedTuple):
         kind: ``"attempted"`` if the worker made an attempt. ``"taken"`` if the run has changed or is held by ``owner``.
             ``"not_now"`` if it is not due, is paused or needs a newer job version. ``"blocked"`` if the job's resources
             are held elsewhere, so none of its runs can start.
+        failed: the attempt left the run waiting for a retry or an operator.
     """
 
     kind: Literal["attempted", "taken", "not_now", "blocked"]
     owner: Owner | None = None
+    failed: bool = False
 
 
 async def has_ended(storage: JobStorage, owner: Owner) -> bool:
@@ -233,6 +235,7 @@ async def _claim_and_execute(claim: Claim) -> Disposition:
         if run.single_attempt and run.state == "done":
             await _report_late_success(claim)
         return Disposition("attempted")
+    failed = not run.finished and run.state != "ready"
     with contextlib.suppress(CoordinationError):
         if not run.finished and run.current.open_step():
             # If the pending step's outcome was reported while this worker held the run, it was not applied, so check
@@ -240,7 +243,10 @@ async def _claim_and_execute(claim: Claim) -> Disposition:
             await storage.wake_if_resolved(job.name, run.id)
         if run.finished and run.due_ms is not None:
             await storage.record_history(job.name)
-    return Disposition("attempted")
+        if failed:
+            # Refresh the value that ``Backpressure`` reads.
+            await capacity.usage(storage, capacity.FAILURE_BYTES)
+    return Disposition("attempted", failed=failed)
 
 
 async def _report_late_success(claim: Claim) -> None:

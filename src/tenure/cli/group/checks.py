@@ -17,7 +17,7 @@ from tenure.cluster.protocol.limits import (
     CONNECTIONS_MAX,
 )
 from tenure.core.runtime.address import Address
-from tenure.jobs.storage.job_storage import FULL_THRESHOLD
+from tenure.jobs.capacity import FULL_THRESHOLD
 
 if TYPE_CHECKING:
     from tenure.core.values import LeaseInfo

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from tenure.core.errors import CoordinationError
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
-from tenure.jobs import states
+from tenure.jobs import capacity, states
 from tenure.jobs.attempt.calls import job_function, next_page
 from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import RESERVED_BYTES, Invocation
@@ -343,6 +343,9 @@ class Loop:
             self._pace.refused(self._clock() + (self._job.slow_down_s if run.misses == 1 else 0.0))
         if ended.transition.event != "handed_back":
             self._pause_after_misses()
+            if await capacity.usage(self._storage, capacity.FAILURE_BYTES) > capacity.BACKPRESSURE_THRESHOLD:
+                # Return to the queue, so that the worker can apply backpressure.
+                raise EndAttempt(states.postponed(run, "the Raft group's storage is nearly full", self._storage.now()))
 
     async def _create_split_run(self) -> None:
         """Create the separate run for the item in ``run.split``, and then remove the item from the loop.

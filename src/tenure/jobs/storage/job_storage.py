@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 import tenure.jobs.storage.keys as keys
 from tenure.core.backend import Backend, Loss, Write
-from tenure.core.errors import CoordinationError, Unavailable, VersionConflictError
+from tenure.core.errors import CoordinationError, VersionConflictError
 from tenure.core.values import Record
 from tenure.jobs import states
 from tenure.jobs.codec import S, Unreadable, decode
@@ -47,10 +47,6 @@ DUE_SOON_S: Final = 120.0
 PENDING_S: Final = 120.0
 SLOW_WRITER_S: Final = 30.0
 ORPHANS_KEPT: Final = 10_000
-# On a backend with limited capacity, new runs are rejected above this usage, so that existing runs can finish.
-FULL_THRESHOLD: Final = 0.7
-CAPACITY_CHECK_S: Final = 5.0
-CAPACITY_CHECK_BYTES: Final = 256 * 1024
 NOTIFY_KEYS: Final = 64
 DECLARED_KEPT: Final = 16
 
@@ -199,24 +195,6 @@ class JobStorage(BackendAccess):
             for run in readable(StoredRun, page).values():
                 run.job = job
                 yield run
-
-    async def check_capacity(self, size: int) -> None:
-        """Raise Unavailable if the backend is too full to accept a new run of about ``size`` bytes."""
-        if not self.backend.limits_records:
-            return
-        shared, now = self.shared, self.monotonic()
-        shared.written_since_check += size
-        stale = (
-            now - shared.capacity_checked_at >= CAPACITY_CHECK_S or shared.written_since_check >= CAPACITY_CHECK_BYTES
-        )
-        if stale or shared.capacity_used > FULL_THRESHOLD:
-            shared.capacity_used = await self.capacity_used()
-            shared.capacity_checked_at, shared.written_since_check = now, 0
-        if shared.capacity_used > FULL_THRESHOLD:
-            raise Unavailable(
-                f"the run was not submitted, because {shared.capacity_used:.0%} of the Raft group's storage is used",
-                "the rest is reserved so that open runs can finish; submit again when the backlog has shrunk",
-            )
 
     async def capacity_used(self) -> float:
         return await self._call(lambda backend, timeout_s: backend.records_used(timeout_s))

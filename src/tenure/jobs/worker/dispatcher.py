@@ -22,7 +22,7 @@ from tenure.core.coordinator import AsyncCoordinator
 from tenure.core.errors import Unavailable, VersionConflictError
 from tenure.core.runtime.env import Timer
 from tenure.electors.context import AnyLease
-from tenure.jobs import states, sweep
+from tenure.jobs import capacity, states, sweep
 from tenure.jobs.attempt.claim import Claim, owner_of
 from tenure.jobs.records import Entry, Owner, WorkerRecord
 from tenure.jobs.storage import NOTIFY, JobStorage, Message
@@ -566,7 +566,7 @@ class JobDispatcher:
 
     async def _start_promoting(self) -> None:
         self._keep_running("promote", True, lambda: sweep.promote(self.storage))
-        if self.backend.limits_records and await self.storage.capacity_used() > sweep.EARLY_SWEEP_THRESHOLD:
+        if await capacity.usage(self.storage) > sweep.EARLY_SWEEP_THRESHOLD:
             for served in self._served:
                 served.attempts = sweep.ARCHIVE_AFTER_ATTEMPTS
 

@@ -11,6 +11,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from tenure.core.errors import CoordinationError
 from tenure.core.runtime.env import Timer
+from tenure.jobs import capacity
 from tenure.jobs.attempt.claim import Worker
 from tenure.jobs.codec import encode
 from tenure.jobs.definition import Definition
@@ -107,6 +108,7 @@ class ServedJob:
     def attach(self, host: Host) -> None:
         self.host = host
         random = None if self.job.resources else host.storage.random
+        self._backpressure = capacity.Backpressure(host.storage, self.job.name)
         self.finder = Finder(self._rank, self._is_held, random)
         self._waiting_since_ms = ms_of(host.storage.earliest())
 
@@ -184,10 +186,14 @@ class ServedJob:
             # Afterwards, list the queue again to find the runs that were declined in the meantime.
             self.finder.forget()
             self.finder.list_at, pause_s = 0.0, PAUSE_MIN_S
+        elif delay_s := self._backpressure.delay_s():
+            # The delay ends early if space is freed.
+            pause_s = min(delay_s, PAUSE_MAX_S)
         elif (pause_s := self._resume_at - storage.monotonic()) <= 0:
-            while self.busy < self.job.concurrency and self._start_one(worker):
+            concurrency = 1 if self._backpressure.is_active else self.job.concurrency
+            while self.busy < concurrency and self._start_one(worker):
                 pass
-            if self.busy >= self.job.concurrency:
+            if self.busy >= concurrency:
                 return
             if self.finder.list_at <= storage.now():
                 self.list_now()
@@ -263,7 +269,9 @@ class ServedJob:
                 self.finder.list_at = min(self.finder.list_at, now + PAUSE_MAX_S)
         else:
             self._pause_s = 0.0
-            self.attempts += outcome.kind == "attempted"
+            if outcome.kind == "attempted":
+                self.attempts += 1
+                self._backpressure.attempt_ended(failed=outcome.failed)
             self.finder.considered(run, now, attempted=outcome.kind == "attempted", owner=outcome.owner)
         self.host.finish_executing(self.job.name, run.slot)
 
