@@ -214,7 +214,7 @@ def test_backpressure_applies_only_to_failures_at_a_new_peak(tenure_fake: FakeCo
     def delay_after(excess: float, *, failed: bool = True) -> float:
         tenure_fake.clock.advance(301)
         storage.shared.capacity_used = capacity.BACKPRESSURE_THRESHOLD + excess
-        backpressure.attempt_ended(failed=failed)
+        backpressure.attempt_ended(failed=failed, recovered=False)
         return backpressure.delay_s()
 
     assert delay_after(0) == 0
@@ -223,5 +223,40 @@ def test_backpressure_applies_only_to_failures_at_a_new_peak(tenure_fake: FakeCo
     assert 149 < delays[-1] <= 300
     assert delay_after(0.005) == delay_after(0.1, failed=False) == 0
     assert delay_after(0.1) > 149
+    backpressure.attempt_ended(failed=False, recovered=True)
+    assert 0 < delay_after(0.11) <= 1
     storage.shared.capacity_used = capacity.BACKPRESSURE_THRESHOLD
-    assert (backpressure.delay_s(), backpressure.is_active) == (0, False)
+    assert backpressure.delay_s() == 0
+
+
+@pytest.mark.slow
+def test_long_runs_do_not_prolong_backpressure(
+    tenure_local: tenure.Coordinator, caplog: pytest.LogCaptureFixture
+) -> None:
+    finish = threading.Event()
+    job = tenure.job(tenure_local, "job", max_attempts=1)(lambda run: finish.wait(60) if "long" in run.id else 1 / 0)
+    for id, delay in (("long", 0), ("first", 0), ("long trial", 3600), ("last", 3600)):
+        job.submit(id, delay=delay)
+    fill(tenure_local, 0.81)
+    JobStorage(tenure_local).shared.capacity_checked_at -= capacity.CHECK_S
+    with job:
+        try:
+            eventually(lambda: "job.storage_nearly_full" in caplog.text, 20)
+            tenure_local.jobs.retry("job", "long trial")
+            tenure_local.jobs.retry("job", "last")
+            eventually(lambda: tenure_local.jobs.run("job", "last").state == "failed", 20)
+        finally:
+            finish.set()
+
+
+def test_open_loop_does_not_keep_the_tracebacks_of_all_retried_items(tenure_fake: FakeCoordinator, job: Job) -> None:
+    loop = tenure.job(tenure_fake, "job", each=pages([1, 2, 3, 4, 5, 6, 7]))(
+        lambda run, item: item % 2 == 0 or run.attempt > 1 or 1 / 0
+    )
+    ids = ["a:1", "a:3", "a:5"]
+    for id in ("a", *ids):
+        assert loop.run(id).state == "done"
+        tenure_fake.clock.advance(10)
+    sweep_now(loop)
+    runs = [tenure_fake.jobs.run("job", id) for id in ids]
+    assert [(run.state, bool(run.traceback)) for run in runs] == [("done", True), ("done", False), ("done", True)]

@@ -50,10 +50,8 @@ class Backpressure:
 
     A run grows when an attempt fails, so an outage of an external service could make a backlog fill the backend. Each
     failure that takes the usage to a new peak above ``BACKPRESSURE_THRESHOLD`` therefore causes a longer delay, after
-    which the worker tries a single run. Runs that succeed free space and cause no delay.
-
-    Attributes:
-        is_active: the worker must execute only one run at a time.
+    which the worker starts a single trial run. Runs that succeed cause no delay, and a successful retry resets the
+    backoff.
     """
 
     def __init__(self, storage: JobStorage, job: str) -> None:
@@ -61,22 +59,32 @@ class Backpressure:
         self._reset()
 
     def _reset(self) -> None:
-        self.is_active, self._peak, self._delays, self._resume_at = False, BACKPRESSURE_THRESHOLD, 0, 0.0
+        self._peak, self._delays = BACKPRESSURE_THRESHOLD, 0
+        self._delay_s = self._resume_at = self._trial_until = 0.0
 
     def delay_s(self) -> float:
         """Return the seconds until the next run may start, based on the last result of ``usage``."""
         if self._storage.shared.capacity_used <= BACKPRESSURE_THRESHOLD:
             self._reset()
-        return max(0.0, self._resume_at - self._storage.monotonic())
+        return max(0.0, max(self._resume_at, self._trial_until) - self._storage.monotonic())
 
-    def attempt_ended(self, *, failed: bool) -> None:
-        if self.delay_s():
+    def run_taken(self) -> None:
+        """Wait for the outcome of a trial run, but no longer than the last delay, because it may take hours."""
+        self._trial_until = self._storage.monotonic() + self._delay_s
+
+    def run_skipped(self) -> None:
+        self._trial_until = 0.0
+
+    def attempt_ended(self, *, failed: bool, recovered: bool) -> None:
+        storage, used = self._storage, self._storage.shared.capacity_used
+        if recovered:
+            self._delays = 0
+        if storage.monotonic() < self._resume_at:
             # This attempt started before the delay.
             return
-        storage, used = self._storage, self._storage.shared.capacity_used
-        self.is_active = failed and used > self._peak
-        if self.is_active:
+        self._delay_s = self._trial_until = 0.0
+        if failed and used > self._peak:
             self._peak, self._delays = used, self._delays + 1
-            delay_s = BACKPRESSURE_BACKOFF.delay(self._delays, storage.random())
-            self._resume_at = storage.monotonic() + delay_s
-            log.warning("job.storage_nearly_full name=%s used=%.2f retry_in=%.1f", self._job, used, delay_s)
+            self._delay_s = BACKPRESSURE_BACKOFF.delay(self._delays, storage.random())
+            self._resume_at = storage.monotonic() + self._delay_s
+            log.warning("job.storage_nearly_full name=%s used=%.2f retry_in=%.1f", self._job, used, self._delay_s)

@@ -49,11 +49,13 @@ class Disposition(NamedTuple):
             ``"not_now"`` if it is not due, is paused or needs a newer job version. ``"blocked"`` if the job's resources
             are held elsewhere, so none of its runs can start.
         failed: the attempt left the run waiting for a retry or an operator.
+        recovered: the attempt completed a run that had failed before.
     """
 
     kind: Literal["attempted", "taken", "not_now", "blocked"]
     owner: Owner | None = None
     failed: bool = False
+    recovered: bool = False
 
 
 async def has_ended(storage: JobStorage, owner: Owner) -> bool:
@@ -246,7 +248,7 @@ async def _claim_and_execute(claim: Claim) -> Disposition:
         if failed:
             # Refresh the value that ``Backpressure`` reads.
             await capacity.usage(storage, capacity.FAILURE_BYTES)
-    return Disposition("attempted", failed=failed)
+    return Disposition("attempted", failed=failed, recovered=run.state == "done" and bool(run.failures))
 
 
 async def _report_late_success(claim: Claim) -> None:

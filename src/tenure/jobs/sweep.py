@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from tenure.core.errors import VersionConflictError
@@ -90,7 +91,13 @@ async def sweep(job: Definition, storage: JobStorage) -> None:
     async def delete(unwanted: tuple[StoredRun, bool]) -> None:
         run, archives = unwanted
         unsettled = run.items_split and (run.instance in found.open_instances or (run.ended or 0) > began - SETTLED_S)
-        if job.stopping.is_set() or unsettled or (run.parent is not None and run.instance in loops):
+        if job.stopping.is_set() or unsettled:
+            return
+        if run.parent is not None and run.instance in loops:
+            # The record must outlive its loop, but a long loop could fill the backend with the details.
+            if run.failures:
+                with contextlib.suppress(VersionConflictError):
+                    await storage.save(replace(run, failures=[], traceback=None))
             return
         if archives:
             await storage.archive(run)

@@ -190,10 +190,11 @@ class ServedJob:
             # The delay ends early if space is freed.
             pause_s = min(delay_s, PAUSE_MAX_S)
         elif (pause_s := self._resume_at - storage.monotonic()) <= 0:
-            concurrency = 1 if self._backpressure.is_active else self.job.concurrency
-            while self.busy < concurrency and self._start_one(worker):
-                pass
-            if self.busy >= concurrency:
+            while self.busy < self.job.concurrency and self._start_one(worker):
+                if self._backpressure.delay_s():
+                    self.dispatch()
+                    return
+            if self.busy >= self.job.concurrency:
                 return
             if self.finder.list_at <= storage.now():
                 self.list_now()
@@ -212,6 +213,7 @@ class ServedJob:
             else self._take()
         )
         if run is not None:
+            self._backpressure.run_taken()
             self.host.executing[self.job.name, run.slot] = (run.entry, [])
             self._execute(
                 lambda: work_on(self.job, worker, run.slot, run.entry, announced=run.announced),
@@ -257,6 +259,10 @@ class ServedJob:
 
     def _on_run_finished(self, run: Ready, outcome: Disposition | None) -> None:
         now = self.host.storage.now()
+        if outcome is not None and outcome.kind == "attempted":
+            self._backpressure.attempt_ended(failed=outcome.failed, recovered=outcome.recovered)
+        else:
+            self._backpressure.run_skipped()
         if outcome is None or outcome.kind == "blocked":
             # A job with shared resources retries after the minimum delay, so that it rejoins their wait queue quickly.
             self._pause(0.0 if outcome is not None and self.job.queues else self._pause_s)
@@ -269,9 +275,7 @@ class ServedJob:
                 self.finder.list_at = min(self.finder.list_at, now + PAUSE_MAX_S)
         else:
             self._pause_s = 0.0
-            if outcome.kind == "attempted":
-                self.attempts += 1
-                self._backpressure.attempt_ended(failed=outcome.failed)
+            self.attempts += outcome.kind == "attempted"
             self.finder.considered(run, now, attempted=outcome.kind == "attempted", owner=outcome.owner)
         self.host.finish_executing(self.job.name, run.slot)
 
