@@ -222,6 +222,24 @@ def test_failure_is_listed_with_its_traceback_after_the_run_has_succeeded(
     assert "no job is registered" in jobs("failures cli-typo", 2)
 
 
+def test_run_that_is_retrying_a_cached_error_gets_a_new_key(
+    tenure_coordinator: tenure.Coordinator, jobs: Command
+) -> None:
+    keys: list[str] = []
+
+    def charge(key: str) -> None:
+        keys.append(key)
+        if key == keys[0]:
+            raise RuntimeError("HTTP 500")
+
+    job = tenure.job(tenure_coordinator, "cli-cached")(lambda run: run.step("charge", charge, key_ttl=3600))
+    assert job.run("a").state == "waiting"
+    assert keys[0] in jobs("show cli-cached a")
+    assert "no runs match" in jobs("resolve cli-cached --all --not-done --new-key")
+    assert "will be retried" in jobs("resolve cli-cached a --not-done --new-key")
+    assert (job.run("a").state, len(keys)) == ("done", 2)
+
+
 def test_missing_result_is_supplied(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
     got: list[str] = []
     job = tenure.job(tenure_coordinator, "cli-missing", max_attempts=1)(

@@ -15,7 +15,7 @@ from tenure.cli.output import emit, emit_json, moment, printable
 from tenure.core.coordinator import Coordinator
 from tenure.core.errors import UsageError
 from tenure.core.plain import plain
-from tenure.jobs import bulk
+from tenure.jobs import bulk, status
 from tenure.jobs.status import RunState, group_failures
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.transactions.outbox import OutboxMover
@@ -141,12 +141,20 @@ def _apply(
     return EXIT_PARTLY_DONE if errors else 0
 
 
+def _open_call(coordinator: Coordinator, run: RunState) -> status.Doubt | None:
+    """Return the call whose outcome is unknown, even if the run is not in doubt because it is waiting for a retry."""
+    if run.state != "waiting":
+        return run.doubt
+    record = asyncio.run(status.read_record(JobStorage(coordinator.aio), run.job, run.id))
+    return status.open_call(record) if record else None
+
+
 def resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
     if args.done == args.not_done:
         raise UsageError("exactly one of --done and --not-done is required", "pass either --done or --not-done")
     result = None if args.result is None else _from_json(args.result, "--result")
     runs = _selected(coordinator, args, "all")
-    calls = {run.id: run.doubt for run in runs if run.doubt is not None and args.step in (None, run.doubt.step)}
+    calls = {run.id: call for run in runs if (call := _open_call(coordinator, run)) and args.step in (None, call.step)}
     if args.all:
         runs = [run for run in runs if run.id in calls]
     for run in runs:

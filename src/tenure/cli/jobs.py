@@ -279,7 +279,7 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
     record = without_loop(status.read_record(JobStorage(coordinator), args.job, run.id)) or StoredRun(run.id, "", 0, 0)
     items = [work.item for work in record.work if work.item is not None and not record.finished]
     missing = [name for name, step in record.current.steps.items() if step.result_missing]
-    calls = status.open_calls(record) if run.doubt is not None else []
+    calls = status.open_calls(record) if run.doubt is not None or run.state == "waiting" else []
     begun = [
         (
             None if work.item is None else item_text(work.item),

@@ -159,8 +159,9 @@ class AsyncJobs:
     ) -> None:
         """Record whether an in-doubt step took effect, so that the run can continue.
 
-        This also works for a failed run whose last call has an unknown outcome. Before you pass ``done=False``, stop
-        the process identified by ``Doubt.node_id``, because it may only be frozen and could still make the call.
+        This also works for a failed or waiting run whose last call has an unknown outcome. Before you pass
+        ``done=False``, stop the process that made the call (``Doubt.node_id``), because it may only be frozen and could
+        still complete it.
 
         Args:
             done: True if the call took effect, in which case the step returns ``result``. If False, the step is
@@ -191,7 +192,7 @@ class AsyncJobs:
             return
         # The resolution may already be stored but not yet applied by a worker. In that case, repeating it is harmless,
         # and a contradicting one raises VersionConflictError below.
-        undecided = run.state in ("in_doubt", "failed") or await storage.resolutions(run)
+        undecided = run.state in states.SOURCES["resolved"] or await storage.resolutions(run)
         if (call := status.open_call(run)) is None or not undecided:
             raise UsageError(
                 f"run {id!r} of {name!r} is {run.state}, not in doubt", "only in-doubt runs can be resolved"
