@@ -236,7 +236,9 @@ def test_run_that_is_retrying_a_cached_error_gets_a_new_key(
     assert job.run("a").state == "waiting"
     assert keys[0] in jobs("show cli-cached a")
     assert "no runs match" in jobs("resolve cli-cached --all --not-done --new-key")
-    assert "will be retried" in jobs("resolve cli-cached a --not-done --new-key")
+    assert "may have made another call" in jobs("resolve cli-cached a --not-done --new-key", 2)
+    (call,) = jobs("show cli-cached a --json")["unknown_calls"]
+    assert "will be retried" in jobs(f"resolve cli-cached a --not-done --new-key --token {call['token']}")
     assert (job.run("a").state, len(keys)) == ("done", 2)
 
 

@@ -165,7 +165,7 @@ def resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
             raise UsageError(f"{step}run {run.id!r} is not in doubt", hint)
 
     def command(run: RunState) -> Awaitable[None]:
-        token = calls[run.id].token if run.id in calls and args.token is None else args.token
+        token = run.doubt.token if run.doubt and run.id in calls and args.token is None else args.token
         return coordinator.aio.jobs.resolve(
             args.job, run.id, done=args.done, result=result, new_key=args.new_key, token=token, step=args.step
         )

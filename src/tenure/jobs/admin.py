@@ -169,7 +169,7 @@ class AsyncJobs:
             new_key: retry with a new idempotency key. Use this if the external service has cached an error under the
                 current key.
             token: the ``Doubt.token`` of the call that you checked. Passing it ensures that you do not accidentally
-                resolve a later call of the same step.
+                resolve a later call of the same step. Required with ``done=False`` for a waiting run.
             step: the name of the step. If the run failed because a step's result could not be stored, supply the result
                 by passing the step's name with ``done=True`` and ``result``. You can omit the name if only one result
                 is missing and the run is not in doubt.
@@ -201,6 +201,11 @@ class AsyncJobs:
             raise UsageError(
                 f"the in-doubt step of run {id!r} is {call.step!r}, not {step!r}",
                 f"check whether step {call.step!r} took effect, and resolve that step",
+            )
+        if token is None and not done and run.state == "waiting":
+            raise UsageError(
+                f"run {id!r} is still being retried, so it may have made another call since you checked",
+                f"check the external service again now, and then pass the token of the latest call, {call.token}",
             )
         if token not in (None, call.token):
             raise VersionConflictError(
