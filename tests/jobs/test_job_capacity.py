@@ -221,8 +221,10 @@ def test_backpressure_applies_only_to_failures_at_a_new_peak(tenure_fake: FakeCo
     delays = [delay_after(number / 1000) for number in range(1, 13)]
     assert 0 < delays[0] <= 1
     assert 149 < delays[-1] <= 300
-    assert delay_after(0.005) == delay_after(0.1, failed=False) == 0
-    assert delay_after(0.1) > 149
+    assert delay_after(0.005) == delay_after(0.099, failed=False) == 0
+    assert 0 < delay_after(0.099) <= 1
+    assert delay_after(0.101, failed=False) == 0
+    assert delay_after(0.101) > 1
     backpressure.attempt_ended(failed=False, recovered=True)
     assert 0 < delay_after(0.11) <= 1
     storage.shared.capacity_used = capacity.BACKPRESSURE_THRESHOLD

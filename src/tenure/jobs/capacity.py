@@ -15,6 +15,8 @@ log = logging.getLogger(__name__)
 FULL_THRESHOLD: Final = 0.7
 # Above this usage, workers also slow down jobs whose attempts fail.
 BACKPRESSURE_THRESHOLD: Final = 0.8
+# Above this usage, only a successful retry resets the backoff, because first attempts also succeed in a partial outage.
+CRITICAL_THRESHOLD: Final = 0.9
 BACKPRESSURE_BACKOFF: Final = RetryPolicy(max_attempts=0, first=1.0, longest=300.0)
 # Below ``FULL_THRESHOLD``, the usage is read again after this time, or after writing this much.
 CHECK_S: Final = 5.0
@@ -50,8 +52,7 @@ class Backpressure:
 
     A run grows when an attempt fails, so an outage of an external service could make a backlog fill the backend. Each
     failure that takes the usage to a new peak above ``BACKPRESSURE_THRESHOLD`` therefore causes a longer delay, after
-    which the worker starts a single trial run. Runs that succeed cause no delay, and a successful retry resets the
-    backoff.
+    which the worker starts a single trial run. Runs that succeed cause no delay, and normally reset the backoff.
     """
 
     def __init__(self, storage: JobStorage, job: str) -> None:
@@ -77,7 +78,7 @@ class Backpressure:
 
     def attempt_ended(self, *, failed: bool, recovered: bool) -> None:
         storage, used = self._storage, self._storage.shared.capacity_used
-        if recovered:
+        if recovered or (not failed and used <= CRITICAL_THRESHOLD):
             self._delays = 0
         if storage.monotonic() < self._resume_at:
             # This attempt started before the delay.
