@@ -558,3 +558,13 @@ def test_deleted_cursor_does_not_repeat_runs_that_were_deleted(tenure_fake: Fake
     assert tenure_fake.records.delete("job/cursor/job")
     driver.advance(30)
     assert len(ids) == len(set(ids)) > 45
+
+
+def test_item_that_keeps_killing_its_worker_backs_off_while_the_loop_continues(tenure_fake: FakeCoordinator) -> None:
+    job = tenure.job(tenure_fake, "job", each=pages([1, 2]))(
+        lambda run, item: run.step("call", lambda key: item == 1 and kill(), key_ttl=3600)
+    )
+    for _ in range(3):
+        crash(job)
+    assert job.run("a").state == "done"
+    assert tenure_fake.jobs.run("job", "a:1").state == "waiting"

@@ -210,7 +210,7 @@ async def attempt(job: Definition, worker: Worker, run: StoredRun, resources: Se
 async def _claim_and_execute(claim: Claim) -> Disposition:
     job, run, storage = claim.job, claim.run, claim.storage
     took_over = run.state == "running"
-    backs_off = took_over and not _is_loop(job, run) and run.current.attempts >= BACK_OFF_AFTER_DEATHS
+    backs_off = took_over and run.current.attempts >= BACK_OFF_AFTER_DEATHS
     lost_attempt = states.is_exhausted(run, job.retry) or (backs_off and job.retry.first > 0)
     try:
         await claim.begin(counts=not lost_attempt)
