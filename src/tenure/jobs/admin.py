@@ -197,21 +197,7 @@ class AsyncJobs:
             raise UsageError(
                 f"run {id!r} of {name!r} is {run.state}, not in doubt", "only in-doubt runs can be resolved"
             )
-        if step not in (None, call.step):
-            raise UsageError(
-                f"the in-doubt step of run {id!r} is {call.step!r}, not {step!r}",
-                f"check whether step {call.step!r} took effect, and resolve that step",
-            )
-        if token is None and not done and run.state == "waiting":
-            raise UsageError(
-                f"run {id!r} is still being retried, so it may have made another call since you checked",
-                f"check the external service again now, and then pass the token of the latest call, {call.token}",
-            )
-        if token not in (None, call.token):
-            raise VersionConflictError(
-                f"the in-doubt call of run {id!r} has token {call.token}, not {token}",
-                f"check whether that call took effect, then pass token={call.token}",
-            )
+        _check_same_call(run, call, step, token, done=done)
         requested = Resolution(done, "operator", max(storage.clocks()), stored, new_key=new_key)
         effective = await storage.resolve(run, call.key, call.token, requested)
         await storage.wake_if_resolved(name, id)
@@ -446,6 +432,25 @@ class AsyncJobs:
         if outbox is not None and name in await self._storage.call_outbox(outbox.backlog):
             return "it may still be in the outbox table, where submitted runs wait until a worker picks them up"
         return "it was never submitted, or its retention has passed"
+
+
+def _check_same_call(run: StoredRun, call: status.Doubt, step: str | None, token: int | None, *, done: bool) -> None:
+    """Raise if the operator may have checked a different call than the one that is about to be resolved."""
+    if step not in (None, call.step):
+        raise UsageError(
+            f"the in-doubt step of run {run.id!r} is {call.step!r}, not {step!r}",
+            f"check whether step {call.step!r} took effect, and resolve that step",
+        )
+    if token is None and not done and run.state == "waiting":
+        raise UsageError(
+            f"run {run.id!r} is still being retried, so it may have made another call since you checked",
+            f"check the external service again now, and then pass the token of the latest call, {call.token}",
+        )
+    if token not in (None, call.token):
+        raise VersionConflictError(
+            f"the in-doubt call of run {run.id!r} has token {call.token}, not {token}",
+            f"check whether that call took effect, then pass token={call.token}",
+        )
 
 
 def _step_without_result(run: StoredRun, name: str | None) -> Step | None:
