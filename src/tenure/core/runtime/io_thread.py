@@ -51,13 +51,14 @@ class IoThread(Generic[E_co]):
         self._process = this_process()
         self.env = make_env(self._loop)
         self.at_end: Callable[[], Coroutine[Any, Any, None]] | None = None
+        self._stopping = False
         self._inactive = threading.Event()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         try:
             self._thread.start()
         except BaseException:
             # After Ctrl-C the caller never receives this object, but the thread may already be running.
-            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._loop.call_soon_threadsafe(self._stop_once)
             raise
 
     @property
@@ -112,11 +113,17 @@ class IoThread(Generic[E_co]):
         if self._process is not this_process() or threads_stopped():
             return
         try:
-            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._loop.call_soon_threadsafe(self._stop_once)
         except RuntimeError:
             return
         if threading.current_thread() is not self._thread:
             self._thread.join(JOIN_S)
+
+    def _stop_once(self) -> None:
+        # The loop runs again for its cleanup, which a second request must not interrupt.
+        if not self._stopping:
+            self._stopping = True
+            self._loop.stop()
 
     def park(self) -> None:
         """Block the thread forever, and wait up to ``JOIN_S`` for that to happen. Only for use at interpreter exit."""
