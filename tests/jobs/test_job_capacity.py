@@ -221,6 +221,11 @@ def test_backpressure_applies_only_to_failures_at_a_new_peak(tenure_fake: FakeCo
     delays = [delay_after(number / 1000) for number in range(1, 13)]
     assert 0 < delays[0] <= 1
     assert 149 < delays[-1] <= 300
+    tenure_fake.clock.advance(301)
+    backpressure.run_taken()
+    assert backpressure.delay_s() > 149, "other runs must wait for the trial run"
+    backpressure.run_skipped()
+    assert backpressure.delay_s() == 0
     assert delay_after(0.005) == delay_after(0.099, failed=False) == 0
     assert 0 < delay_after(0.099) <= 1
     assert delay_after(0.101, failed=False) == 0
