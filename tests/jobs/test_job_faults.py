@@ -39,6 +39,7 @@ from tests.jobs.support_jobs import (
     stored_keys,
     sweep_now,
 )
+from tests.support import eventually
 
 pytestmark = pytest.mark.fast
 
@@ -561,10 +562,18 @@ def test_deleted_cursor_does_not_repeat_runs_that_were_deleted(tenure_fake: Fake
 
 
 def test_item_that_keeps_killing_its_worker_backs_off_while_the_loop_continues(tenure_fake: FakeCoordinator) -> None:
+    crashing, handled = {1}, []
     job = tenure.job(tenure_fake, "job", each=pages([1, 2]))(
-        lambda run, item: run.step("call", lambda key: item == 1 and kill(), key_ttl=3600)
+        lambda run, item: run.step(
+            "call", lambda key: kill() if item in crashing else handled.append(item), key_ttl=3600
+        )
     )
     for _ in range(3):
         crash(job)
     assert job.run("a").state == "done"
     assert tenure_fake.jobs.run("job", "a:1").state == "waiting"
+    crashing.clear()
+    tenure_fake.clock.advance(600)
+    with job:
+        eventually(lambda: tenure_fake.jobs.run("job", "a:1").state == "done", 30)
+    assert handled == [2, 1]

@@ -403,16 +403,22 @@ def test_step_that_timed_out_stops_waiting_for_a_locked_table(
     # Like Django's foreign keys, this one is checked during COMMIT.
     server.execute("CREATE TABLE IF NOT EXISTS parent (id int PRIMARY KEY)")
     server.execute("CREATE TABLE IF NOT EXISTS child (id int REFERENCES parent DEFERRABLE INITIALLY DEFERRED)")
+    server.execute("TRUNCATE parent, child; INSERT INTO parent VALUES (1)")
     session.execute(f"LOCK {locked}")
     disconnected = threading.Event()
 
     def function(run: Any) -> None:
         try:
             with psycopg.connect(server.url) as db:
-                run.step("write", lambda key: db.execute("INSERT INTO child VALUES (1)"), connection=db)
+                run.step("write", lambda key: db.execute("INSERT INTO child VALUES (1)").rowcount, connection=db)
         finally:
             disconnected.set()
 
     with tenure.local() as coordinator:
-        assert "TimeoutError" in str(tenure.job(coordinator, "job", timeout=2)(function).run("a").error)
+        job = tenure.job(coordinator, "job", timeout=2)(function)
+        assert "TimeoutError" in str(job.run("a").error)
         assert disconnected.wait(10)
+        session.rollback()
+        with job:
+            eventually(lambda: coordinator.jobs.run("job", "a").state == "done", 60)
+    assert session.execute("SELECT id FROM child").fetchall() == [(1,)]

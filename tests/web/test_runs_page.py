@@ -60,6 +60,24 @@ def test_earlier_traceback_is_two_clicks_away(browser: Browser, site: Site) -> N
     browser.sees("#details", "Traceback of the last failed attempt", "in parse_row")
 
 
+def test_traceback_of_a_retried_step_may_come_from_a_later_attempt(browser: Browser, site: Site) -> None:
+    coordinator, url = site
+    job = tenure.job(coordinator, "charge", max_attempts=2)(
+        lambda run: run.step("pay", lambda key: 1 / 0, key_ttl=DAY_S)
+    )
+    assert job.run("a").state == "waiting"
+    browser.open(url, VIEWER)
+    browser.press("charge")
+    browser.press("a")
+    browser.sees("#details", "Traceback of the last failed attempt")
+    assert "later attempt" not in browser.text("#details")
+    with job:
+        browser.sees("#details", "This error may come from a later attempt")
+    browser.screen(height=1200)
+    browser.screenshot("later-attempt")
+    browser.screen()
+
+
 def test_bulk_resolve_applies_to_one_step_and_lists_errors(browser: Browser, site: Site) -> None:
     coordinator, url = site
     job = tenure.job(coordinator, "mail", max_attempts=1)(lambda run, step: run.step(step, lambda key: 1 / 0))
