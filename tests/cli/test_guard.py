@@ -227,6 +227,16 @@ def test_slow_proc_scan_does_not_delay_kill(guarded: Make) -> None:
 
 @LINUX_ONLY
 @pytest.mark.shows("I8")
+def test_process_stuck_in_exec_does_not_delay_kill(guarded: Make) -> None:
+    blocked = (sys.executable, str(Path(__file__).with_name("program_blocked_stat_guard.py")))
+    run = guarded("sh", "-c", "timeout 100 sleep 100; exit 1", lease_s=3.0, term_lead=1.0, program=blocked)
+    pid = run.pid
+    eventually(lambda: not guard_program.running(pid), 10.0, "the command exits")
+    assert boot_clock() < run.deadline
+
+
+@LINUX_ONLY
+@pytest.mark.shows("I8")
 def test_command_whose_main_thread_exited_is_killed(guarded: Make) -> None:
     # The process looks like a zombie, although its other thread is still running.
     code = (

@@ -76,17 +76,21 @@ def running(session: int) -> dict[int, int] | None:
     except OSError:
         return None
     for process in processes:
-        try:
-            with open(f"/proc/{process}/stat", "rb") as file:
-                # The program name is in parentheses and may contain any character, so parse from the last ")".
-                fields = file.read().rpartition(b")")[2].split()
-            group, process_session, threads = int(fields[2]), int(fields[3]), int(fields[17])
-        except (OSError, ValueError, IndexError):
-            continue  # The process has just exited.
-        # A process whose main thread has exited looks like a zombie, even if its other threads are still running.
-        if process_session == session and (fields[0] not in (b"Z", b"X") or threads > 1):
-            found[process] = group
+        # The process may exit at any moment.
+        with contextlib.suppress(OSError):
+            if os.getsid(process) == session and not _has_exited(process):
+                found[process] = os.getpgid(process)
     return found
+
+
+def _has_exited(process: int) -> bool:
+    # Do not use /proc/PID/stat. Reading it blocks while the process is inside exec(), which can take seconds for a
+    # low-priority process on a busy machine, and the guard would miss its deadline.
+    with open(f"/proc/{process}/status", "rb") as file:
+        status = file.read()
+    is_zombie = b"\nState:\tZ" in status or b"\nState:\tX" in status
+    # A process whose main thread has exited looks like a zombie, even if its other threads are still running.
+    return is_zombie and b"\nThreads:\t1\n" in status
 
 
 @functools.cache
