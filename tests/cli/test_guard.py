@@ -201,6 +201,47 @@ def test_descendant_in_another_process_group_is_killed(guarded: Make, lease_s: f
     assert boot_clock() < run.deadline
 
 
+@LINUX_ONLY
+@pytest.mark.parametrize("depth", [1, 2])
+@pytest.mark.shows("I8")
+def test_descendant_in_another_session_is_killed(guarded: Make, depth: int) -> None:
+    # Like ``su -c``, this runs its command in a new session and waits for it.
+    wrappers = ["setsid", "--fork", "--wait"] * depth
+    run = guarded(*wrappers, "sh", "-c", "echo $$ ready; sleep 20 | cat", lease_s=3.0, term_lead=1.0)
+    run.ready()
+    assert run.report("exited") == "143"
+    assert guard_program.running(int(run.output.read_text().split()[0])) == {}
+    assert boot_clock() < run.deadline
+
+
+@LINUX_ONLY
+@pytest.mark.shows("I8")
+def test_session_started_during_the_grace_period_is_killed(guarded: Make) -> None:
+    cleanup = "setsid --fork --wait sh -c 'echo $$ cleaning; sleep 20 | cat'"
+    run = guarded("sh", "-c", 'trap "$1" TERM; echo ready; while :; do sleep 0.05; done', "sh", cleanup, grace=25.0)
+    run.ready()
+    run.send("end 15")
+    eventually(lambda: "cleaning" in run.output.read_text())
+    session = int(run.output.read_text().split()[-2])
+    run.close_control()
+    assert run.report("exited") == "137"
+    assert guard_program.running(session) == {}
+
+
+@LINUX_ONLY
+@pytest.mark.parametrize(
+    ("ending", "survives"),
+    [("exit 0", True), ("exit 1", True), ("kill -KILL $$", False), ("timeout 0.01 sleep 20", False)],
+)
+def test_daemon_survives_unless_the_command_is_interrupted(guarded: Make, ending: str, survives: bool) -> None:
+    run = guarded("sh", "-c", f"echo $(setsid --fork sh -c 'echo $$; exec sleep 60 >&2'); {ending}", grace=25.0)
+    run.report("exited")
+    daemon = int(run.output.read_text().split()[0])
+    assert bool(guard_program.running(daemon)) == survives
+    guard_program.signal_all(daemon, signal.SIGKILL)
+    assert boot_clock() < run.deadline - 10.0, "SIGTERM is enough, so the guard does not wait for the grace period"
+
+
 UNPRIVILEGED_GUARD = (sys.executable, str(Path(__file__).with_name("program_unprivileged_guard.py")))
 
 

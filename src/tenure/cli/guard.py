@@ -8,6 +8,9 @@ The guard terminates the command's entire session, which includes the process gr
 control create. Only Linux can list the members of a session, so on other systems the guard terminates just the
 command's process group.
 
+If the command is interrupted, the guard also terminates its descendants in other sessions, such as the children of
+``su -c``. If the command finishes normally, they are treated as daemons and left running.
+
 ``tenure lock`` writes these lines to the control pipe:
 
 - ``deadline SECONDS``: set a new deadline, on the boot clock
@@ -21,8 +24,7 @@ The guard writes these lines to the status pipe:
 - ``ending REASON``: the guard has begun to terminate the command
 - ``survived PID``: this process cannot be killed, because it belongs to another user or is blocked on disk I/O
 - ``exited CODE``: all processes in the session have exited
-- ``outlived CODE``: a process is still running at the deadline, or the command was killed by a signal and left a
-  process behind in another session
+- ``outlived CODE``: a process is still running at the deadline, or one in another session could not be killed
 
 The guard never blocks on stderr, because the process that reads it may have stalled.
 """
@@ -46,6 +48,7 @@ _MAX_SLEEP_S = 0.5
 _REAP_TIMEOUT_S = 2.0
 _SHORT_WAIT_S = 0.5
 _LATE = -1
+_TIMED_OUT = 124  # The exit status of timeout(1) after it has interrupted its command.
 
 
 def clock() -> float:
@@ -65,32 +68,53 @@ def prctl(option: int, value: int) -> bool:
         return False
 
 
-def running(session: int) -> dict[int, int] | None:
-    """Map the PID of each live process in a session to its process group. Return None if /proc is unusable."""
-    found: dict[int, int] = {}
-    try:
+def _list_processes() -> list[int] | None:
+    """Return the PIDs of all processes, or None if /proc is unusable."""
+    with contextlib.suppress(OSError):
         # In a container, /proc may belong to a different PID namespace.
-        if os.readlink("/proc/self") != str(os.getpid()):
-            return None
-        processes = [int(entry) for entry in os.listdir("/proc") if entry.isdecimal()]
-    except OSError:
-        return None
-    for process in processes:
-        # The process may exit at any moment.
-        with contextlib.suppress(OSError):
-            if os.getsid(process) == session and not _has_exited(process):
-                found[process] = os.getpgid(process)
-    return found
+        if os.readlink("/proc/self") == str(os.getpid()):
+            return [int(entry) for entry in os.listdir("/proc") if entry.isdecimal()]
+    return None
 
 
-def _has_exited(process: int) -> bool:
+def _read_status(process: int, *fields: bytes) -> list[bytes]:
+    """Return fields of a process's status. Raises OSError if the process no longer exists."""
     # Do not use /proc/PID/stat. Reading it blocks while the process is inside exec(), which can take seconds for a
     # low-priority process on a busy machine, and the guard would miss its deadline.
     with open(f"/proc/{process}/status", "rb") as file:
         status = file.read()
-    is_zombie = b"\nState:\tZ" in status or b"\nState:\tX" in status
-    # A process whose main thread has exited looks like a zombie, even if its other threads are still running.
-    return is_zombie and b"\nThreads:\t1\n" in status
+    return [status.partition(b"\n%b:\t" % field)[2].partition(b"\n")[0] for field in fields]
+
+
+def running(session: int) -> dict[int, int] | None:
+    """Map the PID of each live process in a session to its process group. Return None if /proc is unusable."""
+    processes = _list_processes()
+    if processes is None:
+        return None
+    found: dict[int, int] = {}
+    for process in processes:
+        with contextlib.suppress(OSError):  # The process may exit at any moment.
+            if os.getsid(process) != session:
+                continue
+            state, threads = _read_status(process, b"State", b"Threads")
+            # A process whose main thread has exited looks like a zombie, even if its other threads are still running.
+            if not state.startswith((b"Z", b"X")) or threads != b"1":
+                found[process] = os.getpgid(process)
+    return found
+
+
+def signal_descendants(*numbers: int) -> None:
+    """Send signals to the process groups of all descendants of this process, whatever their session."""
+    children: dict[int, list[tuple[int, int]]] = {}
+    for process in _list_processes() or []:
+        with contextlib.suppress(OSError, ValueError):
+            (parent,) = _read_status(process, b"PPid")
+            children.setdefault(int(parent), []).append((process, os.getpgid(process)))
+    descendants = children.pop(os.getpid(), [])
+    for process, _ in descendants:
+        descendants.extend(children.pop(process, []))
+    # The command is in the guard's own group until it has called setsid().
+    _signal_groups({group for _, group in descendants} - {os.getpgrp()}, numbers)
 
 
 @functools.cache
@@ -104,7 +128,12 @@ def proc_hides_processes() -> bool:
 def signal_all(session: int, *numbers: int) -> None:
     """Send signals to every process group in a session, skipping those that this user may not signal."""
     members = running(session)
-    for group in {*(members or {}).values(), *([session] if members is None or proc_hides_processes() else [])}:
+    hidden = [session] if members is None or proc_hides_processes() else []
+    _signal_groups({*(members or {}).values(), *hidden}, numbers)
+
+
+def _signal_groups(groups: set[int], numbers: tuple[int, ...]) -> None:
+    for group in groups:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             for number in numbers:
                 os.killpg(group, number)
@@ -161,6 +190,8 @@ class Guard:
         self._queued_signals: list[int] = []
         self._is_subreaper = False
         self._childless = False
+        self._interrupted = False
+        self._session_ended = False
         self._scan_s = 0.0
         self._survivor = 0
         self._stderr_thread: threading.Thread | None = None
@@ -252,15 +283,16 @@ class Guard:
             os._exit(127)
 
     def kill(self) -> int:
-        """Kill all processes in the session immediately, wait for them, and return the command's exit status."""
+        """Kill all processes immediately, wait for them, and return the command's exit status."""
         until: float | None = None
+        self._interrupted = True
         while True:
-            signal_all(self.pid, signal.SIGKILL)
+            self._kill_all()
             self._reap()
             now = clock()
             if self.code is not None:
                 until = now + _REAP_TIMEOUT_S if until is None else until
-                self.outlived = self._session_is_alive()
+                self.outlived = self._session_is_alive() or self._has_children()
                 if now >= until or not self.outlived:
                     return self.code
             time.sleep(0.005)
@@ -274,9 +306,12 @@ class Guard:
             begun = clock()
             self._reap()
             if self.code is not None and not self._session_is_alive():
-                # ``su -c`` runs its command in another session, which keeps running if ``su`` is killed.
-                self.outlived = self.code > 128 and self._has_children()
-                return self.code
+                if not (self._interrupted and self._has_children()):
+                    return self.code
+                if not self._session_ended:
+                    self._session_ended = True
+                    # Until now, their parents could forward SIGTERM. Many programs abort on a second one.
+                    signal_descendants(signal.SIGTERM, signal.SIGCONT)
             now = clock()
             if self.code is not None and self.ending_at is None:
                 # The command has exited. Stop its remaining children, which would otherwise run without a lease.
@@ -292,18 +327,30 @@ class Guard:
                     # processes.
                     self._send(signal.SIGKILL)
                 # Repeat this on every pass, because a process may have created a new process group since the last one.
-                signal_all(self.pid, signal.SIGKILL)
+                self._kill_all()
                 if now >= self.killed_at + _REAP_TIMEOUT_S and self._should_give_up(now) and self.code is not None:
                     self.outlived = True
                     return self.code
             self._scan_s = clock() - begun
             self._sleep(clock())
 
+    def _kill_all(self) -> None:
+        self._signal_session(signal.SIGKILL)
+        if self._interrupted:
+            signal_descendants(signal.SIGKILL)
+
+    def _signal_session(self, *numbers: int) -> None:
+        # The id of a session that has ended may be reused by an unrelated process.
+        if not self._session_ended:
+            signal_all(self.pid, *numbers)
+
     def _should_give_up(self, now: float) -> bool:
         """Report a process that cannot be killed, and return whether to stop trying.
 
         The guard keeps trying for as long as the parent process can renew the lease.
         """
+        if self._session_ended:
+            return True  # What remains may be another user's daemon, which would never exit.
         members = running(self.pid)
         if members and not self._survivor:
             self._survivor = min(members)
@@ -355,11 +402,12 @@ class Guard:
                 self._end(int(value), "signal")
 
     def _end(self, number: int, why: str) -> None:
+        self._interrupted |= self.code is None
         if not self.pid:
             self._queued_signals.append(number)
         else:
             # A stopped process handles no signal except SIGKILL until it is resumed, so also send SIGCONT.
-            signal_all(self.pid, number, signal.SIGCONT)
+            self._signal_session(number, signal.SIGCONT)
         if self.ending_at is None:
             self.ending_at = clock()
             self.report(f"ending {why}")
@@ -368,12 +416,11 @@ class Guard:
         """Send a signal to the command's own process group, as a terminal does."""
         if not self.pid:
             self._queued_signals.append(number)
-            return
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            os.killpg(self.pid, number)
+        elif not self._session_ended:
+            _signal_groups({self.pid}, (number,))
 
     def _session_is_alive(self) -> bool:
-        if self._childless:
+        if self._childless or self._session_ended:
             return False
         found = session_is_alive(self.pid)
         if not found:
@@ -382,11 +429,6 @@ class Guard:
         return found
 
     def _has_children(self) -> bool:
-        """Return whether any child process remains, after a short wait for those that are exiting."""
-        until = clock() + _SHORT_WAIT_S
-        while self._is_subreaper and not self._childless and clock() < until:
-            time.sleep(0.005)
-            self._reap()
         return self._is_subreaper and not self._childless
 
     def _reap(self) -> None:
@@ -403,6 +445,7 @@ class Guard:
             if pid == self.pid:
                 code = os.waitstatus_to_exitcode(status)
                 self.code = 128 - code if code < 0 else code
+                self._interrupted |= self.code > 128 or self.code == _TIMED_OUT
 
 
 def _write_to_stderr(line: bytes) -> None:

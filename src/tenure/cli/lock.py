@@ -37,7 +37,8 @@ TENURE_NAME, TENURE_TOKEN and TENURE_SLOT are set in COMMAND's environment.
 
 The lease is renewed while COMMAND runs. If renewal fails, COMMAND and its children receive SIGTERM
 and then SIGKILL before another client can acquire the lease. Children that are still running when
-COMMAND exits are also terminated, unless they started their own session with setsid.
+COMMAND exits are also terminated. Daemons that started their own session with setsid are
+terminated only if COMMAND was interrupted.
 
 SIGINT, SIGQUIT, SIGUSR1, SIGUSR2 and SIGWINCH are forwarded to COMMAND. SIGTERM and SIGHUP are
 forwarded too, followed by SIGKILL after --grace seconds.
