@@ -231,7 +231,13 @@ def test_session_started_during_the_grace_period_is_killed(guarded: Make) -> Non
 @LINUX_ONLY
 @pytest.mark.parametrize(
     ("ending", "survives"),
-    [("exit 0", True), ("exit 1", True), ("kill -KILL $$", False), ("timeout 0.01 sleep 20", False)],
+    [
+        ("exit 0", True),
+        ("exit 255", True),
+        ("kill -PIPE $$", True),
+        ("kill -KILL $$", False),
+        ("timeout 0.01 sleep 20", False),
+    ],
 )
 def test_daemon_survives_unless_the_command_is_interrupted(guarded: Make, ending: str, survives: bool) -> None:
     run = guarded("sh", "-c", f"echo $(setsid --fork sh -c 'echo $$; exec sleep 60 >&2'); {ending}", grace=25.0)
@@ -240,6 +246,18 @@ def test_daemon_survives_unless_the_command_is_interrupted(guarded: Make, ending
     assert bool(guard_program.running(daemon)) == survives
     guard_program.signal_all(daemon, signal.SIGKILL)
     assert boot_clock() < run.deadline - 10.0, "SIGTERM is enough, so the guard does not wait for the grace period"
+
+
+@LINUX_ONLY
+@pytest.mark.parametrize(("number", "survives"), [(signal.SIGINT, False), (signal.SIGUSR1, True)])
+def test_handled_ctrl_c_counts_as_an_interruption(guarded: Make, number: int, survives: bool) -> None:
+    run = guarded("sh", "-c", f"trap 'exit 1' {int(number)}; setsid --fork --wait sh -c 'echo $$ ready; sleep 20'")
+    run.ready()
+    run.send(f"signal {int(number)}")
+    assert run.report("exited") == "1"
+    session = int(run.output.read_text().split()[0])
+    assert bool(guard_program.running(session)) == survives
+    guard_program.signal_all(session, signal.SIGKILL)
 
 
 UNPRIVILEGED_GUARD = (sys.executable, str(Path(__file__).with_name("program_unprivileged_guard.py")))

@@ -48,7 +48,8 @@ _MAX_SLEEP_S = 0.5
 _REAP_TIMEOUT_S = 2.0
 _SHORT_WAIT_S = 0.5
 _LATE = -1
-_TIMED_OUT = 124  # The exit status of timeout(1) after it has interrupted its command.
+# Exit statuses of an interrupted command: 124 from timeout(1), or a signal. SIGPIPE is a normal end for a pipeline.
+_INTERRUPTED_CODES = {124, *range(129, 128 + signal.NSIG)} - {128 + signal.SIGPIPE}
 
 
 def clock() -> float:
@@ -397,6 +398,7 @@ class Guard:
             if word == b"deadline":
                 self.deadline = float(value)
             elif word == b"signal":
+                self._interrupted |= self.code is None and int(value) in (signal.SIGINT, signal.SIGQUIT)
                 self._send(int(value))
             elif word == b"end":
                 self._end(int(value), "signal")
@@ -445,7 +447,7 @@ class Guard:
             if pid == self.pid:
                 code = os.waitstatus_to_exitcode(status)
                 self.code = 128 - code if code < 0 else code
-                self._interrupted |= self.code > 128 or self.code == _TIMED_OUT
+                self._interrupted |= self.code in _INTERRUPTED_CODES
 
 
 def _write_to_stderr(line: bytes) -> None:
