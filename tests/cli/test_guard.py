@@ -179,6 +179,23 @@ def test_leftover_processes_are_killed_before_exit_is_reported(guarded: Make) ->
     assert not group_lives(pid)
 
 
+def test_output_filter_can_finish_after_the_command_exits(guarded: Make) -> None:
+    # Bash does not wait for a process substitution, such as the one in ``exec > >(gzip >log.gz)``.
+    run = guarded("bash", "-c", 'exec > >(text=$(cat); sleep 0.2; echo "$text"); echo result', grace=25.0)
+    assert run.report("exited") == "0"
+    assert run.output.read_text() == "result\n"
+
+
+@pytest.mark.parametrize("lease_s", [1.5, 10.0])
+@pytest.mark.shows("I8")
+def test_wait_for_leftover_processes_is_limited(guarded: Make, lease_s: float) -> None:
+    begun = boot_clock()
+    run = guarded("sh", "-c", "sleep 100 & exit 4", lease_s=lease_s, grace=25.0)
+    assert run.report("ending") == "leftovers"
+    assert run.report("exited") == "4"
+    assert boot_clock() < min(run.deadline, begun + guard_program.LEFTOVER_WAIT_S + 3.0)
+
+
 LINUX_ONLY = pytest.mark.skipif(
     not sys.platform.startswith("linux"), reason="only Linux tells who belongs to a session"
 )

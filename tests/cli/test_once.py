@@ -112,6 +112,12 @@ def test_history_records_outcome_of_each_command(machine: Machine) -> None:
         ]
 
 
+def test_terminated_background_job_is_reported(machine: Machine) -> None:
+    result = machine.run("background", "--grace", "0.1", then="sleep 60 &")
+    assert result.returncode == 0
+    assert "its children were still running" in result.stderr
+
+
 def test_again_option_reruns_completed_command(machine: Machine) -> None:
     assert machine.run("repeat").returncode == 0
     assert machine.run("repeat", "--again").returncode == 0

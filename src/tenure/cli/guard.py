@@ -40,6 +40,10 @@ import sys
 import threading
 import time
 
+# How long children may keep running after the command has finished normally, unless the grace period is shorter. This
+# lets a filter such as ``>(gzip >log.gz)`` flush its output, and lets a daemon call setsid().
+LEFTOVER_WAIT_S = 2.0
+
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 # The longest single sleep. The timeout of select() stops counting while the machine is suspended, so a longer sleep
@@ -192,6 +196,7 @@ class Guard:
         self._is_subreaper = False
         self._childless = False
         self._interrupted = False
+        self._exited_at = 0.0
         self._session_ended = False
         self._scan_s = 0.0
         self._survivor = 0
@@ -316,7 +321,9 @@ class Guard:
             now = clock()
             if self.code is not None and self.ending_at is None:
                 # The command has exited. Stop its remaining children, which would otherwise run without a lease.
-                self._end(signal.SIGTERM, "leftovers")
+                waited = now >= self._exited_at + min(LEFTOVER_WAIT_S, self.grace)
+                if waited or self._interrupted or self.stop_signal or self._is_time_to_terminate():
+                    self._end(signal.SIGTERM, "leftovers")
             elif self.ending_at is None and self._is_time_to_terminate():
                 self._end(signal.SIGTERM, "lease")
             elif self.stop_signal and self.ending_at is None:
@@ -385,10 +392,10 @@ class Guard:
         data = os.read(control, 4096)
         if not data:
             self.control = None
-            if self.code is None and self.ending_at is None:
+            if self.ending_at is None:
                 self._end(signal.SIGTERM, "orphaned")
                 self.warn("the process that held the lease was killed; terminating its command")
-            elif self.ending_at is not None:
+            else:
                 # The parent was killed while the command was shutting down, so skip the rest of the grace period.
                 self.grace = 0.0
             return
@@ -447,6 +454,7 @@ class Guard:
             if pid == self.pid:
                 code = os.waitstatus_to_exitcode(status)
                 self.code = 128 - code if code < 0 else code
+                self._exited_at = clock()
                 self._interrupted |= self.code in _INTERRUPTED_CODES
 
 

@@ -37,8 +37,8 @@ TENURE_NAME, TENURE_TOKEN and TENURE_SLOT are set in COMMAND's environment.
 
 The lease is renewed while COMMAND runs. If renewal fails, COMMAND and its children receive SIGTERM
 and then SIGKILL before another client can acquire the lease. Children that are still running when
-COMMAND exits are also terminated. Daemons that started their own session with setsid are
-terminated only if COMMAND was interrupted.
+COMMAND exits get up to two seconds to finish, and are then terminated. Daemons that started their
+own session with setsid are terminated only if COMMAND was interrupted.
 
 SIGINT, SIGQUIT, SIGUSR1, SIGUSR2 and SIGWINCH are forwarded to COMMAND. SIGTERM and SIGHUP are
 forwarded too, followed by SIGKILL after --grace seconds.
@@ -294,6 +294,8 @@ async def _supervise(command: GuardedCommand, lease: AsyncLease, signals: asynci
                 if words == ["ending", "lease"]:
                     lost = True
                     report_problem(f"the lease {lease.name!r} could not be renewed in time", "terminating the command")
+                if words == ["ending", "leftovers"]:
+                    report_problem("the command exited while its children were still running", "terminating them")
                 if words[0] == "survived":
                     _survived(lease.name, words[1], lost)
                 if words[0] == "outlived":
