@@ -112,6 +112,11 @@ def test_history_records_outcome_of_each_command(machine: Machine) -> None:
         ]
 
 
+def test_lease_is_kept_after_the_command_times_out(machine: Machine) -> None:
+    assert machine.run("timed-out", then="timeout 0.01 sleep 60").returncode == 124
+    assert machine.run("timed-out", "--timeout", "0.5").returncode == 75
+
+
 def test_terminated_background_job_is_reported(machine: Machine) -> None:
     result = machine.run("background", "--grace", "0.1", then="sleep 60 &")
     assert result.returncode == 0

@@ -43,6 +43,8 @@ import time
 # How long children may keep running after the command has finished normally, unless the grace period is shorter. This
 # lets a filter such as ``>(gzip >log.gz)`` flush its output, and lets a daemon call setsid().
 LEFTOVER_WAIT_S = 2.0
+# The exit status of timeout(1) after it has terminated its command.
+EXIT_TIMED_OUT = 124
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
@@ -52,8 +54,8 @@ _MAX_SLEEP_S = 0.5
 _REAP_TIMEOUT_S = 2.0
 _SHORT_WAIT_S = 0.5
 _LATE = -1
-# Exit statuses of an interrupted command: 124 from timeout(1), or a signal. SIGPIPE is a normal end for a pipeline.
-_INTERRUPTED_CODES = {124, *range(129, 128 + signal.NSIG)} - {128 + signal.SIGPIPE}
+# Exit statuses of an interrupted command: a timeout or a signal. SIGPIPE is a normal end for a pipeline.
+_INTERRUPTED_CODES = {EXIT_TIMED_OUT, *range(129, 128 + signal.NSIG)} - {128 + signal.SIGPIPE}
 
 
 def clock() -> float:

@@ -8,6 +8,7 @@ import contextlib
 from typing import cast
 
 from tenure._options import CLIENT, TIMEOUT, Option, Parser, open_coordinator_async, seconds
+from tenure.cli.guard import EXIT_TIMED_OUT
 from tenure.cli.guarded_command import GuardedCommand
 from tenure.cli.lock import (
     GRACE,
@@ -147,7 +148,7 @@ class _CommandGate(AsyncMigrationGate):
             raise asyncio.CancelledError from error
         # Count an interrupted command as failed, because many programs exit with 0 after a signal.
         self._status = status or (command.interrupted and 128 + command.interrupted)
-        if command.terminated or status > 128:
+        if command.terminated or status > 128 or status == EXIT_TIMED_OUT:
             # Cancelling lets the lease expire instead of releasing it, which delays the next attempt until then.
             raise asyncio.CancelledError
         if status:
