@@ -179,10 +179,11 @@ def test_leftover_processes_are_killed_before_exit_is_reported(guarded: Make) ->
     assert not group_lives(pid)
 
 
-def test_output_filter_can_finish_after_the_command_exits(guarded: Make) -> None:
+@pytest.mark.parametrize("code", ["0", "124"])
+def test_output_filter_can_finish_after_the_command_exits(guarded: Make, code: str) -> None:
     # Bash does not wait for a process substitution, such as the one in ``exec > >(gzip >log.gz)``.
-    run = guarded("bash", "-c", 'exec > >(text=$(cat); sleep 0.2; echo "$text"); echo result', grace=25.0)
-    assert run.report("exited") == "0"
+    run = guarded("bash", "-c", f'exec > >(text=$(cat); sleep 0.2; echo "$text"); echo result; exit {code}', grace=25.0)
+    assert run.report("exited") == code
     assert run.output.read_text() == "result\n"
 
 

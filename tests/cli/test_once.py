@@ -123,6 +123,17 @@ def test_terminated_background_job_is_reported(machine: Machine) -> None:
     assert "its children were still running" in result.stderr
 
 
+def test_sigterm_after_the_command_has_finished_does_not_repeat_it(machine: Machine) -> None:
+    first = machine.start("finished", "--grace", "1", then="trap '' TERM; sleep 60 &")
+    assert first.stderr is not None
+    assert any("its children were still running" in line for line in first.stderr)
+    first.terminate()
+    first.communicate(timeout=30)
+    assert first.returncode == 0
+    assert machine.run("finished").returncode == 0
+    assert len(machine.ran()) == 1
+
+
 def test_again_option_reruns_completed_command(machine: Machine) -> None:
     assert machine.run("repeat").returncode == 0
     assert machine.run("repeat", "--again").returncode == 0

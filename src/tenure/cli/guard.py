@@ -21,6 +21,7 @@ The guard writes these lines to the status pipe:
 
 - ``started PID`` or ``failed ERRNO``: the result of starting the command
 - ``late``: the deadline was too close to start the command, so nothing ran
+- ``finished``: the command has exited without being terminated, but its children may still be running
 - ``ending REASON``: the guard has begun to terminate the command
 - ``survived PID``: this process cannot be killed, because it belongs to another user or is blocked on disk I/O
 - ``exited CODE``: all processes in the session have exited
@@ -40,8 +41,8 @@ import sys
 import threading
 import time
 
-# How long children may keep running after the command has finished normally, unless the grace period is shorter. This
-# lets a filter such as ``>(gzip >log.gz)`` flush its output, and lets a daemon call setsid().
+# How long children may keep running after the command has exited, unless the grace period is shorter. This lets
+# a filter such as ``>(gzip >log.gz)`` flush its output, and lets a daemon call setsid().
 LEFTOVER_WAIT_S = 2.0
 # The exit status of timeout(1) after it has terminated its command.
 EXIT_TIMED_OUT = 124
@@ -324,7 +325,7 @@ class Guard:
             if self.code is not None and self.ending_at is None:
                 # The command has exited. Stop its remaining children, which would otherwise run without a lease.
                 waited = now >= self._exited_at + min(LEFTOVER_WAIT_S, self.grace)
-                if waited or self._interrupted or self.stop_signal or self._is_time_to_terminate():
+                if waited or self.stop_signal or self._is_time_to_terminate():
                     self._end(signal.SIGTERM, "leftovers")
             elif self.ending_at is None and self._is_time_to_terminate():
                 self._end(signal.SIGTERM, "lease")
@@ -458,6 +459,8 @@ class Guard:
                 self.code = 128 - code if code < 0 else code
                 self._exited_at = clock()
                 self._interrupted |= self.code in _INTERRUPTED_CODES
+                if self.ending_at is None and not self.stop_signal:
+                    self.report("finished")
 
 
 def _write_to_stderr(line: bytes) -> None:

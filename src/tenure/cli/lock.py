@@ -271,22 +271,25 @@ def _outcome(command: GuardedCommand, status: int) -> Outcome:
 
 async def _supervise(command: GuardedCommand, lease: AsyncLease, signals: asyncio.Queue[int], poll_s: float) -> int:
     """Extend the guard's deadline and forward signals until the command exits. Return the exit status."""
-    lost = False
+    lost = finished = False
     report = asyncio.ensure_future(command.reports.get())
     number = asyncio.ensure_future(signals.get())
     try:
         while True:
             await asyncio.wait({report, number}, timeout=min(0.25, poll_s), return_when=asyncio.FIRST_COMPLETED)
             if number.done():
-                if number.result() in _INTERRUPTING_SIGNALS:
-                    command.interrupted = number.result()
-                (command.end if number.result() in _TERMINATING_SIGNALS else command.send)(number.result())
+                # A signal cannot interrupt a command that has finished, and the guard is already stopping its children.
+                if not finished:
+                    if number.result() in _INTERRUPTING_SIGNALS:
+                        command.interrupted = number.result()
+                    (command.end if number.result() in _TERMINATING_SIGNALS else command.send)(number.result())
                 number = asyncio.ensure_future(signals.get())
             if report.done():
                 words = report.result()
                 report = asyncio.ensure_future(command.reports.get())
                 if not words:
                     return _handle_guard_exit(command)
+                finished |= words[0] == "finished"
                 if words[0] == "failed":
                     return _cannot_run(int(words[1]))
                 if words[0] == "late":
