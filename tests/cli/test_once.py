@@ -97,6 +97,14 @@ def test_exit_0_after_sigterm_does_not_count_as_done(machine: Machine) -> None:
     assert len(machine.ran()) == 3
 
 
+def test_sigterm_to_the_guard_counts_as_an_interruption(machine: Machine) -> None:
+    """A service manager signals every process, and the guard may react before ``once`` does."""
+    script = "trap 'exit 0' TERM; kill $PPID; while :; do sleep 0.05; done"
+    assert machine.run("guard-stopped", "--lease-time", "1", then=script).returncode == 128 + 15
+    assert machine.run("guard-stopped").returncode == 0
+    assert len(machine.ran()) == 2
+
+
 def test_history_records_outcome_of_each_command(machine: Machine) -> None:
     assert machine.run("tried", then="exit 3").returncode == 3
     stopped = machine.start("tried", "--lease-time", "1", then="sleep 60")

@@ -22,6 +22,7 @@ The guard writes these lines to the status pipe:
 - ``started PID`` or ``failed ERRNO``: the result of starting the command
 - ``late``: the deadline was too close to start the command, so nothing ran
 - ``finished``: the command has exited without being terminated, but its children may still be running
+- ``interrupted N``: the command has exited after the guard itself received this signal
 - ``ending REASON``: the guard has begun to terminate the command
 - ``survived PID``: this process cannot be killed, because it belongs to another user or is blocked on disk I/O
 - ``exited CODE``: all processes in the session have exited
@@ -459,7 +460,10 @@ class Guard:
                 self.code = 128 - code if code < 0 else code
                 self._exited_at = clock()
                 self._interrupted |= self.code in _INTERRUPTED_CODES
-                if self.ending_at is None and not self.stop_signal:
+                if self.stop_signal:
+                    self._interrupted = True
+                    self.report(f"interrupted {self.stop_signal}")
+                elif self.ending_at is None:
                     self.report("finished")
 
 

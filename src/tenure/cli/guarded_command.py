@@ -97,6 +97,8 @@ class GuardedCommand:
             words = line.decode().split()
             if words[0] == "started":
                 self._pid = int(words[1])
+            elif words[0] == "interrupted":
+                self.interrupted = int(words[1])
             self._failed = self._failed or words[0] in ("failed", "late")
             self._killed = self._killed or (words[0] == "ending" and words[1] != "leftovers")
             self.reports.put_nowait(words)
