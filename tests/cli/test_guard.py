@@ -187,14 +187,24 @@ def test_output_filter_can_finish_after_the_command_exits(guarded: Make, code: s
     assert run.output.read_text() == "result\n"
 
 
-@pytest.mark.parametrize("lease_s", [1.5, 10.0])
+@pytest.mark.parametrize(("lease_s", "grace"), [(1.5, 25.0), (10.0, 25.0), (10.0, 0.1)])
 @pytest.mark.shows("I8")
-def test_wait_for_leftover_processes_is_limited(guarded: Make, lease_s: float) -> None:
-    begun = boot_clock()
-    run = guarded("sh", "-c", "sleep 100 & exit 4", lease_s=lease_s, grace=25.0)
+def test_wait_for_leftover_processes_is_limited(guarded: Make, lease_s: float, grace: float) -> None:
+    run = guarded("sh", "-c", "sleep 100 & exit 4", lease_s=lease_s, grace=grace)
+    run.report("finished")
+    expected = boot_clock() + min(guard_program.LEFTOVER_WAIT_S, grace)
     assert run.report("ending") == "leftovers"
     assert run.report("exited") == "4"
-    assert boot_clock() < min(run.deadline, begun + guard_program.LEFTOVER_WAIT_S + 3.0)
+    assert boot_clock() < min(run.deadline, expected + 1.5)
+
+
+def test_leftover_processes_are_terminated_when_lock_dies(guarded: Make) -> None:
+    run = guarded("sh", "-c", "sleep 100 & exit 4", grace=25.0)
+    run.report("finished")
+    run.close_control()
+    assert run.report("ending") == "orphaned"
+    assert run.report("exited") == "4"
+    assert not group_lives(run.pid)
 
 
 LINUX_ONLY = pytest.mark.skipif(

@@ -121,8 +121,11 @@ def test_history_records_outcome_of_each_command(machine: Machine) -> None:
 
 
 def test_lease_is_kept_after_the_command_times_out(machine: Machine) -> None:
-    assert machine.run("timed-out", then="timeout 0.01 sleep 60").returncode == 124
-    assert machine.run("timed-out", "--timeout", "0.5").returncode == 75
+    assert machine.run("timed-out", "--lease-time", "2", then="timeout 0.01 sleep 60").returncode == 124
+    assert machine.run("timed-out").returncode == 0
+    with api.connect(machine.env["TENURE_CONNECT"]) as coordinator:
+        history = coordinator.lease_history("timed-out")
+    assert [period.reason or period.end for period in history] == ["completed", "expired"]
 
 
 def test_terminated_background_job_is_reported(machine: Machine) -> None:
