@@ -21,6 +21,8 @@ from tests.support import eventually
 # A shell script that ignores SIGTERM, and prints "ready" once the trap is installed.
 IGNORES_TERM = "trap '' TERM; echo ready; while :; do sleep 0.05; done"
 HANDLES_TERM = "trap 'echo heard; exit 3' TERM; echo ready; while :; do sleep 0.05; done"
+# Starts a process in a new session, and prints its PID.
+STARTS_DAEMON = "echo $(setsid --fork sh -c 'echo $$; exec sleep 60 >&2')"
 
 
 class Guarded:
@@ -34,6 +36,7 @@ class Guarded:
         term_lead: float = 0.4,
         kill_lead: float = 0.1,
         grace: float = 0.3,
+        keep_daemons: bool = False,
         stderr: int | None = None,
         program: Sequence[str] = (sys.executable,),
     ) -> None:
@@ -41,10 +44,10 @@ class Guarded:
         control_read, self.control = os.pipe()
         self.status, status_write = os.pipe()
         self.deadline = boot_clock() + lease_s
-        numbers = (control_read, status_write, self.deadline, term_lead, kill_lead, grace)
+        settings = (control_read, status_write, self.deadline, term_lead, kill_lead, grace, keep_daemons)
         with self.output.open("wb") as output:
             self.process = subprocess.Popen(
-                [*program, "-I", "-S", guard_program.__file__, *map(repr, numbers), *command],
+                [*program, "-I", "-S", guard_program.__file__, *map(repr, settings), *command],
                 pass_fds=(control_read, status_write),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
@@ -257,35 +260,41 @@ def test_session_started_during_the_grace_period_is_killed(guarded: Make) -> Non
 
 
 @LINUX_ONLY
-@pytest.mark.parametrize(
-    ("ending", "survives"),
-    [
-        ("exit 0", True),
-        ("exit 255", True),
-        ("kill -PIPE $$", True),
-        ("kill -KILL $$", False),
-        ("timeout 0.01 sleep 20", False),
-    ],
-)
-def test_daemon_survives_unless_the_command_is_interrupted(guarded: Make, ending: str, survives: bool) -> None:
-    run = guarded("sh", "-c", f"echo $(setsid --fork sh -c 'echo $$; exec sleep 60 >&2'); {ending}", grace=25.0)
+@pytest.mark.parametrize("ending", ["exit 0", "kill -KILL $$"])
+@pytest.mark.shows("I8")
+def test_descendant_in_another_session_does_not_outlive_the_command(guarded: Make, ending: str) -> None:
+    run = guarded("sh", "-c", f"{STARTS_DAEMON}; {ending}", grace=25.0)
     run.report("exited")
-    daemon = int(run.output.read_text().split()[0])
-    assert bool(guard_program.running(daemon)) == survives
-    guard_program.signal_all(daemon, signal.SIGKILL)
+    assert guard_program.running(int(run.output.read_text().split()[0])) == {}
     assert boot_clock() < run.deadline - 10.0, "SIGTERM is enough, so the guard does not wait for the grace period"
 
 
 @LINUX_ONLY
-@pytest.mark.parametrize(("number", "survives"), [(signal.SIGINT, False), (signal.SIGUSR1, True)])
-def test_handled_ctrl_c_counts_as_an_interruption(guarded: Make, number: int, survives: bool) -> None:
-    run = guarded("sh", "-c", f"trap 'exit 1' {int(number)}; setsid --fork --wait sh -c 'echo $$ ready; sleep 20'")
+def test_descendant_in_another_session_gets_time_to_finish(guarded: Make) -> None:
+    run = guarded("setsid", "--fork", "sh", "-c", "sleep 0.2; echo done", grace=25.0)
+    assert run.report("exited") == "0"
+    assert run.output.read_text() == "done\n"
+
+
+@LINUX_ONLY
+def test_descendant_in_another_session_receives_one_sigterm(guarded: Make) -> None:
+    script = "trap 'echo heard' TERM; echo ready; while :; do sleep 0.05; done"
+    run = guarded("setsid", "--fork", "--wait", "sh", "-c", script, grace=1.5)
     run.ready()
-    run.send(f"signal {int(number)}")
-    assert run.report("exited") == "1"
-    session = int(run.output.read_text().split()[0])
-    assert bool(guard_program.running(session)) == survives
-    guard_program.signal_all(session, signal.SIGKILL)
+    run.send("end 15")
+    run.report("exited")
+    assert run.output.read_text().count("heard") == 1
+
+
+@LINUX_ONLY
+def test_keep_daemons_also_applies_when_the_command_is_killed(guarded: Make) -> None:
+    run = guarded("sh", "-c", f"{STARTS_DAEMON}; {IGNORES_TERM}", keep_daemons=True)
+    run.ready()
+    run.send("end 15")
+    assert run.report("exited") == "137"
+    daemon = int(run.output.read_text().split()[0])
+    assert guard_program.running(daemon)
+    guard_program.signal_all(daemon, signal.SIGKILL)
 
 
 UNPRIVILEGED_GUARD = (sys.executable, str(Path(__file__).with_name("program_unprivileged_guard.py")))

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 import tenure as api
+from tenure.cli import guard
 from tests.cli.support_cli import is_one_line, start, tenure
 from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
@@ -143,6 +146,41 @@ def test_sigterm_after_the_command_has_finished_does_not_repeat_it(machine: Mach
     assert first.returncode == 0
     assert machine.run("finished").returncode == 0
     assert len(machine.ran()) == 1
+
+
+@pytest.mark.parametrize("event", ["kill", "revoke"])
+def test_success_is_recorded_before_remaining_children_have_stopped(machine: Machine, event: str) -> None:
+    name, stop = f"recorded-{event}", machine.directory / "stop"
+    first = machine.start(name, "--grace", "60", then=f"trap '' TERM; until [ -e {stop} ]; do sleep 0.05; done &")
+    try:
+        with api.connect(machine.env["TENURE_CONNECT"]) as coordinator:
+            eventually(lambda: coordinator.records.get(f"once/{name}"), 20.0, "the success is recorded")
+            assert machine.run(name, "--again", "--timeout", "0").returncode == 75, "the child still has the lease"
+        if event == "kill":
+            first.kill()
+        else:
+            assert tenure(["revoke", name], machine.directory, env=machine.env).returncode == 0
+    finally:
+        stop.touch()
+        first.communicate(timeout=30)
+    assert first.returncode == (-9 if event == "kill" else 0)
+    assert machine.run(name).returncode == 0
+    assert len(machine.ran()) == 1
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.parametrize("subcommand", ["lock", "once"])
+@pytest.mark.parametrize("keep", [False, True])
+def test_daemon_survives_only_with_keep_daemons(machine: Machine, subcommand: str, keep: bool) -> None:
+    script = "echo $(setsid --fork sh -c 'echo $$; exec sleep 60 >/dev/null 2>&1')"
+    options = ["--grace", "0.1", *(["--keep-daemons"] if keep else [])]
+    arguments = [subcommand, f"daemon-{subcommand}-{keep}", *options, "--", "sh", "-c", script]
+    result = tenure(arguments, machine.directory, env=machine.env)
+    assert result.returncode == 0
+    survived = guard.session_is_alive(int(result.stdout))
+    guard.signal_all(int(result.stdout), signal.SIGKILL)
+    assert survived == keep
+    assert ("--keep-daemons" in result.stderr) != keep
 
 
 def test_again_option_reruns_completed_command(machine: Machine) -> None:

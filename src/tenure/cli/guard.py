@@ -8,8 +8,8 @@ The guard terminates the command's entire session, which includes the process gr
 control create. Only Linux can list the members of a session, so on other systems the guard terminates just the
 command's process group.
 
-If the command is interrupted, the guard also terminates its descendants in other sessions, such as the children of
-``su -c``. If the command finishes normally, they are treated as daemons and left running.
+On Linux, the guard also terminates descendants in other sessions, such as the children of ``su -c``. It cannot tell
+them apart from daemons, so ``--keep-daemons`` leaves both running.
 
 ``tenure lock`` writes these lines to the control pipe:
 
@@ -21,11 +21,11 @@ The guard writes these lines to the status pipe:
 
 - ``started PID`` or ``failed ERRNO``: the result of starting the command
 - ``late``: the deadline was too close to start the command, so nothing ran
-- ``finished``: the command has exited without being terminated, but its children may still be running
+- ``finished CODE``: the command has exited without being terminated, but its children may still be running
 - ``interrupted N``: the command has exited after the guard itself received this signal
 - ``ending REASON``: the guard has begun to terminate the command
 - ``survived PID``: this process cannot be killed, because it belongs to another user or is blocked on disk I/O
-- ``exited CODE``: all processes in the session have exited
+- ``exited CODE``: all of the command's processes have exited
 - ``outlived CODE``: a process is still running at the deadline, or one in another session could not be killed
 
 The guard never blocks on stderr, because the process that reads it may have stalled.
@@ -45,8 +45,6 @@ import time
 # How long children may keep running after the command has exited, unless the grace period is shorter. This lets
 # a filter such as ``>(gzip >log.gz)`` flush its output, and lets a daemon call setsid().
 LEFTOVER_WAIT_S = 2.0
-# The exit status of timeout(1) after it has terminated its command.
-EXIT_TIMED_OUT = 124
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
@@ -56,8 +54,6 @@ _MAX_SLEEP_S = 0.5
 _REAP_TIMEOUT_S = 2.0
 _SHORT_WAIT_S = 0.5
 _LATE = -1
-# Exit statuses of an interrupted command: a timeout or a signal. SIGPIPE is a normal end for a pipeline.
-_INTERRUPTED_CODES = {EXIT_TIMED_OUT, *range(129, 128 + signal.NSIG)} - {128 + signal.SIGPIPE}
 
 
 def clock() -> float:
@@ -174,6 +170,7 @@ class Guard:
         term_lead: how many seconds before the deadline SIGTERM is sent.
         kill_lead: how many seconds before the deadline SIGKILL is sent.
         grace: the seconds between a termination request and SIGKILL. SIGKILL comes sooner if the deadline is near.
+        keep_daemons: whether to leave descendants in other sessions running.
 
     Attributes:
         code: the command's exit status as a shell would report it, or None while it is running.
@@ -181,7 +178,14 @@ class Guard:
     """
 
     def __init__(
-        self, control: int, status: int, deadline: float, term_lead: float, kill_lead: float, grace: float
+        self,
+        control: int,
+        status: int,
+        deadline: float,
+        term_lead: float,
+        kill_lead: float,
+        grace: float,
+        keep_daemons: bool,
     ) -> None:
         self.control: int | None = control
         self.status = status
@@ -189,6 +193,7 @@ class Guard:
         self.term_lead = term_lead
         self.kill_lead = kill_lead
         self.grace = grace
+        self.keep_daemons = keep_daemons
         self.pid = 0
         self.code: int | None = None
         self.ending_at: float | None = None
@@ -199,7 +204,7 @@ class Guard:
         self._queued_signals: list[int] = []
         self._is_subreaper = False
         self._childless = False
-        self._interrupted = False
+        self._descendants_signalled = False
         self._exited_at = 0.0
         self._session_ended = False
         self._scan_s = 0.0
@@ -295,14 +300,13 @@ class Guard:
     def kill(self) -> int:
         """Kill all processes immediately, wait for them, and return the command's exit status."""
         until: float | None = None
-        self._interrupted = True
         while True:
             self._kill_all()
             self._reap()
             now = clock()
             if self.code is not None:
                 until = now + _REAP_TIMEOUT_S if until is None else until
-                self.outlived = self._session_is_alive() or self._has_children()
+                self.outlived = self._session_is_alive() or self._has_descendants_to_stop()
                 if now >= until or not self.outlived:
                     return self.code
             time.sleep(0.005)
@@ -316,12 +320,9 @@ class Guard:
             begun = clock()
             self._reap()
             if self.code is not None and not self._session_is_alive():
-                if not (self._interrupted and self._has_children()):
+                if not self._has_descendants_to_stop():
                     return self.code
-                if not self._session_ended:
-                    self._session_ended = True
-                    # Until now, their parents could forward SIGTERM. Many programs abort on a second one.
-                    signal_descendants(signal.SIGTERM, signal.SIGCONT)
+                self._session_ended = True
             now = clock()
             if self.code is not None and self.ending_at is None:
                 # The command has exited. Stop its remaining children, which would otherwise run without a lease.
@@ -332,6 +333,10 @@ class Guard:
                 self._end(signal.SIGTERM, "lease")
             elif self.stop_signal and self.ending_at is None:
                 self._end(self.stop_signal, "signal")
+            if self.ending_at is not None and self._session_ended and not self._descendants_signalled:
+                self._descendants_signalled = True
+                # Until the session ended, their parents could forward SIGTERM. Many programs abort on a second one.
+                signal_descendants(signal.SIGTERM, signal.SIGCONT)
             if self.ending_at is not None and now >= self._kill_at():
                 self.killed_at = now if self.killed_at is None else self.killed_at
                 if self.code is None:
@@ -348,7 +353,7 @@ class Guard:
 
     def _kill_all(self) -> None:
         self._signal_session(signal.SIGKILL)
-        if self._interrupted:
+        if not self.keep_daemons:
             signal_descendants(signal.SIGKILL)
 
     def _signal_session(self, *numbers: int) -> None:
@@ -409,13 +414,11 @@ class Guard:
             if word == b"deadline":
                 self.deadline = float(value)
             elif word == b"signal":
-                self._interrupted |= self.code is None and int(value) in (signal.SIGINT, signal.SIGQUIT)
                 self._send(int(value))
             elif word == b"end":
                 self._end(int(value), "signal")
 
     def _end(self, number: int, why: str) -> None:
-        self._interrupted |= self.code is None
         if not self.pid:
             self._queued_signals.append(number)
         else:
@@ -441,8 +444,8 @@ class Guard:
             self._reap()
         return found
 
-    def _has_children(self) -> bool:
-        return self._is_subreaper and not self._childless
+    def _has_descendants_to_stop(self) -> bool:
+        return self._is_subreaper and not self._childless and not self.keep_daemons
 
     def _reap(self) -> None:
         while True:
@@ -459,12 +462,10 @@ class Guard:
                 code = os.waitstatus_to_exitcode(status)
                 self.code = 128 - code if code < 0 else code
                 self._exited_at = clock()
-                self._interrupted |= self.code in _INTERRUPTED_CODES
                 if self.stop_signal:
-                    self._interrupted = True
                     self.report(f"interrupted {self.stop_signal}")
                 elif self.ending_at is None:
-                    self.report("finished")
+                    self.report(f"finished {self.code}")
 
 
 def _write_to_stderr(line: bytes) -> None:
@@ -475,9 +476,9 @@ def _write_to_stderr(line: bytes) -> None:
 def main(argv: list[str]) -> int:
     control, status = int(argv[0]), int(argv[1])
     deadline, term_lead, kill_lead, grace = map(float, argv[2:6])
-    guard = Guard(control, status, deadline, term_lead, kill_lead, grace)
+    guard = Guard(control, status, deadline, term_lead, kill_lead, grace, keep_daemons=argv[6] == "True")
     try:
-        problem = guard.start(argv[6:])
+        problem = guard.start(argv[7:])
         if problem:
             guard.report("late" if problem == _LATE else f"failed {problem}")
             return 1

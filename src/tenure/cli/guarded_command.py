@@ -22,12 +22,14 @@ class GuardedCommand:
         reports: the guard's status lines, each split into words. An empty list means that the guard has exited.
         ran: whether the command may have run.
         interrupted: the terminating signal that was forwarded to the command, or 0.
+        succeeded: completes when the command has exited with 0 uninterrupted. Its children may still be running.
     """
 
     def __init__(self) -> None:
         self.reports: asyncio.Queue[list[str]] = asyncio.Queue()
         self.interrupted = 0
         self._loop = asyncio.get_running_loop()
+        self.succeeded: asyncio.Future[None] = self._loop.create_future()
         self._guard: subprocess.Popen[bytes] | None = None
         self._control = -1
         self._status = -1
@@ -55,6 +57,7 @@ class GuardedCommand:
         term_lead: float,
         kill_lead: float,
         grace: float,
+        keep_daemons: bool,
     ) -> None:
         """Start the guard, which starts the command.
 
@@ -68,10 +71,10 @@ class GuardedCommand:
         self._status, status_write = os.pipe()
         for fd in (control_read, status_write):
             os.set_inheritable(fd, True)
-        numbers = [control_read, status_write, deadline, term_lead, kill_lead, grace]
+        settings = [control_read, status_write, deadline, term_lead, kill_lead, grace, keep_daemons]
         try:
             self._guard = subprocess.Popen(
-                [sys.executable, "-I", "-S", guard_program.__file__, *map(repr, numbers), *argv],
+                [sys.executable, "-I", "-S", guard_program.__file__, *map(repr, settings), *argv],
                 # Let the command inherit the file descriptors that this process inherited, such as a shell's
                 # ``<(...)``. Descriptors that Python opened are not inheritable, so they do not leak.
                 close_fds=False,

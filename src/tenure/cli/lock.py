@@ -37,8 +37,8 @@ TENURE_NAME, TENURE_TOKEN and TENURE_SLOT are set in COMMAND's environment.
 
 The lease is renewed while COMMAND runs. If renewal fails, COMMAND and its children receive SIGTERM
 and then SIGKILL before another client can acquire the lease. Children that are still running when
-COMMAND exits get up to two seconds to finish, and are then terminated. Daemons that started their
-own session with setsid are terminated only if COMMAND was interrupted.
+COMMAND exits get up to two seconds to finish, and are then terminated. This includes daemons, so pass
+--keep-daemons if COMMAND starts a service.
 
 SIGINT, SIGQUIT, SIGUSR1, SIGUSR2 and SIGWINCH are forwarded to COMMAND. SIGTERM and SIGHUP are
 forwarded too, followed by SIGKILL after --grace seconds.
@@ -66,6 +66,9 @@ LEASE_TIME = Option(
 GRACE = Option(
     "--grace", "seconds between SIGTERM and SIGKILL when stopping COMMAND", seconds(0, 3600), 10.0, metavar="S"
 )
+KEEP_DAEMONS = Option(
+    "--keep-daemons", "do not terminate children that start their own session; the lease does not protect them"
+)
 OPTIONS = (
     *CLIENT,
     replace(
@@ -92,6 +95,7 @@ OPTIONS = (
     ),
     Option("--worker-version", "version of COMMAND, shown by 'tenure leases'", str, None, metavar="TEXT"),
     GRACE,
+    KEEP_DAEMONS,
 )
 _FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
 _TERMINATING_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
@@ -238,6 +242,7 @@ async def run_guarded(
             term_lead=kill_lead + min(args.grace, lease_time / 3 - kill_lead),
             kill_lead=kill_lead,
             grace=args.grace,
+            keep_daemons=args.keep_daemons,
         )
         return await _supervise(command, lease, signals, lease_time / 20)
     except (LeaseLostError, OSError) as error:
@@ -290,6 +295,8 @@ async def _supervise(command: GuardedCommand, lease: AsyncLease, signals: asynci
                 if not words:
                     return _handle_guard_exit(command)
                 finished |= words[0] == "finished"
+                if words == ["finished", "0"] and not lost and not command.interrupted:
+                    command.succeeded.set_result(None)
                 if words[0] == "failed":
                     return _cannot_run(int(words[1]))
                 if words[0] == "late":
@@ -298,7 +305,10 @@ async def _supervise(command: GuardedCommand, lease: AsyncLease, signals: asynci
                     lost = True
                     report_problem(f"the lease {lease.name!r} could not be renewed in time", "terminating the command")
                 if words == ["ending", "leftovers"]:
-                    report_problem("the command exited while its children were still running", "terminating them")
+                    report_problem(
+                        "the command exited while its children were still running, so they are being terminated",
+                        "wait for background jobs in the script, or pass --keep-daemons if it starts a service",
+                    )
                 if words[0] == "survived":
                     _survived(lease.name, words[1], lost)
                 if words[0] == "outlived":

@@ -5,13 +5,13 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-from typing import cast
+from typing import Any, cast
 
 from tenure._options import CLIENT, TIMEOUT, Option, Parser, open_coordinator_async, seconds
-from tenure.cli.guard import EXIT_TIMED_OUT
 from tenure.cli.guarded_command import GuardedCommand
 from tenure.cli.lock import (
     GRACE,
+    KEEP_DAEMONS,
     LEASE_TIME,
     check_executable,
     listen,
@@ -37,6 +37,9 @@ immediately.
 
 If COMMAND fails, the next waiting invocation runs it. If COMMAND is killed or its machine dies, the
 next invocation runs it after the lease has expired. COMMAND must therefore be safe to repeat.
+
+Children that are still running when COMMAND exits get up to two seconds to finish, and are then
+terminated. This includes daemons, so pass --keep-daemons if COMMAND starts a service.
 
 exit status: that of COMMAND if it failed here (128 + n for signal n), or:
   0          COMMAND has succeeded, here or elsewhere
@@ -65,9 +68,12 @@ OPTIONS = (
     Option("--allow-ephemeral", "allow a backend that can lose data, in which case COMMAND may run again"),
     LEASE_TIME,
     GRACE,
+    KEEP_DAEMONS,
 )
 # After waiting this long, print which process is running COMMAND.
 REPORT_HOLDER_AFTER_S = 1.0
+# The exit status of timeout(1) after it has terminated its command.
+EXIT_TIMED_OUT = 124
 
 
 def declare(parser: Parser) -> None:
@@ -95,6 +101,9 @@ async def _once(args: argparse.Namespace) -> int:
 
 class _CommandGate(AsyncMigrationGate):
     """Runs the user's command as a one-time migration, using ``AsyncMigrationGate``."""
+
+    # Supervises the command until all of its processes have exited. It is set when the command starts.
+    _supervisor: asyncio.Task[int]
 
     def __init__(
         self,
@@ -141,8 +150,15 @@ class _CommandGate(AsyncMigrationGate):
             raise asyncio.CancelledError
         self._notice.cancel()
         command = GuardedCommand()
+        lease = cast(AsyncLease, current_lease())
+        self._supervisor = asyncio.create_task(run_guarded(command, lease, self._args, self._signals))
+        endings: list[asyncio.Future[Any]] = [self._supervisor, command.succeeded]
+        await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
+        if command.succeeded.done():
+            self._status = 0
+            return
         try:
-            status = await run_guarded(command, cast(AsyncLease, current_lease()), self._args, self._signals)
+            status = self._supervisor.result()
         except CoordinationError as error:
             self._status = report_error(error, EXIT_FAILURE)
             raise asyncio.CancelledError from error
@@ -153,6 +169,16 @@ class _CommandGate(AsyncMigrationGate):
             raise asyncio.CancelledError
         if status:
             raise ChildProcessError(f"exit status {status}")
+
+    async def _record(self, key: str, lease: AsyncLease) -> None:
+        """Record the success immediately, but hold the lease until the command's remaining children have stopped."""
+        try:
+            await super()._record(key, lease)
+        finally:
+            try:
+                await self._supervisor
+            except CoordinationError as error:
+                report_problem(error.detail, "COMMAND itself succeeded")
 
     async def _report_holder(self) -> None:
         await asyncio.sleep(REPORT_HOLDER_AFTER_S)
