@@ -277,21 +277,39 @@ def test_descendant_in_another_session_gets_time_to_finish(guarded: Make) -> Non
 
 
 @LINUX_ONLY
-def test_descendant_in_another_session_receives_one_sigterm(guarded: Make) -> None:
+@pytest.mark.parametrize(("request_line", "count"), [("end 15", 1), ("stop 15", 2)])
+def test_descendant_receives_one_sigterm_per_stage(guarded: Make, request_line: str, count: int) -> None:
     script = "trap 'echo heard' TERM; echo ready; while :; do sleep 0.05; done"
-    run = guarded("setsid", "--fork", "--wait", "sh", "-c", script, grace=1.5)
+    run = guarded("setsid", "--fork", "--wait", "sh", "-c", script, grace=3.0)
     run.ready()
-    run.send("end 15")
+    run.send(request_line)
     run.report("exited")
-    assert run.output.read_text().count("heard") == 1
+    assert run.output.read_text().count("heard") == count
+
+
+@LINUX_ONLY
+@pytest.mark.parametrize("status", [0, 1])
+def test_keep_daemons_leaves_background_jobs_only_after_success(guarded: Make, status: int) -> None:
+    run = guarded("sh", "-c", f"nohup sleep 60 & exit {status}", keep_daemons=True)
+    run.report("exited")
+    assert bool(guard_program.running(run.pid)) == (status == 0)
+
+
+@pytest.mark.parametrize("limit", [{"grace": 3.0}, {"grace": 60.0, "lease_s": 9.0, "term_lead": 7.0}])
+def test_shell_that_waits_for_a_child_can_run_its_trap(guarded: Make, limit: dict[str, float]) -> None:
+    run = guarded("sh", "-c", "trap 'exit 3' TERM; sh -c 'echo ready; exec sleep 60'", **limit)
+    run.ready()
+    run.send("stop 15")
+    assert run.report("exited") == "3"
+    assert boot_clock() < run.deadline - 3.0
 
 
 @LINUX_ONLY
 def test_keep_daemons_also_applies_when_the_command_is_killed(guarded: Make) -> None:
-    run = guarded("sh", "-c", f"{STARTS_DAEMON}; {IGNORES_TERM}", keep_daemons=True)
+    run = guarded("sh", "-c", f"{STARTS_DAEMON}; ({IGNORES_TERM}); exit", keep_daemons=True)
     run.ready()
-    run.send("end 15")
-    assert run.report("exited") == "137"
+    run.send("stop 15")
+    assert run.report("exited") == "143"
     daemon = int(run.output.read_text().split()[0])
     assert guard_program.running(daemon)
     guard_program.signal_all(daemon, signal.SIGKILL)

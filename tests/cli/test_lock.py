@@ -25,6 +25,8 @@ from tests.support import eventually
 from tests.support_cluster import NodeGroup, free_ports
 
 IGNORES_TERM = (sys.executable, str(Path(__file__).with_name("program_ignores_term.py")))
+FINISHES_CHILD = (sys.executable, str(Path(__file__).with_name("program_finishes_child.py")))
+NEEDS_PROC = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 
 
 @pytest.fixture(scope="module")
@@ -177,6 +179,33 @@ def test_signals_are_forwarded_to_command(locks: Locks, tmp_path: Path, number: 
     eventually(lambda: lines(tmp_path / "pid"), 10.0)
     first.send_signal(number)
     assert first.wait(5) == 9
+
+
+@pytest.mark.parametrize(
+    ("number", "script"),
+    [
+        (signal.SIGTERM, 'exec "$@"'),
+        (signal.SIGUSR1, 'exec "$@"'),
+        pytest.param(signal.SIGTERM, '"$@"; exit', marks=NEEDS_PROC),
+        pytest.param(signal.SIGTERM, 'setsid --fork --wait "$@"; exit', marks=NEEDS_PROC),
+    ],
+)
+def test_worker_can_let_its_children_finish(locks: Locks, number: int, script: str) -> None:
+    first = locks.start("warm-shutdown", "--", "sh", "-c", script, "sh", *FINISHES_CHILD)
+    assert first.stdout is not None
+    assert first.stdout.readline() == "ready\n"
+    first.send_signal(number)
+    assert first.communicate(timeout=30)[0] == "0\n"
+
+
+@NEEDS_PROC
+@pytest.mark.parametrize("locale", [None, "C", "C.UTF-8"])
+def test_command_inherits_the_locale(locks: Locks, monkeypatch: pytest.MonkeyPatch, locale: str | None) -> None:
+    for name in ("LANG", "LC_ALL", "LC_CTYPE"):
+        monkeypatch.delenv(name, raising=False)
+    if locale:
+        monkeypatch.setenv("LC_CTYPE", locale)
+    assert locks.run("locale", "--", "sh", "-c", "echo ${LC_CTYPE-None}").stdout == f"{locale}\n"
 
 
 def test_interrupted_wait_leaves_queue(locks: Locks, coordinator: api.Coordinator) -> None:

@@ -94,7 +94,7 @@ def test_exit_0_after_sigterm_does_not_count_as_done(machine: Machine) -> None:
     first = machine.start("graceful", "--lease-time", "1", then=script)
     eventually(lambda: "ready" in machine.ran(), 20.0, "the first command runs")
     first.terminate()
-    first.communicate(timeout=30)
+    assert "will run it again" in first.communicate(timeout=30)[1]
     assert first.returncode == 128 + 15
     assert machine.run("graceful").returncode == 0
     assert len(machine.ran()) == 3

@@ -9,13 +9,15 @@ control create. Only Linux can list the members of a session, so on other system
 command's process group.
 
 On Linux, the guard also terminates descendants in other sessions, such as the children of ``su -c``. It cannot tell
-them apart from daemons, so ``--keep-daemons`` leaves both running.
+them apart from daemons, so ``--keep-daemons`` leaves both running. It also leaves the background jobs of a command
+that has succeeded.
 
 ``tenure lock`` writes these lines to the control pipe:
 
 - ``deadline SECONDS``: set a new deadline, on the boot clock
 - ``signal N``: forward a signal to the command
-- ``end N``: send the signal, followed by SIGKILL after the grace period
+- ``stop N``: shut down gracefully, by signaling only the command at first so that it can let its children finish
+- ``end N``: send the signal to the whole session, followed by SIGKILL after the grace period
 
 The guard writes these lines to the status pipe:
 
@@ -45,6 +47,9 @@ import time
 # How long children may keep running after the command has exited, unless the grace period is shorter. This lets
 # a filter such as ``>(gzip >log.gz)`` flush its output, and lets a daemon call setsid().
 LEFTOVER_WAIT_S = 2.0
+# A graceful shutdown escalates to SIGTERM for every process after this fraction of the grace period. A shell needs
+# that, because it runs its traps only after its foreground child has exited.
+GRACEFUL_FRACTION = 0.8
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
@@ -54,6 +59,8 @@ _MAX_SLEEP_S = 0.5
 _REAP_TIMEOUT_S = 2.0
 _SHORT_WAIT_S = 0.5
 _LATE = -1
+# SIGKILL, and the signals that a terminal or a shell's job control would send to the whole process group.
+_GROUP_SIGNALS = (signal.SIGKILL, signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH, signal.SIGCONT)
 
 
 def clock() -> float:
@@ -71,6 +78,16 @@ def prctl(option: int, value: int) -> bool:
         return int(ctypes.CDLL(None, use_errno=True).prctl(option, value, 0, 0, 0)) == 0
     except (ImportError, OSError, AttributeError):
         return False
+
+
+def original_environ() -> dict[str, str]:
+    """Return the environment without the ``LC_CTYPE`` that Python sets when it starts in the C locale (PEP 538)."""
+    environ = dict(os.environ)
+    with contextlib.suppress(OSError), open("/proc/self/environ", "rb") as file:
+        entries = (os.fsdecode(entry).partition("=") for entry in file.read().split(b"\0"))
+        environ.pop("LC_CTYPE", None)
+        environ.update((name, value) for name, _, value in entries if name == "LC_CTYPE")
+    return environ
 
 
 def _list_processes() -> list[int] | None:
@@ -108,13 +125,19 @@ def running(session: int) -> dict[int, int] | None:
     return found
 
 
-def signal_descendants(*numbers: int) -> None:
-    """Send signals to the process groups of all descendants of this process, whatever their session."""
+def _list_children() -> dict[int, list[tuple[int, int]]]:
+    """Map the PID of each process to the PIDs and process groups of its children."""
     children: dict[int, list[tuple[int, int]]] = {}
     for process in _list_processes() or []:
         with contextlib.suppress(OSError, ValueError):
             (parent,) = _read_status(process, b"PPid")
             children.setdefault(int(parent), []).append((process, os.getpgid(process)))
+    return children
+
+
+def signal_descendants(*numbers: int) -> None:
+    """Send signals to the process groups of all descendants of this process, whatever their session."""
+    children = _list_children()
     descendants = children.pop(os.getpid(), [])
     for process, _ in descendants:
         descendants.extend(children.pop(process, []))
@@ -170,7 +193,7 @@ class Guard:
         term_lead: how many seconds before the deadline SIGTERM is sent.
         kill_lead: how many seconds before the deadline SIGKILL is sent.
         grace: the seconds between a termination request and SIGKILL. SIGKILL comes sooner if the deadline is near.
-        keep_daemons: whether to leave descendants in other sessions running.
+        keep_daemons: whether to leave daemons running, as described above.
 
     Attributes:
         code: the command's exit status as a shell would report it, or None while it is running.
@@ -205,6 +228,9 @@ class Guard:
         self._is_subreaper = False
         self._childless = False
         self._descendants_signalled = False
+        # When a graceful shutdown escalates, or None if none is in progress.
+        self._graceful_until: float | None = None
+        self._signalled_orphans: set[int] = set()
         self._exited_at = 0.0
         self._session_ended = False
         self._scan_s = 0.0
@@ -291,7 +317,7 @@ class Guard:
             if self._is_time_to_terminate():
                 os.write(error_write, str(_LATE).encode())
                 os._exit(127)
-            os.execvp(command[0], command)
+            os.execvpe(command[0], command, original_environ())
         except OSError as error:
             os.write(error_write, str(error.errno).encode())
         finally:
@@ -319,24 +345,14 @@ class Guard:
         while True:
             begun = clock()
             self._reap()
+            if self.keep_daemons and self.code == 0 and self.ending_at is None and not self.stop_signal:
+                return self.code
             if self.code is not None and not self._session_is_alive():
                 if not self._has_descendants_to_stop():
                     return self.code
                 self._session_ended = True
             now = clock()
-            if self.code is not None and self.ending_at is None:
-                # The command has exited. Stop its remaining children, which would otherwise run without a lease.
-                waited = now >= self._exited_at + min(LEFTOVER_WAIT_S, self.grace)
-                if waited or self.stop_signal or self._is_time_to_terminate():
-                    self._end(signal.SIGTERM, "leftovers")
-            elif self.ending_at is None and self._is_time_to_terminate():
-                self._end(signal.SIGTERM, "lease")
-            elif self.stop_signal and self.ending_at is None:
-                self._end(self.stop_signal, "signal")
-            if self.ending_at is not None and self._session_ended and not self._descendants_signalled:
-                self._descendants_signalled = True
-                # Until the session ended, their parents could forward SIGTERM. Many programs abort on a second one.
-                signal_descendants(signal.SIGTERM, signal.SIGCONT)
+            self._request_termination(now)
             if self.ending_at is not None and now >= self._kill_at():
                 self.killed_at = now if self.killed_at is None else self.killed_at
                 if self.code is None:
@@ -350,6 +366,42 @@ class Guard:
                     return self.code
             self._scan_s = clock() - begun
             self._sleep(clock())
+
+    def _request_termination(self, now: float) -> None:
+        """Send the signals that are due before SIGKILL."""
+        if self.ending_at is None:
+            if self.code is not None:
+                # The command has exited. Stop its remaining children, which would otherwise run without a lease.
+                waited = now >= self._exited_at + min(LEFTOVER_WAIT_S, self.grace)
+                if waited or self.stop_signal or self._is_time_to_terminate():
+                    self._end(signal.SIGTERM, "leftovers")
+            elif self._is_time_to_terminate():
+                self._end(signal.SIGTERM, "lease")
+            elif self.stop_signal:
+                self._stop(self.stop_signal)
+        elif self._graceful_until is not None:
+            if now >= self._graceful_until or self._is_time_to_terminate():
+                self._end(signal.SIGTERM, "signal")
+            elif self.code is not None:
+                self._terminate_orphans()
+        ending = self.ending_at is not None and self._graceful_until is None
+        if ending and self._session_ended and not self._descendants_signalled:
+            self._descendants_signalled = True
+            # Until the session ended, their parents could forward SIGTERM. Many programs abort on a second one.
+            signal_descendants(signal.SIGTERM, signal.SIGCONT)
+
+    def _terminate_orphans(self) -> None:
+        """Send one SIGTERM to each process whose parent has exited, such as a worker that a shell script started."""
+        orphans = {process for process, _ in _list_children().get(os.getpid(), [])}
+        if not orphans:
+            # This system does not reparent orphans to the guard, or does not show them.
+            self._end(signal.SIGTERM, "signal")
+        for process in orphans - self._signalled_orphans:
+            with contextlib.suppress(OSError):
+                if not self.keep_daemons or os.getsid(process) == self.pid:
+                    os.kill(process, signal.SIGTERM)
+                    os.kill(process, signal.SIGCONT)
+        self._signalled_orphans = orphans
 
     def _kill_all(self) -> None:
         self._signal_session(signal.SIGKILL)
@@ -386,6 +438,8 @@ class Guard:
             sleep_s = min(max(0.02, 10 * self._scan_s), sleep_s)
         if self.killed_at is None:
             next_step = self.deadline - self.term_lead if self.ending_at is None else self._kill_at()
+            if self._graceful_until is not None:
+                next_step = min(next_step, self._graceful_until, self.deadline - self.term_lead)
             sleep_s = min(max(next_step - now, 0.001), sleep_s)
         self._listen(sleep_s)
 
@@ -415,10 +469,23 @@ class Guard:
                 self.deadline = float(value)
             elif word == b"signal":
                 self._send(int(value))
+            elif word == b"stop":
+                self._stop(int(value))
             elif word == b"end":
                 self._end(int(value), "signal")
 
+    def _stop(self, number: int) -> None:
+        """Begin a graceful shutdown, or repeat its signal."""
+        self._send(number)
+        self._send(signal.SIGCONT)
+        if self.ending_at is None:
+            self.ending_at = clock()
+            self._graceful_until = self.ending_at + self.grace * GRACEFUL_FRACTION
+            self.report("ending signal")
+
     def _end(self, number: int, why: str) -> None:
+        """Signal the whole session, and start the grace period unless it has already started."""
+        self._graceful_until = None
         if not self.pid:
             self._queued_signals.append(number)
         else:
@@ -429,11 +496,14 @@ class Guard:
             self.report(f"ending {why}")
 
     def _send(self, number: int) -> None:
-        """Send a signal to the command's own process group, as a terminal does."""
+        """Send a signal to the command. Those in ``_GROUP_SIGNALS`` go to its process group."""
         if not self.pid:
             self._queued_signals.append(number)
-        elif not self._session_ended:
+        elif number in _GROUP_SIGNALS and not self._session_ended:
             _signal_groups({self.pid}, (number,))
+        elif self.code is None:
+            with contextlib.suppress(PermissionError):
+                os.kill(self.pid, number)
 
     def _session_is_alive(self) -> bool:
         if self._childless or self._session_ended:

@@ -78,7 +78,7 @@ class GuardedCommand:
                 # Let the command inherit the file descriptors that this process inherited, such as a shell's
                 # ``<(...)``. Descriptors that Python opened are not inheritable, so they do not leak.
                 close_fds=False,
-                env={**os.environ, **environ},
+                env={**guard_program.original_environ(), **environ},
                 # In a new session, Ctrl-C reaches only this process, which forwards it exactly once.
                 start_new_session=True,
             )
@@ -116,11 +116,15 @@ class GuardedCommand:
             self._write_control(f"deadline {deadline!r}")
 
     def send(self, number: int) -> None:
-        """Forward a signal to the command's process group."""
+        """Forward a signal to the command."""
         self._write_control(f"signal {number}")
 
+    def stop(self, number: int) -> None:
+        """Like ``end``, but signal only the command at first, so that it can let its children finish."""
+        self._write_control(f"stop {number}")
+
     def end(self, number: int) -> None:
-        """Send the signal ``number``, followed by SIGKILL after the grace period."""
+        """Send the signal ``number`` to the command's session, followed by SIGKILL after the grace period."""
         self._write_control(f"end {number}")
 
     def _write_control(self, line: str) -> None:

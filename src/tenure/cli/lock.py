@@ -37,8 +37,8 @@ TENURE_NAME, TENURE_TOKEN and TENURE_SLOT are set in COMMAND's environment.
 
 The lease is renewed while COMMAND runs. If renewal fails, COMMAND and its children receive SIGTERM
 and then SIGKILL before another client can acquire the lease. Children that are still running when
-COMMAND exits get up to two seconds to finish, and are then terminated. This includes daemons, so pass
---keep-daemons if COMMAND starts a service.
+COMMAND exits get up to two seconds to finish, and are then terminated. This includes daemons, so
+pass --keep-daemons if COMMAND starts a service.
 
 SIGINT, SIGQUIT, SIGUSR1, SIGUSR2 and SIGWINCH are forwarded to COMMAND. SIGTERM and SIGHUP are
 forwarded too, followed by SIGKILL after --grace seconds.
@@ -67,7 +67,8 @@ GRACE = Option(
     "--grace", "seconds between SIGTERM and SIGKILL when stopping COMMAND", seconds(0, 3600), 10.0, metavar="S"
 )
 KEEP_DAEMONS = Option(
-    "--keep-daemons", "do not terminate children that start their own session; the lease does not protect them"
+    "--keep-daemons",
+    "leave daemons running, and also background jobs if COMMAND succeeds; the lease does not protect them",
 )
 OPTIONS = (
     *CLIENT,
@@ -287,7 +288,7 @@ async def _supervise(command: GuardedCommand, lease: AsyncLease, signals: asynci
                 if not finished:
                     if number.result() in _INTERRUPTING_SIGNALS:
                         command.interrupted = number.result()
-                    (command.end if number.result() in _TERMINATING_SIGNALS else command.send)(number.result())
+                    (command.stop if number.result() in _TERMINATING_SIGNALS else command.send)(number.result())
                 number = asyncio.ensure_future(signals.get())
             if report.done():
                 words = report.result()
@@ -307,7 +308,7 @@ async def _supervise(command: GuardedCommand, lease: AsyncLease, signals: asynci
                 if words == ["ending", "leftovers"]:
                     report_problem(
                         "the command exited while its children were still running, so they are being terminated",
-                        "wait for background jobs in the script, or pass --keep-daemons if it starts a service",
+                        "wait for them in the script, or use --keep-daemons to let them outlive a successful command",
                     )
                 if words[0] == "survived":
                     _survived(lease.name, words[1], lost)
@@ -341,7 +342,9 @@ def _handle_guard_exit(command: GuardedCommand) -> int:
             "the guard process was killed, and the command may still be running", "the lease is kept until it expires"
         )
     return report_problem(
-        "the guard process that supervises the command was killed", "the command was killed too", EXIT_FAILURE
+        "the guard process that supervises the command was killed",
+        "the command was killed too, except for any children in other sessions",
+        EXIT_FAILURE,
     )
 
 
