@@ -277,14 +277,14 @@ def test_descendant_in_another_session_gets_time_to_finish(guarded: Make) -> Non
 
 
 @LINUX_ONLY
-@pytest.mark.parametrize(("request_line", "count"), [("end 15", 1), ("stop 15", 2)])
-def test_descendant_receives_one_sigterm_per_stage(guarded: Make, request_line: str, count: int) -> None:
+@pytest.mark.parametrize("request_line", ["end 15", "stop 15"])
+def test_descendant_in_another_session_receives_one_sigterm(guarded: Make, request_line: str) -> None:
     script = "trap 'echo heard' TERM; echo ready; while :; do sleep 0.05; done"
-    run = guarded("setsid", "--fork", "--wait", "sh", "-c", script, grace=3.0)
+    run = guarded("setsid", "--fork", "--wait", "sh", "-c", script, grace=1.5)
     run.ready()
     run.send(request_line)
     run.report("exited")
-    assert run.output.read_text().count("heard") == count
+    assert run.output.read_text().count("heard") == 1
 
 
 @LINUX_ONLY
@@ -293,6 +293,26 @@ def test_keep_daemons_leaves_background_jobs_only_after_success(guarded: Make, s
     run = guarded("sh", "-c", f"nohup sleep 60 & exit {status}", keep_daemons=True)
     run.report("exited")
     assert bool(guard_program.running(run.pid)) == (status == 0)
+
+
+@LINUX_ONLY
+@pytest.mark.shows("I8")
+def test_keep_daemons_stops_background_jobs_after_ctrl_c(guarded: Make) -> None:
+    script = "trap 'exit 0' INT; sh -c 'echo ready; exec sleep 60' & wait"
+    run = guarded("sh", "-c", script, keep_daemons=True)
+    run.ready()
+    run.send("signal 2")
+    assert run.report("exited") == "0"
+    assert guard_program.running(run.pid) == {}
+
+
+def test_stopped_pipeline_does_not_commit_truncated_input(guarded: Make) -> None:
+    run = guarded("sh", "-c", "sleep 60 | (sh -c 'echo ready; read line; echo commit'; exit)", grace=25.0)
+    run.ready()
+    run.send("stop 15")
+    assert run.report("exited") == "143"
+    assert "commit" not in run.output.read_text()
+    assert boot_clock() < run.deadline - 15.0, "the pipeline is stopped as soon as the shell has exited"
 
 
 @pytest.mark.parametrize("limit", [{"grace": 3.0}, {"grace": 60.0, "lease_s": 9.0, "term_lead": 7.0}])

@@ -181,17 +181,9 @@ def test_signals_are_forwarded_to_command(locks: Locks, tmp_path: Path, number: 
     assert first.wait(5) == 9
 
 
-@pytest.mark.parametrize(
-    ("number", "script"),
-    [
-        (signal.SIGTERM, 'exec "$@"'),
-        (signal.SIGUSR1, 'exec "$@"'),
-        pytest.param(signal.SIGTERM, '"$@"; exit', marks=NEEDS_PROC),
-        pytest.param(signal.SIGTERM, 'setsid --fork --wait "$@"; exit', marks=NEEDS_PROC),
-    ],
-)
-def test_worker_can_let_its_children_finish(locks: Locks, number: int, script: str) -> None:
-    first = locks.start("warm-shutdown", "--", "sh", "-c", script, "sh", *FINISHES_CHILD)
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
+def test_worker_can_let_its_children_finish(locks: Locks, number: int) -> None:
+    first = locks.start("warm-shutdown", "--", *FINISHES_CHILD)
     assert first.stdout is not None
     assert first.stdout.readline() == "ready\n"
     first.send_signal(number)

@@ -125,19 +125,13 @@ def running(session: int) -> dict[int, int] | None:
     return found
 
 
-def _list_children() -> dict[int, list[tuple[int, int]]]:
-    """Map the PID of each process to the PIDs and process groups of its children."""
+def signal_descendants(*numbers: int) -> None:
+    """Send signals to the process groups of all descendants of this process, whatever their session."""
     children: dict[int, list[tuple[int, int]]] = {}
     for process in _list_processes() or []:
         with contextlib.suppress(OSError, ValueError):
             (parent,) = _read_status(process, b"PPid")
             children.setdefault(int(parent), []).append((process, os.getpgid(process)))
-    return children
-
-
-def signal_descendants(*numbers: int) -> None:
-    """Send signals to the process groups of all descendants of this process, whatever their session."""
-    children = _list_children()
     descendants = children.pop(os.getpid(), [])
     for process, _ in descendants:
         descendants.extend(children.pop(process, []))
@@ -230,7 +224,7 @@ class Guard:
         self._descendants_signalled = False
         # When a graceful shutdown escalates, or None if none is in progress.
         self._graceful_until: float | None = None
-        self._signalled_orphans: set[int] = set()
+        self._keyboard_interrupt = False
         self._exited_at = 0.0
         self._session_ended = False
         self._scan_s = 0.0
@@ -345,7 +339,8 @@ class Guard:
         while True:
             begun = clock()
             self._reap()
-            if self.keep_daemons and self.code == 0 and self.ending_at is None and not self.stop_signal:
+            interrupted = self.ending_at is not None or self.stop_signal or self._keyboard_interrupt
+            if self.keep_daemons and self.code == 0 and not interrupted:
                 return self.code
             if self.code is not None and not self._session_is_alive():
                 if not self._has_descendants_to_stop():
@@ -379,29 +374,14 @@ class Guard:
                 self._end(signal.SIGTERM, "lease")
             elif self.stop_signal:
                 self._stop(self.stop_signal)
-        elif self._graceful_until is not None:
-            if now >= self._graceful_until or self._is_time_to_terminate():
-                self._end(signal.SIGTERM, "signal")
-            elif self.code is not None:
-                self._terminate_orphans()
-        ending = self.ending_at is not None and self._graceful_until is None
-        if ending and self._session_ended and not self._descendants_signalled:
+        elif self._graceful_until is not None and (self.code is not None or now >= self._escalate_at()):
+            # Signal whole process groups. If the members of a pipeline were stopped one by one, the consumer could take
+            # the producer's exit for the end of its input, and commit truncated data.
+            self._end(signal.SIGTERM, "signal")
+        if self.ending_at is not None and self._session_ended and not self._descendants_signalled:
             self._descendants_signalled = True
             # Until the session ended, their parents could forward SIGTERM. Many programs abort on a second one.
             signal_descendants(signal.SIGTERM, signal.SIGCONT)
-
-    def _terminate_orphans(self) -> None:
-        """Send one SIGTERM to each process whose parent has exited, such as a worker that a shell script started."""
-        orphans = {process for process, _ in _list_children().get(os.getpid(), [])}
-        if not orphans:
-            # This system does not reparent orphans to the guard, or does not show them.
-            self._end(signal.SIGTERM, "signal")
-        for process in orphans - self._signalled_orphans:
-            with contextlib.suppress(OSError):
-                if not self.keep_daemons or os.getsid(process) == self.pid:
-                    os.kill(process, signal.SIGTERM)
-                    os.kill(process, signal.SIGCONT)
-        self._signalled_orphans = orphans
 
     def _kill_all(self) -> None:
         self._signal_session(signal.SIGKILL)
@@ -427,6 +407,10 @@ class Guard:
         # Without a usable /proc, the remaining process may be a zombie that never goes away, so give up.
         return members is None or (not members and proc_hides_processes()) or now >= self.deadline
 
+    def _escalate_at(self) -> float:
+        assert self._graceful_until is not None
+        return min(self._graceful_until, self.deadline - self.term_lead)
+
     def _kill_at(self) -> float:
         assert self.ending_at is not None
         return min(self.ending_at + self.grace, self.deadline - self.kill_lead)
@@ -439,7 +423,7 @@ class Guard:
         if self.killed_at is None:
             next_step = self.deadline - self.term_lead if self.ending_at is None else self._kill_at()
             if self._graceful_until is not None:
-                next_step = min(next_step, self._graceful_until, self.deadline - self.term_lead)
+                next_step = min(next_step, self._escalate_at())
             sleep_s = min(max(next_step - now, 0.001), sleep_s)
         self._listen(sleep_s)
 
@@ -468,6 +452,7 @@ class Guard:
             if word == b"deadline":
                 self.deadline = float(value)
             elif word == b"signal":
+                self._keyboard_interrupt |= int(value) in (signal.SIGINT, signal.SIGQUIT)
                 self._send(int(value))
             elif word == b"stop":
                 self._stop(int(value))

@@ -35,8 +35,8 @@ Run COMMAND only once across all machines, for example a database migration. Con
 with the same NAME wait, and exit with 0 when COMMAND has succeeded. Later invocations exit with 0
 immediately.
 
-If COMMAND fails, the next waiting invocation runs it. If COMMAND is killed or its machine dies, the
-next invocation runs it after the lease has expired. COMMAND must therefore be safe to repeat.
+If COMMAND fails, the next waiting invocation runs it. If COMMAND is interrupted or its machine dies,
+the next invocation runs it after the lease has expired. COMMAND must therefore be safe to repeat.
 
 Children that are still running when COMMAND exits get up to two seconds to finish, and are then
 terminated. This includes daemons, so pass --keep-daemons if COMMAND starts a service.
