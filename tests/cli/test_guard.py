@@ -315,9 +315,10 @@ def test_stopped_pipeline_does_not_commit_truncated_input(guarded: Make) -> None
     assert boot_clock() < run.deadline - 15.0, "the pipeline is stopped as soon as the shell has exited"
 
 
-@pytest.mark.parametrize("limit", [{"grace": 3.0}, {"grace": 60.0, "lease_s": 9.0, "term_lead": 7.0}])
-def test_shell_that_waits_for_a_child_can_run_its_trap(guarded: Make, limit: dict[str, float]) -> None:
-    run = guarded("sh", "-c", "trap 'exit 3' TERM; sh -c 'echo ready; exec sleep 60'", **limit)
+def test_children_receive_sigterm_if_the_lease_ends_during_a_graceful_shutdown(guarded: Make) -> None:
+    # The shell runs its trap only after its child has exited.
+    script = "trap 'exit 3' TERM; sh -c 'echo ready; exec sleep 60'"
+    run = guarded("sh", "-c", script, grace=60.0, lease_s=9.0, term_lead=7.0)
     run.ready()
     run.send("stop 15")
     assert run.report("exited") == "3"

@@ -183,11 +183,20 @@ def test_signals_are_forwarded_to_command(locks: Locks, tmp_path: Path, number: 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
 def test_worker_can_let_its_children_finish(locks: Locks, number: int) -> None:
-    first = locks.start("warm-shutdown", "--", *FINISHES_CHILD)
+    first = locks.start("warm-shutdown", "--signal-command-only", "--", *FINISHES_CHILD)
     assert first.stdout is not None
     assert first.stdout.readline() == "ready\n"
     first.send_signal(number)
     assert first.communicate(timeout=30)[0] == "0\n"
+
+
+def test_sigterm_reaches_children_by_default(locks: Locks) -> None:
+    """Otherwise a child such as ``psql`` would see the end of its input, and commit truncated data."""
+    first = locks.start("whole-session", "--", *FINISHES_CHILD)
+    assert first.stdout is not None
+    assert first.stdout.readline() == "ready\n"
+    first.terminate()
+    assert first.communicate(timeout=30)[0] == "-15\n"
 
 
 @NEEDS_PROC

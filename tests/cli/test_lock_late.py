@@ -42,7 +42,9 @@ class ExpiredLease:
 @pytest.mark.shows("I8")
 def test_command_is_not_started_under_expired_lease(tmp_path: Path, known: bool) -> None:
     lease = ExpiredLease(known)
-    args = argparse.Namespace(lease_time=60.0, keep_daemons=False, grace=1.0, rest=["touch", str(tmp_path / "ran")])
+    args = argparse.Namespace(
+        lease_time=60.0, keep_daemons=False, signal_command_only=False, grace=1.0, rest=["touch", str(tmp_path / "ran")]
+    )
 
     async def run() -> int:
         return await lock.run_under_lease(cast("AsyncLease", lease), args, asyncio.Queue())

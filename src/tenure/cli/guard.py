@@ -47,9 +47,6 @@ import time
 # How long children may keep running after the command has exited, unless the grace period is shorter. This lets
 # a filter such as ``>(gzip >log.gz)`` flush its output, and lets a daemon call setsid().
 LEFTOVER_WAIT_S = 2.0
-# A graceful shutdown escalates to SIGTERM for every process after this fraction of the grace period. A shell needs
-# that, because it runs its traps only after its foreground child has exited.
-GRACEFUL_FRACTION = 0.8
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
@@ -222,8 +219,8 @@ class Guard:
         self._is_subreaper = False
         self._childless = False
         self._descendants_signalled = False
-        # When a graceful shutdown escalates, or None if none is in progress.
-        self._graceful_until: float | None = None
+        # Whether a shutdown has begun in which only the command has been signalled so far.
+        self._graceful = False
         self._keyboard_interrupt = False
         self._exited_at = 0.0
         self._session_ended = False
@@ -373,8 +370,8 @@ class Guard:
             elif self._is_time_to_terminate():
                 self._end(signal.SIGTERM, "lease")
             elif self.stop_signal:
-                self._stop(self.stop_signal)
-        elif self._graceful_until is not None and (self.code is not None or now >= self._escalate_at()):
+                self._end(self.stop_signal, "signal")
+        elif self._graceful and (self.code is not None or self._is_time_to_terminate()):
             # Signal whole process groups. If the members of a pipeline were stopped one by one, the consumer could take
             # the producer's exit for the end of its input, and commit truncated data.
             self._end(signal.SIGTERM, "signal")
@@ -407,10 +404,6 @@ class Guard:
         # Without a usable /proc, the remaining process may be a zombie that never goes away, so give up.
         return members is None or (not members and proc_hides_processes()) or now >= self.deadline
 
-    def _escalate_at(self) -> float:
-        assert self._graceful_until is not None
-        return min(self._graceful_until, self.deadline - self.term_lead)
-
     def _kill_at(self) -> float:
         assert self.ending_at is not None
         return min(self.ending_at + self.grace, self.deadline - self.kill_lead)
@@ -422,8 +415,8 @@ class Guard:
             sleep_s = min(max(0.02, 10 * self._scan_s), sleep_s)
         if self.killed_at is None:
             next_step = self.deadline - self.term_lead if self.ending_at is None else self._kill_at()
-            if self._graceful_until is not None:
-                next_step = min(next_step, self._escalate_at())
+            if self._graceful:
+                next_step = min(next_step, self.deadline - self.term_lead)
             sleep_s = min(max(next_step - now, 0.001), sleep_s)
         self._listen(sleep_s)
 
@@ -465,12 +458,12 @@ class Guard:
         self._send(signal.SIGCONT)
         if self.ending_at is None:
             self.ending_at = clock()
-            self._graceful_until = self.ending_at + self.grace * GRACEFUL_FRACTION
+            self._graceful = True
             self.report("ending signal")
 
     def _end(self, number: int, why: str) -> None:
         """Signal the whole session, and start the grace period unless it has already started."""
-        self._graceful_until = None
+        self._graceful = False
         if not self.pid:
             self._queued_signals.append(number)
         else:

@@ -12,7 +12,7 @@ import errno
 import os
 import shutil
 import signal
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -41,7 +41,8 @@ COMMAND exits get up to two seconds to finish, and are then terminated. This inc
 pass --keep-daemons if COMMAND starts a service.
 
 SIGINT, SIGQUIT, SIGUSR1, SIGUSR2 and SIGWINCH are forwarded to COMMAND. SIGTERM and SIGHUP are
-forwarded too, followed by SIGKILL after --grace seconds.
+forwarded to COMMAND and its children, followed by SIGKILL after --grace seconds. For a worker that
+shuts down its own children, such as Celery, pass --signal-command-only.
 
 exit status: that of COMMAND (128 + n if it was killed by signal n), or:
   1          COMMAND succeeded, but the lease was lost
@@ -70,6 +71,9 @@ KEEP_DAEMONS = Option(
     "--keep-daemons",
     "leave daemons running, and also background jobs if COMMAND succeeds; the lease does not protect them",
 )
+SIGNAL_COMMAND_ONLY = Option(
+    "--signal-command-only", "forward SIGTERM and SIGHUP only to COMMAND, so that a worker can let its children finish"
+)
 OPTIONS = (
     *CLIENT,
     replace(
@@ -97,6 +101,7 @@ OPTIONS = (
     Option("--worker-version", "version of COMMAND, shown by 'tenure leases'", str, None, metavar="TEXT"),
     GRACE,
     KEEP_DAEMONS,
+    SIGNAL_COMMAND_ONLY,
 )
 _FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
 _TERMINATING_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
@@ -245,7 +250,8 @@ async def run_guarded(
             grace=args.grace,
             keep_daemons=args.keep_daemons,
         )
-        return await _supervise(command, lease, signals, lease_time / 20)
+        terminate = command.stop if args.signal_command_only else command.end
+        return await _supervise(command, lease, signals, terminate, lease_time / 20)
     except (LeaseLostError, OSError) as error:
         # ``close`` below makes the guard terminate any remaining processes.
         return report_error(error, EXIT_FAILURE)
@@ -275,7 +281,13 @@ def _outcome(command: GuardedCommand, status: int) -> Outcome:
     return Outcome.FAILED if status else Outcome.COMPLETED
 
 
-async def _supervise(command: GuardedCommand, lease: AsyncLease, signals: asyncio.Queue[int], poll_s: float) -> int:
+async def _supervise(
+    command: GuardedCommand,
+    lease: AsyncLease,
+    signals: asyncio.Queue[int],
+    terminate: Callable[[int], None],
+    poll_s: float,
+) -> int:
     """Extend the guard's deadline and forward signals until the command exits. Return the exit status."""
     lost = finished = False
     report = asyncio.ensure_future(command.reports.get())
@@ -288,7 +300,7 @@ async def _supervise(command: GuardedCommand, lease: AsyncLease, signals: asynci
                 if not finished:
                     if number.result() in _INTERRUPTING_SIGNALS:
                         command.interrupted = number.result()
-                    (command.stop if number.result() in _TERMINATING_SIGNALS else command.send)(number.result())
+                    (terminate if number.result() in _TERMINATING_SIGNALS else command.send)(number.result())
                 number = asyncio.ensure_future(signals.get())
             if report.done():
                 words = report.result()

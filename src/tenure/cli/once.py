@@ -13,6 +13,7 @@ from tenure.cli.lock import (
     GRACE,
     KEEP_DAEMONS,
     LEASE_TIME,
+    SIGNAL_COMMAND_ONLY,
     check_executable,
     listen,
     next_terminating_signal,
@@ -69,6 +70,7 @@ OPTIONS = (
     LEASE_TIME,
     GRACE,
     KEEP_DAEMONS,
+    SIGNAL_COMMAND_ONLY,
 )
 # After waiting this long, print which process is running COMMAND.
 REPORT_HOLDER_AFTER_S = 1.0
