@@ -109,6 +109,28 @@ def test_connection_limit_does_not_trigger_run_anyway(server: Postgres, url: str
         assert held(coordinator, timeout=10).release()
 
 
+def test_listener_does_not_take_the_last_connection(
+    server: Postgres, url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("DEBUG", "tenure")
+    server.execute("CREATE ROLE crowded LOGIN IN ROLE shop CONNECTION LIMIT 1")
+    with (
+        tenure.connect(url.replace("shop@", "crowded@")) as coordinator,
+        psycopg.connect(url, autocommit=True) as administrator,
+    ):
+
+        def listening() -> bool:
+            query = "SELECT 1 FROM pg_stat_activity WHERE usename = 'crowded' AND query LIKE 'LISTEN%'"
+            return bool(administrator.execute(query).fetchall())
+
+        lease = held(coordinator, lease_time=600)
+        eventually(lambda: listening() or "store.not_listening" in caplog.text, 10.0, "the listener has started")
+        coordinator.records.put("done", b"yes", lease=lease)
+        server.execute("ALTER ROLE crowded CONNECTION LIMIT 2")
+        eventually(listening, 10.0, "the listener connects when there is room")
+        assert lease.release()
+
+
 def test_warns_if_publication_covers_new_tables(url: str, caplog: pytest.LogCaptureFixture) -> None:
     with psycopg.connect(url, autocommit=True) as administrator:
         administrator.execute("CREATE PUBLICATION everything FOR ALL TABLES")

@@ -314,7 +314,7 @@ def test_cancellation_does_not_hang_with_the_server(server: DurablePostgres, sto
 # Connections
 
 
-def test_trim_keeps_one_connection_and_the_listener_takes_it_from_the_pool(
+def test_trim_keeps_one_connection_and_the_listener_opens_its_own(
     server: DurablePostgres, store: Store, session: Any
 ) -> None:
     with ThreadPoolExecutor(3) as threads:
@@ -330,7 +330,8 @@ def test_trim_keeps_one_connection_and_the_listener_takes_it_from_the_pool(
         threads.submit(store.listen, lambda key, _: notified_keys.put(key))
         try:
             notified_keys.get(timeout=TIMEOUT_S)
-            assert server.backends() == idle
+            assert len(server.backends()) == 2
+            assert set(idle) < set(server.backends())
         finally:
             store.close()
 

@@ -201,9 +201,9 @@ class PostgresStore(Store):
 
     def listen(self, woken: Callable[[str, str], None]) -> None:
         subscribe = f'LISTEN "tenure_{self.namespace}"'
-        # Use a pooled connection to stay within max_connections. The connection is closed however the loop ends, so it
-        # is never reused while it is subscribed.
-        with self._connections.lend(HEARTBEAT_S) as connection:
+        # Leave the existing connections for renewals, because a full server would refuse a replacement. The new one is
+        # closed however the loop ends, so it is never reused while it is subscribed.
+        with self._connections.lend(HEARTBEAT_S, new=True) as connection:
             connection.execute(subscribe, (), time.monotonic() + HEARTBEAT_S)
             woken("", "")
             checked = time.monotonic()
