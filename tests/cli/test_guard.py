@@ -37,6 +37,7 @@ class Guarded:
         kill_lead: float = 0.1,
         grace: float = 0.3,
         keep_daemons: bool = False,
+        command_only: bool = False,
         stderr: int | None = None,
         program: Sequence[str] = (sys.executable,),
     ) -> None:
@@ -44,7 +45,7 @@ class Guarded:
         control_read, self.control = os.pipe()
         self.status, status_write = os.pipe()
         self.deadline = boot_clock() + lease_s
-        settings = (control_read, status_write, self.deadline, term_lead, kill_lead, grace, keep_daemons)
+        settings = (control_read, status_write, self.deadline, term_lead, kill_lead, grace, keep_daemons, command_only)
         with self.output.open("wb") as output:
             self.process = subprocess.Popen(
                 [*program, "-I", "-S", guard_program.__file__, *map(repr, settings), *command],
@@ -280,7 +281,7 @@ def test_descendant_in_another_session_gets_time_to_finish(guarded: Make) -> Non
 @pytest.mark.parametrize("request_line", ["end 15", "stop 15"])
 def test_descendant_in_another_session_receives_one_sigterm(guarded: Make, request_line: str) -> None:
     script = "trap 'echo heard' TERM; echo ready; while :; do sleep 0.05; done"
-    run = guarded("setsid", "--fork", "--wait", "sh", "-c", script, grace=1.5)
+    run = guarded("setsid", "--fork", "--wait", "sh", "-c", script, grace=1.5, command_only=True)
     run.ready()
     run.send(request_line)
     run.report("exited")
@@ -307,7 +308,9 @@ def test_keep_daemons_stops_background_jobs_after_ctrl_c(guarded: Make) -> None:
 
 
 def test_stopped_pipeline_does_not_commit_truncated_input(guarded: Make) -> None:
-    run = guarded("sh", "-c", "sleep 60 | (sh -c 'echo ready; read line; echo commit'; exit)", grace=25.0)
+    run = guarded(
+        "sh", "-c", "sleep 60 | (sh -c 'echo ready; read line; echo commit'; exit)", grace=25.0, command_only=True
+    )
     run.ready()
     run.send("stop 15")
     assert run.report("exited") == "143"
@@ -318,7 +321,7 @@ def test_stopped_pipeline_does_not_commit_truncated_input(guarded: Make) -> None
 def test_children_receive_sigterm_if_the_lease_ends_during_a_graceful_shutdown(guarded: Make) -> None:
     # The shell runs its trap only after its child has exited.
     script = "trap 'exit 3' TERM; sh -c 'echo ready; exec sleep 60'"
-    run = guarded("sh", "-c", script, grace=60.0, lease_s=9.0, term_lead=7.0)
+    run = guarded("sh", "-c", script, grace=60.0, lease_s=9.0, term_lead=7.0, command_only=True)
     run.ready()
     run.send("stop 15")
     assert run.report("exited") == "3"

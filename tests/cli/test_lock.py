@@ -190,13 +190,14 @@ def test_worker_can_let_its_children_finish(locks: Locks, number: int) -> None:
     assert first.communicate(timeout=30)[0] == "0\n"
 
 
-def test_sigterm_reaches_children_by_default(locks: Locks) -> None:
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
+def test_signal_reaches_children_by_default(locks: Locks, number: int) -> None:
     """Otherwise a child such as ``psql`` would see the end of its input, and commit truncated data."""
     first = locks.start("whole-session", "--", *FINISHES_CHILD)
     assert first.stdout is not None
     assert first.stdout.readline() == "ready\n"
-    first.terminate()
-    assert first.communicate(timeout=30)[0] == "-15\n"
+    first.send_signal(number)
+    assert first.communicate(timeout=30)[0] == f"{-number}\n"
 
 
 @NEEDS_PROC

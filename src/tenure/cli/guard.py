@@ -16,7 +16,7 @@ that has succeeded.
 
 - ``deadline SECONDS``: set a new deadline, on the boot clock
 - ``signal N``: forward a signal to the command
-- ``stop N``: shut down gracefully, by signaling only the command at first so that it can let its children finish
+- ``stop N``: like ``end``, but with ``--signal-command-only``, the children are not signaled yet
 - ``end N``: send the signal to the whole session, followed by SIGKILL after the grace period
 
 The guard writes these lines to the status pipe:
@@ -56,8 +56,6 @@ _MAX_SLEEP_S = 0.5
 _REAP_TIMEOUT_S = 2.0
 _SHORT_WAIT_S = 0.5
 _LATE = -1
-# SIGKILL, and the signals that a terminal or a shell's job control would send to the whole process group.
-_GROUP_SIGNALS = (signal.SIGKILL, signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH, signal.SIGCONT)
 
 
 def clock() -> float:
@@ -185,6 +183,7 @@ class Guard:
         kill_lead: how many seconds before the deadline SIGKILL is sent.
         grace: the seconds between a termination request and SIGKILL. SIGKILL comes sooner if the deadline is near.
         keep_daemons: whether to leave daemons running, as described above.
+        command_only: whether forwarded signals go only to the command, so that it can let its children finish.
 
     Attributes:
         code: the command's exit status as a shell would report it, or None while it is running.
@@ -200,6 +199,7 @@ class Guard:
         kill_lead: float,
         grace: float,
         keep_daemons: bool,
+        command_only: bool,
     ) -> None:
         self.control: int | None = control
         self.status = status
@@ -208,6 +208,7 @@ class Guard:
         self.kill_lead = kill_lead
         self.grace = grace
         self.keep_daemons = keep_daemons
+        self.command_only = command_only
         self.pid = 0
         self.code: int | None = None
         self.ending_at: float | None = None
@@ -447,9 +448,9 @@ class Guard:
             elif word == b"signal":
                 self._keyboard_interrupt |= int(value) in (signal.SIGINT, signal.SIGQUIT)
                 self._send(int(value))
-            elif word == b"stop":
+            elif word == b"stop" and self.command_only:
                 self._stop(int(value))
-            elif word == b"end":
+            elif word in (b"stop", b"end"):
                 self._end(int(value), "signal")
 
     def _stop(self, number: int) -> None:
@@ -474,14 +475,15 @@ class Guard:
             self.report(f"ending {why}")
 
     def _send(self, number: int) -> None:
-        """Send a signal to the command. Those in ``_GROUP_SIGNALS`` go to its process group."""
+        """Send a signal to the command's process group as a terminal does, unless ``command_only`` applies."""
         if not self.pid:
             self._queued_signals.append(number)
-        elif number in _GROUP_SIGNALS and not self._session_ended:
+        elif self.command_only and number not in (signal.SIGKILL, signal.SIGCONT):
+            if self.code is None:
+                with contextlib.suppress(PermissionError):
+                    os.kill(self.pid, number)
+        elif not self._session_ended:
             _signal_groups({self.pid}, (number,))
-        elif self.code is None:
-            with contextlib.suppress(PermissionError):
-                os.kill(self.pid, number)
 
     def _session_is_alive(self) -> bool:
         if self._childless or self._session_ended:
@@ -524,9 +526,10 @@ def _write_to_stderr(line: bytes) -> None:
 def main(argv: list[str]) -> int:
     control, status = int(argv[0]), int(argv[1])
     deadline, term_lead, kill_lead, grace = map(float, argv[2:6])
-    guard = Guard(control, status, deadline, term_lead, kill_lead, grace, keep_daemons=argv[6] == "True")
+    keep_daemons, command_only = (flag == "True" for flag in argv[6:8])
+    guard = Guard(control, status, deadline, term_lead, kill_lead, grace, keep_daemons, command_only)
     try:
-        problem = guard.start(argv[7:])
+        problem = guard.start(argv[8:])
         if problem:
             guard.report("late" if problem == _LATE else f"failed {problem}")
             return 1

@@ -58,6 +58,7 @@ class GuardedCommand:
         kill_lead: float,
         grace: float,
         keep_daemons: bool,
+        command_only: bool,
     ) -> None:
         """Start the guard, which starts the command.
 
@@ -71,7 +72,7 @@ class GuardedCommand:
         self._status, status_write = os.pipe()
         for fd in (control_read, status_write):
             os.set_inheritable(fd, True)
-        settings = [control_read, status_write, deadline, term_lead, kill_lead, grace, keep_daemons]
+        settings = [control_read, status_write, deadline, term_lead, kill_lead, grace, keep_daemons, command_only]
         try:
             self._guard = subprocess.Popen(
                 [sys.executable, "-I", "-S", guard_program.__file__, *map(repr, settings), *argv],
@@ -120,7 +121,7 @@ class GuardedCommand:
         self._write_control(f"signal {number}")
 
     def stop(self, number: int) -> None:
-        """Like ``end``, but signal only the command at first, so that it can let its children finish."""
+        """Like ``end``, but with ``command_only``, the children are not signaled until the command exits."""
         self._write_control(f"stop {number}")
 
     def end(self, number: int) -> None:

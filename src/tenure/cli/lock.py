@@ -12,7 +12,7 @@ import errno
 import os
 import shutil
 import signal
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -72,7 +72,7 @@ KEEP_DAEMONS = Option(
     "leave daemons running, and also background jobs if COMMAND succeeds; the lease does not protect them",
 )
 SIGNAL_COMMAND_ONLY = Option(
-    "--signal-command-only", "forward SIGTERM and SIGHUP only to COMMAND, so that a worker can let its children finish"
+    "--signal-command-only", "forward signals only to COMMAND, so that a worker can let its children finish"
 )
 OPTIONS = (
     *CLIENT,
@@ -249,9 +249,9 @@ async def run_guarded(
             kill_lead=kill_lead,
             grace=args.grace,
             keep_daemons=args.keep_daemons,
+            command_only=args.signal_command_only,
         )
-        terminate = command.stop if args.signal_command_only else command.end
-        return await _supervise(command, lease, signals, terminate, lease_time / 20)
+        return await _supervise(command, lease, signals, lease_time / 20)
     except (LeaseLostError, OSError) as error:
         # ``close`` below makes the guard terminate any remaining processes.
         return report_error(error, EXIT_FAILURE)
@@ -281,13 +281,7 @@ def _outcome(command: GuardedCommand, status: int) -> Outcome:
     return Outcome.FAILED if status else Outcome.COMPLETED
 
 
-async def _supervise(
-    command: GuardedCommand,
-    lease: AsyncLease,
-    signals: asyncio.Queue[int],
-    terminate: Callable[[int], None],
-    poll_s: float,
-) -> int:
+async def _supervise(command: GuardedCommand, lease: AsyncLease, signals: asyncio.Queue[int], poll_s: float) -> int:
     """Extend the guard's deadline and forward signals until the command exits. Return the exit status."""
     lost = finished = False
     report = asyncio.ensure_future(command.reports.get())
@@ -300,7 +294,7 @@ async def _supervise(
                 if not finished:
                     if number.result() in _INTERRUPTING_SIGNALS:
                         command.interrupted = number.result()
-                    (terminate if number.result() in _TERMINATING_SIGNALS else command.send)(number.result())
+                    (command.stop if number.result() in _TERMINATING_SIGNALS else command.send)(number.result())
                 number = asyncio.ensure_future(signals.get())
             if report.done():
                 words = report.result()
