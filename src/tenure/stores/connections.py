@@ -42,15 +42,15 @@ class Connections(Generic[C]):
         self.closed = False
 
     @contextlib.contextmanager
-    def lend(self, timeout: float, *, new: bool = False) -> Iterator[C]:
-        """Check out a connection for the duration of a ``with`` block. With ``new``, always open a new one.
+    def lend(self, timeout: float) -> Iterator[C]:
+        """Check out a connection for the duration of a ``with`` block.
 
         If the block raises, this connection and all idle ones are closed, because the server may have restarted.
 
         Raises:
             Unavailable: a connection could not be opened, so nothing was sent.
         """
-        connection = self._open(timeout) if new else self._take(timeout)
+        connection = self._take(timeout)
         try:
             yield connection
         except BaseException:
@@ -74,9 +74,6 @@ class Connections(Generic[C]):
         with self._lock:
             if self._idle:
                 return self._idle.pop()
-        return self._open(timeout)
-
-    def _open(self, timeout: float) -> C:
         try:
             return self._connect(timeout)
         except CoordinationError:

@@ -6,6 +6,7 @@ call is one transaction and leaves no session state behind, so the adapter also 
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import threading
@@ -201,9 +202,8 @@ class PostgresStore(Store):
 
     def listen(self, woken: Callable[[str, str], None]) -> None:
         subscribe = f'LISTEN "tenure_{self.namespace}"'
-        # Leave the existing connections for renewals, because a full server would refuse a replacement. The new one is
-        # closed however the loop ends, so it is never reused while it is subscribed.
-        with self._connections.lend(HEARTBEAT_S, new=True) as connection:
+        # Leave the pooled connections for renewals, because a full server would refuse to replace them.
+        with contextlib.closing(self._connect(HEARTBEAT_S)) as connection:
             connection.execute(subscribe, (), time.monotonic() + HEARTBEAT_S)
             woken("", "")
             checked = time.monotonic()
