@@ -348,6 +348,31 @@ def test_listener_notices_a_connection_that_died_silently(
             assert isinstance(listener.exception(TIMEOUT_S), TimeoutError)
 
 
+def test_failed_listener_leaves_the_other_connections_open(server: DurablePostgres, store: Store) -> None:
+    notified_keys: queue.SimpleQueue[str] = queue.SimpleQueue()
+    before = set(server.backends())
+    with ThreadPoolExecutor(1) as threads, contextlib.closing(store):
+        listener = threads.submit(store.listen, lambda key, _: notified_keys.put(key))
+        notified_keys.get(timeout=TIMEOUT_S)
+        (pid,) = set(server.backends()) - before
+        server.execute(f"SELECT pg_terminate_backend({pid})")
+        assert listener.exception(TIMEOUT_S)
+        store.read("n/a", TIMEOUT_S)
+        assert set(server.backends()) <= before | {pid}, "the read needed no new connection"
+
+
+@pytest.mark.long
+def test_lock_command_survives_a_connection_that_died_silently(server: DurablePostgres) -> None:
+    url = f"{server.url}?namespace=silent&grace=12&max_connections=2"
+    # The command runs for longer than the default lease.
+    command = [sys.executable, "-m", "tenure", "lock", "job", "--connect", url, "--", "sh", "-c", "echo; sleep 11"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as lock:
+        assert lock.stdout is not None
+        assert lock.stdout.readline()
+        with stopped(*server.backends()):
+            assert lock.wait(60) == 0
+
+
 def test_connection_is_dropped_after_standby_wait_times_out(server: DurablePostgres, store: Store) -> None:
     """The standby may have been promoted, and only a new connection would find it."""
     put(store, "n/a")

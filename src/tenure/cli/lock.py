@@ -243,9 +243,9 @@ async def run_guarded(
             args.rest,
             {"TENURE_NAME": lease.name, "TENURE_TOKEN": str(lease.token), "TENURE_SLOT": str(lease.slot)},
             deadline=boot_clock() + lease.remaining(),
-            # Renewal starts after a third of the lease time. Allow at least another third for it to succeed before
-            # sending SIGTERM.
-            term_lead=kill_lead + min(args.grace, lease_time / 3 - kill_lead),
+            # Renewal starts after a third of the lease time, and can take another third to time out on a dead
+            # connection. Leave time for a retry before sending SIGTERM.
+            term_lead=kill_lead + min(args.grace, lease_time / 5 - kill_lead),
             kill_lead=kill_lead,
             grace=args.grace,
             keep_daemons=args.keep_daemons,
