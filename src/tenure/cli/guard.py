@@ -120,18 +120,21 @@ def running(session: int) -> dict[int, int] | None:
     return found
 
 
-def signal_descendants(*numbers: int) -> None:
-    """Send signals to the process groups of all descendants of this process, whatever their session."""
+def signal_descendants(*numbers: int, skip_session: int | None = None) -> None:
+    """Send signals to the process groups of all descendants of this process, except for those in ``skip_session``."""
     children: dict[int, list[tuple[int, int]]] = {}
+    # The command is in the guard's own group until it has called setsid().
+    skipped = {os.getpgrp()}
     for process in _list_processes() or []:
         with contextlib.suppress(OSError, ValueError):
             (parent,) = _read_status(process, b"PPid")
             children.setdefault(int(parent), []).append((process, os.getpgid(process)))
+            if os.getsid(process) == skip_session:
+                skipped.add(os.getpgid(process))
     descendants = children.pop(os.getpid(), [])
     for process, _ in descendants:
         descendants.extend(children.pop(process, []))
-    # The command is in the guard's own group until it has called setsid().
-    _signal_groups({group for _, group in descendants} - {os.getpgrp()}, numbers)
+    _signal_groups({group for _, group in descendants} - skipped, numbers)
 
 
 @functools.cache
@@ -376,10 +379,15 @@ class Guard:
             # Signal whole process groups. If the members of a pipeline were stopped one by one, the consumer could take
             # the producer's exit for the end of its input, and commit truncated data.
             self._end(signal.SIGTERM, "signal")
-        if self.ending_at is not None and self._session_ended and not self._descendants_signalled:
+        # Processes in other sessions are signaled last, because their parents may forward SIGTERM, and many programs
+        # abort on a second one. Near the deadline, there is no time to wait for a parent such as ``su`` to exit.
+        due = self._session_ended or (self._last_sigterm_at() <= now < self.deadline - self.kill_lead)
+        if self.ending_at is not None and due and not self.keep_daemons and not self._descendants_signalled:
             self._descendants_signalled = True
-            # Until the session ended, their parents could forward SIGTERM. Many programs abort on a second one.
-            signal_descendants(signal.SIGTERM, signal.SIGCONT)
+            signal_descendants(signal.SIGTERM, signal.SIGCONT, skip_session=self.pid)
+
+    def _last_sigterm_at(self) -> float:
+        return self.deadline - (self.term_lead + self.kill_lead) / 2
 
     def _kill_all(self) -> None:
         self._signal_session(signal.SIGKILL)
@@ -418,6 +426,8 @@ class Guard:
             next_step = self.deadline - self.term_lead if self.ending_at is None else self._kill_at()
             if self._graceful:
                 next_step = min(next_step, self.deadline - self.term_lead)
+            if now < self._last_sigterm_at():
+                next_step = min(next_step, self._last_sigterm_at())
             sleep_s = min(max(next_step - now, 0.001), sleep_s)
         self._listen(sleep_s)
 
