@@ -271,12 +271,21 @@ def test_descendant_in_another_session_does_not_outlive_the_command(guarded: Mak
 
 
 @LINUX_ONLY
-def test_descendant_can_clean_up_before_the_deadline_if_its_parent_lingers(guarded: Make) -> None:
+def test_orphan_can_clean_up_before_the_deadline_if_the_command_lingers(guarded: Make) -> None:
     # Like ``su``, the parent stays alive after SIGTERM.
     script = 'trap "echo parent" TERM; setsid --fork sh -c "$1"; while :; do sleep 0.05; done'
     run = guarded("sh", "-c", script, "sh", HANDLES_TERM, lease_s=4.0, term_lead=2.5, grace=25.0)
     assert run.report("exited") == "137"
     assert [word for word in run.output.read_text().split() if word in ("parent", "heard")] == ["parent", "heard"]
+
+
+@LINUX_ONLY
+def test_forwarded_sigterm_is_not_repeated_before_the_deadline(guarded: Make) -> None:
+    loop = "while :; do sleep 0.05; done"
+    script = f"setsid sh -c \"$1\" & trap 'kill $!' TERM; {loop}"
+    run = guarded("sh", "-c", script, "sh", f"trap 'echo heard' TERM; {loop}", lease_s=4.0, term_lead=2.5, grace=25.0)
+    assert run.report("exited") == "137"
+    assert run.output.read_text().count("heard") == 1
 
 
 @LINUX_ONLY

@@ -120,21 +120,19 @@ def running(session: int) -> dict[int, int] | None:
     return found
 
 
-def signal_descendants(*numbers: int, skip_session: int | None = None) -> None:
-    """Send signals to the process groups of all descendants of this process, except for those in ``skip_session``."""
+def descendant_groups(*, recursive: bool = True, skip_session: int | None = None) -> set[int]:
+    """Return the process groups of this process's descendants, or only those of its children and adopted orphans."""
     children: dict[int, list[tuple[int, int]]] = {}
-    # The command is in the guard's own group until it has called setsid().
-    skipped = {os.getpgrp()}
     for process in _list_processes() or []:
         with contextlib.suppress(OSError, ValueError):
             (parent,) = _read_status(process, b"PPid")
-            children.setdefault(int(parent), []).append((process, os.getpgid(process)))
-            if os.getsid(process) == skip_session:
-                skipped.add(os.getpgid(process))
+            if os.getsid(process) != skip_session:
+                children.setdefault(int(parent), []).append((process, os.getpgid(process)))
     descendants = children.pop(os.getpid(), [])
-    for process, _ in descendants:
+    for process, _ in descendants if recursive else ():
         descendants.extend(children.pop(process, []))
-    _signal_groups({group for _, group in descendants} - skipped, numbers)
+    # The command is in the guard's own group until it has called setsid().
+    return {group for _, group in descendants} - {os.getpgrp()}
 
 
 @functools.cache
@@ -223,6 +221,7 @@ class Guard:
         self._is_subreaper = False
         self._childless = False
         self._descendants_signalled = False
+        self._signalled_orphans: set[int] | None = None
         # Whether a shutdown has begun in which only the command has been signalled so far.
         self._graceful = False
         self._keyboard_interrupt = False
@@ -379,20 +378,27 @@ class Guard:
             # Signal whole process groups. If the members of a pipeline were stopped one by one, the consumer could take
             # the producer's exit for the end of its input, and commit truncated data.
             self._end(signal.SIGTERM, "signal")
-        # Processes in other sessions are signaled last, because their parents may forward SIGTERM, and many programs
-        # abort on a second one. Near the deadline, there is no time to wait for a parent such as ``su`` to exit.
-        due = self._session_ended or (self._last_sigterm_at() <= now < self.deadline - self.kill_lead)
-        if self.ending_at is not None and due and not self.keep_daemons and not self._descendants_signalled:
-            self._descendants_signalled = True
-            signal_descendants(signal.SIGTERM, signal.SIGCONT, skip_session=self.pid)
+        if self.ending_at is not None and not self.keep_daemons and not self._descendants_signalled:
+            self._terminate_other_sessions(now)
 
-    def _last_sigterm_at(self) -> float:
+    def _terminate_other_sessions(self, now: float) -> None:
+        """Send SIGTERM to processes whose parents can no longer forward it. Many programs abort on a second one."""
+        groups: set[int] = set()
+        if self._session_ended:
+            self._descendants_signalled = True
+            groups = descendant_groups() - (self._signalled_orphans or set())
+        elif self._signalled_orphans is None and self._orphans_at() <= now < self._kill_at():
+            groups = self._signalled_orphans = descendant_groups(recursive=False, skip_session=self.pid)
+        _signal_groups(groups, (signal.SIGTERM, signal.SIGCONT))
+
+    def _orphans_at(self) -> float:
+        """Return when the deadline is too close to keep waiting for a command such as ``su`` to exit."""
         return self.deadline - (self.term_lead + self.kill_lead) / 2
 
     def _kill_all(self) -> None:
         self._signal_session(signal.SIGKILL)
         if not self.keep_daemons:
-            signal_descendants(signal.SIGKILL)
+            _signal_groups(descendant_groups(), (signal.SIGKILL,))
 
     def _signal_session(self, *numbers: int) -> None:
         # The id of a session that has ended may be reused by an unrelated process.
@@ -426,8 +432,8 @@ class Guard:
             next_step = self.deadline - self.term_lead if self.ending_at is None else self._kill_at()
             if self._graceful:
                 next_step = min(next_step, self.deadline - self.term_lead)
-            if now < self._last_sigterm_at():
-                next_step = min(next_step, self._last_sigterm_at())
+            if now < self._orphans_at():
+                next_step = min(next_step, self._orphans_at())
             sleep_s = min(max(next_step - now, 0.001), sleep_s)
         self._listen(sleep_s)
 
