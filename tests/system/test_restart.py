@@ -19,6 +19,7 @@ LOADERS = 4
 @pytest.mark.shows("I2", "I9")
 def test_all_nodes_killed_at_once_under_load(tmp_path: Path, durability: str) -> None:
     acknowledged: dict[str, int] = {}
+    requested: list[str] = []
     stop = threading.Event()
     unknown: list[BaseException] = []
 
@@ -27,6 +28,7 @@ def test_all_nodes_killed_at_once_under_load(tmp_path: Path, durability: str) ->
         while not stop.is_set():
             name = f"load-{number}-{turn}"
             turn += 1
+            requested.append(name)
             try:
                 lease = coordinator.acquire(name, lease_time=600.0, timeout=1.0)
             except (tenure.Unavailable, tenure.Indeterminate):
@@ -48,6 +50,7 @@ def test_all_nodes_killed_at_once_under_load(tmp_path: Path, durability: str) ->
         for node in group.nodes:
             node.kill()
         before = dict(acknowledged)
+        requested_before = set(requested)
         group.start()
         eventually(lambda: len(acknowledged) > len(before) + 50 or unknown, 30.0, "grants after the restart")
         stop.set()
@@ -58,6 +61,8 @@ def test_all_nodes_killed_at_once_under_load(tmp_path: Path, durability: str) ->
             found = {lease.name: lease.token for lease in fresh.leases("load-")}
         missing = {name: token for name, token in acknowledged.items() if found.get(name) != token}
         assert not missing, f"confirmed but lost: {sorted(missing.items())[:5]} of {len(missing)}"
-        newer = [token for name, token in acknowledged.items() if name not in before]
+        assert len(set(found.values())) == len(found), "no token may be issued twice"
+        # A request that was in flight during the kill may already have had its token, and only be acknowledged later.
+        newer = [token for name, token in acknowledged.items() if name not in requested_before]
         assert min(newer) > max(before.values()), "tokens must keep increasing"
         assert len(set(found.values())) == len(found)
