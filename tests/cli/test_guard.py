@@ -280,6 +280,17 @@ def test_orphan_can_clean_up_before_the_deadline_if_the_command_lingers(guarded:
 
 
 @LINUX_ONLY
+def test_orphan_is_not_signaled_again_when_the_command_exits(guarded: Make) -> None:
+    loop = "while :; do sleep 0.05; done"
+    # When the orphan receives SIGTERM, it kills the command, whose PID is its $0.
+    orphan = f"trap 'echo heard; kill -KILL $0' TERM; {loop}"
+    script = f'trap : TERM; setsid --fork sh -c "$1" $$; {loop}'
+    run = guarded("sh", "-c", script, "sh", orphan, lease_s=4.0, term_lead=2.5, grace=25.0)
+    assert run.report("exited") == "137"
+    assert run.output.read_text().count("heard") == 1
+
+
+@LINUX_ONLY
 def test_forwarded_sigterm_is_not_repeated_before_the_deadline(guarded: Make) -> None:
     loop = "while :; do sleep 0.05; done"
     script = f"setsid sh -c \"$1\" & trap 'kill $!' TERM; {loop}"
@@ -347,13 +358,22 @@ def test_children_receive_sigterm_if_the_lease_ends_during_a_graceful_shutdown(g
 
 
 @LINUX_ONLY
-def test_keep_daemons_also_applies_when_the_command_is_killed(guarded: Make) -> None:
-    run = guarded("sh", "-c", f"{STARTS_DAEMON}; ({IGNORES_TERM}); exit", keep_daemons=True)
+def test_keep_daemons_also_applies_when_the_lease_expires(guarded: Make) -> None:
+    run = guarded(
+        "sh",
+        "-c",
+        f"{STARTS_DAEMON}; ({IGNORES_TERM}); exit",
+        keep_daemons=True,
+        lease_s=3.0,
+        term_lead=1.5,
+        grace=25.0,
+    )
     run.ready()
-    run.send("stop 15")
     assert run.report("exited") == "143"
     daemon = int(run.output.read_text().split()[0])
-    assert guard_program.running(daemon)
+    # A process that was just killed can still be listed, but only a live one can be stopped.
+    os.kill(daemon, signal.SIGSTOP)
+    eventually(lambda: "(stopped)" in Path(f"/proc/{daemon}/status").read_text(), 5.0, "the daemon is alive")
     guard_program.signal_all(daemon, signal.SIGKILL)
 
 
