@@ -20,7 +20,7 @@ from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import frame
 from tenure.core.runtime.address import Address
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
+from tests.support.nodes import NodeGroup
 
 ROOT = Path(__file__).resolve().parent.parent
 READY_WITHIN_S = 30.0

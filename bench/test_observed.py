@@ -18,7 +18,7 @@ from bench.group import BenchGroup
 from bench.report import columns
 from bench.test_cluster import SHAPES, load_group, rate, shape_name, typical_us
 from tenure.testing import eventually, free_ports
-from tests.system.support_metrics import MeteredGroup, fetch
+from tests.cluster.support_metrics import MeteredGroup, fetch
 
 ROUNDS = 9
 LEASES = 10_000

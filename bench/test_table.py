@@ -15,8 +15,8 @@ from pytest_benchmark.fixture import BenchmarkFixture
 
 from bench.report import columns
 from tenure.cluster._table import LeaseTable
-from tests.table.encoding import HEADER, decode_all, pack
-from tests.table.model import Model
+from tests.ext.table.encoding import HEADER, decode_all, pack
+from tests.ext.table.model import Model
 
 OPERATIONS = 1024
 STANDING = 1024

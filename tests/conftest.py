@@ -18,9 +18,11 @@ import pytest
 
 import pytest_tenure
 from tenure.core.runtime import logs
-from tests.repeat_failures import pytest_pycollect_makeitem as pytest_pycollect_makeitem
-from tests.support_orphans import adopt_orphans as adopt_orphans
-from tests.support_postgres import postgres as postgres
+from tests.support.orphans import adopt_orphans as adopt_orphans
+from tests.support.postgres import postgres as postgres
+from tests.support.seeds import first_seed
+from tests.support.tiers import pytest_addoption as pytest_addoption
+from tests.support.tiers import pytest_collection_modifyitems as pytest_collection_modifyitems
 
 # Keep the developer's own TENURE_* settings from affecting the commands that the tests start.
 for name in [name for name in os.environ if name.startswith("TENURE_")]:
@@ -32,21 +34,13 @@ if signal.getsignal(signal.SIGQUIT) is signal.SIG_IGN:
     signal.signal(signal.SIGQUIT, signal.SIG_DFL)
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--shows", metavar="CODE", help="run only the tests for this scenario in tests/scenarios.md, such as A4 or I8"
-    )
-
-
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     # Register tenure's pytest plugin by hand if the package is not installed.
     if not config.pluginmanager.has_plugin("tenure"):
         config.pluginmanager.register(pytest_tenure, "tenure")
-    # tox picks a new PYTHONHASHSEED for each run. Seed Hypothesis with it too, so that one number reproduces a run.
-    seed = os.environ.get("PYTHONHASHSEED", "random")
-    if seed != "random" and config.getoption("--hypothesis-seed") is None:
-        config.option.hypothesis_seed = seed
+    if config.getoption("--hypothesis-seed") is None:
+        config.option.hypothesis_seed = str(first_seed())
 
 
 @pytest.hookimpl(wrapper=True)
@@ -66,15 +60,7 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
 
 
 def pytest_report_header() -> str:
-    return f"PYTHONHASHSEED={os.environ.get('PYTHONHASHSEED', 'random')}"
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    code = config.getoption("--shows")
-    if code is not None:
-        others = [item for item in items if not any(code in mark.args for mark in item.iter_markers("shows"))]
-        items[:] = [item for item in items if item not in set(others)]
-        config.hook.pytest_deselected(items=others)
+    return f"TEST_SEED={first_seed()} PYTHONHASHSEED={os.environ.get('PYTHONHASHSEED', 'random')}"
 
 
 def pytest_collection_finish() -> None:

@@ -22,7 +22,7 @@ from bench.peers import install, servers
 from bench.report import argument_parser, print_line
 from tenure.jobs import RunState
 from tenure.testing import NodeGroup, free_ports
-from tests.support_postgres import running_postgres
+from tests.support.postgres import running_postgres
 
 BAR = 30
 ONE_SERVER = "postgresql"

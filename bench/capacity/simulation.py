@@ -17,8 +17,8 @@ import tenure
 from bench.capacity.model import Load
 from tenure.jobs import AsyncRun
 from tenure.stores import Document, Seen
-from tests.jobs.simulation.backends import Network, SimulatedStore
-from tests.jobs.simulation.processes import Process, Timeline
+from tests.simulation.jobs.backends import Network, SimulatedStore
+from tests.simulation.jobs.processes import Process, Timeline
 
 # The new store's grace period has to pass before workers can start.
 WARM_UP_S: Final = 20.0

@@ -17,8 +17,8 @@ import psycopg
 import tenure
 from bench.orders.shop import ROLLED_BACK_EVERY, TABLES
 from bench.report import ROOT, argument_parser, print_line
-from tests.support_cluster import free_ports
-from tests.support_postgres import running_postgres
+from tests.support.nodes import free_ports
+from tests.support.postgres import running_postgres
 
 WORKERS: Final = 3
 SUBMITTERS: Final = 2

@@ -25,7 +25,7 @@ from bench.peers.locks import ROW_TABLE, url
 from tenure.stores import lookup
 from tenure.stores.connect import prepare
 from tenure.testing import eventually, free_ports
-from tests.support_postgres import running_postgres
+from tests.support.postgres import running_postgres
 
 Leader = Callable[[], str]
 READY_WITHIN_S = 60.0

@@ -11,7 +11,7 @@ from tenure.cluster.net.handshake import NONCE_BYTES, AcceptorHandshake
 from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import frame, pack, unpack
-from tests.wire.model import Unreadable, read_operation
+from tests.ext.wire.model import Unreadable, read_operation
 
 EPOCH = 300
 OWN = Hello("peer", "127.0.0.1:1", b"n" * 16, b"c" * 16)

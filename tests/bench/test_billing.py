@@ -9,10 +9,10 @@ import pytest
 
 from bench.billing.books import Count, count
 from bench.report import ROOT
-from tests.support_postgres import find_programs
+from tests.support.postgres import find_programs
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("charges", "invoiced", "listed", "expected"),
     [
@@ -30,7 +30,7 @@ def test_each_outcome_is_counted(
     assert count([1], charges, invoiced, listed) == expected
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.skipif(sys.platform != "linux", reason="it cuts workers off with Linux's socket filters")
 @pytest.mark.timeout(150)
 @pytest.mark.parametrize(

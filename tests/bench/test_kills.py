@@ -7,7 +7,7 @@ import pytest
 from bench.kills import Count, count
 from bench.periodic.jobs import EVERY_S, JOBS, TURN_S
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 BEGIN_S = 1000.0
 TICKS = 3 * JOBS

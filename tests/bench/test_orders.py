@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from bench.report import ROOT
-from tests.support_postgres import find_programs
-from tests.support_required import library
+from tests.support.postgres import find_programs
+from tests.support.required import library
 
 
 @pytest.mark.long

@@ -14,7 +14,7 @@ ACQUIRE_IN_ECHOES_MAX = 9.0
 ROUNDS_MAX = 15
 
 
-@pytest.mark.timing
+@pytest.mark.flaky
 def test_acquire_latency_is_a_small_multiple_of_an_echo() -> None:
     """Compare with an echo in the same round, because other load can distort one round but rarely all of them."""
     found = []

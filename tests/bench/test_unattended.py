@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from bench.report import ROOT
-from tests.support_postgres import find_programs
-from tests.support_required import library, needs
+from tests.support.postgres import find_programs
+from tests.support.required import library, needs
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the benchmark needs Linux")
 
@@ -38,7 +38,7 @@ def passes(store: str, *options: str) -> None:
     assert f"{store}: PASSED" in done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.timeout(400)
 def test_jobs_need_no_operator_in_a_small_run_on_postgresql() -> None:
     passes("postgresql", *SMALL)

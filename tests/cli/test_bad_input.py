@@ -16,7 +16,7 @@ import pytest
 from tenure.cli.main import run
 from tests.cli.support_cli import is_one_line, tenure
 from tests.support import eventually
-from tests.support_cluster import NodeGroup, NodeProcess, free_ports
+from tests.support.nodes import NodeGroup, NodeProcess, free_ports
 
 UNREACHABLE = ("--connect", "127.0.0.1:1")
 
@@ -108,7 +108,7 @@ def restore_process_state() -> Iterator[None]:
     assert found == signals, "a finished command must restore the signal handlers"
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 @pytest.mark.usefixtures("restore_process_state")
 @pytest.mark.parametrize(("arguments", "word"), USAGE_ERRORS, ids=IDS)
 def test_usage_error_prints_one_line_and_exits_2(
@@ -204,7 +204,7 @@ def test_data_directory_in_use_is_reported(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("pattern", ["meta", "journal-*"])
 def test_damaged_file_is_reported_with_its_path(pattern: str, tmp_path: Path) -> None:
-    """See ``tests/system/test_damaged_journal.py`` for a damaged journal in a Raft group that keeps running."""
+    """See ``tests/cluster/test_damaged_journal.py`` for a damaged journal in a Raft group that keeps running."""
     with NodeGroup(tmp_path, size=1) as group:
         node = group.nodes[0]
         node.stop()

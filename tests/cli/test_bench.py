@@ -17,7 +17,7 @@ from tests.cli.support_cli import start
 from tests.docs.markdown import at_ports, typed
 from tests.docs.support_terminals import ports_of
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
+from tests.support.nodes import NodeGroup
 
 
 @pytest.fixture(scope="module")

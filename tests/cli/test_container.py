@@ -15,7 +15,7 @@ import pytest
 
 from tests.cli.support_cli import environ, tenure
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
+from tests.support.nodes import NodeGroup
 
 IN_CONTAINER = ["unshare", "--pid", "--fork", "--kill-child"]
 

@@ -32,7 +32,7 @@ def processes_of(directory: Path) -> list[str]:
     return [line for line in listed.stdout.splitlines() if str(directory) in line]
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 def test_service_counts_duplicate_and_missed_charges() -> None:
     calls = [
         ChargeRequest(customer, key, "worker 1", 0.0)

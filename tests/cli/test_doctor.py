@@ -12,7 +12,7 @@ import tenure
 import tenure.types
 from tenure.cli.group.checks import CHECKS, GroupState
 from tests.cli.support_cli import tenure as command
-from tests.support_cluster import NodeGroup
+from tests.support.nodes import NodeGroup
 
 HEALTHY: dict[str, Any] = {
     "has_quorum": True,

@@ -19,7 +19,7 @@ from tenure.jobs.records import Duplicate, Intent
 from tenure.jobs.storage import JobStorage
 from tests.jobs.support_jobs import pages
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
+from tests.support.nodes import NodeGroup
 
 Command = Callable[..., Any]
 
@@ -308,7 +308,7 @@ def test_show_does_not_claim_that_a_suspect_call_was_sent(tmp_path: Path, jobs: 
     assert "never, or after " in jobs("show mail a", 0, url)
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 @pytest.mark.parametrize(("ending", "printed"), [("", ";"), (".", "."), ("?", "?")])
 def test_hint_follows_a_single_punctuation_mark(ending: str, printed: str) -> None:
     assert str(tenure.Unavailable(f"no answer{ending}", "try again")) == f"no answer{printed} try again"

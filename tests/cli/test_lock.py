@@ -22,7 +22,7 @@ from tenure.cli import lock
 from tenure.cli.main import Signalled
 from tests.cli.support_cli import environ, fill, is_one_line, start, tenure
 from tests.support import eventually
-from tests.support_cluster import NodeGroup, free_ports
+from tests.support.nodes import NodeGroup, free_ports
 
 IGNORES_TERM = (sys.executable, str(Path(__file__).with_name("program_ignores_term.py")))
 FINISHES_CHILD = (sys.executable, str(Path(__file__).with_name("program_finishes_child.py")))

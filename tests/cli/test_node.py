@@ -20,7 +20,7 @@ import tenure as api
 from tests.cli.support_cli import fill, is_one_line, start, tenure
 from tests.contract.support_forms import ThreadCall
 from tests.support import eventually
-from tests.support_cluster import NodeGroup, free_ports
+from tests.support.nodes import NodeGroup, free_ports
 
 TIME = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ"
 

@@ -13,7 +13,7 @@ import tenure as api
 from tenure.cli import guard
 from tests.cli.support_cli import is_one_line, start, tenure
 from tests.support import eventually
-from tests.support_cluster import NodeGroup, free_ports
+from tests.support.nodes import NodeGroup, free_ports
 
 
 class Machine:

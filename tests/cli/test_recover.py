@@ -33,9 +33,9 @@ from tenure.cluster.storage.snapshots import slices
 from tenure.core.errors import CoordinationError, UsageError
 from tests.cli.support_backup import GROUP, MEMBERS
 from tests.cli.support_cli import is_one_line
-from tests.support_cluster import free_ports
+from tests.support.nodes import free_ports
 
-pytestmark = [pytest.mark.fast, pytest.mark.usefixtures("restore_logging")]
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("restore_logging")]
 
 
 def write_survivor(env: RealEnv, directory: Path) -> None:
@@ -259,7 +259,7 @@ def test_node_refuses_to_start_after_interrupted_recover(
     assert is_untouched(directory)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(("end", "empty"), [("", False), ("/", False), ("", True)])
 @pytest.mark.shows("I8")
 def test_join_and_restore_refuse_after_interrupted_recover(

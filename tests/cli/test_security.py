@@ -17,9 +17,9 @@ import pytest
 from tenure import connect
 from tenure.cluster.net.tls import Tls
 from tenure.errors import AuthenticationError, UsageError
-from tests.certificates import HOST, Authority, options
 from tests.cli.support_cli import is_one_line, tenure
-from tests.support_cluster import NodeGroup
+from tests.support.certificates import HOST, Authority, options
+from tests.support.nodes import NodeGroup
 
 SECRETS = {
     role: base64.b64encode(f"the {role} secret, 32 bytes of it".encode()).decode()

@@ -31,7 +31,7 @@ from tests.contract.support_forms import (
     Threads,
 )
 from tests.contract.support_strategic import StrategicAsyncio, StrategicBlocking
-from tests.support_cluster import NodeGroup, free_ports
+from tests.support.nodes import NodeGroup, free_ports
 
 _names = itertools.count(1)
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from tenure.electors.background import background
-from tests.client.support import pending_counts
+from tests.cluster.client.support import pending_counts
 from tests.contract.support_forms import TIMEOUT_S
 from tests.support import eventually
 

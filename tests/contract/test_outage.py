@@ -12,7 +12,7 @@ from tenure.types import LeaseEvent
 from tests.contract.conftest import FORMS, STRATEGIC_FORMS
 from tests.contract.support_forms import Form, Work
 from tests.support import eventually
-from tests.support_cluster import NodeGroup, free_ports
+from tests.support.nodes import NodeGroup, free_ports
 
 every_form = pytest.mark.parametrize("form", [*FORMS, *STRATEGIC_FORMS], indirect=True)
 

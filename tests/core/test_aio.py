@@ -17,9 +17,9 @@ import tenure.electors
 import tenure.jobs
 import tenure.strategic
 import tenure.types
-from tests.support_cluster import free_ports
+from tests.support.nodes import free_ports
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def test_join_connect_and_local_return_async_coordinators() -> None:
@@ -140,7 +140,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("first", "expected"),
     [
@@ -173,7 +173,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_blocking_join_on_event_loop_suggests_aio_join() -> None:
     command = [sys.executable, "-c", JOINING.format(port=free_ports(1)[0])]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)

@@ -17,7 +17,7 @@ from tenure.core import arguments
 from tenure.core.errors import UsageError
 from tenure.core.limits import METADATA_MAX_BYTES
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 @pytest.mark.parametrize("name", ["a", "A-1_b:c./d", "0", "x" * 255, "job/1", "job-1", "a:b"])

@@ -14,10 +14,10 @@ import pytest
 
 from tenure.cluster.client.backend import raft_of
 from tenure.core.coordinator import Coordinator
-from tests.client.support import counts
+from tests.cluster.client.support import counts
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 NAMES = ("a", "b")
 

@@ -16,7 +16,7 @@ from tenure.core import backend
 from tenure.core.coordinator import Coordinator
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 WITHIN_S = 10.0
 
@@ -113,7 +113,7 @@ def test_interrupted_close_still_stops_io_thread(give_up: Callable[[Coordinator]
     opened.close()
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.shows("D3")
 def test_close_timeout_unblocks_concurrent_close(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tenure.core.runtime.shutdown.FLUSH_S", 0.0)

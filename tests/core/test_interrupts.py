@@ -29,7 +29,7 @@ from tenure.core.runtime.waiters import TaskWaiter
 from tenure.core.values import Outcome
 from tests.electors.stub_coordinator import StubCoordinator
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
+from tests.support.nodes import NodeGroup
 
 TENURE = str(Path(tenure.__file__).parent)
 CORE = f"{TENURE}/core"

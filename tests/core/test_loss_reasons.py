@@ -24,7 +24,7 @@ from tenure.observe.listeners import flush
 from tenure.observe.metrics import MemoryMetrics
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
+from tests.support.nodes import NodeGroup
 
 LEASE_S = 1.5
 

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests.core.test_processes import run
-from tests.project_files import ROOT
+from tests.support.project_files import ROOT
 
 pytestmark = [pytest.mark.shows("H6", "H12")]
 

@@ -11,7 +11,7 @@ import pytest
 
 from tenure.core.runtime.io_thread import JOIN_S
 from tenure.testing import free_ports
-from tests.project_files import ROOT
+from tests.support.project_files import ROOT
 
 STARTUP_S = 30.0
 HEAD = """

@@ -13,10 +13,10 @@ from collections.abc import Callable
 import pytest
 
 import tenure
-from tests.project_files import ROOT, files, module_of, read
-from tests.support_cluster import free_ports
+from tests.support.nodes import free_ports
+from tests.support.project_files import ROOT, files, module_of, read
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def modules_with_examples() -> list[str]:
@@ -48,7 +48,7 @@ def test_top_level_namespace_has_at_most_32_names() -> None:
     assert len(tenure.__all__) <= 32
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_library_works_without_the_raft_backend() -> None:
     script = """
 import importlib, pkgutil, sys
@@ -87,7 +87,7 @@ def test_aio_connect_and_join_match_blocking_signatures() -> None:
         assert inspect.signature(async_version).parameters == inspect.signature(blocking).parameters
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_the_raft_engine_is_imported_only_when_a_node_starts() -> None:
     script = "import sys, tenure\nwith tenure.local() as c, c.acquire('job'): print('pysyncobj' in sys.modules)"
     found = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True, timeout=60)

@@ -19,7 +19,7 @@ from tests.support import eventually
 
 WITHIN_S = 20
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 class Handler(logging.Handler):
@@ -48,7 +48,7 @@ def embedded(directory: Path) -> Coordinator:
     return tenure.join(f"127.0.0.1:{free_ports(1)[0]}", single=True, data_dir=str(directory / "node"))
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("make", [lambda directory: tenure.local(), embedded], ids=["local", "embedded"])
 @pytest.mark.shows("I8")
 def test_blocked_log_handler_does_not_delay_loss_notification(
@@ -153,7 +153,7 @@ def test_logging_continues_after_handler_raises(
     eventually(lambda: handler.messages[-1:] and handler.messages[-1].startswith("lease.released"), WITHIN_S)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.shows("D2", "D3")
 def test_queued_log_records_are_flushed_at_exit() -> None:
     status, out, err, _ = run(

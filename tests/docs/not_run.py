@@ -7,18 +7,18 @@ directories instead of containers.
 NOT_RUN = {
     "needs a Docker engine": ("docker build ", "docker compose "),
     "needs cert-manager, which runs in containers": ("apiVersion: cert-manager.io/",),
-    "needs the network or a compiler; .ci/run, tox and tests/packaging run equivalent commands": (
+    "needs the network or a compiler; .ci/run, tox and tests/project run equivalent commands": (
         "python -m venv .venv ",
         "python -m pip install ",
         "python3 -m venv /opt/tenure ",
         "pip install '.[",
     ),
     ".ci/run runs it outside the tests": ("python -m tenure demo", "tox"),
-    "would run the tests inside a test": ("python -m pytest ", "python -m tests.raft.sim "),
+    "would run the tests inside a test": ("python -m pytest ", "python -m tests.cluster.raft.sim "),
     "takes minutes: fuzzing with sanitizers": (
         'CFLAGS="-fsanitize=',
         "export LD_PRELOAD=",
-        "python -m tests.fuzz --seconds 60 ",
+        "python -m tests.cluster.fuzz --seconds 60 ",
     ),
 }
 BEGINNINGS = tuple(beginning for lines in NOT_RUN.values() for beginning in lines)

@@ -10,8 +10,8 @@ from pathlib import Path
 import tenure
 from tests.docs.support_terminals import Reader, Terminal
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
-from tests.support_services import CONFIGURE_STRIPE, MailServer, StripeServer, running_stripe, stripe_variables
+from tests.support.nodes import NodeGroup
+from tests.support.services import CONFIGURE_STRIPE, MailServer, StripeServer, running_stripe, stripe_variables
 
 SHOP = """
 import signal

@@ -16,7 +16,7 @@ import pytest
 from tests.cli.support_cli import environ
 from tests.docs.markdown import at_ports
 from tests.support import eventually
-from tests.support_cluster import NodeGroup, free_ports
+from tests.support.nodes import NodeGroup, free_ports
 
 
 def ports_of(group: NodeGroup) -> list[int]:

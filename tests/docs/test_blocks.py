@@ -9,9 +9,9 @@ import pytest
 from tests.docs import test_operators
 from tests.docs.markdown import blocks, markdown_files, typed
 from tests.docs.not_run import BEGINNINGS
-from tests.project_files import files, read
+from tests.support.project_files import files, read
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 CALL = re.compile(r'\btyped\("([^"]+)", "([^"]+)"\)')
 BLOCKS = [block for page in sorted(markdown_files()) if page.startswith(("README", "docs/")) for block in blocks(page)]

@@ -11,7 +11,7 @@ import pytest
 
 import tenure
 from tests.docs.markdown import rows
-from tests.support_cluster import NodeGroup
+from tests.support.nodes import NodeGroup
 
 FRAGMENTS = sorted({code for _, here in rows("docs/coming-from/locks.md") for code in re.findall(r"`([^`]+)`", here)})
 NODES = "a:7101,b:7101,c:7101"

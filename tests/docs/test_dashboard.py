@@ -10,7 +10,7 @@ import pytest
 
 from tests.docs.markdown import examples, typed
 from tests.docs.support_terminals import Reader, ports_of, the_one_of
-from tests.support_cluster import NodeGroup, free_ports
+from tests.support.nodes import NodeGroup, free_ports
 
 pytest.importorskip("fastapi")
 httpx = pytest.importorskip("httpx")

@@ -21,12 +21,12 @@ import pytest
 from tenure.cli.group.node import read_config
 from tenure.cli.main import actions_of, make_parser
 from tests.cli.support_cli import environ, start, tenure
+from tests.cluster.support_metrics import fetch
 from tests.docs.markdown import at_ports, typed
 from tests.docs.support_terminals import Reader, needs, ports_of
-from tests.project_files import ROOT, files, read
 from tests.support import eventually
-from tests.support_cluster import NodeGroup, free_ports
-from tests.system.support_metrics import fetch
+from tests.support.nodes import NodeGroup, free_ports
+from tests.support.project_files import ROOT, files, read
 
 UNITS = files("deploy", suffixes=(".service",))
 MANIFESTS = files("deploy/kubernetes", suffixes=(".yaml",))
@@ -82,7 +82,7 @@ def secrets(tmp_path: Path) -> Path:
     return path
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 def test_systemd_unit_commands_parse(secrets: Path) -> None:
     found = list(commands_of_units())
     assert {words[0] for _, words, _ in found} == {"node", "lock"}
@@ -90,7 +90,7 @@ def test_systemd_unit_commands_parse(secrets: Path) -> None:
         accept(*command, secrets)
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 def test_compose_commands_parse(secrets: Path) -> None:
     found = list(commands_of_compose())
     assert [words[0] for _, words, _ in found] == ["node", "node", "node", "status"]
@@ -98,7 +98,7 @@ def test_compose_commands_parse(secrets: Path) -> None:
         accept(*command, secrets)
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 def test_containerfile_copies_existing_files() -> None:
     copied = re.findall(r"^COPY (.+) \S+$", read("deploy/Containerfile"), re.MULTILINE)
     assert copied
@@ -116,7 +116,7 @@ def test_systemd_accepts_the_unit(name: str, tmp_path: Path) -> None:
     assert (result.returncode, result.stderr) == (0, "")
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 def test_kubernetes_manifests_are_consistent() -> None:
     kinds = {each["kind"]: each for name in MANIFESTS for each in documents(name)}
     nodes, service, budget = stateful_set()["spec"], kinds["Service"], kinds["PodDisruptionBudget"]["spec"]

@@ -11,7 +11,7 @@ import pytest
 
 from tests.docs.markdown import typed
 from tests.docs.support_terminals import Reader, needs, the_one_of
-from tests.project_files import ROOT
+from tests.support.project_files import ROOT
 
 pytestmark = pytest.mark.long
 

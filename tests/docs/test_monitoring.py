@@ -11,10 +11,10 @@ import tenure
 from tenure.cluster import metrics
 from tenure.core.holder_metrics import NAME_GAUGES
 from tests.cli.support_cli import environ
+from tests.cluster.support_metrics import scrape
 from tests.docs.markdown import examples, rows, typed
 from tests.docs.support_terminals import Reader
 from tests.support import eventually
-from tests.system.support_metrics import scrape
 
 PAGE = "docs/monitoring.md"
 WORKER = """

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.docs.markdown import at_ports, examples
-from tests.support_cluster import free_ports
+from tests.support.nodes import free_ports
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 PRINTED: dict[str, dict[str, list[str]]] = {
     "supervisor": {"supervisor": ["['acme', 'globex']"], "limit": ["charged acme", "one of five"]},
@@ -68,7 +68,7 @@ def test_every_example_is_covered(page: str) -> None:
     assert set(examples(f"docs/{page}.md")) == set(PRINTED[page])
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(("page", "name"), [(page, name) for page, programs in PRINTED.items() for name in programs])
 def test_example_output(
     page: str, name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -13,7 +13,7 @@ import pytest
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples, typed
 from tests.support import eventually
-from tests.support_cluster import free_ports
+from tests.support.nodes import free_ports
 
 FILE = "docs/deployment.md"
 

@@ -12,9 +12,9 @@ import pytest
 import tenure
 from tenure.cli.main import COMMANDS
 from tests.docs.markdown import markdown_files, rows
-from tests.project_files import ROOT, files, nodes, read
+from tests.support.project_files import ROOT, files, nodes, read
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 LEVELS = frozenset({"debug", "info", "warning", "error", "exception", "critical"})
 EVENT = re.compile(r"([a-z]+(?:[._][a-z_-]+)+)")

@@ -10,8 +10,8 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.project_files import ROOT
 from tests.support import eventually
+from tests.support.project_files import ROOT
 from tests.web.conftest import driver as driver
 
 PAGES = {

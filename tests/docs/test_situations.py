@@ -10,7 +10,7 @@ import pytest
 
 from tests.cli.support_cli import environ
 from tests.docs.markdown import typed
-from tests.project_files import ROOT
+from tests.support.project_files import ROOT
 
 KILL = "killed a worker"
 PRINTED = {
@@ -51,13 +51,13 @@ PROGRAMS = [
 ]
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 def test_page_lists_every_example() -> None:
     found = {path.stem for path in (ROOT / "docs" / "examples").glob("*.py")} - {"stage"}
     assert found == {Path(program).stem for program in PROGRAMS} == set(PRINTED)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(
     "program", [pytest.param(each, marks=[pytest.mark.long] if Path(each).stem in LONG else []) for each in PROGRAMS]
 )

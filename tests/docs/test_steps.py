@@ -13,8 +13,8 @@ from tenure.jobs.health import PROBLEM_KINDS
 from tenure.jobs.records import State
 from tests.docs.markdown import examples
 from tests.docs.support_shop import open_shop
-from tests.project_files import read
 from tests.support import eventually
+from tests.support.project_files import read
 
 PROGRAMS = examples("docs/jobs/steps.md")
 WHOLE_OBJECT = PROGRAMS["billing"].replace("=key).id", "=key)").replace("{payment}", "{payment.id}")
@@ -92,7 +92,7 @@ def test_documented_unit_test_passes_without_server(tmp_path: Path) -> None:
         assert not shop.stripe.requests
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 def test_docs_list_every_state_and_problem_kind() -> None:
     page, diagram = read("docs/jobs.md") + read("docs/jobs/failed-runs.md"), read("docs/images/run-states.svg")
     assert [

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.cluster.faults.support_machine import small_disk
 from tests.docs.markdown import typed
 from tests.docs.support_terminals import Reader, needs
-from tests.faults.support_machine import small_disk
-from tests.project_files import ROOT
+from tests.support.project_files import ROOT
 
 # With an empty /run, systemctl cannot reach the machine's systemd.
 PRIVATE = """

@@ -12,9 +12,9 @@ import pytest
 from tenure.jobs.transactions import step_table
 from tests.cli.support_cli import environ
 from tests.docs.markdown import examples
-from tests.project_files import read
-from tests.support_cluster import free_ports
-from tests.support_postgres import running_postgres
+from tests.support.nodes import free_ports
+from tests.support.postgres import running_postgres
+from tests.support.project_files import read
 
 EXAMPLES = examples("docs/jobs/transactions.md")
 DJANGO = """

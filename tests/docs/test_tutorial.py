@@ -14,7 +14,7 @@ import pytest
 from tests.docs.markdown import examples, typed
 from tests.docs.support_terminals import Reader, Terminal, the_one_of
 from tests.support import eventually
-from tests.support_cluster import free_ports
+from tests.support.nodes import free_ports
 
 EXAMPLES = examples("docs/tutorial.md")
 

@@ -16,7 +16,7 @@ from tenure.electors import AsyncLeaderElector
 from tests.electors.stub_coordinator import StubAsyncLease, StubCoordinator, lost_run
 from tests.electors.support_tasks import raising, spin_loop, waiting
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def make_elector(**options: Any) -> tuple[Any, AsyncLeaderElector]:

@@ -17,7 +17,7 @@ from tests.core.test_interrupts import TimeLimitError, interrupted_at
 from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_tasks import raising, spin_loop, waiting
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 @pytest.fixture(autouse=True)
@@ -155,7 +155,7 @@ def test_system_exit_stops_loop_and_releases_lease() -> None:
         assert not coordinator.held
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("latch", [True, False])
 @pytest.mark.shows("rule 4")
 def test_closed_coroutine_stops_latch_or_schedule_without_awaiting(latch: bool) -> None:

@@ -14,7 +14,7 @@ from tenure.core.runtime.thread_pool import ThreadPool
 from tenure.electors import background as _background
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def test_blocking_latch_callbacks_do_not_starve_other_latches_or_futures(

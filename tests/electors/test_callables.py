@@ -14,7 +14,7 @@ import pytest
 from tenure.core.errors import UsageError
 from tenure.electors.callables import check_async, check_returned, check_sync, not_a_future, not_awaitable
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def plain(value: int = 0) -> int:

@@ -19,7 +19,7 @@ from tests.electors.stub_coordinator import StubCoordinator, lost_run
 from tests.electors.support_tasks import spin_loop
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 TURNS = 24
 RELEASE_TIMEOUT_S = 10.0

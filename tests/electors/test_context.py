@@ -16,7 +16,7 @@ from tenure.electors import AsyncLeaderElector, extend_lease
 from tenure.types import Extended
 from tests.electors.stub_coordinator import StubCoordinator
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def elector() -> tuple[Any, LeaderElector]:

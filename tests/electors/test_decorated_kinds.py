@@ -19,7 +19,7 @@ from tenure.electors import AsyncLeaderElector, AsyncLeaderGroupElector
 from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_decorated import OUTAGES, outage, seen
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from tests.electors.stub_coordinator import StubCoordinator, lost_run
 from tests.electors.support_decorated import CLOSED, OUTAGES, REFUSALS, Form, failing, outage, seen
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 FORMS = ["blocking", "asyncio"]
 

@@ -24,7 +24,7 @@ from tenure.core.errors import CoordinationError, Indeterminate, LeaseLostError,
 from tenure.core.values import Outcome
 from tests.electors.stub_coordinator import StubCoordinator, StubLease, lost_run
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def make_elector(options: ElectionOptions | None = None) -> tuple[Any, LeaderElector]:

@@ -13,7 +13,7 @@ from tenure.electors.background import background
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def test_async_work_is_cancelled_on_loss_and_restarted() -> None:

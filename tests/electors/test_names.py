@@ -14,7 +14,7 @@ from tenure import Coordinator, ElectionOptions, LeaderElector, LeaderGroupElect
 from tenure.electors import AsyncLeaderElector, AsyncLeaderGroupElector, identity
 from tests.electors.stub_coordinator import StubCoordinator
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 SINGLE: list[Any] = [LeaderElector, AsyncLeaderElector]
 GROUPS: list[Any] = [LeaderGroupElector, AsyncLeaderGroupElector]

@@ -16,7 +16,7 @@ from tenure.core.limits import WORKER_VERSION_MAX_BYTES
 from tenure.electors import AsyncLeaderElector, AsyncLeaderGroupElector
 from tenure.electors.options import ElectionOptions
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def test_default_values() -> None:

@@ -16,7 +16,7 @@ from tenure.core.runtime.env import boot_clock
 from tests.electors.program_background import FORMS as DETACHED
 from tests.electors.program_elector import FORMS
 from tests.support import eventually
-from tests.support_cluster import free_ports
+from tests.support.nodes import free_ports
 
 ENDS_WITHIN_S = 10.0
 

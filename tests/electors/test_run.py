@@ -16,7 +16,7 @@ from tenure.electors.results import ActionFailed, Elected, LeaseLost, RunResult,
 from tenure.electors.run import ElectorRun
 from tests.electors.stub_coordinator import StubLost, lost_run
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 @dataclass

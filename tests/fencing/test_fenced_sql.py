@@ -13,7 +13,7 @@ import pytest
 from tenure import FencedError, UsageError
 from tenure.fencing import fenced_sql
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import tenure
 from tenure import FencedError, LeaseLostError, UsageError
 from tenure.fencing import FencingGate, fencing_headers
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 @pytest.mark.shows("A2")

@@ -11,8 +11,8 @@ from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.server.batcher import batch_of
+from tests.ext.table.random_scripts import BatchGenerator
 from tests.formats.samples import make, stored_path
-from tests.table.random_scripts import BatchGenerator
 
 SCRIPTS = 8
 BATCHES = 120

@@ -30,9 +30,9 @@ from tenure.core import limits as argument_limits
 from tenure.core.candidates import CandidateInfo
 from tenure.core.values import Outcome
 from tenure.recipes.migration import record_key, record_value
-from tests.net.test_handshake import shake
-from tests.raft.lab import World
-from tests.server.test_retries import Client, turns
+from tests.cluster.net.test_handshake import shake
+from tests.cluster.raft.lab import World
+from tests.cluster.server.test_retries import Client, turns
 
 Samples = Iterator[tuple[str, Any]]
 

@@ -10,7 +10,7 @@ from tenure.cluster.protocol.limits import FIRST_FORMAT_LEVEL, FORMAT_LEVEL
 from tenure.cluster.protocol.operations import LOGGED
 from tests.formats.samples import make, stored
 
-pytestmark = [pytest.mark.fast, pytest.mark.shows("J3")]
+pytestmark = [pytest.mark.quick, pytest.mark.shows("J3")]
 
 LEVELS = range(FIRST_FORMAT_LEVEL, FORMAT_LEVEL + 1)
 ADVICE = "other releases cannot read this: see 'Change a format' in docs/contributing.md"

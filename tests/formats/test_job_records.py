@@ -23,7 +23,7 @@ from tenure.jobs.times import run_id
 from tests.formats.job_samples import ITEM, SAMPLES, stored
 from tests.support import eventually
 
-pytestmark = [pytest.mark.fast, pytest.mark.shows("J3")]
+pytestmark = [pytest.mark.quick, pytest.mark.shows("J3")]
 
 FORMAT_1 = json.loads(Path(__file__).with_name("jobs-1.json").read_text())
 ADVICE = "open runs depend on these: see 'Change a format' in docs/contributing.md"

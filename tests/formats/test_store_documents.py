@@ -16,7 +16,7 @@ from tenure.jobs.storage import JobStorage
 from tenure.stores.rules import bodies
 from tests.formats.store_samples import BODIES, EVENT, WRITE_ID, samples, stored
 
-pytestmark = [pytest.mark.fast, pytest.mark.shows("J3")]
+pytestmark = [pytest.mark.quick, pytest.mark.shows("J3")]
 
 ADVICE = "other releases depend on this format: see docs/contributing.md"
 

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from tests.cli.support_cli import environ
+from tests.cluster.support_metrics import fetch
 from tests.docs.markdown import typed
 from tests.docs.support_terminals import Reader, Terminal, ports_of, the_one_of
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
-from tests.support_postgres import find_programs
-from tests.system.support_metrics import fetch
+from tests.support.nodes import NodeGroup
+from tests.support.postgres import find_programs
 
 pytest.importorskip("alembic")
 psycopg = pytest.importorskip("psycopg")

@@ -17,7 +17,7 @@ import pytest
 import tenure
 from tenure.integrations import _leader
 from tenure.testing import JobDriver, eventually
-from tests.support_cluster import NodeGroup, free_ports
+from tests.support.nodes import NodeGroup, free_ports
 
 pytest.importorskip("starlette")
 

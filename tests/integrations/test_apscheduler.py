@@ -20,7 +20,7 @@ from tests.cli.support_cli import environ
 from tests.docs.markdown import examples
 from tests.integrations.support import lose_a_reply, run_documented_example
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
+from tests.support.nodes import NodeGroup
 from tests.testing.support_plugin import run_pytest
 
 pytest.importorskip("apscheduler")

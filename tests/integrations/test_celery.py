@@ -20,7 +20,7 @@ from tests.docs.markdown import examples, typed
 from tests.docs.support_terminals import Reader, Terminal, ports_of
 from tests.integrations.support import lose_a_reply
 from tests.support import eventually
-from tests.support_cluster import NodeGroup, free_ports
+from tests.support.nodes import NodeGroup, free_ports
 from tests.testing.support_plugin import run_pytest
 
 pytest.importorskip("celery")

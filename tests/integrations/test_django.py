@@ -21,8 +21,8 @@ from tests.cli.support_cli import environ
 from tests.docs.markdown import examples, typed
 from tests.integrations.support import Servers, with_pid_output
 from tests.support import eventually
-from tests.support_cluster import NodeGroup, free_ports
-from tests.support_postgres import running_postgres
+from tests.support.nodes import NodeGroup, free_ports
+from tests.support.postgres import running_postgres
 
 pytest.importorskip("django")
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.support_cli import environ
-from tests.support_cluster import NodeGroup
+from tests.support.nodes import NodeGroup
 
 pytest.importorskip("django")
 

@@ -13,7 +13,7 @@ from tests.integrations.test_django import FILES, SETTINGS, project, reader, res
 from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_servers import Redis
 from tests.support import eventually
-from tests.support_cluster import free_ports
+from tests.support.nodes import free_ports
 
 __all__ = ["project"]
 

@@ -10,8 +10,8 @@ import tenure
 from tests.integrations.support import Servers
 from tests.integrations.test_django import FILES, SETTINGS, project
 from tests.support import eventually
-from tests.support_postgres import running_postgres
-from tests.support_services import CONFIGURE_STRIPE, MailServer, running_stripe, stripe_variables
+from tests.support.postgres import running_postgres
+from tests.support.services import CONFIGURE_STRIPE, MailServer, running_stripe, stripe_variables
 
 __all__ = ["project"]
 
@@ -65,7 +65,7 @@ def servers_of(project: Path, settings: str, **variables: str) -> Servers:
     return Servers(project, files, DJANGO_SETTINGS_MODULE="settings", **variables)
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 def test_examples_are_short() -> None:
     assert len(FILES["billing"].splitlines()) <= 15
     added_to_the_view = [line for line in FILES["sign_up"].splitlines() if "mail.submit" in line]

@@ -15,7 +15,7 @@ import tenure
 from tenure.testing import JobDriver, every_crash
 from tests.cli.support_cli import environ
 from tests.stores.test_mysql import Mysql
-from tests.support_postgres import running_postgres
+from tests.support.postgres import running_postgres
 
 pytest.importorskip("django")
 pytestmark = pytest.mark.shows("K29", "K32")

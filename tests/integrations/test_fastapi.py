@@ -12,8 +12,8 @@ import pytest
 from tests.docs.markdown import examples, typed
 from tests.integrations.support import Servers, with_pid_output
 from tests.support import eventually
-from tests.support_cluster import NodeGroup, free_ports
-from tests.support_services import CONFIGURE_STRIPE, MailServer, running_stripe, stripe_variables
+from tests.support.nodes import NodeGroup, free_ports
+from tests.support.services import CONFIGURE_STRIPE, MailServer, running_stripe, stripe_variables
 from tests.testing.support_plugin import run_pytest
 
 pytest.importorskip("fastapi")

@@ -11,8 +11,8 @@ import pytest
 from tests.docs.markdown import examples, typed
 from tests.integrations.support import PRINT_IF_WORKING, Servers, with_pid_output
 from tests.support import eventually
-from tests.support_cluster import free_ports
-from tests.support_services import MailServer
+from tests.support.nodes import free_ports
+from tests.support.services import MailServer
 from tests.testing.support_plugin import run_pytest
 
 pytest.importorskip("flask")

@@ -14,7 +14,7 @@ import pytest
 from tests.cli.support_cli import environ
 from tests.integrations.support_job_options import Options, wait_until_done
 from tests.jobs.support_jobs import QUICK, pages
-from tests.project_files import ROOT
+from tests.support.project_files import ROOT
 
 
 def test_django(tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from tenure.integrations.opentelemetry import OpenTelemetryMetrics, TracingListener
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def test_each_run_creates_span_with_its_outcome() -> None:

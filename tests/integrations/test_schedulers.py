@@ -11,7 +11,7 @@ import tenure
 from tests.docs.markdown import typed
 from tests.docs.support_terminals import Reader, needs, the_one_of
 from tests.support import eventually
-from tests.support_cluster import NodeGroup, free_ports
+from tests.support.nodes import NodeGroup, free_ports
 
 redis = pytest.importorskip("redis", reason="needs the dependency group schedulers")
 pytest.importorskip("periodiq", reason="needs the dependency group schedulers")

@@ -24,7 +24,7 @@ from sentry_sdk.transport import Transport
 
 from tenure.integrations.sentry import TenureIntegration
 
-pytestmark = [pytest.mark.fast, pytest.mark.shows("K36")]
+pytestmark = [pytest.mark.quick, pytest.mark.shows("K36")]
 
 
 class Sent(Transport):

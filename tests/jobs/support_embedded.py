@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from tests.cli.support_cli import environ
-from tests.support_cluster import free_ports
+from tests.support.nodes import free_ports
 
 STEP_S = 3.0
 

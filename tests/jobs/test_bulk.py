@@ -14,7 +14,7 @@ from tenure.jobs.records import JobHistory
 from tenure.jobs.storage import JobStorage
 from tenure.testing import FakeCoordinator
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 IDS = [str(number) for number in range(3 * CONSECUTIVE_OUTAGES_MAX)]
 

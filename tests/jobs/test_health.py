@@ -22,7 +22,7 @@ from tests.jobs.support_jobs import DAY, pages, states, stepping
 from tests.jobs.support_schedules import KINDS, NEVER, PATIENCE_S, PERIOD, Timeline, periodic, problem_ids
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def ids_after(coordinator: tenure.Coordinator, seconds: float) -> list[str]:
@@ -237,7 +237,7 @@ def test_jitter_is_not_reported_as_overdue(tenure_fake: FakeCoordinator) -> None
         assert ids_after(tenure_fake, PERIOD + 600 + OVERDUE_S) == ["job:overdue"]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("count", [1, 19, 20, RECORDS_READ + 2])
 def test_hung_runs_are_reported_as_too_long(tenure_local: tenure.Coordinator, count: int) -> None:
     with hanging(tenure.job(tenure_local, "job", concurrency=count)) as (job, began):

@@ -29,7 +29,7 @@ from tests.jobs.support_jobs import (
 )
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 @pytest.fixture
@@ -161,7 +161,7 @@ def test_busy_worker_archives_without_waiting_for_the_next_sweep(
 
 
 @pytest.mark.parametrize("filled", [capacity.FULL_THRESHOLD - 0.005, pytest.param(0.0, marks=pytest.mark.long)])
-@pytest.mark.slow
+@pytest.mark.full
 def test_submit_is_refused_while_open_runs_can_still_finish_and_be_cancelled(
     tenure_local: tenure.Coordinator, filled: float
 ) -> None:
@@ -182,7 +182,7 @@ def fill(coordinator: tenure.Coordinator, fraction: float) -> None:
         coordinator.records.put(f"filler/{number}", bytes(RECORD_VALUE_MAX_BYTES))
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("loop", [False, True], ids=["backlog", "loop"])
 def test_failing_runs_do_not_use_up_the_space_that_they_need_to_finish(
     tenure_local: tenure.Coordinator, caplog: pytest.LogCaptureFixture, loop: bool
@@ -236,7 +236,7 @@ def test_backpressure_applies_only_to_failures_at_a_new_peak(tenure_fake: FakeCo
     assert backpressure.delay_s() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_long_runs_do_not_prolong_backpressure(
     tenure_local: tenure.Coordinator, caplog: pytest.LogCaptureFixture
 ) -> None:

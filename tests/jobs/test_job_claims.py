@@ -36,7 +36,7 @@ from tests.jobs.support_jobs import (
 )
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 RUN = "job/run/job/a"
 
@@ -98,7 +98,7 @@ def test_frozen_worker_does_not_recreate_deleted_item(
     assert (charges.effects, states(tenure_fake), entries(tenure_fake)) == ({"ada": 1}, {}, [])
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_frozen_worker_does_not_recreate_deleted_scheduled_run(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:

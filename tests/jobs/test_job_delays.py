@@ -14,7 +14,7 @@ from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, only, pages, states, stepping
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def test_worker_starts_a_delayed_run_when_it_is_due_and_not_before(coordinator: tenure.Coordinator) -> None:

@@ -21,7 +21,7 @@ from tenure.jobs.worker.finder import Finder
 from tenure.testing import FakeCoordinator, JobDriver, eventually
 from tests.jobs.support_jobs import before_write, crash, entries, kill, pages
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 @pytest.fixture

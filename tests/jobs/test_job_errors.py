@@ -15,7 +15,7 @@ from tenure.jobs.storage import JobStorage
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, crash, kill, pages, states, stepping, stored
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def raising(error: Exception) -> Any:

@@ -19,7 +19,7 @@ from tests.jobs.support_jobs import DAY, QUICK, pages, states
 from tests.jobs.support_schedules import NEVER
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 SHARED: dict[str, Any] = {"resources": ["rows"], "lease_time": 3600}
 

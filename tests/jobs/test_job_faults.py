@@ -41,7 +41,7 @@ from tests.jobs.support_jobs import (
 )
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 # Freezes.

@@ -16,7 +16,7 @@ from tests.jobs.support_jobs import QUICK, stored
 from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_servers import running
 from tests.support import eventually
-from tests.support_required import library
+from tests.support.required import library
 
 psycopg = library("postgresql", "psycopg")
 server = running(DurablePostgres)

@@ -17,7 +17,7 @@ from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, crash, frozen, kill, pages, states, stored
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def is_rising(tokens: list[int]) -> bool:

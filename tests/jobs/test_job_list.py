@@ -18,7 +18,7 @@ from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, pages
 from tests.support import eventually
 
-pytestmark = [pytest.mark.fast, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
+pytestmark = [pytest.mark.quick, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 Work = Callable[[], object]
 HOUR = 3600

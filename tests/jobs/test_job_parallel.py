@@ -18,7 +18,7 @@ from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, Service, crash, kill, pages, record_writes, states, stored
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def test_items_run_concurrently_up_to_the_limit(coordinator: tenure.Coordinator) -> None:

@@ -21,7 +21,7 @@ from tenure.stores.providers.memory import MemoryStore
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, before_write, crash, entries, frozen, kill, states, stepping, stored, sweep_now
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def refused(key: str) -> None:

@@ -13,10 +13,10 @@ from tenure.jobs.states import WORKER_LOST
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, crash, kill, only, pages, states
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_steps_with_keys_finish_after_ten_minutes_of_timeouts(tenure_fake: FakeCoordinator) -> None:
     service, recovers_at = Service(knows_keys=True), tenure_fake.clock.now() + 600
 
@@ -76,7 +76,7 @@ def test_run_that_keeps_killing_its_worker_backs_off_and_then_fails(tenure_fake:
 
 
 @pytest.mark.parametrize(("bad", "pauses"), [(50, 3), pytest.param(300, 6, marks=pytest.mark.long)])
-@pytest.mark.slow
+@pytest.mark.full
 def test_bad_items_in_a_row_delay_the_good_ones_by_minutes(tenure_fake: FakeCoordinator, bad: int, pauses: int) -> None:
     done: list[int] = []
     job = tenure.job(tenure_fake, "job", each=pages(range(3 * bad), 100), backoff=(3600, 3600))(

@@ -13,7 +13,7 @@ from tenure.jobs import AsyncRun, Run
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, before_write, only, states, stepping
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 @pytest.mark.parametrize("nothing", [False, []], ids=repr)

@@ -13,7 +13,7 @@ from tenure.jobs import states
 from tenure.jobs.records import Intent, Owner, Resolution, State, Step, StoredRun, Work
 from tenure.jobs.states import Event, RetryPolicy, Transition
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 NOW = 1000.0
 RETRY = RetryPolicy(3, 10.0, 25.0)

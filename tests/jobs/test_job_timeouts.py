@@ -23,7 +23,7 @@ from tests.jobs.support_jobs import DAY, QUICK, before_write, pages, states, sto
 from tests.jobs.support_schedules import advance_until
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 class Hang:

@@ -22,7 +22,7 @@ from tenure.jobs.transactions import databases, step_table
 from tenure.testing import Crash, FakeCoordinator, JobDriver, every_crash
 from tests.jobs.support_jobs import QUICK, Killed, crash, kill, pages, stored
 from tests.jobs.support_transactions import POSTGRESQL, SQLITE, Shop, awaited
-from tests.support_postgres import running_postgres
+from tests.support.postgres import running_postgres
 
 PATIENCE_S = 60.0
 QUICK_KINDS = ("psycopg", "sqlite", "session+sqlite")

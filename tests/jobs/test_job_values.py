@@ -21,7 +21,7 @@ from tenure.jobs.client import ARGUMENTS_MAX_BYTES
 from tenure.testing import FakeCoordinator
 from tests.jobs.support_jobs import DAY, QUICK, crash, kill, pages, states
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 ADA, BOB = UUID(int=1), UUID(int=2)
 REPEATED_HOUR = datetime(2026, 10, 25, 2, 30, 0, 1, ZoneInfo("Europe/Berlin"), fold=1)

@@ -18,7 +18,7 @@ from tests.contract.support_backend import plain
 from tests.jobs.support_jobs import DAY, QUICK, Service, before_write, entries, only, pages, states, stored_keys
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def test_submitted_run_is_done_once_by_a_process_that_started_the_job(coordinator: tenure.Coordinator) -> None:

@@ -14,7 +14,7 @@ from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, Service, only, pages, states, stepping
 from tests.jobs.support_schedules import KINDS, NEVER, PERIOD, Timeline, outcomes, periodic, problem_ids
 
-pytestmark = [pytest.mark.fast, pytest.mark.shows("K13")]
+pytestmark = [pytest.mark.quick, pytest.mark.shows("K13")]
 
 
 class Backup:

@@ -14,14 +14,14 @@ import tenure
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.transactions import step_table
 from tenure.stores.rules import losses
+from tests.cluster.test_backup import run_json
 from tests.jobs.support_jobs import stepping
 from tests.jobs.support_lost_writes import ITEMS, LOOPS, PLAIN, Shop, until
 from tests.jobs.test_job_outbox import move
 from tests.stores.support_postgresql import DurablePostgres
 from tests.stores.support_redis import download_backup, follow, sentinel_url, watched
 from tests.stores.support_servers import Redis
-from tests.support_cluster import NodeGroup
-from tests.system.test_backup import run_json
+from tests.support.nodes import NodeGroup
 
 pytestmark = [pytest.mark.shows("K13"), pytest.mark.timeout(240)]
 

@@ -21,7 +21,7 @@ from tests.jobs.support_jobs import DAY
 from tests.jobs.support_schedules import PATIENCE_S, periodic, problem_ids
 from tests.stores.support_postgresql import DurablePostgres
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
+from tests.support.nodes import NodeGroup
 
 
 @pytest.fixture(scope="module", params=["memory", "raft", pytest.param("postgresql", marks=pytest.mark.long)])

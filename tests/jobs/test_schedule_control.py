@@ -16,7 +16,7 @@ from tests.jobs.support_jobs import before_write
 from tests.jobs.support_schedules import FORMS, KINDS, NEVER, PATIENCE_S, PERIOD, Timeline, outcomes, periodic, serving
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 # Pausing.

@@ -37,7 +37,7 @@ from tests.jobs.support_schedules import (
 )
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 def fail_one_write(monkeypatch: pytest.MonkeyPatch, number: int, applied: bool, error: BaseException) -> list[str]:
@@ -56,7 +56,7 @@ def fail_one_write(monkeypatch: pytest.MonkeyPatch, number: int, applied: bool, 
     return failed
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.shows("E6")
 @pytest.mark.parametrize("applied", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("fault", ["kill", "no answer"])

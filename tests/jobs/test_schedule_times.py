@@ -15,7 +15,7 @@ from tenure.jobs.records import Control, Pause, Skip
 from tenure.jobs.ticker import MISSED_AFTER_MS, Decision, Gap, decide, gaps_of
 from tenure.jobs.times import Cron, Every, Plan, moment, zone_of
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 HOUR_MS = 3_600_000
 # 2026-12-01 00:00 UTC.
@@ -165,7 +165,7 @@ GAPS = st.builds(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @settings(max_examples=200, deadline=None)
 @given(PLANS, st.lists(GAPS, max_size=3), st.lists(st.tuples(SPANS, st.booleans()), min_size=1, max_size=6))
 def test_every_time_up_to_the_cursor_has_run_or_is_in_exactly_one_skipped_range(

@@ -39,7 +39,7 @@ from tests.jobs.support_schedules import (
 )
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 # Options.
@@ -118,7 +118,7 @@ def test_function_receives_local_due_time_and_holds_lease(tenure_fake: FakeCoord
     assert tenure_fake.state("job", consistent=True).leader is None
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @FORMS
 def test_each_scheduled_run_executes_once_among_several_workers(coordinator: tenure.Coordinator, form: str) -> None:
     ran: list[datetime] = []
@@ -211,7 +211,7 @@ def test_returning_future_or_coroutine_fails_the_run(tenure_fake: FakeCoordinato
     assert future.cancelled() == (returns == "future")
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_schedule_that_always_fails_stores_a_count_instead_of_its_runs(tenure_fake: FakeCoordinator) -> None:
     times, most_records = Timeline(tenure_fake, every=1), 0
     tenure_fake.clock.advance(0.5)

@@ -27,7 +27,7 @@ from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_forms import FORMS, Form, failing
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 class Broken(Exception):
@@ -317,7 +317,7 @@ def test_tenant_elector_records_full_lease_names() -> None:
     assert [run.name for run in memory.runs()] == ["tenant:acme:job"]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_hanging_sink_does_not_block_interpreter_exit() -> None:
     script = """
 import threading, tenure

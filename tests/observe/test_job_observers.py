@@ -29,7 +29,7 @@ from tests.jobs.support_jobs import DAY, QUICK, crash, kill, pages, stepping, st
 from tests.observe.support_observers import Form, observing, run_example
 from tests.observe.support_observers import form as form
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 class Recorder(JobObserver):
@@ -221,7 +221,7 @@ def test_tenure_log_records_identify_run_without_filter(
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "printed"),
     [

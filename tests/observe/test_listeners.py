@@ -24,7 +24,7 @@ from tenure.observe.metrics import MemoryMetrics, Metrics, Observed
 from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_forms import FORMS, Form, failing
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 
 class Broken(Exception):
@@ -279,7 +279,7 @@ def test_listener_thread_exits_with_last_elector() -> None:
     assert not mine.is_alive()
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_interpreter_exit_waits_for_listeners_with_timeout() -> None:
     script = """
 import sys, threading, tenure
@@ -340,7 +340,7 @@ def test_invalid_arguments_are_rejected() -> None:
                 make(coordinator, **arguments)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_events_of_collected_electors_are_delivered_in_order_and_flushed() -> None:
     class Slow(RecordingListener):
         def __init__(self) -> None:

@@ -18,7 +18,7 @@ from tests.electors.stub_coordinator import StubCoordinator
 from tests.electors.support_forms import FORMS, Form, failing
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 CANCELLED = (asyncio.CancelledError, concurrent.futures.CancelledError)
 

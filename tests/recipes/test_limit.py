@@ -12,7 +12,7 @@ import tenure
 import tenure.types
 from tenure.recipes import AsyncLimit, Limit
 
-pytestmark = [pytest.mark.fast, pytest.mark.shows("J7")]
+pytestmark = [pytest.mark.quick, pytest.mark.shows("J7")]
 
 
 def test_generators_release_their_own_leases() -> None:

@@ -22,7 +22,7 @@ from tenure.recipes import (
 )
 from tenure.testing import FakeCoordinator
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 Run = Callable[..., MigrationOutcome]
 BRIEF = tenure.ElectionOptions(wait_time=0, auto_extend=True)

@@ -65,7 +65,7 @@ def admitted(call: Call) -> int:
     return 10
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 @pytest.mark.parametrize("form", [block, decorator, async_block, async_decorator])
 def test_calls_per_period_never_exceed_limit(tenure_fake: FakeCoordinator, form: Callable[..., Call]) -> None:
     call = form(tenure_fake, "api", 3, per=timedelta(minutes=1), wait_time=0)
@@ -77,7 +77,7 @@ def test_calls_per_period_never_exceed_limit(tenure_fake: FakeCoordinator, form:
     assert counts == [2, 0, 1, 0, 2]
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 def test_slow_call_does_not_lower_the_rate_and_a_failed_call_counts(tenure_fake: FakeCoordinator) -> None:
     limit = Limit(tenure_fake, "api", 1, per=1, wait_time=0)
     with limit:
@@ -87,7 +87,7 @@ def test_slow_call_does_not_lower_the_rate_and_a_failed_call_counts(tenure_fake:
         assert admitted(limit(lambda: None)) == 0
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 def test_default_wait_time_covers_period_longer_than_30_seconds(tenure_fake: FakeCoordinator) -> None:
     async def main() -> None:
         call = AsyncLimit(tenure_fake, "api", 1, per=40)(nothing)
@@ -102,14 +102,14 @@ def test_default_wait_time_covers_period_longer_than_30_seconds(tenure_fake: Fak
     asyncio.run(main())
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 @pytest.mark.parametrize("per", [0, -1, "1", timedelta(days=8)])
 def test_invalid_period_is_rejected(tenure_fake: FakeCoordinator, per: Any) -> None:
     with pytest.raises(tenure.UsageError, match="per"):
         Limit(tenure_fake, "api", 1, per=per)
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 def test_rate_limited_step_is_not_recorded_as_started(tenure_fake: FakeCoordinator) -> None:
     limit = Limit(tenure_fake, "api", 1, per=60, wait_time=0)
 
@@ -124,7 +124,7 @@ def test_rate_limited_step_is_not_recorded_as_started(tenure_fake: FakeCoordinat
     assert job.run("b").state == "done"
 
 
-@pytest.mark.fast
+@pytest.mark.quick
 def test_job_driver_does_not_wait_for_a_rate_limit(tenure_local: tenure.Coordinator) -> None:
     limit = Limit(tenure_local, "api", 1, per=3600, wait_time=0)
     with JobDriver(tenure.job(tenure_local, "job", each=pages(range(3)))(limit(lambda run, item: None))) as driver:

@@ -19,7 +19,7 @@ from tenure.recipes.supervisor import share_of
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 QUICK: dict[str, Any] = {"refresh": 0.02, "pause": 0.01}
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from tests.stores.support_providers import certificates, http
 from tests.stores.support_servers import Server
-from tests.support_cluster import free_ports
+from tests.support.nodes import free_ports
 
 
 class Etcd(Server):

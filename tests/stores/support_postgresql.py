@@ -14,7 +14,7 @@ from tenure.stores import lookup
 from tenure.stores.store import Document, Store
 from tests.stores.support_servers import Postgres
 from tests.support import eventually
-from tests.support_postgres import find_programs
+from tests.support.postgres import find_programs
 
 TIMEOUT_S = 10.0
 

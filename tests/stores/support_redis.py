@@ -11,7 +11,7 @@ from typing import Any
 from tenure.stores import Document, Seen, Store, lookup
 from tests.stores.support_servers import Redis
 from tests.support import eventually
-from tests.support_cluster import free_ports
+from tests.support.nodes import free_ports
 
 TIMEOUT_S = 10.0
 PATIENCE_S = 30.0

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from tests.support import eventually
-from tests.support_cluster import free_ports
-from tests.support_postgres import find_programs
-from tests.support_required import library, program
+from tests.support.nodes import free_ports
+from tests.support.postgres import find_programs
+from tests.support.required import library, program
 
 # PostgreSQL and PgBouncer refuse to run as root.
 USER = "nobody" if os.getuid() == 0 else None

@@ -24,10 +24,10 @@ from unittest import mock
 from tenure.stores import FIRST_EPOCH, Document, Read, Seen, Swap
 from tenure.stores.rules.bodies import NameBody, RecordBody, StoredHolder, decode
 from tenure.stores.rules.requests import EndTransactions, Scan
-from tests.history import checker
-from tests.history.calls import read_calls, read_holds
-from tests.history.record_checker import check_records
-from tests.history.recorder import Recorder
+from tests.simulation.history import checker
+from tests.simulation.history.calls import read_calls, read_holds
+from tests.simulation.history.record_checker import check_records
+from tests.simulation.history.recorder import Recorder
 from tests.stores.support_simulated_process import NAMES, START, Process, Timer, unique
 
 # The last two scenarios lose no messages. Instead, holders write records as fast as they can, or are killed with

@@ -22,8 +22,8 @@ from tests.stores.support_providers import (
     take_and_release,
 )
 from tests.stores.support_servers import Server, running_together
-from tests.support_cluster import free_ports
-from tests.support_required import needs
+from tests.support.nodes import free_ports
+from tests.support.required import needs
 
 
 class Consul(Server):

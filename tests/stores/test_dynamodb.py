@@ -11,7 +11,7 @@ import pytest
 
 from tests.stores.support_providers import PASSWORD, ServerContract
 from tests.stores.support_servers import Server
-from tests.support_required import needs
+from tests.support.required import needs
 
 # Requests are handled one at a time, because moto's conditional writes are not atomic between threads. They are
 # received in parallel, so that a client that is frozen in the middle of a request does not block the others.

@@ -15,8 +15,8 @@ from tests.stores.support_etcd import Etcd
 from tests.stores.support_kills import check_leader_failover
 from tests.stores.support_providers import PASSWORD, ServerContract, connection_error, take_and_release
 from tests.stores.support_servers import running_together
-from tests.support_cluster import free_ports
-from tests.support_required import needs
+from tests.support.nodes import free_ports
+from tests.support.required import needs
 
 
 @pytest.fixture(scope="module")

@@ -15,12 +15,12 @@ import yaml  # type: ignore[import-untyped]
 import tenure
 from tenure.errors import AuthenticationError
 from tenure.stores import lookup
-from tests.project_files import ROOT
 from tests.stores.support_etcd import Etcd
 from tests.stores.support_providers import PASSWORD, ServerContract, certificates, connection_error, http
 from tests.stores.support_servers import Server
 from tests.support import eventually
-from tests.support_required import needs
+from tests.support.project_files import ROOT
+from tests.support.required import needs
 
 
 class ApiServer(Server):

@@ -22,7 +22,7 @@ from tests.stores.support_postgresql import DurablePostgres, opened
 from tests.stores.support_redis import await_replica, download_backup, follow
 from tests.stores.support_servers import Redis, running
 from tests.support import eventually
-from tests.support_losses import PATIENCE_S, assert_covers, decided_losses
+from tests.support.losses import PATIENCE_S, assert_covers, decided_losses
 
 server = running(DurablePostgres)
 GRACE = "?grace=0.5"

@@ -15,7 +15,7 @@ from tests.stores.support_kills import check_leader_failover
 from tests.stores.support_providers import PASSWORD, ServerContract, connection_error, take_and_release
 from tests.stores.support_servers import Server, running_together
 from tests.support import eventually
-from tests.support_required import needs
+from tests.support.required import needs
 
 
 class Mongodb(Server):

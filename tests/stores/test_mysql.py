@@ -21,7 +21,7 @@ from tests.stores.support_providers import (
     take_and_release,
 )
 from tests.stores.support_servers import Server
-from tests.support_required import lacks, needs, program
+from tests.support.required import lacks, needs, program
 
 
 class Mysql(Server):

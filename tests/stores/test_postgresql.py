@@ -28,7 +28,7 @@ from tenure.types import Extended
 from tests.stores.support_kills import check_mutual_exclusion
 from tests.stores.support_servers import PgBouncer, Postgres, running
 from tests.support import eventually
-from tests.support_required import library
+from tests.support.required import library
 
 psycopg = library("postgresql", "psycopg")
 server = running(Postgres)

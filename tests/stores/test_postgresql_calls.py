@@ -23,7 +23,7 @@ from tenure.stores.store import Read, Store, Swap
 from tests.stores.support_postgresql import TIMEOUT_S, DurablePostgres, document, opened, put, stopped
 from tests.stores.support_servers import PgBouncer, running
 from tests.support import eventually
-from tests.support_required import library
+from tests.support.required import library
 
 psycopg = library("postgresql", "psycopg")
 server = running(DurablePostgres)

@@ -26,7 +26,7 @@ from tests.stores.support_memory import epoch_began
 from tests.stores.support_postgresql import TIMEOUT_S, DurablePostgres
 from tests.stores.support_servers import running
 from tests.support import eventually
-from tests.support_required import library
+from tests.support.required import library
 
 psycopg = library("postgresql", "psycopg")
 server = running(DurablePostgres)

@@ -22,7 +22,7 @@ from tests.stores.support_kills import check_mutual_exclusion
 from tests.stores.support_redis import TIMEOUT_S, cluster, document, info, opened, put
 from tests.stores.support_servers import Redis, running
 from tests.support import eventually
-from tests.support_cluster import free_ports
+from tests.support.nodes import free_ports
 
 server = running(Redis)
 

@@ -16,7 +16,7 @@ from tenure.cli.main import run
 from tenure.integrations._environment import connect_as_configured, run_command
 from tenure.stores import lookup
 from tests.stores.support_servers import Redis
-from tests.support_required import library
+from tests.support.required import library
 
 PASSWORD = "Horse @:/?#%+&="
 WRAPPERS: dict[str, Callable[[str], object]] = {

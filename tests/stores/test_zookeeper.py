@@ -17,8 +17,8 @@ from tenure.errors import AuthenticationError
 from tests.stores.support_kills import check_leader_failover
 from tests.stores.support_providers import PASSWORD, ServerContract, certificates, connection_error, take_and_release
 from tests.stores.support_servers import Server, running_together
-from tests.support_cluster import free_ports
-from tests.support_required import needs
+from tests.support.nodes import free_ports
+from tests.support.required import needs
 
 JARS = [
     f"/usr/share/java/{name}.jar"

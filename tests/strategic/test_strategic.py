@@ -20,7 +20,7 @@ from tenure.strategic import RankedStrategy
 from tenure.strategic import elector as strategic_elector
 from tests.support import eventually
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 FORMS = ["blocking", "asyncio"]
 
@@ -130,7 +130,7 @@ def test_candidate_and_lease_report_worker_version(coordinator: tenure.Coordinat
         assert (info.worker_version, info.metadata["zone"]) == ("1.4.2", "eu")
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_garbage_collected_elector_is_unregistered(form: Form, coordinator: tenure.Coordinator) -> None:
     elector = form.elector("a")
     form.run(elector, "job")

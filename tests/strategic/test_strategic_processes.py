@@ -17,7 +17,7 @@ import tenure
 import tenure.strategic
 from tests.strategic.program_candidate import CLAIM_TIMEOUT_S
 from tests.support import eventually
-from tests.support_cluster import free_ports
+from tests.support.nodes import free_ports
 
 ROUNDS = 60
 # How late a candidate may claim the lease on a busy machine.

@@ -16,7 +16,7 @@ from tenure.strategic import CandidateInfo, Candidates, ElectionResult
 from tenure.strategic.scorers import Scorer
 from tenure.testing import FakeCoordinator
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 STRATEGIES: list[strategic.Strategy] = [
     strategic.FifoStrategy(),
@@ -59,7 +59,7 @@ def view(*candidates: CandidateInfo, revision: int = 1, last_token: int = 0) -> 
     return Candidates("job", revision, 100.0, last_token, candidates)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("strategy", STRATEGIES, ids=repr)
 @given(views)
 @settings(max_examples=30, derandomize=True, database=None, deadline=None)

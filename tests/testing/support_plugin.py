@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.project_files import ROOT
+from tests.support.project_files import ROOT
 
 # Minimal package metadata, so that pytest discovers the plugin's entry point in a source checkout.
 _DIST_INFO = {

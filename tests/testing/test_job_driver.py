@@ -14,7 +14,7 @@ from tenure.jobs import AsyncRun, Run
 from tenure.testing import Crash, FakeCoordinator, JobDriver, every_crash
 from tests.jobs.support_jobs import QUICK, pages, states
 
-pytestmark = pytest.mark.fast
+pytestmark = pytest.mark.quick
 
 both_forms = pytest.mark.parametrize("form", ["blocking", "asyncio"])
 

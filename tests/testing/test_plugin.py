@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.project_files import ROOT
+from tests.support.project_files import ROOT
 from tests.testing.support_plugin import run_pytest
 
 UNUSED = """

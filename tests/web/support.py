@@ -10,7 +10,7 @@ import pytest
 
 import tenure
 from tests.support import eventually
-from tests.support_cluster import free_ports
+from tests.support.nodes import free_ports
 
 uvicorn = pytest.importorskip("uvicorn")
 

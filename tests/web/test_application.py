@@ -13,7 +13,7 @@ import pytest
 import tenure
 from tests.cli.support_cli import start
 from tests.support import eventually
-from tests.support_cluster import NodeGroup, free_ports
+from tests.support.nodes import NodeGroup, free_ports
 from tests.web.support import ADMIN, VIEWER, serving
 
 httpx = pytest.importorskip("httpx")

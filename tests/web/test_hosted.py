@@ -15,8 +15,8 @@ import tenure
 from tests.docs.markdown import examples
 from tests.integrations.support import Servers
 from tests.support import eventually
-from tests.support_cluster import free_ports
-from tests.support_services import MailServer
+from tests.support.nodes import free_ports
+from tests.support.services import MailServer
 from tests.web.support_browser import Browser
 
 httpx = pytest.importorskip("httpx")

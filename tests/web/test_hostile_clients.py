@@ -29,7 +29,7 @@ from tenure.jobs.records import Registration
 from tenure.testing import NodeGroup
 from tests.cli import support_cli
 from tests.support import eventually
-from tests.support_cluster import free_ports
+from tests.support.nodes import free_ports
 
 pytest.importorskip("uvicorn")
 

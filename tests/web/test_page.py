@@ -11,7 +11,7 @@ import pytest
 import tenure
 import tenure.strategic
 from tests.support import eventually
-from tests.support_cluster import NodeGroup
+from tests.support.nodes import NodeGroup
 from tests.web.support import ADMIN, VIEWER, serving
 from tests.web.support_browser import Browser
 from tests.web.support_shop import idle_worker, past, timed

@@ -1,0 +1,48 @@
+"""Tests ``join`` and ``connect`` with secrets and TLS."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tenure
+from tests.support.certificates import HOST, Authority
+from tests.support.nodes import free_ports
+
+SECRETS = {"peer": "the secret of the nodes", "client": "the secret of clients", "admin": "the secret of operators"}
+
+
+def test_join_and_connect_with_role_secrets_and_tls(tmp_path: Path) -> None:
+    authority = Authority(tmp_path)
+    address = f"{HOST}:{free_ports(1)[0]}"
+    node, client = authority.issue("node", HOST), authority.issue("client")
+    as_client: dict[str, Any] = {"secret": SECRETS["client"], "tls": client}
+    as_admin: dict[str, Any] = {"secret": {"admin": SECRETS["admin"]}, "tls": client, "role": "admin"}
+    with (
+        tenure.join(address, single=True, data_dir=str(tmp_path / "data"), secret=SECRETS, tls=node) as own,
+        tenure.connect(address, **as_client) as other,
+        tenure.connect(address, **as_admin) as operator,
+    ):
+        lease = own.acquire("job")
+        assert lease is not None
+        assert other.acquire("job") is None
+        with pytest.raises(tenure.UsageError, match="admin"):
+            other.revoke("job")
+        assert operator.revoke("job") == 1
+
+    async def refused() -> None:
+        with pytest.raises(tenure.Unavailable):
+            await tenure.aio.connect(address, timeout=0.3, **as_client)
+
+    asyncio.run(refused())
+
+
+@pytest.mark.parametrize(("named", "missing"), [("client", "peer"), ("peer", "client")])
+def test_join_requires_peer_and_client_secrets(named: str, missing: str, tmp_path: Path) -> None:
+    """The client secret is needed because the process connects as a client when another node is the leader."""
+    with pytest.raises(tenure.UsageError, match=f"no secret for the role {missing}"):
+        tenure.join(f"{HOST}:7101", single=True, data_dir=str(tmp_path / "data"), secret={named: SECRETS[named]})
+    assert not (tmp_path / "data").exists()

@@ -1,0 +1,95 @@
+"""A follower that was down for a long time receives a large snapshot over a slow link that breaks halfway."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+import tenure
+from tenure.core.runtime.env import boot_clock
+from tests.cluster.faults.support_group import LinkedGroup, caught_up, status_of
+from tests.support import eventually
+
+VALUE = bytes(60_000)
+RECORDS = 1_000
+# More writes than the log retains, so the follower needs a snapshot.
+WRITES = 1_800
+BATCH_SIZE = 16
+STATE_BYTES = RECORDS * len(VALUE)
+BYTES_PER_S = 6e6
+TRANSFER_WITHIN_S = 120.0
+# The memory allowed on top of one copy of the snapshot, for chunks in flight and the growing log.
+MORE_MEMORY_BYTES = 200 << 20
+SERVED_WITHIN_S = 5.0
+
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.timeout(600),
+    pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads the memory of a process in /proc"),
+]
+
+
+def memory_bytes(pid: int) -> int:
+    found = re.search(r"VmRSS:\s+(\d+) kB", Path(f"/proc/{pid}/status").read_text())
+    assert found is not None
+    return int(found[1]) * 1024
+
+
+async def _write(coordinator: tenure.Coordinator) -> None:
+    for first in range(0, WRITES, BATCH_SIZE):
+        keys = [f"state/{number % RECORDS}" for number in range(first, first + BATCH_SIZE)]
+        await asyncio.gather(*(coordinator.aio.records.put(key, VALUE) for key in keys))
+
+
+@pytest.mark.shows("E10")
+def test_large_snapshot_resumes_after_the_link_breaks(tmp_path: Path) -> None:
+    with LinkedGroup(tmp_path) as group, tenure.connect(group.endpoints, timeout=60.0) as coordinator:
+        leader, away = group.leader(), group.followers()[0]
+        away.kill()
+        asyncio.run(_write(coordinator))
+        eventually(lambda: "raft.compacted" in leader.log(), 60.0, "the log is compacted")
+        term = status_of(leader).term
+        memory_before = memory_bytes(leader.pid)
+        carried_before = group.links.carried[leader.address, away.address]
+        group.links.throttle(leader.address, away.address, BYTES_PER_S)
+        away.start()
+        begun = boot_clock()
+
+        def carried() -> int:
+            return group.links.carried[leader.address, away.address] - carried_before
+
+        memory, slowest_s = 0, 0.0
+
+        def is_done() -> bool:
+            nonlocal memory, slowest_s
+            memory = max(memory, memory_bytes(leader.pid))
+            asked = boot_clock()
+            lease = coordinator.acquire("meanwhile", lease_time=60.0)
+            slowest_s = max(slowest_s, boot_clock() - asked)
+            assert lease is not None
+            assert lease.release()
+            return caught_up(group, away, all_but=100)
+
+        eventually(lambda: is_done() or carried() > STATE_BYTES / 2, TRANSFER_WITHIN_S, "half is transferred")
+        half = carried()
+        assert group.links.cut(leader.address, away.address) > 0
+        installed = "raft.snapshot_installed"
+        eventually(
+            lambda: is_done() or installed in away.log(), TRANSFER_WITHIN_S, f"all is transferred\n{group.logs()}"
+        )
+        # Measure now, before the log entries after the snapshot are sent, because they can add another 50 %.
+        sent = carried()
+        eventually(is_done, TRANSFER_WITHIN_S, f"the follower has caught up\n{group.logs()}")
+        assert half > STATE_BYTES / 2
+        assert sent < 1.4 * STATE_BYTES, f"{sent} bytes were sent, so the transfer restarted instead of resuming"
+        assert slowest_s < SERVED_WITHIN_S, f"others waited for {slowest_s:.2f} s"
+        assert memory - memory_before < STATE_BYTES + MORE_MEMORY_BYTES, f"{memory - memory_before} bytes more"
+        assert status_of(leader).term == term, "there must be no election"
+    sys.stderr.write(
+        f"{sent / 1e6:.0f} MB in {boot_clock() - begun:.1f} s, slowest grant {slowest_s:.2f} s, "
+        f"leader's memory +{(memory - memory_before) / 1e6:.0f} MB\n"
+    )

@@ -1,0 +1,421 @@
+"""Tests certificate validation, TLS error messages, and binding the handshake to its TLS connection (G6)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import socket
+import ssl
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tenure.cluster.client.connect import connect
+from tenure.cluster.net import open_client
+from tenure.cluster.net.tls import Credentials, Tls, TlsFailure
+from tenure.cluster.platform.env import RealEnv
+from tenure.cluster.platform.ports import Connection, Hello
+from tenure.cluster.protocol.codec import frame, pack, unpack
+from tenure.cluster.protocol.limits import TLS_HANDSHAKE_MAX_BYTES
+from tenure.core.errors import AuthenticationError, CoordinationError, UsageError
+from tenure.core.runtime.address import Address
+from tests.cluster.net.support import SECRET, Node, Raw, addresses, client, formed, mesh, run, until
+from tests.support.certificates import HOST, Authority, options
+
+BIG = 300_000
+
+
+@pytest.fixture(scope="module")
+def ours(tmp_path_factory: pytest.TempPathFactory) -> Authority:
+    return Authority(tmp_path_factory.mktemp("ours"))
+
+
+@pytest.fixture(scope="module")
+def files(ours: Authority, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Tls]:
+    theirs = Authority(tmp_path_factory.mktemp("theirs"), "theirs")
+    return {
+        "node": ours.issue("node", HOST),
+        "client": ours.issue("client"),
+        "expired": ours.issue("expired", HOST, ends_in=timedelta(seconds=-60)),
+        "wrong ca": theirs.issue("client", HOST, ca=ours.ca),
+        "wrong belief": ours.issue("unbelieving", HOST, ca=theirs.ca),
+    }
+
+
+@pytest.fixture(scope="module")
+def credentials(files: dict[str, Tls]) -> dict[str, Credentials]:
+    return {name: Credentials(tls) for name, tls in files.items()}
+
+
+@pytest.fixture(params=[False, True], ids=["uvloop", "asyncio"])
+def plain(request: pytest.FixtureRequest) -> bool:
+    return bool(request.param)
+
+
+async def opened(
+    env: RealEnv, node: Node, tls: Credentials | None, secret: bytes | None = SECRET
+) -> tuple[Connection, list[bytes]]:
+    connection, _ = await open_client(env, Address.parse(node.address), client(), secret, 8.0, tls)
+    data: list[bytes] = []
+    connection.on_data = data.append
+    connection.on_closed = lambda reason: None
+    return connection, data
+
+
+async def is_served(env: RealEnv, node: Node, tls: Credentials) -> None:
+    connection, data = await opened(env, node, tls)
+    connection.write(b"x" * BIG)
+    await until(lambda: sum(map(len, data)) == BIG, "an honest client is served")
+    connection.close()
+
+
+@pytest.mark.quick
+def test_peers_and_clients_communicate_over_tls(credentials: dict[str, Credentials], plain: bool) -> None:
+    async def work(env: RealEnv) -> None:
+        nodes = await mesh(env, 3, tls=credentials["node"])
+        await formed(nodes)
+        one, two = nodes[0], nodes[2]
+        assert one.net.send(two.address, b"a" * BIG)
+        assert two.net.send(one.address, b"b" * BIG)
+        await until(lambda: two.frames(one.address) == [b"a" * BIG], "the frame arrives")
+        await until(lambda: one.frames(two.address) == [b"b" * BIG], "the frame arrives")
+        await is_served(env, one, credentials["client"])
+        await until(lambda: one.ends == ["closed by the other side"], "the client's disconnect is noticed")
+        for node in nodes:
+            await node.stop()
+
+    run(work, plain=plain)
+
+
+# For each misconfigured client: the error that it gets, and the message that the node logs.
+CALLERS = {
+    "wrong ca": ("alert unknown ca|rejected this side's", "certificate was rejected: unable to get|self-signed"),
+    "expired": ("certificate expired", "certificate was rejected: certificate has expired"),
+    "wrong belief": ("certificate was rejected", "unknown ca"),
+    "no tls": ("requires TLS", "requires TLS, but the other side does not use TLS"),
+}
+
+
+@pytest.mark.parametrize("how", CALLERS)
+def test_bad_certificate_is_reported_on_both_sides(
+    how: str, credentials: dict[str, Credentials], plain: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1, tls=credentials["node"])
+        with pytest.raises(AuthenticationError, match=CALLERS[how][0]) as caught:
+            await opened(env, node, credentials.get(how))
+        assert "\n" not in str(caught.value)
+        assert "--tls-ca" in caught.value.hint
+        await until(lambda: "handshake.refused who=" in caplog.text, "the node logs it too")
+        await is_served(env, node, credentials["client"])
+        assert len(node.clients) == 1
+        await node.stop()
+
+    with caplog.at_level(logging.INFO, "tenure.cluster.net"):
+        run(work, plain=plain)
+    logged = [record.getMessage() for record in caplog.records if record.name == "tenure.cluster.net.node_network"]
+    assert any(re.search(CALLERS[how][1], line) for line in logged), logged
+
+
+@pytest.mark.shows("G6")
+def test_client_without_certificate_is_rejected(
+    ours: Authority, credentials: dict[str, Credentials], plain: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Connect with Python's standard TLS client, which trusts the authority but presents no certificate."""
+
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1, tls=credentials["node"])
+        at = Address.parse(node.address)
+        context = ssl.create_default_context(cafile=str(ours.ca))
+
+        def call() -> bytes:
+            with (
+                socket.create_connection((at.host, at.port), timeout=10) as raw,
+                context.wrap_socket(raw, server_hostname=at.host) as secure,
+            ):
+                secure.sendall(frame(pack(["tenure", 2, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])))
+                return secure.recv(100)
+
+        with pytest.raises((ssl.SSLError, ConnectionError)):
+            await asyncio.to_thread(call)
+        assert not node.clients
+        await node.stop()
+
+    with caplog.at_level(logging.INFO, "tenure.cluster.net"):
+        run(work, plain=plain)
+    assert "the other side has no certificate" in caplog.text
+
+
+def test_tls_client_rejects_plaintext_node(
+    credentials: dict[str, Credentials], plain: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1)
+        with pytest.raises(AuthenticationError, match="does not use TLS"):
+            await opened(env, node, credentials["client"])
+        await until(lambda: "the connecting side uses TLS, but" in caplog.text, "the node logs it too")
+        await node.stop()
+
+    with caplog.at_level(logging.INFO, "tenure.cluster.net"):
+        run(work, plain=plain)
+
+
+def test_client_rejects_certificate_for_another_host(ours: Authority, credentials: dict[str, Credentials]) -> None:
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1, tls=Credentials(ours.issue("elsewhere", "10.9.8.7", "node-9.example")))
+        with pytest.raises(AuthenticationError, match="IP address mismatch"):
+            await opened(env, node, credentials["client"])
+        await node.stop()
+
+    run(work)
+
+
+@pytest.mark.shows("G6")
+def test_client_certificate_cannot_act_as_peer(
+    credentials: dict[str, Credentials], caplog: pytest.LogCaptureFixture
+) -> None:
+    """Without a secret, only the certificate distinguishes a node from a client."""
+
+    async def work(env: RealEnv) -> None:
+        low, high = addresses(2)
+        node = Node(env, low, [high], secret=None, tls=credentials["node"])
+        await node.net.start()
+        at, hello = Address.parse(low), Hello("peer", high, b"P" * 16)
+        with pytest.raises(AuthenticationError, match=f"is not valid for the host '{HOST}'"):
+            await open_client(env, at, hello, None, 5.0, credentials["client"])
+        assert not node.events
+        await node.stop()
+
+    run(work)
+
+
+def test_tls_and_plaintext_peers_do_not_connect(
+    credentials: dict[str, Credentials], caplog: pytest.LogCaptureFixture
+) -> None:
+    async def work(env: RealEnv) -> None:
+        names = addresses(3)
+        nodes = [Node(env, name, names, tls=credentials["node"]) for name in names[:2]]
+        odd = Node(env, names[2], names)
+        for node in (*nodes, odd):
+            await node.net.start()
+        await until(lambda: nodes[0].is_up(names[1]) and nodes[1].is_up(names[0]), "the TLS nodes are connected")
+        await until(
+            lambda: "requires TLS" in caplog.text and "does not use TLS" in caplog.text, "all nodes log the reason"
+        )
+        assert not odd.events
+        for node in (*nodes, odd):
+            await node.stop()
+
+    with caplog.at_level(logging.INFO, "tenure.cluster.net"):
+        run(work)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+def test_channel_binding_is_shared_and_unique(files: dict[str, Tls], version: ssl.TLSVersion) -> None:
+    bindings = set()
+    for _ in range(3):
+        near, far = Credentials(files["client"]), Credentials(files["node"])
+        near._dialing.maximum_version = near._dialing.minimum_version = version
+        one, two = near.dialing(HOST), far.accepting()
+        one.begin()
+        for _ in range(4):
+            if data := one.outgoing():
+                two.receive(data)
+            if data := two.outgoing():
+                one.receive(data)
+        assert one.done
+        assert two.done
+        assert one._open().version() == version.name.replace("_", ".")
+        assert len(one.binding()) >= 12
+        assert one.binding() == two.binding()
+        bindings.add(one.binding())
+    assert len(bindings) == 3
+
+
+@pytest.mark.shows("G6")
+def test_handshake_relayed_between_tls_connections_is_rejected(
+    credentials: dict[str, Credentials],
+) -> None:
+    """A man-in-the-middle with a valid certificate relays all data between a client and a node."""
+
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1, tls=credentials["node"])
+        upstream: list[Any] = []
+
+        class Between(asyncio.Protocol):
+            def __init__(self, other: Between | None) -> None:
+                self.other, self.early = other, b""
+                self.transport: Any = None
+
+            def connection_made(self, transport: Any) -> None:
+                self.transport = transport
+                if self.other is None:
+                    self.other = Between(self)
+                    upstream.append(loop.create_task(self._dial(self.other)))
+
+            async def _dial(self, other: Between) -> None:
+                at = Address.parse(node.address)
+                context = credentials["node"]._dialing
+                await loop.create_connection(lambda: other, at.host, at.port, ssl=context)
+                other.transport.write(self.early)
+
+            def data_received(self, data: bytes) -> None:
+                assert self.other is not None
+                if self.other.transport is None:
+                    self.early += data
+                else:
+                    self.other.transport.write(data)
+
+            def connection_lost(self, exc: Exception | None) -> None:
+                if self.other is not None and self.other.transport is not None:
+                    self.other.transport.close()
+
+        loop = asyncio.get_running_loop()
+        context = credentials["node"]._accepting
+        server = await loop.create_server(lambda: Between(None), HOST, 0, ssl=context)
+        port = server.sockets[0].getsockname()[1]
+        with pytest.raises(AuthenticationError, match="different secrets"):
+            await open_client(env, Address(HOST, port), client(), SECRET, 5.0, credentials["client"])
+        server.close()
+        await asyncio.gather(*upstream)
+        assert not node.clients
+        await node.stop()
+
+    run(work, plain=True)
+
+
+@pytest.mark.parametrize(
+    "payload",
+    [
+        b"\x16" * (TLS_HANDSHAKE_MAX_BYTES + 1),
+        bytes.fromhex("16030100c8010000c40303") + bytes(500),
+        b"GET / HTTP/1.1\r\n\r\n",
+        b"\x16",
+    ],
+    ids=["oversized", "garbage", "http", "one byte"],
+)
+@pytest.mark.shows("G5")
+def test_garbage_before_tls_is_closed(
+    payload: bytes, credentials: dict[str, Credentials], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure.cluster.net.pending_handshakes.HANDSHAKE_TIMEOUT_S", 0.3)
+
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1, tls=credentials["node"])
+        raw = Raw(node.address)
+        await raw.send(payload)
+        while await raw.read():
+            pass
+        raw.close()
+        await is_served(env, node, credentials["client"])
+        await node.stop()
+
+    run(work)
+
+
+def test_plaintext_client_gets_readable_tls_error(credentials: dict[str, Credentials]) -> None:
+    async def work(env: RealEnv) -> None:
+        (node,) = await mesh(env, 1, tls=credentials["node"])
+        raw = Raw(node.address)
+        await raw.send(frame(pack(["tenure", 2, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])))
+        assert unpack(await raw.frame())[:2] == ["error", "tls"]
+        raw.close()
+        await node.stop()
+
+    run(work)
+
+
+def test_unix_sockets_have_no_tls(tmp_path: Path, credentials: dict[str, Credentials]) -> None:
+    async def work(env: RealEnv) -> None:
+        (name,) = addresses(1)
+        path = Address(path=str(tmp_path / "door"))
+        node = Node(env, name, listen=[Address.parse(name), path], tls=credentials["node"])
+        await node.net.start()
+        connection, _ = await open_client(env, path, client(), SECRET, 5.0, credentials["client"])
+        connection.close()
+        await is_served(env, node, credentials["client"])
+        await node.stop()
+
+    run(work)
+
+
+def test_files_that_cannot_be_used_are_named(files: dict[str, Tls], tmp_path: Path) -> None:
+    good = files["node"]
+    nothing = tmp_path / "nothing"
+    nothing.write_text("hunter2")
+    marked = tmp_path / "marked"
+    marked.write_text(Path(good.ca).read_text(), encoding="utf-8-sig")
+    encrypted = tmp_path / "encrypted"
+    encrypted.write_text(
+        "-----BEGIN ENCRYPTED PRIVATE KEY-----\nMIIBvTBXBgkqhkiG9w0BBQ0wSjApBgkq\n-----END ENCRYPTED PRIVATE KEY-----\n"
+    )
+    wrong: list[tuple[Any, str]] = [
+        (Tls("/no/such.pem", good.key, good.ca), "tls cert '/no/such.pem': No such file"),
+        (Tls(good.cert, "/no/such.key", good.ca), "tls key '/no/such.key'"),
+        (Tls(good.cert, good.key, "/no/ca.pem"), "tls ca '/no/ca.pem'"),
+        (Tls(good.cert, files["client"].key, good.ca), "key values mismatch"),
+        (Tls(str(nothing), good.key, good.ca), "cannot be used"),
+        (Tls(good.cert, good.key, str(nothing)), "contains no certificate"),
+        (Tls(good.cert, good.key, str(marked)), "begins with a byte order mark"),
+        ("tls", "must be a tenure.cluster.Tls, not str"),
+    ]
+    for tls, text in wrong:
+        with pytest.raises(UsageError) as caught:
+            Credentials(tls)
+        assert text in str(caught.value)
+        assert "hunter2" not in str(caught.value)
+        with pytest.raises(UsageError):
+            connect("127.0.0.1:1", tls=tls)
+    assert issubclass(UsageError, CoordinationError)
+    assert options(good)[0] == "--tls-cert"
+
+
+@pytest.mark.parametrize(
+    ("host", "secure", "is_logged"), [("0.0.0.0", False, True), ("0.0.0.0", True, False), (HOST, False, False)]
+)
+def test_secret_without_tls_logs_warning(
+    host: str, secure: bool, is_logged: bool, credentials: dict[str, Credentials], caplog: pytest.LogCaptureFixture
+) -> None:
+    async def work(env: RealEnv) -> None:
+        (name,) = addresses(1)
+        listen = Address(host, Address.parse(name).port)
+        node = Node(env, name, listen=[listen], tls=credentials["node"] if secure else None)
+        await node.net.start()
+        await node.stop()
+
+    run(work)
+    assert ("wire.open" in caplog.text) is is_logged
+
+
+def test_tls_client_never_falls_back_to_plaintext(credentials: dict[str, Credentials]) -> None:
+    """Otherwise a man-in-the-middle could strip TLS by replying in plaintext."""
+
+    async def work(env: RealEnv) -> None:
+        received: list[bytes] = []
+
+        class Downgrader(asyncio.Protocol):
+            def connection_made(self, transport: Any) -> None:
+                transport.write(frame(pack(["10.0.0.2:7101", b"", b"N" * 16, b"n" * 32, b"", {}])))
+
+            def data_received(self, data: bytes) -> None:
+                received.append(data)
+
+        server = await asyncio.get_running_loop().create_server(Downgrader, HOST, 0)
+        at = Address(HOST, server.sockets[0].getsockname()[1])
+        with pytest.raises(AuthenticationError, match="does not use TLS"):
+            await open_client(env, at, client(), None, 5.0, credentials["client"])
+        server.close()
+        assert b"tenure" not in b"".join(received)
+        assert all(data[:2] == b"\x16\x03" for data in received)
+
+    run(work)
+
+
+@pytest.mark.parametrize("host", [".example", "x" * 64 + ".example", "", "a..b"])
+def test_invalid_host_name_raises_tls_failure(host: str, credentials: dict[str, Credentials]) -> None:
+    with pytest.raises(TlsFailure, match="is not a valid host name for TLS"):
+        credentials["client"].dialing(host).begin()

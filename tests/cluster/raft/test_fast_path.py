@@ -1,0 +1,98 @@
+"""The compiled fast path behaves exactly like the Python functions that it replaces."""
+
+from __future__ import annotations
+
+import zlib
+from functools import partialmethod
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from tenure.cluster.raft import messages, node
+from tests.cluster.raft.lab import Link, World
+from tests.cluster.raft.profiles import PROFILES
+from tests.cluster.raft.sim import Simulation
+from tests.simulation.virtual.python_only import in_python
+
+SEEDS = [5000, *(pytest.param(seed, marks=pytest.mark.long) for seed in (5001, 5002))]
+
+
+class Recorded(Simulation):
+    """A simulation run that computes a checksum over all messages, in the order in which they are sent."""
+
+    messages = 0
+    checksum = 0
+
+    def sent(self, link: Link, sender: str) -> None:
+        self.messages += 1
+        self.checksum = zlib.crc32(link.queues[sender][-1], zlib.crc32(sender.encode(), self.checksum))
+        super().sent(link, sender)
+
+
+def play(profile: str, seed: int) -> tuple[Any, ...]:
+    world = Recorded(seed, PROFILES[profile])
+    world.run()
+    assert not world.checker.violations
+    disks = {name: world[name].drive.files() for name in world.names}
+    return world.messages, world.checksum, len(world.checker.acked), disks
+
+
+@pytest.mark.parametrize("profile", ["base", "storm", "members", "slowdisk", "members1"])
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.timeout(300)
+def test_compiled_and_python_paths_send_and_write_same_bytes(profile: str, seed: int) -> None:
+    compiled = play(profile, seed)
+    with in_python():
+        assert play(profile, seed) == compiled
+
+
+def test_compiled_and_python_paths_compute_same_checksums() -> None:
+    def written() -> object:
+        world = World()
+        world.form()
+        for size in range(400, 560):
+            world.propose("A", "x" * size)
+        return world["A"].drive.files()
+
+    compiled = written()
+    with in_python():
+        assert written() == compiled
+
+
+def messages_handled_in_python(world: World) -> int:
+    """Return the number of messages that Python code handles while a group of three commits ten entries."""
+    with patch.object(messages, "decode", wraps=messages.decode) as decode:
+        for number in range(10):
+            world.propose("A", f"command {number}")
+            for follower in "BC":
+                world.deliver_all("A", follower)
+                world.deliver_all(follower, "A")
+    assert world["A"].raft.status()["commit_index"] == world["A"].last
+    return decode.call_count
+
+
+def test_ordinary_entries_use_fast_path() -> None:
+    world = World()
+    world.form()
+    assert messages_handled_in_python(world) == 0
+    with in_python():
+        world = World()
+    world.form()
+    assert messages_handled_in_python(world) == 40
+
+
+def test_environment_variable_disables_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TENURE_FAST_PATH", "0")
+    world = World()
+    world.form()
+    assert messages_handled_in_python(world) == 40
+
+
+@pytest.mark.parametrize(
+    ("part", "name"), [(part, name) for part, names in node.COMPILED.functions.items() for name in names]
+)
+def test_patching_a_function_disables_fast_path(part: type, name: str) -> None:
+    with patch.object(part, name, partialmethod(vars(part)[name])):
+        assert not node.COMPILED.describes(World()["A"].raft)
+    assert node.COMPILED.describes(World()["A"].raft)

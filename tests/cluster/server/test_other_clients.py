@@ -1,0 +1,115 @@
+"""A client without the admin role cannot release, extend or take over another client's lease."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+import tenure
+import tenure.strategic
+from tenure.cluster.client.backend import raft_of
+from tenure.cluster.embedded import LocalNode
+from tenure.cluster.protocol.codec import pack
+from tenure.cluster.protocol.codes import Op, Status
+from tenure.cluster.protocol.limits import CLIENT_KEY_BYTES
+from tenure.cluster.protocol.operations import ARGUMENTS, LOGGED
+from tests.cluster.server.test_retries import NAME, Client, acquisition, run_on_node
+
+pytestmark = [pytest.mark.quick, pytest.mark.shows("J6")]
+
+HOLDER, OTHER = b"H" * 16, b"O" * 16
+QUERIES: list[list[Any]] = [
+    [Op.STATE, NAME, True],
+    [Op.LEASES, b"", b"", 0, 10],
+    [Op.STATUS],
+    [Op.MEMBERS],
+    [Op.RECORD_GET, NAME],
+    [Op.RECORDS, b"", b"", 10],
+    [Op.RECORD_WATCH, OTHER, b"", 0],
+    [Op.CANDIDATES, NAME],
+    [Op.WATCH, OTHER, b"", 0, True],
+    [Op.EVENTS, b"", 0, True],
+    [Op.WAIT, 0, [int(Op.ACQUIRE), OTHER, NAME, 1_000, 1, 0, 0, b"", b""]],
+    [Op.BACKUP, b"", 0],
+]
+NO_DATA_REPLIES = {
+    Op.PING,
+    Op.CANCEL,
+    Op.TRANSFER,
+    Op.MEMBER_ADD,
+    Op.MEMBER_REMOVE,
+    Op.CLIENT_ENDED,
+    Op.NODE_ENDED,
+    Op.REVOKE_TOKEN,
+}
+
+
+def test_no_reply_leaks_key_of_another_client() -> None:
+    """With the key, a client could report the holder as dead."""
+    assert {query[0] for query in QUERIES} | NO_DATA_REPLIES == set(ARGUMENTS) - LOGGED, (
+        "add the new request type to QUERIES or to NO_DATA_REPLIES"
+    )
+    with tenure.local() as holder:
+        assert holder.register_candidate("job", tenure.strategic.CandidateInfo("holder"), only_if_absent=True)
+        lease = holder.acquire("job", auto_extend=True)
+        assert lease is not None
+        holder.records.put("job", b"value", lease=lease)
+        dispatcher: Any = raft_of(holder).dispatcher
+
+        async def run_queries() -> bytes:
+            other = await Client(dispatcher.link._connector.node, OTHER).open()
+            return pack([await other.answer(other.ask([int(code), *arguments])) for code, *arguments in QUERIES])
+
+        seen = asyncio.run_coroutine_threadsafe(run_queries(), dispatcher._env._loop).result(10)
+        assert b"value" in seen
+        assert dispatcher.new_id()[:CLIENT_KEY_BYTES] not in seen
+
+
+def uses_of(session: int, acq_id: bytes) -> dict[str, list[Any]]:
+    grant = [60_000, 1, 0, session, b"", b""]
+    return {
+        "renew": [int(Op.SESSION_RENEW), session],
+        "acquire": [int(Op.ACQUIRE), acq_id, b"a", *grant],
+        "acquire all": [int(Op.ACQUIRE_ALL), acq_id, [b"b", b"c"], *grant],
+        "wait": [int(Op.WAIT), 1_000, [int(Op.ACQUIRE), acq_id, b"d", *grant]],
+        "elect": [int(Op.ELECT), acq_id, b"e", *grant, 0, 0, 0, 0],
+    }
+
+
+@pytest.mark.parametrize("use", uses_of(0, b""))
+def test_only_owner_can_renew_session(use: str) -> None:
+    """Session ids are visible in listings, and every grant under a session renews it, so grants must be checked too."""
+
+    async def scenario(node: LocalNode) -> None:
+        holder, other = await Client(node, HOLDER).open(), await Client(node, OTHER).open()
+        _, session, _ = await holder.answer(holder.ask([int(Op.SESSION_OPEN), 60_000, b""]))
+        _, own, _ = await other.answer(other.ask([int(Op.SESSION_OPEN), 60_000, b""]))
+        assert (await other.answer(other.ask(uses_of(own, OTHER)["renew"])))[0] == Status.OK
+        assert await other.answer(other.ask(uses_of(session, OTHER)[use])) == [
+            Status.BAD_REQUEST,
+            "this session belongs to another client",
+        ]
+        reconnected = await Client(node, HOLDER).open()
+        answer = await reconnected.answer(reconnected.ask(uses_of(session, HOLDER)[use]))
+        assert answer[0] == (Status.NOT_HELD if use == "elect" else Status.OK)
+
+    run_on_node(scenario)
+
+
+@pytest.mark.parametrize("place", range(3))
+def test_revoking_token_spares_next_holder_in_same_batch(place: int) -> None:
+    async def scenario(node: LocalNode) -> None:
+        admin = await Client(node, HOLDER, "admin").open()
+        token, successor = (await admin.answer(admin.acquire(HOLDER)))[1], HOLDER[:-1] + b"2"
+        operations = [[int(Op.RELEASE), HOLDER, NAME, token, 1], acquisition(successor)]
+        operations.insert(place, revocation := [int(Op.REVOKE_TOKEN), NAME, token, True])
+        for rid in [admin.ask(operation) for operation in operations]:
+            await admin.answer(rid)
+        assert (await admin.answer(admin.ask([int(Op.CHECK), successor, NAME, token + 1])))[0] == Status.OK
+        assert await admin.answer(admin.ask(revocation)) == [Status.OK, 0]
+        other = await Client(node, OTHER).open()
+        assert (await other.answer(other.ask([int(Op.REVOKE_TOKEN), NAME, token + 1, True])))[0] == Status.BAD_REQUEST
+
+    run_on_node(scenario)

@@ -1,0 +1,162 @@
+"""Four gunicorn workers share one node through ``join_or_connect``, and the worker that runs the node is killed."""
+
+from __future__ import annotations
+
+import http.client
+import itertools
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.support import eventually
+from tests.support.nodes import free_ports
+from tests.support.project_files import ROOT
+
+WORKERS = 4
+STARTED_WITHIN_S = 30.0
+# The documented takeover time, and a looser limit for a machine that is busy with other tests.
+BACK_WITHIN_S = 2.0
+BACK_WITHIN_BUSY_S = 6.0
+
+HOOKS = """
+def post_worker_init(worker):
+    from tests.cluster import program_prefork
+    program_prefork.start()
+"""
+
+
+class Line(NamedTuple):
+    at: float
+    pid: int
+    word: str
+    rest: str
+
+
+class Gunicorn:
+    """A running gunicorn server, with access to its workers' event log."""
+
+    def __init__(self, directory: Path, *, preload: bool) -> None:
+        self.event_log = directory / "diary"
+        self.lock = directory / "node.sock.lock"
+        self.log = directory / "log"
+        self.http = directory / "http.sock"
+        (directory / "hooks.py").write_text(HOOKS)
+        (port,) = free_ports(1)
+        environ = {
+            **os.environ,
+            # gunicorn puts its control socket in the home directory.
+            "HOME": str(directory),
+            "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "src")]),
+            "PREFORK_DIARY": str(self.event_log),
+            "PREFORK_DIRECTORY": str(directory),
+            "PREFORK_LISTEN": f"127.0.0.1:{port}",
+        }
+        options = ["--workers", str(WORKERS), "--bind", f"unix:{self.http}", "--config", str(directory / "hooks.py")]
+        command = [sys.executable, "-m", "gunicorn", *options, *(["--preload"] if preload else [])]
+        with self.log.open("wb") as log:
+            self.process = subprocess.Popen(
+                [*command, "tests.cluster.program_prefork:app"],
+                cwd=directory,
+                env=environ,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    def lines(self) -> list[Line]:
+        if not self.event_log.exists():
+            return []
+        split = [line.split(" ", 3) for line in self.event_log.read_text().splitlines()]
+        return [Line(float(at), int(pid), word, "".join(rest)) for at, pid, word, *rest in split]
+
+    def trying(self, since: float) -> set[int]:
+        """Return the workers that have completed an election attempt since this time."""
+        return {line.pid for line in self.lines() if line.word == "tried" and line.at >= since}
+
+    def node(self) -> int:
+        return int(self.lock.read_text())
+
+    def ask(self) -> int:
+        """Send an HTTP request and return the process id of the worker that handled it."""
+        connection = http.client.HTTPConnection("localhost", timeout=10)
+        connection.sock = socket.socket(socket.AF_UNIX)
+        connection.sock.settimeout(10)
+        connection.sock.connect(str(self.http))
+        connection.request("GET", "/")
+        answer = int(connection.getresponse().read())
+        connection.close()
+        return answer
+
+    def shown(self) -> str:
+        return self.log.read_text() + "\n".join(map(str, self.lines()[-40:]))
+
+    def close(self) -> None:
+        self.process.terminate()
+        try:
+            self.process.wait(10)
+        except subprocess.TimeoutExpired:
+            os.killpg(self.process.pid, signal.SIGKILL)
+            self.process.wait()
+
+
+@pytest.fixture(params=[False, True], ids=["", "preload"])
+def gunicorn(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Gunicorn]:
+    # Keep the path short, because the path of a Unix socket is limited to 107 bytes.
+    server = Gunicorn(tmp_path_factory.mktemp("prefork"), preload=request.param)
+    yield server
+    server.close()
+
+
+def share_a_node(gunicorn: Gunicorn, run_s: float, back_within_s: float) -> None:
+    eventually(
+        lambda: len(gunicorn.trying(0.0)) == WORKERS, STARTED_WITHIN_S, f"all workers compete\n{gunicorn.shown()}"
+    )
+    until = time.monotonic() + run_s / 2
+    eventually(lambda: time.monotonic() >= until, run_s)
+    node = gunicorn.node()
+    killed = time.monotonic()
+    os.kill(node, signal.SIGKILL)
+    until = killed + run_s / 2
+    eventually(lambda: time.monotonic() >= until, run_s)
+
+    # All workers continue, including the replacement for the killed one, and another worker now runs the node.
+    since = time.monotonic()
+    eventually(
+        lambda: len(gunicorn.trying(since)) == WORKERS,
+        STARTED_WITHIN_S,
+        f"all workers compete again\n{gunicorn.shown()}",
+    )
+    alive = gunicorn.trying(since)
+    assert node not in alive
+    assert gunicorn.node() in alive
+    assert {gunicorn.ask() for _ in range(20)} <= alive
+
+    # Runs must not overlap, and tokens must increase.
+    lines = sorted(gunicorn.lines())
+    begun = [line for line in lines if line.word == "begins"]
+    ended = {line.rest: line.at for line in lines if line.word == "ends"}
+    assert len(begun) >= run_s / 2, gunicorn.shown()
+    for earlier, later in itertools.pairwise(begun):
+        end = ended.get(earlier.rest, killed if earlier.pid == node else float("inf"))
+        assert end <= later.at, (earlier, later, gunicorn.shown())
+        assert int(earlier.rest) < int(later.rest)
+    gap = next(line.at for line in begun if line.at > killed) - killed
+    assert gap <= back_within_s, (gap, gunicorn.shown())
+    assert not [line for line in lines if line.word == "failed"], gunicorn.shown()
+
+
+def test_workers_share_a_node_that_is_killed_once(gunicorn: Gunicorn) -> None:
+    share_a_node(gunicorn, 6.0, BACK_WITHIN_BUSY_S)
+
+
+@pytest.mark.long
+def test_workers_share_a_node_for_a_minute(gunicorn: Gunicorn) -> None:
+    share_a_node(gunicorn, 60.0, BACK_WITHIN_S)

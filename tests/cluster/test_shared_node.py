@@ -1,0 +1,355 @@
+"""With ``join_or_connect``, one process runs the node, another takes over when it exits, and leases survive.
+
+``test_prefork.py`` tests the same with a real server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Coroutine, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tenure
+import tenure.cluster
+import tenure.types
+from tenure.cluster import shared_node
+from tenure.cluster.platform.env import RealEnv
+from tenure.cluster.platform.files import LockedFile
+from tenure.core.runtime.env import boot_clock
+from tenure.core.runtime.io_thread import IoThread
+from tests.cluster.program_shared_node import join_shared
+from tests.support import eventually
+from tests.support.nodes import free_ports
+from tests.support.project_files import ROOT
+
+# The documented limit is two seconds, but the machine may be busy with other tests.
+BACK_WITHIN_S = 8.0
+
+
+class Site:
+    """The socket, address and data directory that the processes on one machine share."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.socket = directory / "node.sock"
+        (port,) = free_ports(1)
+        self.listen = f"127.0.0.1:{port}"
+        self.peers = ""
+        self.processes: list[subprocess.Popen[str]] = []
+        self.printed: dict[str, str] = {}
+
+    @contextlib.contextmanager
+    def joined(self) -> Iterator[tenure.Coordinator]:
+        """Call ``join_or_connect`` in the test process."""
+        coordinator = join_shared(str(self.socket), self.listen, str(self.directory / "data"), self.peers)
+        yield coordinator
+        coordinator.close(limit=0)
+
+    def node(self) -> int:
+        return int(Path(f"{self.socket}.lock").read_text() or 0)
+
+    def start(self, mode: str = "plain") -> subprocess.Popen[str]:
+        """Start a process and wait until its ``join_or_connect`` call has returned."""
+        process = self.begin(mode)
+        self.wait_joined(process, mode)
+        return process
+
+    def begin(self, mode: str = "plain") -> subprocess.Popen[str]:
+        arguments = [str(self.socket), self.listen, str(self.directory / "data"), mode, self.peers]
+        process = subprocess.Popen(
+            [sys.executable, "-m", "tests.cluster.program_shared_node", *arguments],
+            cwd=ROOT,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        self.processes.append(process)
+        return process
+
+    def wait_joined(self, process: subprocess.Popen[str], mode: str = "plain") -> None:
+        assert process.stdout is not None
+        self.printed = {}
+        while not {"seated", *(["child"] if mode == "fork" else [])} <= set(self.printed):
+            word, _, rest = process.stdout.readline().strip().partition(" ")
+            assert word, "the process has exited"
+            self.printed[word] = rest
+
+    def close(self) -> None:
+        if "child" in self.printed:
+            os.kill(int(self.printed["child"]), signal.SIGKILL)
+        for process in self.processes:
+            process.kill()
+            process.wait()
+            for pipe in (process.stdin, process.stdout):
+                if pipe is not None:
+                    pipe.close()
+
+
+@pytest.fixture
+def sites(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Site]]:
+    """Three sites, as if on separate machines."""
+    made = [Site(tmp_path_factory.mktemp("seats")) for _ in range(3)]
+    yield made
+    for site in made:
+        site.close()
+
+
+@pytest.fixture
+def site(sites: list[Site]) -> Site:
+    return sites[0]
+
+
+def test_sibling_takes_over_and_keeps_its_leases(site: Site) -> None:
+    first = site.start()
+    with site.joined() as coordinator:
+        assert site.node() == first.pid
+        kept = coordinator.acquire("kept", lease_time=30, auto_extend=True)
+        plain = coordinator.acquire("plain", lease_time=30)
+        assert kept is not None
+        assert plain is not None
+        first.kill()
+        begun = boot_clock()
+        assert coordinator.acquire("kept", timeout=BACK_WITHIN_S) is None
+        took_s = boot_clock() - begun
+        assert took_s < BACK_WITHIN_S
+        assert site.node() == os.getpid()
+        assert (kept.confidence, plain.confidence) == ("held", "held")
+        assert isinstance(kept.extend(60), tenure.types.Extended)
+        assert plain.release()
+        later = coordinator.acquire("plain", lease_time=30)
+        assert later is not None
+        assert later.token > plain.token
+
+
+def test_group_keeps_serving_during_a_takeover_on_one_machine(sites: list[Site]) -> None:
+    for site in sites:
+        site.peers = ",".join(each.listen for each in sites)
+    begun = [(site, site.begin()) for site in sites]
+    for site, process in begun:
+        site.wait_joined(process)
+    with sites[0].joined() as coordinator:
+        held = coordinator.acquire("held", lease_time=60, auto_extend=True)
+        assert held is not None
+        begun[0][1].kill()
+        assert isinstance(held.extend(120), tenure.types.Extended)
+        eventually(lambda: sites[0].node() == os.getpid(), BACK_WITHIN_S)
+        eventually(lambda: _all_connected(coordinator), BACK_WITHIN_S, "three members again")
+        assert held.confidence == "held"
+
+
+def _all_connected(coordinator: tenure.Coordinator) -> bool:
+    status = coordinator.status()
+    return len(status.members) == 3 and all(member["connected"] for member in status.members)
+
+
+def test_closed_node_hands_over_to_a_sibling(site: Site) -> None:
+    with site.joined():
+        assert site.node() == os.getpid()
+        other = site.start()
+    eventually(lambda: site.node() == other.pid, BACK_WITHIN_S)
+    with site.joined() as again:
+        assert again.acquire("job", timeout=BACK_WITHIN_S) is not None
+        assert site.node() == other.pid
+
+
+def test_lease_expires_normally_across_a_takeover(site: Site) -> None:
+    other = site.start()
+    with site.joined() as coordinator:
+        held = coordinator.acquire("job", lease_time=2.0)
+        other.kill()
+        waited = coordinator.acquire("job", wait_time=20.0)
+        assert waited is not None
+        assert held is not None
+        assert held.lost.is_set()
+        assert waited.token > held.token
+
+
+@pytest.mark.shows("D2")
+def test_forked_child_does_not_block_the_takeover(site: Site) -> None:
+    parent = site.start("fork")
+    assert site.node() == parent.pid
+    assert site.printed["granted"] == "True"
+    with site.joined() as coordinator:
+        # The child survives, and it inherited the lock, the sockets and the connection from this process.
+        parent.kill()
+        parent.wait()
+        assert coordinator.acquire("job", timeout=BACK_WITHIN_S) is not None
+        assert site.node() in (os.getpid(), int(site.printed["child"]))
+
+
+@pytest.mark.shows("H1")
+def test_deleted_socket_and_lock_file_are_recreated(site: Site) -> None:
+    """tmpwatch or a deploy script may delete these files, which must not stop a new worker from starting."""
+    first = site.start()
+    with site.joined() as sibling:
+        lock = Path(f"{site.socket}.lock")
+        for path in (site.socket, lock):
+            path.unlink()
+        newcomer = site.start()
+        eventually(lambda: lock.exists() and site.node() == first.pid, 10, "the node's process has its lock file again")
+        eventually(site.socket.exists, 10, "the socket is there again")
+        with site.joined() as later:
+            lease = later.acquire("job", lease_time=30)
+            assert lease is not None
+            assert sibling.acquire("job") is None
+            first.kill()
+            eventually(lambda: site.node() in (os.getpid(), newcomer.pid), BACK_WITHIN_S, "another process takes over")
+            assert isinstance(lease.extend(60), tenure.types.Extended)
+
+
+def test_asyncio_join_or_connect(site: Site) -> None:
+    async def main() -> list[Any]:
+        options: dict[str, Any] = {"single": True, "data_dir": str(site.directory / "data")}
+        one = await tenure.aio.join_or_connect(site.socket, site.listen, **options)
+        other = await tenure.aio.join_or_connect(f"unix:{site.socket}", site.listen, **options)
+        outcomes = [await coordinator.acquire("job") for coordinator in (one, other)]
+        for coordinator in (one, other):
+            await coordinator.close(limit=0)
+        return outcomes
+
+    granted, refused = asyncio.run(main())
+    assert granted.token > 0
+    assert refused is None
+
+
+def test_node_and_sibling_raise_unavailable_without_a_majority(site: Site) -> None:
+    (elsewhere,) = free_ports(1)
+
+    async def main() -> list[Any]:
+        joins = [
+            tenure.aio.join_or_connect(
+                site.socket, site.listen, f"127.0.0.1:{elsewhere}", ephemeral=True, ready_timeout=1.5
+            )
+            for _ in range(2)
+        ]
+        return list(await asyncio.gather(*joins, return_exceptions=True))
+
+    assert [type(outcome) for outcome in asyncio.run(main())] == [tenure.Unavailable] * 2
+    assert not site.socket.exists()
+
+
+def test_invalid_socket_path_or_address_is_rejected(site: Site) -> None:
+    def refused(socket_path: str, listen: str = "127.0.0.1:1") -> str:
+        with pytest.raises(tenure.UsageError) as caught:
+            tenure.cluster.join_or_connect(socket_path, listen, single=True, data_dir=str(site.directory / "data"))
+        return str(caught.value)
+
+    assert "pass an absolute path" in refused("node.sock")
+    assert "lock file /no/such/place/node.sock.lock" in refused("/no/such/place/node.sock")
+    assert "contains an invalid character" in refused(f"{site.socket}\0")
+    with tenure.join(site.listen, single=True, ephemeral=True):
+        assert "in use" in refused(str(site.socket), site.listen)
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"single": "yes"},
+        {"ephemeral": 1},
+        {"insecure": "no"},
+        {"data_dir": 5},
+        {"data_dir": "a\0b"},
+        {"peers": 5},
+        {"peers": [5]},
+        {"listen": None},
+    ],
+)
+def test_invalid_argument_is_rejected(site: Site, given: dict[str, Any]) -> None:
+    arguments = {"listen": site.listen, "single": "peers" not in given, **given}
+    with pytest.raises(tenure.UsageError, match=next(iter(given)).removesuffix("s")):
+        tenure.cluster.join_or_connect(site.socket, **arguments)
+    with pytest.raises(tenure.UsageError, match=next(iter(given)).removesuffix("s")):
+        tenure.join(**arguments)
+
+
+@pytest.mark.parametrize("trouble", [OSError(errno.EMFILE, "too many open files"), MemoryError(), ValueError()])
+def test_takeover_is_retried_after_an_error(site: Site, trouble: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
+    failed: list[str] = []
+
+    def failing(path: str) -> LockedFile:
+        if not failed:
+            failed.append(path)
+            raise trouble
+        return LockedFile(path)
+
+    with site.joined() as node, site.joined() as other:
+        monkeypatch.setattr(shared_node, "LockedFile", failing)
+        eventually(lambda: failed, 5, "a failed attempt")
+        node.close()
+        assert other.acquire("job", timeout=20) is not None
+
+
+@pytest.mark.shows("J9")
+def test_backoff_grows_while_the_takeover_fails(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    tried: list[float] = []
+
+    def failing(path: str) -> LockedFile:
+        tried.append(boot_clock())
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(shared_node, "FAILURE_BACKOFF_S", 0.01)
+    with site.joined(), site.joined():
+        monkeypatch.setattr(shared_node, "LockedFile", failing)
+        eventually(lambda: len(tried) >= 7, 10, "seven attempts")
+    assert tried[6] - tried[0] > 0.6
+
+
+def test_node_starts_if_its_pid_cannot_be_written(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The socket's directory may be full, /tmp for instance, while the data directory's disk is not."""
+    write = os.pwrite
+
+    def full(fd: int, data: bytes, offset: int) -> int:
+        if data == f"{os.getpid()}\n".encode():
+            raise OSError(errno.ENOSPC, "no space left on device")
+        return write(fd, data, offset)
+
+    monkeypatch.setattr(os, "pwrite", full)
+    with site.joined() as node:
+        assert node.acquire("job") is not None
+
+
+def test_unexpected_error_is_raised_instead_of_hanging(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    def failing(path: str) -> LockedFile:
+        raise ZeroDivisionError
+
+    monkeypatch.setattr(shared_node, "LockedFile", failing)
+    with pytest.raises(ZeroDivisionError), site.joined():
+        pass
+
+
+@pytest.mark.parametrize("way", ["join", "join_or_connect"])
+def test_interrupt_during_startup_leaves_no_lock_behind(site: Site, way: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    data = site.directory / "data"
+    place = [site.listen] if way == "join" else [site.socket, site.listen]
+
+    def begin() -> tenure.Coordinator:
+        coordinator: tenure.Coordinator = getattr(tenure if way == "join" else tenure.cluster, way)(
+            *place, single=True, data_dir=data
+        )
+        return coordinator
+
+    def interrupted(io: IoThread[RealEnv], work: Coroutine[Any, Any, Any]) -> None:
+        io.start(work)
+        eventually((data / "lock").exists, 10, "the node's lock file exists")
+        raise KeyboardInterrupt
+
+    begin().close(limit=0)
+    for turn in range(3):
+        (data / "lock").unlink()
+        with monkeypatch.context() as patched:
+            patched.setattr(IoThread, "run", interrupted)
+            with pytest.raises(KeyboardInterrupt):
+                begin()
+        with begin() as coordinator:
+            lease = coordinator.acquire(f"job/{turn}")
+            assert lease is not None
+            lease.release()

@@ -1,0 +1,48 @@
+"""The data classes of the reference model: leases, sessions and acquire parameters."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from tests.ext.table.model_candidates import Claim
+
+
+@dataclass(eq=False)
+class Lease:
+    acq_id: bytes
+    name: bytes
+    slot: int
+    token: int
+    granted: int
+    deadline: int
+    lease_ms: int
+    min_ms: int
+    max_leaders: int
+    session: int
+    node_id: bytes
+    metadata: bytes
+    revoked: bool = False
+    dead: bool = False
+
+
+@dataclass(eq=False)
+class Session:
+    id: int
+    deadline: int
+    lease_ms: int
+    node_id: bytes
+    revoked_count: int = 0
+
+
+@dataclass(frozen=True)
+class Terms:
+    """The parameters of an ACQUIRE, ACQUIRE_ALL or ELECT operation."""
+
+    acq_id: bytes
+    lease_ms: int
+    max_leaders: int
+    min_ms: int
+    session: int
+    node_id: bytes
+    metadata: bytes
+    claim: Claim | None = None  # Set only for ELECT.

@@ -1,0 +1,271 @@
+"""Test the files in ``monitoring/`` with promtool, and with a real Prometheus that scrapes real nodes.
+
+These tests need the ``promtool`` and ``prometheus`` executables.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+import threading
+import urllib.parse
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import prometheus_client
+import pytest
+
+import tenure
+import tenure.observe
+from tenure.cluster import metrics
+from tenure.core.holder_metrics import NAME_GAUGES
+from tenure.jobs.health import PROBLEM_KINDS
+from tenure.observe.metrics import COUNTERS, HISTOGRAMS
+from tests.cluster.faults.support_machine import small_disk
+from tests.cluster.support_metrics import MeteredGroup, fetch
+from tests.docs.markdown import anchors, typed
+from tests.support import eventually
+from tests.support.nodes import free_ports
+from tests.support.project_files import ROOT, read
+
+RULES, JOB_RULES = "monitoring/alerts.yml", "monitoring/job_alerts.yml"
+NODES, PAGE = typed("docs/monitoring.md", "10.0.0.1:9101"), typed("docs/monitoring.md", "tenure-jobs")
+DASHBOARD = json.loads(read("monitoring/dashboard.json"))
+EXPRESSIONS = [target["expr"] for panel in DASHBOARD["panels"] for target in panel.get("targets", ())]
+QUERIES = [re.sub(r"\$job|\$names", "tenure", query) for query in EXPRESSIONS if re.search(r"\$job|\$names", query)]
+JOB_QUERIES = [query.replace("$page", "tenure-jobs") for query in EXPRESSIONS if "$page" in query]
+
+SLOW_SYNC = """
+#include <sys/syscall.h>
+#include <unistd.h>
+
+int fdatasync(int file) {
+    usleep(150000);
+    return syscall(SYS_fdatasync, file);
+}
+"""
+
+
+def needs(program: str, package: str = "prometheus") -> str:
+    found = shutil.which(program)
+    if found is None:
+        pytest.skip(f"{program} is not installed: Debian's package {package} has it")
+    return found
+
+
+def test_every_alert_has_a_severity_and_a_runbook() -> None:
+    rules = re.findall(r"- alert: (\w+)\n(.*?)(?=\n\n|\Z)", f"{read(RULES)}\n{read(JOB_RULES)}", re.DOTALL)
+    assert len(rules) == 24
+    for name, rule in rules:
+        page, _, anchor = re.search(r"runbook: (\S+)", rule).group(1).partition("#")  # type: ignore[union-attr]
+        assert anchor == name.lower()
+        assert anchor in anchors(page)
+        severity = re.search(r"severity: (page|ticket)", rule).group(1)  # type: ignore[union-attr]
+        assert f"### {name}\n\n*{severity.capitalize()}.*" in read(page)
+
+
+def test_every_kind_of_problem_has_an_alert_and_a_panel() -> None:
+    for text in (read(JOB_RULES), "\n".join(JOB_QUERIES)):
+        assert set("|".join(re.findall(r'kind=~?"(.*?)"', text)).split("|")) == set(PROBLEM_KINDS)
+
+
+def test_rules_and_dashboard_use_metrics_that_exist() -> None:
+    served = {*metrics.GAUGES, *metrics.COUNTERS, *metrics.MEMBER_GAUGES, *NAME_GAUGES, "refused_total", "backend_up"}
+    served |= {f"{name}_total" for name in COUNTERS} | {
+        f"{name}_{part}" for name in HISTOGRAMS for part in ("count", "sum", "bucket")
+    }
+    pytest.importorskip("starlette")
+    from tenure.web.responses import gauges
+
+    of_jobs = set(re.findall(r"# TYPE tenure_(\w+)", gauges([])))
+    of_workers = {*(f"{name}_total" for name in COUNTERS), *HISTOGRAMS}
+    assert of_jobs == set(re.findall(r"^\| `tenure_(jobs?_\w+)", read("docs/monitoring.md"), re.MULTILINE)) - of_workers
+    served |= of_jobs
+    rules = re.findall(r"expr:.*|^ {10}\S.*", read(RULES) + read(JOB_RULES), re.MULTILINE)
+    used = set(re.findall(r"(?<!:)\btenure_(\w+)", "\n".join([*rules, *EXPRESSIONS])))
+    assert len(used) > 10
+    assert used <= served
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["check", "rules", "alerts.yml", "job_alerts.yml"],
+        ["test", "rules", "alerts_test.yml", "alerts_slow_test.yml", "job_alerts_test.yml"],
+    ],
+)
+def test_promtool_accepts_the_rules(command: list[str]) -> None:
+    result = subprocess.run(
+        [needs("promtool"), *command], cwd=ROOT / "monitoring", capture_output=True, text=True, timeout=60, check=False
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+class Prometheus:
+    def __init__(self, address: str) -> None:
+        self._address = address
+
+    def ask(self, path: str, **query: str) -> Any:
+        """Return the data of an API response, or None while Prometheus is still starting."""
+        try:
+            return json.loads(fetch(f"http://{self._address}/api/v1/{path}?{urllib.parse.urlencode(query)}"))["data"]
+        except OSError:
+            return None
+
+    def query(self, expression: str) -> Any:
+        """Return the current series for an expression, or an empty list while Prometheus is still starting."""
+        return (self.ask("query", query=expression) or {"result": []})["result"]
+
+    def alerts(self) -> set[tuple[str, str]]:
+        """Return all pending and firing alerts as (alert name, member or lease name)."""
+        found = (self.ask("alerts") or {"alerts": []})["alerts"]
+        return {
+            (each["labels"]["alertname"], each["labels"].get("member") or each["labels"].get("name", ""))
+            for each in found
+        }
+
+
+@contextmanager
+def prometheus(
+    directory: Path, targets: list[str], rules: str = read(RULES), scrape: str = NODES
+) -> Iterator[Prometheus]:
+    (port,) = free_ports(1)
+    config = "global: {scrape_interval: 1s, evaluation_interval: 1s}\nrule_files: [alerts.yml]\n"
+    scrapes = re.sub(r"\[.*\]", json.dumps(targets), scrape)
+    (directory / "alerts.yml").write_text(rules)
+    (directory / "prometheus.yml").write_text(config + scrapes)
+    command = [
+        needs("prometheus"),
+        "--config.file=prometheus.yml",
+        "--storage.tsdb.path=data",
+        f"--web.listen-address=127.0.0.1:{port}",
+    ]
+    with (directory / "prometheus.log").open("w") as log:
+        process = subprocess.Popen(command, cwd=directory, stdout=log, stderr=log)
+    try:
+        yield Prometheus(f"127.0.0.1:{port}")
+    finally:
+        process.kill()
+        process.wait()
+
+
+@pytest.mark.long
+def test_alerts_for_frequent_elections_and_lost_leases(tmp_path: Path) -> None:
+    needs("prometheus")
+    (port,) = free_ports(1)
+    registry = prometheus_client.CollectorRegistry()
+    program, thread = prometheus_client.start_http_server(port, "127.0.0.1", registry)
+    try:
+        with (
+            MeteredGroup(tmp_path) as group,
+            prometheus(tmp_path, [*group.metrics.values(), f"127.0.0.1:{port}"]) as server,
+        ):
+            eventually(lambda: server.query("tenure_raft_term"), 60.0, "Prometheus scrapes the nodes")
+            with tenure.connect(group.endpoints, role="admin") as coordinator:
+                elector = tenure.LeaderElector(
+                    coordinator,
+                    tenure.ElectionOptions(lease_time=1.0),
+                    metrics=tenure.observe.metrics.PrometheusMetrics(registry),
+                )
+
+                def work() -> None:
+                    lease = tenure.current_lease()
+                    assert isinstance(lease, tenure.Lease)
+                    lease.lost.wait(20)
+
+                result = elector.run_if_leader_result("import", work)
+                assert isinstance(result, tenure.LeaseLost)
+                term = coordinator.status().term
+                for more in range(1, 6):
+                    coordinator.transfer_leadership()
+                    # Prometheus counts changes between scrapes.
+                    scraped = partial(server.query, f"min(tenure_raft_term) >= {term + more}")
+                    eventually(scraped, 30.0, "Prometheus has scraped the new term")
+            expected = {("TenureLeaderChangesOften", ""), ("TenureRunNearsItsLease", ""), ("TenureLeasesLost", "")}
+            eventually(lambda: expected <= server.alerts(), 30.0, "three alerts")
+    finally:
+        program.shutdown()
+        program.server_close()
+        thread.join()
+
+
+@pytest.mark.long
+def test_dashboard_has_data_and_alerts_fire_for_dead_nodes_and_free_leases(tmp_path: Path) -> None:
+    needs("prometheus")
+    with (
+        MeteredGroup(tmp_path, names="poll,nightly-report") as group,
+        prometheus(tmp_path, list(group.metrics.values())) as server,
+    ):
+        with tenure.connect(group.endpoints) as coordinator:
+            tenure.LeaderElector(coordinator).run_if_leader("nightly-report", int)
+            assert coordinator.acquire("poll", lease_time=300) is not None
+        # No request was refused, so those queries have no data.
+        queries = [query for query in QUERIES if "refused" not in query]
+        eventually(lambda: all(map(server.query, queries)), 60.0, "data")
+        eventually(lambda: not server.alerts(), 30.0, "no alerts")
+        with tenure.connect(group.endpoints, role="admin") as operator:
+            operator.revoke("poll", force=True)
+        eventually(lambda: server.alerts() == {("TenureNobodyLeads", "poll")}, 30.0, "a free lock")
+        first, second = group.followers()
+        first.kill()
+        eventually(lambda: ("TenureMemberGone", first.address) in server.alerts(), 30.0, "a member is gone")
+        second.kill()
+        eventually(lambda: ("TenureNoQuorum", "") in server.alerts(), 30.0, "no majority")
+
+
+@pytest.mark.long
+def test_alerts_for_full_disk_slow_disk_and_hung_run(tmp_path: Path) -> None:
+    needs("prometheus")
+    library = tmp_path / "slow_sync.so"
+    compiler = [needs("cc", "gcc"), "-shared", "-fPIC", "-x", "c", "-", "-o", str(library)]
+    subprocess.run(compiler, input=SLOW_SYNC, text=True, timeout=60, check=True)
+    # Alert on a hung run after two seconds instead of six hours.
+    rules = read(RULES).replace("6 * 3600", "2")
+    group = MeteredGroup(tmp_path, 1, "nightly-report")
+    (node,) = group.nodes
+    over = threading.Event()
+    with small_disk(node.data_dir, 64 << 20) as disk:
+        node.prefix = disk.prefix
+        node.environ["LD_PRELOAD"] = str(library)
+        node.options = (*node.options, "--durability", "fsync")
+        with (
+            prometheus(tmp_path, list(group.metrics.values()), rules) as server,
+            group,
+            tenure.connect(group.endpoints) as coordinator,
+            tenure.scheduled(coordinator, "nightly-report", every=0.1)(lambda due: over.wait(120)),
+        ):
+            expected = {
+                ("TenureDiskNearlyFull", ""),
+                ("TenureDiskSlow", ""),
+                ("TenureRunWithoutEnd", "nightly-report"),
+            }
+            try:
+                eventually(lambda: server.alerts() == expected, 30.0, "three alerts")
+            finally:
+                over.set()
+
+
+@pytest.mark.long
+def test_job_alerts_and_panels_work_on_a_store(tmp_path: Path) -> None:
+    needs("prometheus")
+    from tests.web.support import serving
+    from tests.web.support_shop import shop
+
+    with shop(f"sqlite:///{tmp_path}/shop.db") as coordinator, ExitStack() as page:
+        tenure.job(coordinator, "lost")(print).submit("a")
+        address = page.enter_context(serving(coordinator)).removeprefix("http://")
+        with prometheus(tmp_path, [address], read(JOB_RULES), PAGE) as server:
+            expected = {
+                ("TenureJobFailed", "exchange-rates"),
+                ("TenureJobInDoubt", "receipts"),
+                ("TenureJobNoWorker", "lost"),
+            }
+            eventually(lambda: server.alerts() == expected, 60.0, "three alerts")
+            assert all(map(server.query, JOB_QUERIES))
+            page.close()
+            eventually(lambda: server.alerts() == {("TenureJobsUnknown", "")}, 60.0, "the dashboard is down")

@@ -1,0 +1,18 @@
+"""The public names, signatures and commands only change on purpose."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.project.public_api import SNAPSHOT, describe
+
+pytestmark = pytest.mark.quick
+
+
+def test_public_api_matches_the_snapshot() -> None:
+    now, stored = set(describe()), set(SNAPSHOT.read_text().splitlines())
+    changes = [f"- {line}" for line in sorted(stored - now)] + [f"+ {line}" for line in sorted(now - stored)]
+    advice = (
+        "If this is intended, follow the deprecation policy in CHANGELOG.md and run python -m tests.project.public_api."
+    )
+    assert not changes, "\n".join(["The public API has changed:", *changes, advice])

@@ -1,0 +1,121 @@
+"""Run the simulation for one seed and check the result."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import random
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from tenure.cluster.storage import Durability
+from tests.simulation.cluster.faults import Faults
+from tests.simulation.cluster.group_settings import applied_settings, drawn_settings
+from tests.simulation.cluster.violation import Violation
+from tests.simulation.cluster.world import World
+from tests.simulation.history import recorder
+from tests.simulation.history.checker import check
+
+TASKS_PER_WORKER = 3
+WORK_ENDS_S = 60.0
+"""Long enough for the longest wait plus the longest time that a client holds a lease."""
+
+
+@dataclass(frozen=True)
+class SimulationResult:
+    """The result of one run. The same seed always gives the same result."""
+
+    seed: int
+    seconds: float
+    counts: Counter[str]
+    fingerprint: str
+
+
+def run(
+    seed: int,
+    seconds: float = 20.0,
+    nodes: int = 0,
+    workers: int = 3,
+    *,
+    history: Path | None = None,
+    durability: Durability = "fsync",
+    injector: Callable[[World], Faults] = Faults,
+    work: str = "all",
+) -> SimulationResult:
+    """Run the simulation for one seed.
+
+    Args:
+        nodes: the group size, or 0 to let the seed choose it.
+        history: where to save the clients' history if the run fails.
+        injector: creates the fault injector. The default injects random faults.
+        work: the client workload, a key of ``work.WORKS``.
+
+    Raises:
+        Violation: an invariant does not hold, or the system does not recover.
+    """
+    rng = random.Random(seed)
+    settings = drawn_settings(rng, nodes)
+    with applied_settings(settings), _no_collection():
+        world = World(rng, settings, workers, durability, work)
+        try:
+            world.loop.run_until_complete(_play(world, injector(world), seconds))
+            world.raise_failure()
+            violations = check(world.history.events)
+            if violations:
+                raise Violation("the history is invalid: " + "; ".join(violations[:5]))
+            return SimulationResult(
+                seed, world.loop.time(), world.counts + world.observer.counts, world.observer.fingerprint()
+            )
+        except Exception as failure:
+            if history is not None:
+                recorder.save(world.history.events, history)
+            # Report the first violation, because it stops a node and later errors are only consequences.
+            if world.failure is not None and failure is not world.failure:
+                raise world.failure from failure
+            raise
+        finally:
+            world.close()
+
+
+@contextmanager
+def _no_collection() -> Iterator[None]:
+    """Defer garbage collection until the end of the run.
+
+    Collecting takes about a tenth of the run time, and one run creates little garbage. Deferring it also means that
+    finalizers run at the same point every time a seed is run.
+    """
+    collects = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if collects:
+            gc.enable()
+            gc.collect()
+
+
+async def _wait_for_clients(working: Sequence[asyncio.Future[None]]) -> None:
+    """Check liveness: every pending call must return or raise."""
+    done, late = await asyncio.wait(working, timeout=WORK_ENDS_S)
+    for task in done:
+        task.result()
+    if late:
+        raise Violation(f"{len(late)} clients are still waiting for a reply {WORK_ENDS_S:g} s after the last fault")
+
+
+async def _play(world: World, faults: Faults, seconds: float) -> None:
+    await world.begin()
+    until = world.loop.time() + seconds
+    working = [asyncio.ensure_future(worker.work(until)) for worker in world.workers for _ in range(TASKS_PER_WORKER)]
+    try:
+        await faults.run(until)
+        await faults.repair()
+        await _wait_for_clients(working)
+        await world.settle()
+        await world.check_liveness()
+    finally:
+        for task in working:
+            task.cancel()

@@ -1,0 +1,169 @@
+"""Helpers for the architecture tests, which list the project's files and analyze their imports and functions."""
+
+from __future__ import annotations
+
+import ast
+import re
+import subprocess
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@cache
+def project_files() -> tuple[str, ...]:
+    """Return the paths of all tracked and untracked files that git does not ignore, relative to the root."""
+    listed = subprocess.run(
+        ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    return tuple(sorted({name for name in listed.stdout.split("\0") if name and (ROOT / name).is_file()}))
+
+
+@cache
+def committed_files() -> tuple[str, ...]:
+    """Return the paths of the files that git tracks."""
+    listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True)
+    return tuple(sorted(name for name in listed.stdout.split("\0") if name))
+
+
+def files(*tops: str, suffixes: tuple[str, ...] = (".py",)) -> list[str]:
+    """Return the project's files that have one of the suffixes and are in, or equal to, one of ``tops``."""
+    return [
+        name
+        for name in project_files()
+        if name.endswith(suffixes) and any(name == top or name.startswith(top + "/") for top in tops)
+    ]
+
+
+@cache
+def read(name: str) -> str:
+    return (ROOT / name).read_text(encoding="utf-8")
+
+
+@cache
+def tree(name: str) -> ast.Module:
+    return ast.parse(read(name), name)
+
+
+@cache
+def nodes(name: str) -> tuple[ast.AST, ...]:
+    """Return every node of a file's syntax tree."""
+    return tuple(ast.walk(tree(name)))
+
+
+class Import(NamedTuple):
+    """One import. ``module`` is ``a.b`` for both ``import a.b`` and ``from a.b import X``."""
+
+    file: str
+    line: int
+    module: str
+    for_types: bool
+
+
+@cache
+def imports(name: str) -> tuple[Import, ...]:
+    """Return every import in a file, including inside functions. ``for_types`` marks those under TYPE_CHECKING."""
+    typed: set[int] = set()
+    for node in nodes(name):
+        if isinstance(node, ast.If) and ast.unparse(node.test) in ("TYPE_CHECKING", "typing.TYPE_CHECKING"):
+            typed.update(id(inner) for inner in ast.walk(node))
+    found = []
+    for node in nodes(name):
+        if isinstance(node, ast.Import):
+            found += [Import(name, node.lineno, alias.name, id(node) in typed) for alias in node.names]
+        elif isinstance(node, ast.ImportFrom):
+            module = "." * node.level + (node.module or "")
+            found.append(Import(name, node.lineno, module, id(node) in typed))
+    return tuple(found)
+
+
+def module_of(name: str) -> str:
+    """Return the module name for the path of a source file, such as ``tenure.cluster.node``."""
+    path = name.rpartition(".")[0].removesuffix("/__init__").removeprefix("src/")
+    return ("tenure." if name.startswith("cluster") else "") + path.replace("/", ".")
+
+
+def import_circles(names: list[str], ignored: tuple[str, str]) -> list[set[str]]:
+    """Return the groups of modules that form import cycles, counting imports in functions and for type checking.
+
+    ``ignored`` is one import to disregard, given as (importing module, imported module).
+    """
+    found = {module_of(name): name for name in names}
+    imported = {
+        module: {
+            inner if inner in found else outer
+            for node in nodes(name)
+            if isinstance(node, (ast.Import, ast.ImportFrom))
+            for alias in node.names
+            for outer in [alias.name if isinstance(node, ast.Import) else node.module or ""]
+            for inner in [f"{outer}.{alias.name}"]
+        }
+        & found.keys() - {module}
+        for module, name in found.items()
+    }
+    imported[ignored[0]].remove(ignored[1])
+    reached = imported
+    while (
+        further := {module: seen.union(*(reached[each] for each in seen)) for module, seen in reached.items()}
+    ) != reached:
+        reached = further
+    circles = {
+        frozenset(other for other in seen if module in reached[other])
+        for module, seen in reached.items()
+        if module in seen
+    }
+    return sorted(map(set, circles), key=sorted)
+
+
+CYTHON_IMPORT = re.compile(r"^\s*(?:from\s+([\w.]+)\s+(c?import)\b|(c?import)\s+([\w.]+))", re.MULTILINE)
+
+
+def cython_imports(name: str) -> Iterator[tuple[str, bool]]:
+    """Yield ``(module, is_cimport)`` for each import in a Cython file."""
+    for found in CYTHON_IMPORT.finditer(read(name)):
+        module, kind, kind_too, module_too = found.groups()
+        yield module or module_too, (kind or kind_too) == "cimport"
+
+
+def function_lengths(name: str) -> Iterator[tuple[str, int, int]]:
+    """Yield ``(name, first line, number of lines)`` for every function in a Python file, excluding decorators."""
+    # Bypass the cache, because keeping the trees of all files would slow down every later garbage collection.
+    pending: list[ast.AST] = [ast.parse(read(name), name)]
+    while pending:
+        node = pending.pop()
+        pending += [child for child in ast.iter_child_nodes(node) if not isinstance(child, ast.expr)]
+        if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
+            assert node.end_lineno is not None
+            yield node.name, node.lineno, node.end_lineno - node.lineno + 1
+
+
+CYTHON_FUNCTION = re.compile(r"^(\s*)(?:async\s+def|def|cdef|cpdef)\s[^=]*\(.*$")
+
+
+def cython_function_lengths(name: str) -> Iterator[tuple[str, int, int]]:
+    """Like ``function_lengths``, but for a Cython file. The end of a function is found by its indentation."""
+    lines = read(name).splitlines()
+    for at, line in enumerate(lines):
+        found = CYTHON_FUNCTION.match(line)
+        if not found:
+            continue
+        depth = len(found.group(1))
+        # A signature may span several lines, and the last of them may be indented no deeper than the function.
+        head = at
+        while head < len(lines) - 1 and not lines[head].rstrip().endswith(":"):
+            head += 1
+        last = head
+        for below in range(head + 1, len(lines)):
+            text = lines[below]
+            if text.strip() and not text.strip().startswith("#"):
+                if len(text) - len(text.lstrip()) <= depth:
+                    break
+                last = below
+        yield line.strip(), at + 1, last - at + 1

@@ -1,0 +1,193 @@
+"""Local servers for the examples that use the real ``stripe`` package and SMTP."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from email import message_from_bytes
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any, Literal, NamedTuple
+from urllib.parse import parse_qsl
+
+import pytest
+
+from tests.support.nodes import free_ports
+
+# The usual Stripe setup of an application, but pointing at the local server.
+CONFIGURE_STRIPE = """
+import os, stripe
+stripe.api_key, stripe.api_base, stripe.enable_telemetry = "sk_test_example", os.environ["STRIPE_API_BASE"], False
+"""
+
+
+class StripeServer(ThreadingHTTPServer):
+    """A fake Stripe API that creates payments and returns the same payment for a repeated idempotency key.
+
+    Attributes:
+        requests: the customer of every request, including repeated and rejected ones.
+        rate_limit: the number of requests accepted per second. The others get status 429.
+        retry_after: the ``Retry-After`` header of those responses.
+        declined: the customers whose cards are declined.
+        hangs_for: a customer whose first request takes effect but gets no response. ``hanging`` is set when that
+            happens.
+    """
+
+    request_queue_size = 128
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), _StripeHandler)
+        self.requests: list[str] = []
+        self.payments: dict[str, dict[str, str]] = {}
+        self.latency_s, self.rate_limit = 0.0, math.inf
+        self.retry_after: str | None = None
+        self.declined: set[str] = set()
+        self.hangs_for: str | None = None
+        self.hanging, self.closing = threading.Event(), threading.Event()
+        self._accepted_at: deque[float] = deque()
+        self._lock = threading.Lock()
+
+    def charged(self) -> list[str]:
+        """The customer of each payment, sorted."""
+        with self._lock:
+            return sorted(payment["customer"] for payment in self.payments.values())
+
+    def answer(self, customer: str, key: str) -> tuple[int, object] | None:
+        with self._lock:
+            self.requests.append(customer)
+            now = time.monotonic()
+            while self._accepted_at and self._accepted_at[0] < now - 1:
+                self._accepted_at.popleft()
+            if len(self._accepted_at) >= self.rate_limit:
+                return 429, {"error": {"type": "invalid_request_error", "code": "rate_limit", "message": "Slow down"}}
+            self._accepted_at.append(now)
+            if customer in self.declined:
+                return 402, {"error": {"type": "card_error", "code": "card_declined", "message": "Declined"}}
+            new = {"id": f"pi_{len(self.payments)}", "object": "payment_intent", "customer": customer}
+            payment = self.payments.setdefault(key, new)
+            if customer == self.hangs_for and not self.hanging.is_set():
+                self.hanging.set()
+                return None
+            return 200, payment
+
+
+class _StripeHandler(BaseHTTPRequestHandler):
+    server: StripeServer
+
+    def do_POST(self) -> None:
+        form = dict(parse_qsl(self.rfile.read(int(self.headers["Content-Length"])).decode()))
+        if "customer" not in form:
+            # The client was killed while it was sending.
+            return
+        answer = self.server.answer(form["customer"], self.headers["Idempotency-Key"])
+        self.server.closing.wait(None if answer is None else self.server.latency_s)
+        if answer is None:
+            return
+        status, body = answer[0], json.dumps(answer[1]).encode()
+        self.send_response(status)
+        self.send_header("Content-Length", str(len(body)))
+        if status == 429 and self.server.retry_after is not None:
+            self.send_header("Retry-After", self.server.retry_after)
+        self.end_headers()
+        self.wfile.write(body)
+
+    def handle(self) -> None:
+        with suppress(ConnectionError):
+            super().handle()
+
+    def log_message(self, format: str, *args: object) -> None:
+        """Print nothing."""
+
+
+@contextmanager
+def running_stripe() -> Iterator[StripeServer]:
+    pytest.importorskip("stripe")
+    with StripeServer() as server:
+        thread = threading.Thread(target=server.serve_forever, args=(0.02,))
+        thread.start()
+        try:
+            yield server
+        finally:
+            server.closing.set()
+            server.shutdown()
+            thread.join()
+
+
+def stripe_variables(server: StripeServer) -> dict[str, str]:
+    """The environment for a program that contains ``CONFIGURE_STRIPE``."""
+    return {"STRIPE_API_BASE": f"http://127.0.0.1:{server.server_port}", "no_proxy": "127.0.0.1"}
+
+
+class ReceivedMail(NamedTuple):
+    to: str
+    subject: str
+    text: str
+
+
+MailFault = Literal["busy", "early_close", "refused_recipient", "refused_message", "late_close"]
+
+
+class _HangUp(asyncio.Protocol):
+    def __init__(self, greeting: bytes) -> None:
+        self._greeting = greeting
+
+    def connection_made(self, transport: Any) -> None:
+        transport.write(self._greeting)
+        transport.close()
+
+
+class MailServer(ExitStack):
+    """An SMTP server that refuses connections until ``start`` is called. Use it in a ``with`` block.
+
+    Attributes:
+        faults: each new connection consumes the first of these. ``"busy"`` greets with 421, ``"early_close"`` closes
+            before the greeting, ``"refused_recipient"`` replies to RCPT with 450, ``"refused_message"`` replies to DATA
+            with 451, and ``"late_close"`` accepts the message but closes before replying.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._controller = pytest.importorskip("aiosmtpd.controller").Controller
+        self.faults: list[MailFault] = []
+        self._fault_of: dict[object, MailFault | None] = {}
+        (self.port,) = free_ports(1)
+        self.address = f"127.0.0.1:{self.port}"
+        self.mails: list[ReceivedMail] = []
+
+    def start(self) -> None:
+        controller = self._controller(self, "127.0.0.1", self.port, server_hostname="localhost", ready_timeout=60)
+        controller.start()
+        self.callback(controller.stop)
+        # Install the faults only now, because the controller makes a test connection while it starts.
+        healthy = controller.factory
+        controller.factory = lambda: self._protocol(healthy)
+
+    def _protocol(self, healthy: Callable[[], object]) -> object:
+        fault = self.faults.pop(0) if self.faults else None
+        if fault in ("busy", "early_close"):
+            return _HangUp(b"421 Service not available\r\n" if fault == "busy" else b"")
+        self._fault_of[server := healthy()] = fault
+        return server
+
+    def recipients(self) -> list[str]:
+        return sorted(mail.to for mail in self.mails)
+
+    async def handle_RCPT(self, server: object, session: object, envelope: Any, address: str, options: object) -> str:
+        if self._fault_of.get(server) == "refused_recipient":
+            return "450 Try again later"
+        envelope.rcpt_tos.append(address)
+        return "250 OK"
+
+    async def handle_DATA(self, server: Any, session: object, envelope: Any) -> str:
+        if self._fault_of.get(server) == "refused_message":
+            return "451 Try again later"
+        message = message_from_bytes(envelope.content)
+        self.mails.append(ReceivedMail(envelope.rcpt_tos[0], message["Subject"], str(message.get_payload()).strip()))
+        if self._fault_of.get(server) == "late_close":
+            server.transport.abort()
+        return "250 OK"

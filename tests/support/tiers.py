@@ -1,0 +1,44 @@
+"""A pytest plugin that selects tests by tier, and decides which tests may be retried. See docs/testing.md."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+TIERS = ("quick", "full", "campaign")
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--tier",
+        action="append",
+        choices=TIERS,
+        help="run the tests with this marker; can be repeated (default: quick and full, which includes unmarked tests)",
+    )
+    parser.addoption(
+        "--shows", metavar="CODE", help="run only the tests for this scenario in tests/scenarios.md, such as A4 or I8"
+    )
+
+
+def tier_of(item: pytest.Item) -> str:
+    """A test's own markers override those of its module. If a test and its parameters differ, the slower tier wins."""
+    for node in reversed(item.listchain()):
+        if marked := [mark.name for mark in node.own_markers if mark.name in TIERS]:
+            return max(marked, key=TIERS.index)
+    return "full"
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    tiers = config.getoption("--tier") or ("quick", "full")
+    scenario = config.getoption("--shows")
+    selected: list[pytest.Item] = []
+    deselected: list[pytest.Item] = []
+    for item in items:
+        codes = [code for mark in item.iter_markers("shows") for code in mark.args]
+        if item.get_closest_marker("flaky") and any(re.fullmatch(r"I\d+", code) for code in codes):
+            raise pytest.UsageError(f"{item.nodeid} tests an invariant, so it must not be retried; remove `flaky`")
+        wanted = tier_of(item) in tiers and scenario in (None, *codes)
+        (selected if wanted else deselected).append(item)
+    items[:] = selected
+    config.hook.pytest_deselected(items=deselected)

@@ -1,8 +1,0 @@
-"""Update the stored fingerprints. Run ``python -m tests.twins`` after changing a function and its compiled twin."""
-
-import json
-
-from tests.twins.fingerprints import STORED, fingerprints
-
-if __name__ == "__main__":
-    STORED.write_text(json.dumps(fingerprints(), indent=0, sort_keys=True) + "\n")
