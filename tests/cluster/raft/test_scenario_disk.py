@@ -21,7 +21,7 @@ from tests.cluster.raft.test_scenario_log import rules
 from tests.cluster.raft.test_scenario_snapshot import elect_and_check
 from tests.cluster.raft.variants import UNMODIFIED, Variant, commands, without
 
-pytestmark = pytest.mark.quick
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
 
 
 def without_check_files(patch: pytest.MonkeyPatch) -> None:

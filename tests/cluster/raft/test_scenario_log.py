@@ -14,7 +14,7 @@ from tenure.cluster.raft.messages import ACK, APPEND
 from tests.cluster.raft.lab import World
 from tests.cluster.raft.variants import UNMODIFIED, Variant, broken, without
 
-pytestmark = pytest.mark.quick
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
 
 
 @pytest.fixture

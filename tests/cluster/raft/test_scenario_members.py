@@ -10,7 +10,7 @@ from tests.cluster.raft.lab import World
 from tests.cluster.raft.member_requests import change, exchange, formed_group, members, start_adding
 from tests.cluster.raft.variants import UNMODIFIED, Variant, commands, without
 
-pytestmark = pytest.mark.quick
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
 
 
 # Unsafe membership changes.

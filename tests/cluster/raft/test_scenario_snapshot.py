@@ -16,7 +16,7 @@ from tests.cluster.raft.test_scenario_log import commit_and_check, rules
 from tests.cluster.raft.variants import UNMODIFIED, Variant, commands, without
 from tests.simulation.virtual.disk import Crash
 
-pytestmark = pytest.mark.quick
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from tenure.cluster.raft.progress import Peer
 from tests.cluster.raft.lab import World
 from tests.cluster.raft.variants import UNMODIFIED, Variant, broken, without
 
-pytestmark = pytest.mark.quick
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
 
 
 class KeepsItsTransfer(Replication):

@@ -11,7 +11,7 @@ from tests.cluster.raft.profiles import Profile
 from tests.cluster.raft.sim import Simulation
 from tests.cluster.raft.variants import UNMODIFIED, Variant, without
 
-pytestmark = pytest.mark.quick
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
 
 # These scenarios check the effect on the other nodes, so the checks inside each node are disabled.
 CALM = Profile(
