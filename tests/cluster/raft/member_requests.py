@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from tenure.cluster.platform.ports import ChangeOutcome
-from tests.cluster.raft.lab import World
-from tests.cluster.raft.variants import UNMODIFIED, Variant
+from tests.simulation.raft.lab import World
+from tests.simulation.raft.variants import UNMODIFIED, Variant
 
 
 class PendingOutcome(list[ChangeOutcome]):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tenure.cluster.raft import snapshots
-from tests.cluster.raft.lab import World
-from tests.cluster.raft.variants import commands
+from tests.simulation.raft.lab import World
+from tests.simulation.raft.variants import commands
 
 pytestmark = pytest.mark.quick
 

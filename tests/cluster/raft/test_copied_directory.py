@@ -9,8 +9,8 @@ import copy
 import pytest
 
 from tenure.core.errors import UsageError
-from tests.cluster.raft.lab import World
 from tests.cluster.raft.member_requests import change, exchange, formed_group, members, start_adding
+from tests.simulation.raft.lab import World
 
 
 def copied(w: World, source: str, target: str) -> None:

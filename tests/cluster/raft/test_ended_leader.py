@@ -6,7 +6,7 @@ import pytest
 
 from tenure.cluster.platform.ports import boot_of
 from tenure.cluster.raft import messages as m
-from tests.cluster.raft.lab import World
+from tests.simulation.raft.lab import World
 
 pytestmark = pytest.mark.quick
 

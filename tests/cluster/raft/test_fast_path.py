@@ -10,9 +10,9 @@ from unittest.mock import patch
 import pytest
 
 from tenure.cluster.raft import messages, node
-from tests.cluster.raft.lab import Link, World
-from tests.cluster.raft.profiles import PROFILES
-from tests.cluster.raft.sim import Simulation
+from tests.simulation.raft.lab import Link, World
+from tests.simulation.raft.profiles import PROFILES
+from tests.simulation.raft.world import Simulation
 from tests.simulation.virtual.python_only import in_python
 
 SEEDS = [5000, *(pytest.param(seed, marks=pytest.mark.long) for seed in (5001, 5002))]

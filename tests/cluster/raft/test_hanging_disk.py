@@ -10,7 +10,7 @@ import pytest
 from tenure.cluster.protocol.limits import ELECTION_TIMEOUT_MAX_S
 from tenure.cluster.raft.leader_transfer import DISK_STALL_TIMEOUTS
 from tenure.cluster.raft.messages import TIMEOUT_NOW, decode
-from tests.cluster.raft.lab import World
+from tests.simulation.raft.lab import World
 
 pytestmark = pytest.mark.quick
 

@@ -6,8 +6,8 @@ import logging
 
 import pytest
 
-from tests.cluster.raft.lab import World
 from tests.cluster.raft.member_requests import exchange, formed_group
+from tests.simulation.raft.lab import World
 
 
 def no_leader_warnings(w: World, name: str, caplog: pytest.LogCaptureFixture, seconds: float = 30.0) -> list[str]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tenure.core.errors import UsageError
-from tests.cluster.raft.lab import World
 from tests.cluster.raft.member_requests import exchange, formed_group, members, start_adding
+from tests.simulation.raft.lab import World
 
 
 def two_of_five_lost() -> World:

@@ -10,9 +10,9 @@ import pytest
 from tenure.cluster.raft.formats import MemberList, encode_member_list
 from tenure.cluster.raft.member_changes import CAUGHT_UP_ENTRIES, CONNECT_S
 from tenure.cluster.raft.messages import PRE_GRANT, PRE_VOTE, VOTE
-from tests.cluster.raft.lab import World
 from tests.cluster.raft.member_requests import PendingOutcome, change, exchange, formed_group, members, start_adding
-from tests.cluster.raft.variants import commands
+from tests.simulation.raft.lab import World
+from tests.simulation.raft.variants import commands
 from tests.simulation.virtual.stepped import START_S
 
 # Adding and removing.

@@ -15,10 +15,10 @@ from tenure.cluster.raft.membership import Membership
 from tenure.cluster.raft.messages import ACK, ADMIT
 from tenure.cluster.raft.progress import Peer
 from tenure.core.limits import NODE_ID_MAX_BYTES
-from tests.cluster.raft.lab import World
-from tests.cluster.raft.profiles import Profile
-from tests.cluster.raft.sim import Simulation
-from tests.cluster.raft.variants import UNMODIFIED, Variant, broken, commands
+from tests.simulation.raft.lab import World
+from tests.simulation.raft.profiles import Profile
+from tests.simulation.raft.variants import UNMODIFIED, Variant, broken, commands
+from tests.simulation.raft.world import Simulation
 
 pytestmark = pytest.mark.quick
 

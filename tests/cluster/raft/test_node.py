@@ -9,8 +9,8 @@ import pytest
 
 from tenure.cluster.raft import config, messages, raft_log
 from tenure.core.limits import CLOCK_DRIFT
-from tests.cluster.raft.lab import World
-from tests.cluster.raft.variants import UNMODIFIED, Variant, commands, without
+from tests.simulation.raft.lab import World
+from tests.simulation.raft.variants import UNMODIFIED, Variant, commands, without
 
 pytestmark = pytest.mark.quick
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.raft.lab import World
 from tests.cluster.raft.member_requests import change, exchange
-from tests.cluster.raft.variants import commands
+from tests.simulation.raft.lab import World
+from tests.simulation.raft.variants import commands
 
 pytestmark = pytest.mark.quick
 

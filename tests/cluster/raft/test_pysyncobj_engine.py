@@ -12,8 +12,8 @@ import pysyncobj.syncobj  # type: ignore[import-untyped]
 import pytest
 
 from tenure.cluster.raft import RaftNode, pysyncobj_engine
-from tests.cluster.raft.lab import World
-from tests.cluster.raft.sim import run_seed
+from tests.simulation.raft.lab import World
+from tests.simulation.raft.world import run_seed
 
 pytestmark = pytest.mark.quick
 

@@ -12,7 +12,7 @@ from tenure.cluster import recovery
 from tenure.cluster.backup import NewGroupState
 from tenure.cluster.protocol.codec import pack
 from tenure.core.errors import UsageError
-from tests.cluster.raft.lab import LabEnv, World
+from tests.simulation.raft.lab import LabEnv, World
 from tests.simulation.virtual.disk import SimDisk
 
 pytestmark = pytest.mark.quick

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from tenure.core.errors import UsageError
-from tests.cluster.raft.lab import LabNode, World
 from tests.cluster.raft.member_requests import change, exchange, formed_group, members, start_adding
+from tests.simulation.raft.lab import LabNode, World
 
 
 def test_node_removed_while_down_stops_on_reconnect() -> None:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.raft.lab import World
-from tests.cluster.raft.variants import UNMODIFIED, Variant, without
+from tests.simulation.raft.lab import World
+from tests.simulation.raft.variants import UNMODIFIED, Variant, without
 
 pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
 

@@ -6,9 +6,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.raft.lab import World
 from tests.cluster.raft.member_requests import change, exchange, formed_group, members, start_adding
-from tests.cluster.raft.variants import UNMODIFIED, Variant, commands, without
+from tests.simulation.raft.lab import World
+from tests.simulation.raft.variants import UNMODIFIED, Variant, commands, without
 
 pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
 

@@ -11,9 +11,9 @@ from tenure.cluster.raft import snapshots
 from tenure.cluster.raft.messages import PIECE, PIECE_ACK, decode
 from tenure.cluster.storage import StorageDamaged
 from tenure.cluster.storage.journal import Journal
-from tests.cluster.raft.lab import World
 from tests.cluster.raft.test_scenario_log import commit_and_check, rules
-from tests.cluster.raft.variants import UNMODIFIED, Variant, commands, without
+from tests.simulation.raft.lab import World
+from tests.simulation.raft.variants import UNMODIFIED, Variant, commands, without
 from tests.simulation.virtual.disk import Crash
 
 pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]

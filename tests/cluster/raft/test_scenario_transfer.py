@@ -8,8 +8,8 @@ from tenure.cluster.raft import snapshots
 from tenure.cluster.raft.leader import Replication
 from tenure.cluster.raft.messages import ACK, PIECE, decode
 from tenure.cluster.raft.progress import Peer
-from tests.cluster.raft.lab import World
-from tests.cluster.raft.variants import UNMODIFIED, Variant, broken, without
+from tests.simulation.raft.lab import World
+from tests.simulation.raft.variants import UNMODIFIED, Variant, broken, without
 
 pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
 

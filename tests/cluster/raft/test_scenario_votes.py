@@ -6,10 +6,10 @@ import pytest
 
 from tenure.cluster.raft.messages import APPEND, PRE_VOTE, REQUEST_VOTE, VOTE, encode
 from tenure.core.limits import CLOCK_DRIFT
-from tests.cluster.raft.lab import World
-from tests.cluster.raft.profiles import Profile
-from tests.cluster.raft.sim import Simulation
-from tests.cluster.raft.variants import UNMODIFIED, Variant, without
+from tests.simulation.raft.lab import World
+from tests.simulation.raft.profiles import Profile
+from tests.simulation.raft.variants import UNMODIFIED, Variant, without
+from tests.simulation.raft.world import Simulation
 
 pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("both_paths")]
 

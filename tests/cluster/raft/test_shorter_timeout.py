@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.cluster.raft.lab import World
+from tests.simulation.raft.lab import World
 
 
 def restarted_with_shorter_timeout() -> World:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.cluster.raft.lab import World
+from tests.simulation.raft.lab import World
 
 
 @pytest.mark.shows("I8")

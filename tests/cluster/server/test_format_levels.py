@@ -17,8 +17,8 @@ from tenure.cluster.server import format_level
 from tenure.cluster.server.batcher import batch_of
 from tenure.cluster.server.server import Server
 from tenure.core.errors import CoordinationError
-from tests.cluster.raft.lab import LabNode, World
-from tests.cluster.raft.variants import SKIPS_UNKNOWN_FORMAT, UNMODIFIED, Variant
+from tests.simulation.raft.lab import LabNode, World
+from tests.simulation.raft.variants import SKIPS_UNKNOWN_FORMAT, UNMODIFIED, Variant
 
 pytestmark = pytest.mark.quick
 

@@ -17,8 +17,8 @@ from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import WALL_MAX_MS
 from tenure.core.errors import CoordinationError
 from tenure.core.runtime.address import Address
-from tests.cluster.raft.lab import LabNode, World
 from tests.cluster.server.test_format_levels import Bound
+from tests.simulation.raft.lab import LabNode, World
 
 pytestmark = pytest.mark.quick
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tests.simulation.cluster.violation import Violation
+from tests.simulation.violation import Violation
 
 DRIFT = 0.005
 """The maximum relative error of a simulated clock's rate."""

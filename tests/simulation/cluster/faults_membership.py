@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from tenure.cluster.platform.ports import ChangeOutcome
 from tests.simulation.cluster.kinds import Count, Fault
 from tests.simulation.cluster.node import SimNode, restarted
-from tests.simulation.cluster.violation import Violation
+from tests.simulation.violation import Violation
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.world import World

@@ -104,7 +104,7 @@ FOUND_AT: dict[str, tuple[int, str]] = {
 Any other error means that the mutant itself is broken.
 """
 
-_RAFT = "tests/cluster/raft/test_simulation.py::test_injected_bug_is_detected"
+_RAFT = "tests/simulation/raft/test_mutants.py::test_injected_bug_is_detected"
 
 ELSEWHERE: dict[str, tuple[str, str]] = {
     "unsealed requests of a gone connection kept": (

@@ -17,8 +17,8 @@ from tenure.cluster.raft.node import RaftNode
 from tenure.cluster.raft.pysyncobj_engine import LEADER
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.storage import meta, storage
-from tests.cluster.raft.variants import HAZARDS, without
 from tests.simulation.cluster.mutants import Mutant, replaced
+from tests.simulation.raft.variants import HAZARDS, without
 
 # Members and votes.
 

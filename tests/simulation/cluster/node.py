@@ -10,7 +10,7 @@ from tenure.cluster.protocol.codec import unpack
 from tenure.cluster.protocol.limits import WAITER_SILENCE_MAX_S
 from tenure.core.errors import CoordinationError
 from tests.simulation.cluster.cluster_time_check import Stamp
-from tests.simulation.cluster.violation import Violation
+from tests.simulation.violation import Violation
 from tests.simulation.virtual.host import Host
 
 if TYPE_CHECKING:

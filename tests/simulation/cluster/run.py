@@ -14,10 +14,10 @@ from pathlib import Path
 from tenure.cluster.storage import Durability
 from tests.simulation.cluster.faults import Faults
 from tests.simulation.cluster.group_settings import applied_settings, drawn_settings
-from tests.simulation.cluster.violation import Violation
 from tests.simulation.cluster.world import World
 from tests.simulation.history import recorder
 from tests.simulation.history.checker import check
+from tests.simulation.violation import Violation
 
 TASKS_PER_WORKER = 3
 WORK_ENDS_S = 60.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.cluster.cluster_time_check import ClusterTimeCheck, Stamp
-from tests.simulation.cluster.violation import Violation
+from tests.simulation.violation import Violation
 
 pytestmark = pytest.mark.quick
 

@@ -15,10 +15,10 @@ from tests.simulation.cluster import worker
 from tests.simulation.cluster.faults import Faults
 from tests.simulation.cluster.model_table import fresh_table
 from tests.simulation.cluster.run import run
-from tests.simulation.cluster.violation import Violation
 from tests.simulation.cluster.worker import Worker
 from tests.simulation.history import __main__ as history
 from tests.simulation.history.recorder import load, save
+from tests.simulation.violation import Violation
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ import pytest
 from tenure.cluster.storage import Durability, StorageDamaged
 from tests.simulation.cluster.faults_power import PowerCuts
 from tests.simulation.cluster.run import SimulationResult, run
-from tests.simulation.cluster.violation import Violation
+from tests.simulation.violation import Violation
 
 SECONDS = 12.0
 SEEDS = 8

@@ -10,8 +10,8 @@ import pytest
 
 from tenure.cluster.server import events
 from tests.simulation.cluster.run import run
-from tests.simulation.cluster.violation import Violation
 from tests.simulation.cluster.watchers import Watched
+from tests.simulation.violation import Violation
 
 SECONDS = 8.0
 SMALL_BYTES = 4_000

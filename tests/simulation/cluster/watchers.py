@@ -12,9 +12,9 @@ from tenure.cluster.client.watch_events import read_page
 from tenure.core.errors import CoordinationError
 from tenure.core.values import LeaseEvent, WatchGap
 from tests.simulation.cluster.faults import Faults
-from tests.simulation.cluster.violation import Violation
 from tests.simulation.cluster.worker import Worker
 from tests.simulation.cluster.world import World
+from tests.simulation.violation import Violation
 
 DELIVERED_WITHIN_S = 30.0
 

@@ -11,8 +11,8 @@ from tenure.cluster.client.witness import ClientEndedRequest, NodeEndedRequest
 from tenure.cluster.protocol.codes import Status
 from tenure.core.errors import CoordinationError
 from tests.simulation.cluster.kinds import Work
-from tests.simulation.cluster.violation import Violation
 from tests.simulation.cluster.worker import Worker
+from tests.simulation.violation import Violation
 
 if TYPE_CHECKING:
     from tenure.cluster.node import Node

@@ -21,7 +21,7 @@ from tenure import ActionFailed, Elected, ElectionOptions, LeaseLost, Skipped, c
 from tenure.core.errors import CoordinationError, Indeterminate
 from tenure.electors import AsyncLeaderElector, AsyncLeaderGroupElector
 from tests.simulation.cluster.kinds import Work
-from tests.simulation.cluster.violation import Violation
+from tests.simulation.violation import Violation
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.worker import Worker

@@ -19,7 +19,7 @@ from tenure.core.coordinator import Coordinator
 from tenure.core.errors import CoordinationError, Indeterminate, LeaseLostError, Unavailable
 from tenure.core.values import Extended, NotHeld, Unknown
 from tests.simulation.cluster import work_records
-from tests.simulation.cluster.violation import Violation
+from tests.simulation.violation import Violation
 from tests.simulation.virtual.host import Host
 
 if TYPE_CHECKING:

@@ -11,14 +11,14 @@ from tenure.cluster.node import NodeConfig
 from tenure.cluster.storage import Durability
 from tenure.core.errors import CoordinationError
 from tenure.core.runtime.address import Address
+from tests.simulation.cluster.checks import Observer
 from tests.simulation.cluster.group_settings import GroupSettings
 from tests.simulation.cluster.model_table import fresh_table
 from tests.simulation.cluster.node import SimNode, restarted
-from tests.simulation.cluster.observer import Observer
-from tests.simulation.cluster.violation import Violation
 from tests.simulation.cluster.work import NAMES, WORKS
 from tests.simulation.cluster.worker import Worker
 from tests.simulation.history.recorder import Recorder
+from tests.simulation.violation import Violation
 from tests.simulation.virtual.host import Host
 from tests.simulation.virtual.world import SimWorld
 

@@ -22,7 +22,7 @@ from tenure.jobs.transactions.databases import Database, Rows
 from tenure.stores import Document
 from tenure.stores.rules.requests import OutboxCall
 from tests.simulation.jobs.backends import Network, SimulatedStore, _Change, _Row
-from tests.simulation.jobs.observer import Observer
+from tests.simulation.jobs.checks import Observer
 from tests.simulation.jobs.processes import Process, Timeline
 from tests.simulation.jobs.service import Effect, Service
 from tests.simulation.jobs.workload import Application, Spec

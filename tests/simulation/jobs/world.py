@@ -1,7 +1,7 @@
 """Simulates the whole job engine in virtual time, with workers, a submitter, an operator, a service and a backend.
 
 Faults are injected until ``calm_at``. The seed selects the jobs, and which of the ``COMMON`` faults occur in addition
-to the main fault. The checks are in ``observer.py``, and they allow for these documented limitations:
+to the main fault. The checks are in ``checks.py``, and they allow for these documented limitations:
 
 - A store that loses writes can lose an entire submitted run, or the record of a duplicate. An id that is submitted
   again after that, or after its retention, runs again.
@@ -27,7 +27,7 @@ from tenure.core.backend import Backend
 from tenure.jobs.attempt.invocation import RESERVED_BYTES
 from tests.simulation.jobs import clients
 from tests.simulation.jobs.backends import GRACE_S, LATE_MAX_S, Network, SimulatedNode, SimulatedStore
-from tests.simulation.jobs.observer import NOT_STORED, Observer, Run
+from tests.simulation.jobs.checks import NOT_STORED, Observer, Run
 from tests.simulation.jobs.processes import Process, Timeline
 from tests.simulation.jobs.service import Service, TooManyRequests
 from tests.simulation.jobs.workload import DAY_S, JOBS, LARGE_BYTES, Application

@@ -20,7 +20,7 @@ from tenure.cluster.server.batcher import header_of
 from tenure.cluster.server.events import EventHistory
 from tests.ext.table.invariants import InvariantChecker
 from tests.simulation.cluster.cluster_time_check import ClusterTimeCheck, Stamp
-from tests.simulation.cluster.violation import Violation
+from tests.simulation.violation import Violation
 
 BELIEF_SLACK_S = 0.002
 """Allows for rounding, because cluster time is in whole milliseconds."""

@@ -28,7 +28,7 @@ from tests.simulation.history import checker
 from tests.simulation.history.calls import read_calls, read_holds
 from tests.simulation.history.record_checker import check_records
 from tests.simulation.history.recorder import Recorder
-from tests.stores.support_simulated_process import NAMES, START, Process, Timer, unique
+from tests.simulation.stores.processes import NAMES, START, Process, Timer, unique
 
 # The last two scenarios lose no messages. Instead, holders write records as fast as they can, or are killed with
 # hundreds of writes in flight, while other clients have up to 80 ms more latency.

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 
-from tests.cluster.raft.changes import Changes
+from tests.simulation.raft.changes import Changes
 
 
 class LeaderReturns(Changes):

@@ -1,7 +1,7 @@
 """A Raft group that is fully controlled by the test, which advances the clock and delivers every message.
 
 Each direction of a connection is an ordered queue, as with TCP, and a broken connection loses the messages in flight.
-Timers fire only on the node passed to `tick`, except in ``sim.Simulation``, which runs the timers of all nodes.
+Timers fire only on the node passed to `tick`, except in ``world.Simulation``, which runs the timers of all nodes.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from tenure.cluster.raft.messages import decode
 from tenure.cluster.raft.node import RaftNode
 from tenure.cluster.storage import Storage, open_storage
 from tenure.core.errors import CoordinationError
-from tests.cluster.raft.safety_checker import ListMachine, SafetyChecker, remember_commands
-from tests.cluster.raft.variants import UNMODIFIED, Variant
+from tests.simulation.raft.checks import ListMachine, SafetyChecker, remember_commands
+from tests.simulation.raft.variants import UNMODIFIED, Variant
 from tests.simulation.virtual.disk import SimDisk
 from tests.simulation.virtual.loop import VirtualLoop
 from tests.simulation.virtual.stepped import START_S, SteppedEnv, SteppedTimer

@@ -1,6 +1,6 @@
 """Under random faults no acknowledged entry is lost, and the simulation detects deliberately injected bugs.
 
-A failing run prints the command that reproduces it. The rules are in ``safety_checker``, and the faults in ``sim``.
+A failing run prints the command that reproduces it. The rules are in ``checks``, and the faults in ``world``.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from tenure.cluster.raft.leader import Replication
 from tenure.cluster.raft.member_changes import MemberChanges
 from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.pysyncobj_engine import CALLED_METHODS, PysyncobjEngine
-from tests.cluster.raft.faults import INSIDE
-from tests.cluster.raft.parallel_runs import reports
-from tests.cluster.raft.profiles import PROFILES
-from tests.cluster.raft.sim import run_seed
-from tests.cluster.raft.variants import HAZARDS, Variant, broken, without
+from tests.simulation.raft.faults import INSIDE
+from tests.simulation.raft.parallel_runs import reports
+from tests.simulation.raft.profiles import PROFILES
+from tests.simulation.raft.variants import HAZARDS, Variant, broken, without
+from tests.simulation.raft.world import run_seed
 from tests.support.project_files import files, read
 
 SEEDS = 4
@@ -34,7 +34,7 @@ def play(profile: str, seeds: Sequence[int]) -> None:
     found = reports(profile, seeds)
     for report in found:
         assert not report.trouble, (
-            f"{report.trouble}; to reproduce: python -m tests.cluster.raft.sim {profile} {report.seed}"
+            f"{report.trouble}; to reproduce: python -m tests.simulation.raft.world {profile} {report.seed}"
         )
     assert len(found) == len(seeds)
     assert sum(report.acked for report in found) > len(seeds), (

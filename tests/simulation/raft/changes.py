@@ -8,8 +8,8 @@ from collections.abc import Callable
 from typing import Any
 
 from tenure.cluster.platform.ports import ChangeOutcome
-from tests.cluster.raft.lab import LabNode, World
-from tests.cluster.raft.profiles import Profile
+from tests.simulation.raft.lab import LabNode, World
+from tests.simulation.raft.profiles import Profile
 
 
 class Changes(World):

@@ -21,11 +21,11 @@ from typing import Any
 from unittest.mock import patch
 
 from tenure.cluster.raft import snapshots
-from tests.cluster.raft.faults import Faults
-from tests.cluster.raft.internal_checks import watched
-from tests.cluster.raft.lab import LabEnv, Link
-from tests.cluster.raft.profiles import PROFILES, Profile
-from tests.cluster.raft.variants import UNMODIFIED, Variant
+from tests.simulation.raft.faults import Faults
+from tests.simulation.raft.internal_checks import watched
+from tests.simulation.raft.lab import LabEnv, Link
+from tests.simulation.raft.profiles import PROFILES, Profile
+from tests.simulation.raft.variants import UNMODIFIED, Variant
 from tests.simulation.virtual.disk import Crash
 
 HEAL_S = 12.0
@@ -387,7 +387,7 @@ def run_seed(seed: int, profile: str, variant: Variant = UNMODIFIED, **changes: 
 
 
 def main() -> None:
-    """Run one seed and print the log messages of all nodes: ``python -m tests.cluster.raft.sim PROFILE SEED``."""
+    """Run one seed and print the log messages of all nodes: ``python -m tests.simulation.raft.world PROFILE SEED``."""
     profile, seed = sys.argv[1], int(sys.argv[2])
     logging.basicConfig(level=logging.INFO, format="%(name)s %(message)s", stream=sys.stdout)
     simulation = run_seed(seed, profile)

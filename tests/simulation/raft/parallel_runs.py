@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from contextlib import closing
 from typing import Any, NamedTuple
 
-from tests.cluster.raft.sim import run_seed
 from tests.simulation.cluster.worker_pool import WorkerPool, command_of
+from tests.simulation.raft.world import run_seed
 
 RUN_LIMIT_S = 300.0
 """A run normally takes well under a second, so a run that exceeds this limit is considered hung."""
@@ -30,6 +30,6 @@ def run_job(job: dict[str, Any]) -> list[Any]:
 def reports(profile: str, seeds: Iterable[int]) -> list[Report]:
     """Return one report per seed, in order of completion."""
     jobs = ({"seed": seed, "profile": profile} for seed in seeds)
-    pool = WorkerPool(command_of("tests.cluster.raft.parallel_runs", "run_job"), os.cpu_count() or 1, RUN_LIMIT_S)
+    pool = WorkerPool(command_of("tests.simulation.raft.parallel_runs", "run_job"), os.cpu_count() or 1, RUN_LIMIT_S)
     with closing(pool.run(jobs)) as all_done:
         return [Report(done.job["seed"], *(done.answer or (0, 0, done.trouble))) for done in all_done]

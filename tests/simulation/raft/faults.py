@@ -7,8 +7,8 @@ from collections.abc import Collection
 from typing import Final
 
 from tenure.cluster.raft.messages import ANSWERS, decode
-from tests.cluster.raft.lab import Link
-from tests.cluster.raft.returning_leaders import LeaderReturns
+from tests.simulation.raft.lab import Link
+from tests.simulation.raft.returning_leaders import LeaderReturns
 
 INSIDE: Final = frozenset({"ChangedTooEarly", "CommittedRemoved", "OldConnection", "PiecesMixed", "StoodUnread"})
 """Violations inside a single node that another safeguard or another node would repair before a client is affected."""

@@ -17,7 +17,7 @@ from tenure.stores.rules.grants import GrantRules, Refusal
 from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.names import Names
 from tenure.stores.rules.requests import Rule
-from tests.stores.support_simulation import FAULTS, World
+from tests.simulation.stores.world import FAULTS, World
 
 _deadline, _observe, _drop = LeaseRules.deadline, Documents._observe, Names.drop
 

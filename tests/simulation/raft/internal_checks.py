@@ -11,10 +11,10 @@ from tenure.cluster.raft.members import Members
 from tenure.cluster.raft.node import TIMER_LATE_S, RaftNode
 from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.snapshots import Identity, SnapshotReceiver
-from tests.cluster.raft.variants import Variant
+from tests.simulation.raft.variants import Variant
 
 if TYPE_CHECKING:
-    from tests.cluster.raft.sim import Simulation
+    from tests.simulation.raft.world import Simulation
 
 
 def watched(world: Simulation) -> Variant:

@@ -29,7 +29,7 @@ from tenure.stores.tasks import Task
 from tenure.stores.witness import release_dead_leases
 
 if TYPE_CHECKING:
-    from tests.stores.support_simulation import World
+    from tests.simulation.stores.world import World
 
 START = 1_800_000_000.0
 # For each lease name, the values of ``max_leaders`` that clients choose from.
