@@ -1,4 +1,4 @@
-"""Sphinx configuration. Run ``tox -e docs``, then open ``.tox/site/README.html``.
+"""Sphinx configuration. Run ``tox -e docs``, then open ``.tox/site/index.html``.
 
 Sphinx with MyST reads both the repository's Markdown files and the docstrings, and fails on a broken reference.
 ``docs/README.md`` determines the site's menu, and ``docs/reference.md`` lists the public names to document.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 import re
+import shutil
 from functools import cache
 from importlib import import_module
 from pathlib import Path
@@ -172,6 +173,12 @@ def skip_fields(app: Sphinx, what: str, name: str, value: object, skip: bool, op
     return True if (value.__doc__ or "").startswith("Alias for field number") else None
 
 
+def add_index(app: Sphinx, error: Exception | None) -> None:
+    """Copy the start page to the name that web servers look for."""
+    if error is None:
+        shutil.copy(app.outdir / f"{root_doc}.html", app.outdir / "index.html")
+
+
 def setup(app: Sphinx) -> None:
     app.connect("builder-inited", describe)
     app.connect("source-read", menu)
@@ -179,4 +186,5 @@ def setup(app: Sphinx) -> None:
     app.connect("autodoc-process-signature", shorten)
     app.connect("autodoc-process-docstring", keep_colons, priority=100)
     app.connect("autodoc-skip-member", skip_fields)
+    app.connect("build-finished", add_index)
     app.add_transform(LinkedNames)

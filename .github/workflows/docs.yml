@@ -22,7 +22,6 @@ jobs:
         with:
           python-version: "3.11"
       - run: python -m pip install tox && tox -e docs
-      - run: cp .tox/site/README.html .tox/site/index.html
       - uses: actions/upload-pages-artifact@v3
         with:
           path: .tox/site

@@ -44,6 +44,7 @@ def first_result(driver: Any, site: Path, term: str) -> str:
 @pytest.mark.long
 def test_search_finds_the_right_page_first(driver: Any, tmp_path: Path) -> None:
     pytest.importorskip("sphinx")
-    command = [sys.executable, "-m", "sphinx", "--quiet", "--conf-dir", "docs", ".", str(tmp_path)]
+    command = [sys.executable, "-m", "sphinx", "--quiet", "--fail-on-warning", "--conf-dir", "docs", ".", str(tmp_path)]
     subprocess.run(command, cwd=ROOT, check=True)
+    assert "Leader election" in (tmp_path / "index.html").read_text()
     assert {term: first_result(driver, tmp_path, term) for term in PAGES} == PAGES
