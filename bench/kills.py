@@ -233,8 +233,7 @@ def run_library(
     try:
         for subject in subjects:
             subject.start()
-        while time.time() < begin_s:
-            time.sleep(0.1)
+        time.sleep(max(0.0, begin_s - time.time()))
         if late := [
             subject.form for subject in subjects if subject.file.read_text().count("started") < subject.workers
         ]:

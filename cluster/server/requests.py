@@ -94,7 +94,7 @@ class RequestHandler(RequestHandlerFields):
         if reply is not None:
             self._context.reply(client.number, rid, reply)
 
-    def _answer(self, client: ClientConnection, rid: int, epoch: int, operation: list[Any]) -> bytes | None:
+    def _answer(self, client: ClientConnection, rid: int, epoch: int, operation: list[Any]) -> bytes | None:  # noqa: C901 (one flat branch per operation)
         """Handle a valid request. Returns the reply, or None if it will be sent later."""
         context = self._context
         code, *arguments = operation

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import threading
+import time
 
 import pytest
 
@@ -16,7 +16,7 @@ BUSY_S = 3.0
 
 
 def busy() -> None:
-    threading.Event().wait(BUSY_S)
+    time.sleep(BUSY_S)
 
 
 @pytest.mark.parametrize("form", ["loop", "thread"])

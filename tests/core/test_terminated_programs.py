@@ -19,7 +19,7 @@ from tests.cli.support_cli import environ
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
 
-HEAD = "import asyncio, multiprocessing, signal, sys, threading, tenure\n"
+HEAD = "import asyncio, multiprocessing, signal, sys, time, tenure\n"
 JOB = """
     def job(_):
         print("begun", flush=True)
@@ -135,7 +135,7 @@ def test_worker_that_a_served_job_forks_ends_on_term(group: NodeGroup) -> None:
             worker = forking.Process(target=compute)
             worker.start()
             while not rounds.value:
-                threading.Event().wait(0.01)
+                time.sleep(0.01)
             worker.terminate()
             worker.join(10)
             print("begun" if worker.exitcode == -signal.SIGTERM else worker.kill(), flush=True)

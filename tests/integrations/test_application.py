@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
+import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -146,7 +147,7 @@ def test_blocking_leader_holds_lease_until_it_has_stopped(tenure_group: NodeGrou
         token = tenure.assert_leader().token
         seen.append("began")
         stop.wait()
-        threading.Event().wait(0.1)
+        time.sleep(0.1)
         holder = jobs.coordinator.state("told", consistent=True).leader
         seen.append("ended" if holder is not None and holder.token == token else "too late")
 

@@ -220,7 +220,7 @@ app.conf.worker_prefetch_multiplier = 1
 # Replacements that make the documented task use the test's nodes and take one second.
 SLOWLY = {
     "connect(": "connect('{nodes}', ",
-    "    return f": "    import threading; threading.Event().wait(1)\n    return f",
+    "    return f": "    import time; time.sleep(1)\n    return f",
 }
 
 
@@ -274,12 +274,12 @@ def test_documented_unit_tests_pass(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 # The first attempt fails, and the retry runs until the test creates the file "may-end".
 FAILS_ONCE = """\
-    import os, threading
+    import os, time
     if not rebuild_index.request.retries:
         raise OSError
     print("the retry began")
     while not os.path.exists("may-end"):
-        threading.Event().wait(0.02)
+        time.sleep(0.02)
     return f"""
 # The retry settings that the documentation recommends together with ``min_lease_time``.
 WITH_MINIMUM = {

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import logging
-import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -74,7 +74,7 @@ class Counts:
     def during(self, seconds: float) -> list[str]:
         """Wait for ``seconds`` of real time, and return the requests sent in the meantime."""
         before = len(self.sent)
-        threading.Event().wait(seconds)
+        time.sleep(seconds)
         return self.sent[before:]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from typing import Any
 
 import pytest
@@ -133,7 +134,7 @@ def test_queued_runs_of_several_workers_do_not_starve_the_schedule(tmp_path: Any
 
     def function(run: Any) -> None:
         if run.due is None:
-            threading.Event().wait(0.05)
+            time.sleep(0.05)
             raise TimeoutError
         scheduled.append(run.due)
 
@@ -157,7 +158,7 @@ def test_schedule_does_not_starve_queued_run_with_contended_resource(
         if len(ticks) in refused_after:
             return await real(*args, **options)
         refused_after.add(len(ticks))
-        threading.Event().wait(0.1)
+        time.sleep(0.1)  # noqa: ASYNC251 (blocks the event loop on purpose)
         return Disposition("blocked")
 
     monkeypatch.setattr(served, "work_on", blocked_once_after_each_tick)

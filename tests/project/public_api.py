@@ -1,4 +1,4 @@
-"""Describes the public API as text. ``python -m tests.project.public_api`` stores the description in ``public_api.txt``."""
+"""Describes the public API as text. ``python -m tests.project.public_api`` stores it in ``public_api.txt``."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import fcntl
 import os
 import sys
-import threading
+import time
 from pathlib import Path
 
 import tenure
@@ -26,7 +26,7 @@ def serve(tenant: str) -> None:
         file.write(f"{os.getpid()}\n")
         file.flush()
         # Hold the lock most of the time, so that a second process serving this tenant is likely to be detected.
-        threading.Event().wait(0.09)
+        time.sleep(0.09)
 
 
 def wanted() -> list[str]:

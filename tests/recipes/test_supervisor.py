@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -51,7 +52,7 @@ class Service:
                 self.now[key] += 1
                 self.overlaps += self.now[key] > 1
                 self.served[process, key] += 1
-            threading.Event().wait(0.002)
+            time.sleep(0.002)
             with self._guard:
                 self.now[key] -= 1
 
@@ -169,7 +170,7 @@ def test_limit_caps_concurrency_of_threads_and_tasks(coordinator: tenure.Coordin
     def call() -> None:
         enter("threads")
         eventually(lambda: most["threads"] >= 2, 20.0, "two threads hold a slot")
-        threading.Event().wait(0.01)
+        time.sleep(0.01)
         leave("threads")
 
     threads = [threading.Thread(target=call) for _ in range(8)]

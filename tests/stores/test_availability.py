@@ -225,7 +225,7 @@ def test_late_grant_is_renewed_immediately(url: str, monkeypatch: pytest.MonkeyP
     def slow_grant(store: Any, requests: Any, timeout: float) -> Any:
         if any(each.key == "n/job" for each in requests):
             monkeypatch.undo()
-            threading.Event().wait(1.4)
+            time.sleep(1.4)
         return many(store, requests, timeout)
 
     monkeypatch.setattr(provider, "many", slow_grant)

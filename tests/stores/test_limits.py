@@ -67,7 +67,7 @@ def test_dead_holders_that_fill_a_document_do_not_block_its_name(coordinator: te
 @pytest.mark.parametrize("fenced", [False, True])
 def test_renewal_does_not_wait_behind_a_burst_of_calls(url: str, monkeypatch: pytest.MonkeyPatch, fenced: bool) -> None:
     def slow(*args: Any) -> tuple[bool, Seen]:
-        threading.Event().wait(0.02)  # Simulate the latency to a distant server.
+        time.sleep(0.02)  # Simulate the latency to a distant server.
         return real_swap(*args)
 
     async def burst() -> None:

@@ -21,11 +21,11 @@ def test_tenure_is_not_imported(request):
 """
 LOGGING = """
 import logging
-import threading
+import time
 
 class Slow(logging.Handler):
     def emit(self, record):
-        threading.Event().wait(0.1)
+        time.sleep(0.1)
 
 def test_it(tenure_local, caplog):
     caplog.set_level(logging.INFO)

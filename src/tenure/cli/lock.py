@@ -306,23 +306,8 @@ async def _supervise(command: GuardedCommand, lease: AsyncLease, signals: asynci
                     command.succeeded.set_result(None)
                 if words[0] == "failed":
                     return _cannot_run(int(words[1]))
-                if words[0] == "late":
-                    raise LeaseLostError(f"the lease {lease.name!r} expired before the command could start")
-                if words == ["ending", "lease"]:
-                    lost = True
-                    report_problem(f"the lease {lease.name!r} could not be renewed in time", "terminating the command")
-                if words == ["ending", "leftovers"]:
-                    report_problem(
-                        "the command exited while its children were still running, so they are being terminated",
-                        "wait for them in the script, or use --keep-daemons to let them outlive a successful command",
-                    )
-                if words[0] == "survived":
-                    _survived(lease.name, words[1], lost)
-                if words[0] == "outlived":
-                    raise CoordinationError(
-                        "processes started by the command may still be running",
-                        f"the lease {lease.name!r} will be free when it expires",
-                    )
+                lost |= words == ["ending", "lease"]
+                _explain(words, lease.name, lost)
                 if words[0] == "exited":
                     # Losing the lease is a failure, even if the command handles SIGTERM and exits with 0.
                     return EXIT_FAILURE if lost and words[1] == "0" else int(words[1])
@@ -340,6 +325,26 @@ async def _supervise(command: GuardedCommand, lease: AsyncLease, signals: asynci
     finally:
         report.cancel()
         number.cancel()
+
+
+def _explain(words: list[str], name: str, lost: bool) -> None:
+    """Print or raise the problem that the guard has reported, if any."""
+    if words[0] == "late":
+        raise LeaseLostError(f"the lease {name!r} expired before the command could start")
+    if words == ["ending", "lease"]:
+        report_problem(f"the lease {name!r} could not be renewed in time", "terminating the command")
+    if words == ["ending", "leftovers"]:
+        report_problem(
+            "the command exited while its children were still running, so they are being terminated",
+            "wait for them in the script, or use --keep-daemons to let them outlive a successful command",
+        )
+    if words[0] == "survived":
+        _survived(name, words[1], lost)
+    if words[0] == "outlived":
+        raise CoordinationError(
+            "processes started by the command may still be running",
+            f"the lease {name!r} will be free when it expires",
+        )
 
 
 def _handle_guard_exit(command: GuardedCommand) -> int:

@@ -24,7 +24,7 @@ ANSWERS_WITHIN_S = 30.0
 
 
 class Store(socketserver.ThreadingTCPServer):
-    """Serves one counter on a loopback port. ``events`` lists the writes in the format of ``tests.simulation.history.counter``."""
+    """Serves one counter on a loopback port. ``events`` lists the writes for ``tests.simulation.history.counter``."""
 
     allow_reuse_address = True
     daemon_threads = True

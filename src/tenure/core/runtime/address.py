@@ -57,24 +57,7 @@ class Address:
             )
         if "://" in text:
             raise UsageError(f"{what} must be an address, got a URL", _FORMAT_HINT)
-        if text.startswith("["):
-            host, bracket, rest = text[1:].partition("]")
-            if not bracket or not rest.startswith(":"):
-                raise UsageError(f"{what} {text!r} has no port after the bracket", _FORMAT_HINT)
-            port_text = rest[1:]
-            try:
-                host = str(ipaddress.IPv6Address(host))
-            except ValueError:
-                if "%" not in host:
-                    raise UsageError(
-                        f"{what} {text!r}: the brackets must contain an IPv6 address", _FORMAT_HINT
-                    ) from None
-        else:
-            host, colon, port_text = text.rpartition(":")
-            if not colon:
-                raise UsageError(f"{what} {text!r} has no port", _FORMAT_HINT)
-            if ":" in host:
-                raise UsageError(f"{what} {text!r}: an IPv6 address needs brackets", _FORMAT_HINT)
+        host, port_text = _split_port(text, what)
         if not host:
             raise UsageError(f"{what} {text!r} has no host", _FORMAT_HINT)
         if "%" in host:
@@ -99,3 +82,23 @@ class Address:
         if self.path:
             return f"unix:{self.path}"
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+def _split_port(text: str, what: str) -> tuple[str, str]:
+    if text.startswith("["):
+        host, bracket, rest = text[1:].partition("]")
+        if not bracket or not rest.startswith(":"):
+            raise UsageError(f"{what} {text!r} has no port after the bracket", _FORMAT_HINT)
+        port_text = rest[1:]
+        try:
+            host = str(ipaddress.IPv6Address(host))
+        except ValueError:
+            if "%" not in host:
+                raise UsageError(f"{what} {text!r}: the brackets must contain an IPv6 address", _FORMAT_HINT) from None
+    else:
+        host, colon, port_text = text.rpartition(":")
+        if not colon:
+            raise UsageError(f"{what} {text!r} has no port", _FORMAT_HINT)
+        if ":" in host:
+            raise UsageError(f"{what} {text!r}: an IPv6 address needs brackets", _FORMAT_HINT)
+    return host, port_text
