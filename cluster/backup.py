@@ -7,7 +7,6 @@ the header size (u32), the state size (u64), the header (msgpack), the state, an
 from __future__ import annotations
 
 import hashlib
-import logging
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -21,8 +20,9 @@ from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.server.batcher import batch_of
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.limits import LEASE_MAX_MS
+from tenure.core.runtime import logs
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 MAGIC: Final = b"TENUREB\n"
 VERSION: Final = 1

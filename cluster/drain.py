@@ -16,7 +16,6 @@ notifications expire, so that workers resume by themselves however the drain end
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from typing import Final
 
@@ -26,8 +25,9 @@ from tenure.cluster.platform.ports import Connection, Env, Hello
 from tenure.cluster.protocol.codec import frame, pack
 from tenure.cluster.protocol.codes import CLOSING_NODE_PREFIX, Op
 from tenure.core.errors import CoordinationError
+from tenure.core.runtime import logs
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 DRAIN_TIMEOUT_S: Final = 20.0
 # How long to keep running after the last lease is released, because its worker may still be writing history.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -28,7 +27,7 @@ from tenure.core.errors import CoordinationError, Unavailable, UsageError
 from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 DURABILITIES: tuple[Durability, ...] = ("fsync", "process")
 READY_POLL_S = 0.01
@@ -136,8 +135,6 @@ class Node:
         tls: Credentials | None = None,
     ) -> None:
         from tenure.cluster.raft import RaftConfig, RaftNode
-
-        logs.patch_loggers()
 
         self._env = env
         self._config = config

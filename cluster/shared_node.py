@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import dataclasses
 import functools
-import logging
 from collections.abc import Iterable
 from typing import Final
 
@@ -32,12 +31,13 @@ from tenure.core.arguments import Seconds, limit_s
 from tenure.core.backend import TIMEOUT_S
 from tenure.core.coordinator import Coordinator
 from tenure.core.errors import CoordinationError, Unavailable, UsageError
+from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import process_id
 from tenure.core.runtime.io_thread import IoService, IoThread
 from tenure.core.runtime.waiters import report_blocked_loop
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 LOCK_SUFFIX: Final = ".lock"
 LOCK_RETRY_S: Final = 0.1

@@ -15,9 +15,10 @@ from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.errors import LossReason, closing_error, lost_error
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import RENEW_AT, LeaseSession, LeaseState, local_deadline
+from tenure.core.runtime import logs
 from tenure.core.values import Extended, NotHeld, Outcome, Unknown
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 
 class CancelRequest(Request):

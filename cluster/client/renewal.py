@@ -15,7 +15,6 @@ sees the other's change.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Final, Protocol
 
@@ -29,9 +28,10 @@ from tenure.core.arguments import AcquireSpec
 from tenure.core.errors import CoordinationError, LossReason
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import RENEW_AT, TIMED_OUT, LeaseState, counted_from, local_deadline
+from tenure.core.runtime import logs
 from tenure.core.runtime.env import Timer
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 RENEW_SPREAD: Final = 0.1
 RETRY_FRACTION: Final = 0.05

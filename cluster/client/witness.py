@@ -8,7 +8,6 @@ immediately. When the Raft leader itself dies, the same kind of report triggers 
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -18,9 +17,10 @@ from tenure.cluster.client.replies import Reply
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.operations import BOOT_KEY_PREFIX
+from tenure.core.runtime import logs
 from tenure.core.runtime.processes import ProcessMonitor
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 # How long to retry reporting a dead client if there is no Raft leader. After that, its leases expire normally.
 REPORT_S: Final = 60.0

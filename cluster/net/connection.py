@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -18,11 +17,12 @@ from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.limits import OUTPUT_BUFFER_MAX_BYTES
 from tenure.core.errors import CoordinationError
+from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import is_closed_loop
 from tenure.core.runtime.forks import release_after_fork
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 # Connection ids are unique within the process, so that a node never confuses two connections.
 _ids: Final = itertools.count(1)

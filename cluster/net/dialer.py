@@ -12,6 +12,7 @@ from tenure.cluster.net.handshake_stream import HandshakeStream
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.limits import HANDSHAKE_TIMEOUT_S
 from tenure.core.errors import UsageError
+from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import Timer
 
@@ -19,7 +20,7 @@ RETRY_MIN_S: Final = 0.05
 RETRY_MAX_S: Final = 1.0
 DIAL_TIMEOUT_S: Final = 3.0
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 
 class Dialer:

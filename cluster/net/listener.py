@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 from collections.abc import Callable, Iterable
 from typing import Final
 
 from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.platform.ports import Env, Listener
 from tenure.core.errors import UsageError
+from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
 
 PROBE_TIMEOUT_S: Final = 1.0
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 _HINTS: Final = {
     errno.EADDRINUSE: (

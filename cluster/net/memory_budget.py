@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Final, Protocol
 
-logger = logging.getLogger(__name__)
+from tenure.core.runtime import logs
+
+logger = logs.Logger(__name__)
 
 # Buffers up to this size are not tracked, because their total stays small even at the connection limit.
 SMALL_BYTES: Final = 4096

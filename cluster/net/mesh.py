@@ -10,7 +10,6 @@ a newer one. Newer connections are left open, because the signal that chooses th
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
@@ -27,6 +26,7 @@ from tenure.cluster.protocol.codec import frame
 from tenure.cluster.protocol.limits import PEER_FRAME_MAX_BYTES, PEER_OUTPUT_BUFFER_MAX_BYTES
 from tenure.cluster.protocol.operations import BOOT_KEY_PREFIX, ID_BYTES
 from tenure.core.errors import CoordinationError
+from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import Timer
 
@@ -40,7 +40,7 @@ DIAL_DELAY_S: Final = 0.3
 
 PING: Final = b"\0\0\0\0"
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 
 class FrameSink:

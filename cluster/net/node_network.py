@@ -19,9 +19,10 @@ from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.ports import Connection, Env, Hello, Listener, Welcome
 from tenure.cluster.protocol.limits import CLIENTS_OUTPUT_MAX_BYTES, CONNECTIONS_MAX
 from tenure.core.errors import UsageError
+from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 
 class NodeNetwork(Mesh):

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from typing import Any, Final
 
 from tenure.cluster.net.tls import TlsSession
 from tenure.cluster.platform.ports import Env
+from tenure.core.runtime import logs
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 LINGER_S: Final = 1.0
 # How long a stopping node waits for its sockets to close.

@@ -19,6 +19,7 @@ import stat
 from collections.abc import Callable
 from typing import Any, Final
 
+from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.forks import release_after_fork
 
@@ -36,7 +37,7 @@ KEEPALIVE_PROBES: Final = 3
 # unacknowledged. Linux only.
 UNACKNOWLEDGED_MAX_MS: Final = 1000 * (KEEPALIVE_IDLE_S + KEEPALIVE_INTERVAL_S * KEEPALIVE_PROBES)
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 
 def set_options(sock: Any) -> None:

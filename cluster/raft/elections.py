@@ -6,7 +6,6 @@ pysyncobj increments the term, requests votes and counts them, but only when thi
 from __future__ import annotations
 
 import itertools
-import logging
 from typing import Any, Final
 
 from tenure.cluster._peer import ElectionsFields
@@ -17,8 +16,9 @@ from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.pysyncobj_engine import FOLLOWER, LEADER, PysyncobjEngine
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
+from tenure.core.runtime import logs
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 CAMPAIGN_SPREAD: Final = 0.3
 """Followers stagger their elections after the leader disconnects, over this fraction of the timeout range."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from functools import partial
 from math import inf
@@ -21,8 +20,9 @@ from tenure.cluster.raft.runtime import Runtime
 from tenure.cluster.raft.snapshots import SnapshotSender
 from tenure.cluster.storage import Entry
 from tenure.core.limits import CLOCK_DRIFT
+from tenure.core.runtime import logs
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 COMMAND_MIN_BYTES = 2
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from typing import Final
 
@@ -14,8 +13,9 @@ from tenure.cluster.raft.members import Members
 from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.pysyncobj_engine import PysyncobjEngine
 from tenure.cluster.raft.runtime import Runtime
+from tenure.core.runtime import logs
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 Settled = Callable[[ChangeOutcome], None]
 

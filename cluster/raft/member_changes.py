@@ -8,7 +8,6 @@ removal.
 
 from __future__ import annotations
 
-import logging
 from dataclasses import dataclass
 from math import inf
 from typing import Final
@@ -25,8 +24,9 @@ from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.pysyncobj_engine import PysyncobjEngine
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
+from tenure.core.runtime import logs
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 CONNECT_S: Final = 10.0
 """Time allowed for a node that is being added to connect, or to reconnect after losing its connection."""

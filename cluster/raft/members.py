@@ -7,7 +7,6 @@ lists can safely be in use at the same time, because their majorities always ove
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -16,8 +15,9 @@ from tenure.cluster.raft.formats import MemberList, decode_member_list, is_membe
 from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.runtime import Runtime
 from tenure.core.errors import UsageError
+from tenure.core.runtime import logs
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 JOINING: Final = "joining"
 LEAVING: Final = "leaving"

@@ -12,7 +12,6 @@ all-zero cluster id, which no group uses.
 from __future__ import annotations
 
 import itertools
-import logging
 from collections.abc import Sequence
 from typing import Any, Final, TypeGuard
 
@@ -30,8 +29,9 @@ from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
 from tenure.cluster.storage import Meta
 from tenure.core.errors import UsageError
+from tenure.core.runtime import logs
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 GUEST_TIMEOUT_S: Final = 5.0
 """How long to wait for a connection from a guest: a node that claims membership but is not in this node's log yet."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from math import inf
 from typing import Any, Final
@@ -30,9 +29,10 @@ from tenure.cluster.raft.snapshots import Compaction, SnapshotReceiver, Snapshot
 from tenure.cluster.storage import Storage
 from tenure.cluster.storage.journal import Journal
 from tenure.cluster.storage.segments import SegmentLog
+from tenure.core.runtime import logs
 from tenure.core.runtime.env import Timer
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 TIMER_LATE_S: Final = 0.02
 LATE_ROUNDS_MAX: Final = 4

@@ -12,7 +12,6 @@ Importing this module has the following process-wide side effects, and no others
 
 from __future__ import annotations
 
-import logging
 import threading
 import zlib
 from collections.abc import Callable
@@ -24,8 +23,9 @@ from pysyncobj.version import VERSION as _installed  # type: ignore[import-untyp
 
 from tenure.cluster._peer import EngineFields
 from tenure.cluster.raft import messages as m
+from tenure.core.runtime import logs
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 VERSION: Final = "0.3.17"
 

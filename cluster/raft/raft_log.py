@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 
 from tenure.cluster._peer import RaftLogFields
@@ -10,8 +9,9 @@ from tenure.cluster.raft.config import APPLY_SLICE_BYTES
 from tenure.cluster.raft.formats import RESERVED
 from tenure.cluster.raft.runtime import Runtime
 from tenure.core.errors import CoordinationError
+from tenure.core.runtime import logs
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 
 class RaftLog(RaftLogFields):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -10,9 +9,10 @@ from tenure.cluster._peer import RuntimeFields
 from tenure.cluster.platform.ports import Env, PeerNetwork, StateMachine
 from tenure.cluster.raft.config import RaftConfig
 from tenure.cluster.storage import Storage
+from tenure.core.runtime import logs
 from tenure.core.runtime.env import Timer
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 DISK_FAILED: Final = "disk I/O failed on this node: {}"
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import zlib
 from bisect import bisect_right
 from dataclasses import dataclass
@@ -23,8 +22,9 @@ from tenure.cluster.raft.pysyncobj_engine import LEADER, PysyncobjEngine
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
 from tenure.cluster.storage import Journal, StorageDamaged
+from tenure.core.runtime import logs
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 STAGGER: Final = 0.5
 LOG_TO_SNAPSHOT_RATIO: Final = 2

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -11,9 +10,10 @@ from tenure.cluster.platform.ports import Content, Env
 from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import BACKUP_PIECE_BYTES
 from tenure.cluster.server import replies
+from tenure.core.runtime import logs
 from tenure.core.runtime.env import Timer
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 BACKUP_KEPT_S: Final = 10.0
 """A backup is discarded if no chunk has been fetched for this long."""

@@ -6,7 +6,6 @@ that a burst from many clients cannot keep the Raft leader from communicating wi
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -19,11 +18,12 @@ from tenure.cluster.net.memory_budget import SMALL_BYTES, MemoryBudget
 from tenure.cluster.platform.ports import Connection, Env
 from tenure.cluster.protocol.limits import CLIENTS_INPUT_MAX_BYTES, FRAME_MAX_BYTES, INPUT_BUFFER_MAX_BYTES
 from tenure.cluster.server.batcher import SLICE_S, Batcher
+from tenure.core.runtime import logs
 
 # Memory overhead of a queued frame, in addition to its payload.
 FRAME_COST_BYTES: Final = 64
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 _numbers = count(1)
 

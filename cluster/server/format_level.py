@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Final
 
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.server.context import ServerContext
+from tenure.core.runtime import logs
 from tenure.core.runtime.env import Timer
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 CHECK_S: Final = 1.0
 

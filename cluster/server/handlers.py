@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -22,10 +21,11 @@ from tenure.cluster.server.connections import ClientConnection
 from tenure.cluster.server.context import ServerContext
 from tenure.cluster.server.watch_handler import WatchHandler
 from tenure.core.errors import UsageError
+from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
 from tenure.core.values import Outcome
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 GROUP_OPS = frozenset((Op.TRANSFER, Op.MEMBER_ADD, Op.MEMBER_REMOVE))
 

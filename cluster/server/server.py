@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -28,9 +27,10 @@ from tenure.cluster.server.requests import RequestHandler
 from tenure.cluster.server.wait_handler import WaitHandler
 from tenure.cluster.server.watch_handler import WatchHandler
 from tenure.core.errors import CoordinationError
+from tenure.core.runtime import logs
 from tenure.core.runtime.env import Timer
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 # Approximate size in a snapshot of a lease with a short name and no metadata.
 LEASE_SNAPSHOT_BYTES: Final = 80

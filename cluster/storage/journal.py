@@ -5,7 +5,6 @@ The mixedCase method names are the journal interface that pysyncobj expects.
 
 from __future__ import annotations
 
-import logging
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
@@ -17,8 +16,9 @@ from tenure.cluster.storage import journal_format as r
 from tenure.cluster.storage.journal_format import Entry
 from tenure.cluster.storage.meta import Meta
 from tenure.cluster.storage.segments import SegmentLog
+from tenure.core.runtime import logs
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 # Evicting this many entries from memory takes about 3 ms.
 UNLOAD_MAX_ENTRIES: Final = 1 << 14

@@ -17,7 +17,6 @@ falsely succeed. The error is reported once, and no further records are settled.
 from __future__ import annotations
 
 import errno
-import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -31,6 +30,7 @@ from tenure.cluster.storage.damage import StorageDamaged
 from tenure.cluster.storage.disk_thread import DiskThread
 from tenure.cluster.storage.journal_format import Entry, Header
 from tenure.cluster.storage.replay import Log, Segment
+from tenure.core.runtime import logs
 
 # The size of a segment file. Each new file costs an additional sync.
 SEGMENT_BYTES: Final = 8 << 20
@@ -40,7 +40,7 @@ SEGMENTS_AHEAD: Final = 4
 PREFIX: Final = "journal-"
 NEW: Final = ".new"
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 
 class _OpenSegment(SegmentFields):

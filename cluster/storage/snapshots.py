@@ -8,7 +8,6 @@ is detected.
 from __future__ import annotations
 
 import errno
-import logging
 import struct
 import zlib
 from collections import deque
@@ -19,6 +18,7 @@ from typing import Final
 from tenure.cluster.platform.ports import Content, Disk, Env
 from tenure.cluster.storage.damage import StorageDamaged
 from tenure.cluster.storage.disk_thread import DiskThread
+from tenure.core.runtime import logs
 
 PREFIX: Final = "snapshot-"
 NEW: Final = ".new"
@@ -32,7 +32,7 @@ _CRC = struct.Struct("<I")
 _START: Final = _HEADER.size + _CRC.size
 
 Done = Callable[[BaseException | None], None]
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 
 Snapshot = tuple[int, int, bytes]

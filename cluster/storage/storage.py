@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import logging
 import posixpath
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -22,12 +21,13 @@ from tenure.cluster.storage.replay import Log, Segment, replay, without_unused
 from tenure.cluster.storage.segments import SEGMENT_BYTES, SegmentLog
 from tenure.cluster.storage.snapshots import FileSnapshots, MemorySnapshots, Snapshot
 from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.runtime import logs
 
 Durability = Literal["fsync", "process", "memory"]
 DURABILITIES: Final[tuple[Durability, ...]] = ("fsync", "process", "memory")
 INCARNATION_BYTES: Final = 16
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 
 class Storage:

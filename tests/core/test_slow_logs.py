@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
 from collections.abc import Callable, Iterator
@@ -97,7 +98,7 @@ def work(coordinator: Coordinator, lost: threading.Event) -> None:
 def test_log_records_keep_order_and_drops_are_counted(
     handler: Handler, tenure_local: Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    dispatcher, logger = raft_of(tenure_local).dispatcher, logging.getLogger("tenure.cluster.client.link.dispatcher")
+    dispatcher, logger = raft_of(tenure_local).dispatcher, logs.Logger("tenure.cluster.client.link.dispatcher")
 
     def log_lines(line: str) -> None:
         for number in range(100):
@@ -130,12 +131,23 @@ def test_log_filter_sees_each_record_once(handler: Handler) -> None:
         threads.append(threading.current_thread().name)
         return len(threads) == 1
 
-    logger = logging.getLogger("tenure.cluster.client.of_a_test")
-    logger.addFilter(once)
+    logger = logs.Logger("tenure.cluster.client.of_a_test")
+    logging.getLogger(logger.name).addFilter(once)
     with tenure.local() as coordinator:
         raft_of(coordinator).dispatcher.post(logger.warning, "logged")
         eventually(lambda: "logged" in handler.messages, WITHIN_S)
     assert threads == ["tenure-log"]
+
+
+def test_event_loop_errors_are_logged_in_the_background_without_patching_loggers(
+    tenure_local: Coordinator, caplog: pytest.LogCaptureFixture
+) -> None:
+    raft_of(tenure_local).dispatcher.post(lambda: asyncio.get_running_loop().call_soon(int, "not a number"))
+    eventually(lambda: "not a number" in caplog.text, WITHIN_S)
+    assert [record.threadName for record in caplog.records if record.name == "asyncio"] == ["tenure-log"]
+    for logger in map(logging.getLogger, ("asyncio", "tenure.core.held_leases")):
+        assert not logger.filters
+        assert "isEnabledFor" not in vars(logger)
 
 
 def test_logging_continues_after_handler_raises(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -12,9 +11,10 @@ from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.limits import ACQUIRE_ALL_MAX_NAMES
+from tenure.core.runtime import logs
 from tenure.core.runtime.env import Timer
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 REFRESHES_PER_TTL: Final = 3
 UNREGISTER_S: Final = 5.0

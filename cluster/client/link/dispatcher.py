@@ -9,7 +9,6 @@ cluster never applies a frame from a lost connection after one from a newer conn
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Callable, Sequence, Sized
 from typing import Any, Final
@@ -27,10 +26,11 @@ from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import CLIENT_KEY_BYTES
 from tenure.cluster.protocol.operations import ID_BYTES
 from tenure.core.limits import CLOCK_DRIFT
+from tenure.core.runtime import logs
 from tenure.core.runtime.call_loop import Call, CallLoop, LoopListener
 from tenure.core.runtime.waiters import Waiter, reap_closed_loops
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 # A higher limit would not increase throughput, because the replies would only queue up on the node.
 IN_FLIGHT_MAX: Final = 16_384

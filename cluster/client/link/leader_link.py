@@ -8,7 +8,6 @@ a while, unless another node has become the leader, because the old one may just
 from __future__ import annotations
 
 import asyncio
-import logging
 from typing import Any, Final, Protocol
 
 from tenure.cluster.client.link.connection import NodeConnection
@@ -20,9 +19,10 @@ from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.codes import Op, Push, Status
 from tenure.cluster.protocol.limits import MEMBERS_MAX
 from tenure.core.errors import CoordinationError
+from tenure.core.runtime import logs
 from tenure.core.runtime.env import Timer
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 # The Raft leader skips a waiting client after WAITER_SILENCE_MAX_S without a message, so ping well within that time.
 PING_EVERY_S: Final = 0.9

@@ -13,9 +13,10 @@ from typing import Final
 
 from tenure.core.errors import LossReason
 from tenure.core.lease_state import WARN_AT, LeaseSession, LeaseState
+from tenure.core.runtime import logs
 from tenure.core.runtime.call_loop import CallLoop, LoopListener
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 Key = tuple[bytes, int]
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import logging
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
@@ -15,13 +14,14 @@ from tenure.core import arguments
 from tenure.core.backend import Backend
 from tenure.core.errors import CoordinationError, LossReason, UsageError, lost_error
 from tenure.core.lease_state import Confidence, LeaseState, LostEvent
+from tenure.core.runtime import logs
 from tenure.core.runtime.call_loop import Call
 from tenure.core.runtime.forks import this_process
 from tenure.core.runtime.io_thread import on_io_thread
 from tenure.core.runtime.waiters import TaskWaiter, ThreadWaiter
 from tenure.core.values import ExtendOutcome, Outcome
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 B = TypeVar("B", bound="Block")
 A = TypeVar("A", bound="AsyncBlock")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
@@ -17,6 +16,7 @@ from tenure.core import arguments
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.lease import AsyncLease, mark_if_interrupted
 from tenure.core.limits import RENEWED_LEASE_S
+from tenure.core.runtime import logs
 from tenure.core.values import Outcome
 from tenure.electors import context
 from tenure.electors.base import AnyCoordinator
@@ -27,7 +27,7 @@ from tenure.electors.run import ElectorRun
 from tenure.electors.tasks import AsyncState
 from tenure.observe.listeners import ElectionListener
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 # The backoff after ``acquire`` raises an error. During an outage it does not raise, but keeps waiting.
 PAUSE_S: Final = 1.0

@@ -6,13 +6,13 @@ wherever it is interrupted.
 
 from __future__ import annotations
 
-import logging
 import weakref
 from collections.abc import Callable
 from typing import Any, Generic, Literal, ParamSpec, TypeVar, overload
 
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.lease import Lease
+from tenure.core.runtime import logs
 from tenure.core.runtime.io_thread import on_io_thread
 from tenure.electors import context
 from tenure.electors.base import BlockingGroupState, BlockingState, holder_of
@@ -20,7 +20,7 @@ from tenure.electors.callables import check_returned, check_sync
 from tenure.electors.results import RunResult
 from tenure.electors.run import HOLDER_TIMEOUT_S, ElectorRun, lost_error, not_granted
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -8,7 +8,6 @@ own, so there the elector cancels the caller's task and uncancels it on exit, as
 from __future__ import annotations
 
 import asyncio
-import logging
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
@@ -16,6 +15,7 @@ from typing import Any
 from tenure.core.coordinator import AsyncCoordinator
 from tenure.core.errors import CoordinationError
 from tenure.core.lease import AsyncLease, release_all_soon
+from tenure.core.runtime import logs
 from tenure.electors import context
 from tenure.electors.base import holder_of
 from tenure.electors.run import HOLDER_TIMEOUT_S, ElectorRun
@@ -23,7 +23,7 @@ from tenure.electors.run import HOLDER_TIMEOUT_S, ElectorRun
 Acquire = Callable[[str], Awaitable[AsyncLease | None]]
 Work = Callable[[ElectorRun[Any], AsyncLease], Coroutine[Any, Any, None]]
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 _LEASE_LOST_MESSAGE = "the lease was lost"
 # The waits in this module never fail on their own, but a signal handler can raise any of these inside a task.

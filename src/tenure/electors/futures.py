@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 from tenure.core.lease import AsyncLease
+from tenure.core.runtime import logs
 from tenure.core.runtime.forks import exit_forked_child
 from tenure.core.runtime.thread_pool import run_in_pool
 from tenure.electors.background import background
@@ -22,7 +22,7 @@ from tenure.electors.results import RunResult
 from tenure.electors.run import ElectorRun
 from tenure.electors.thread_future import ThreadFuture
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 P = ParamSpec("P")
 T = TypeVar("T")

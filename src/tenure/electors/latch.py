@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
-import logging
 import threading
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
@@ -14,6 +13,7 @@ from typing import Any, ParamSpec, TypeVar
 from tenure.core import arguments
 from tenure.core.errors import UsageError
 from tenure.core.lease import AsyncLease, Lease, mark_if_interrupted
+from tenure.core.runtime import logs
 from tenure.core.runtime.forks import exit_forked_child, this_process
 from tenure.core.runtime.io_thread import on_io_thread, threads_stopped
 from tenure.core.runtime.thread_pool import run_in_pool
@@ -31,7 +31,7 @@ from tenure.electors.callables import check_sync
 from tenure.electors.options import ElectionOptions
 from tenure.observe.listeners import ElectionListener
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 SLOW_CLOSE_S = 5.0
 

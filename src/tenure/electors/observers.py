@@ -7,7 +7,6 @@ listeners are called on other threads, so they cannot delay a run.
 from __future__ import annotations
 
 import functools
-import logging
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
@@ -15,13 +14,14 @@ from datetime import datetime, timezone
 from typing import Any, Final
 
 from tenure.core.errors import LossReason
+from tenure.core.runtime import logs
 from tenure.core.runtime.env import entropy
 from tenure.electors.context import AnyLease
 from tenure.observe.delivery import queue_of
 from tenure.observe.listeners import ElectionEvent, ElectionListener
 from tenure.observe.recorder import History
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 _RUN_ID_BYTES: Final = 16
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
@@ -10,9 +9,10 @@ from typing import Any, Final, Literal
 
 from tenure.core import arguments
 from tenure.core.errors import UsageError
+from tenure.core.runtime import logs
 from tenure.core.values import WORKER_VERSION
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 OnLost = Literal["cancel", "signal"]
 NodeId = str | Callable[[], str]

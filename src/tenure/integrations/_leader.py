@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import functools
-import logging
 import threading
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -13,6 +12,7 @@ from typing import Final
 from tenure.core.coordinator import AsyncCoordinator
 from tenure.core.errors import UsageError
 from tenure.core.lease import AsyncLease
+from tenure.core.runtime import logs
 from tenure.core.runtime.forks import exit_forked_child
 from tenure.core.runtime.thread_pool import run_in_pool
 from tenure.electors import context
@@ -22,7 +22,7 @@ from tenure.electors.callables import check_returned
 from tenure.electors.cancellation import until_done
 from tenure.electors.options import ElectionOptions
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 # The backoff after a leader function raises. It doubles with each consecutive failure.
 PAUSE_S: Final = 1.0

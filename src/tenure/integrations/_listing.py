@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -13,6 +12,7 @@ from typing import Final, Literal, NamedTuple
 from tenure.core.coordinator import Coordinator
 from tenure.core.errors import CoordinationError, VersionConflictError
 from tenure.core.lease import Lease
+from tenure.core.runtime import logs
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs.records import (
     SKIPS_KEPT,
@@ -28,7 +28,7 @@ from tenure.jobs.records import (
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.times import ms_of, run_id
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 # How often the leader polls for "run now" requests and writes the run history.
 POLL_S: Final = 2.0

@@ -7,7 +7,6 @@ Otherwise, if a leader died before updating the job store, the next leader would
 from __future__ import annotations
 
 import inspect
-import logging
 import math
 import threading
 from collections.abc import Callable, Iterator
@@ -21,6 +20,7 @@ from tenure.core import arguments
 from tenure.core.coordinator import Coordinator
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.lease import Lease
+from tenure.core.runtime import logs
 from tenure.core.runtime.extras import extra
 from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions, require_one_leader
@@ -41,7 +41,7 @@ with extra("apscheduler"):
 
 __all__ = ["AsyncIOScheduler", "BackgroundScheduler", "BlockingScheduler"]
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 NAME: Final = "apscheduler"
 # APScheduler's default ``misfire_grace_time``, which is shorter than a failover.

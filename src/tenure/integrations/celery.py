@@ -5,7 +5,6 @@ Start beat with ``celery -A app beat -S tenure.integrations.celery:Scheduler``.
 
 from __future__ import annotations
 
-import logging
 import re
 import threading
 from collections.abc import Iterator
@@ -20,6 +19,7 @@ from tenure.core.errors import CoordinationError, LeaseLostError
 from tenure.core.lease import Lease
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.records import Records
+from tenure.core.runtime import logs
 from tenure.core.runtime.extras import extra
 from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions
@@ -32,7 +32,7 @@ with extra("celery"):
 
 __all__ = ["Scheduler"]
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 # How often a waiting beat checks whether it should stop, and retries an unavailable backend or broker.
 POLL_S: Final = 1.0

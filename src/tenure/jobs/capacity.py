@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Final
 
 from tenure.core.errors import Unavailable
+from tenure.core.runtime import logs
 from tenure.jobs.states import RetryPolicy
 from tenure.jobs.storage import JobStorage
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 # New runs are rejected above this usage, so that existing runs can finish.
 FULL_THRESHOLD: Final = 0.7

@@ -6,7 +6,6 @@ Otherwise, a step in progress could not save its result, and its run would be in
 from __future__ import annotations
 
 import asyncio
-import logging
 import sys
 import threading
 from collections.abc import Callable
@@ -15,6 +14,7 @@ from weakref import WeakSet
 
 from tenure.core.backend import CLOSE_JOBS_S, Backend
 from tenure.core.errors import closed_error
+from tenure.core.runtime import logs
 from tenure.core.runtime.env import boot_clock
 from tenure.core.runtime.forks import PerProcess
 from tenure.core.runtime.main_thread import when_main_thread_ends
@@ -27,7 +27,7 @@ from tenure.observe.jobs import current_call
 if TYPE_CHECKING:
     from tenure.jobs.worker.served import ServedJob
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 # After the last run has ended, closing waits this long for the worker to unregister from the backend.
 UNREGISTER_WAIT_S: Final = 2.0

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
 from tenure.core.errors import CoordinationError, UsageError, VersionConflictError
 from tenure.core.lease_state import TIMED_OUT
+from tenure.core.runtime import logs
 from tenure.electors.context import AnyLease
 from tenure.jobs import capacity, states
 from tenure.jobs.attempt.calls import job_function
@@ -24,7 +24,7 @@ from tenure.jobs.storage import JobStorage, is_queued, run_lease_name, slot
 from tenure.jobs.times import run_id
 from tenure.observe.jobs import log_fields
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 # How long a worker waits for a run's leases before moving on to other work.
 LEASE_WAIT_S: Final = 1.0

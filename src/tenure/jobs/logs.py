@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 
+from tenure.core.runtime import logs
 from tenure.jobs.records import StoredRun, Work
 from tenure.jobs.states import FAILURES, Event
 from tenure.jobs.values import item_text
 from tenure.observe.jobs import FAILURE_FIELD, CallKind, JobCall, log_fields
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 
 def call_of(run: StoredRun, work: Work, kind: CallKind = "attempt") -> JobCall:

@@ -8,13 +8,13 @@ loses a scheduled run.
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
 from tenure.core.backend import Loss
 from tenure.core.errors import VersionConflictError
+from tenure.core.runtime import logs
 from tenure.electors.context import AnyLease
 from tenure.jobs import states
 from tenure.jobs.attempt.claim import Worker
@@ -25,7 +25,7 @@ from tenure.jobs.records import SKIPS_KEPT, Control, Cursor, Registration, Skip,
 from tenure.jobs.storage import JobStorage, slot
 from tenure.jobs.times import Plan, ms_of, run_id
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 # With ``catch_up="none"``, a run that has not started within this time plus the jitter is recorded as skipped.
 MISSED_AFTER_MS: Final = 10_000

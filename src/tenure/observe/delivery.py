@@ -7,18 +7,18 @@ from __future__ import annotations
 
 import atexit
 import functools
-import logging
 import queue
 import threading
 import weakref
 from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar
 
+from tenure.core.runtime import logs
 from tenure.core.runtime.env import boot_clock
 from tenure.core.runtime.forks import PerProcess
 from tenure.core.runtime.io_thread import threads_stopped
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 T = TypeVar("T")
 

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from tenure.core.errors import UsageError
+from tenure.core.runtime import logs
 from tenure.core.runtime.forks import PerProcess
 
 __all__ = [
@@ -30,7 +31,7 @@ __all__ = [
     "remove_job_observer",
 ]
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 CallKind = Literal["attempt", "step", "each", "on_error"]
 CallOutcome = Literal["done", "failed", "timeout", "in_doubt", "postponed", "cancelled", "interrupted"]

@@ -6,17 +6,17 @@ logged.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal, Protocol, TypeVar, cast, runtime_checkable
 
 from tenure.core import arguments
 from tenure.core.errors import UsageError
+from tenure.core.runtime import logs
 from tenure.observe.delivery import DeliveryQueue, queue_of
 from tenure.observe.listeners import ElectionEvent, ElectionListener
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 Self = TypeVar("Self", bound="History")
 Status = Literal["acquired", "completed", "failed", "lost", "cancelled", "skipped", "unled"]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
-import logging
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Iterable
@@ -17,6 +16,7 @@ from tenure.core import arguments
 from tenure.core.errors import UsageError
 from tenure.core.lease import mark_if_interrupted
 from tenure.core.limits import MAX_LEADERS_MAX, RENEWED_LEASE_S
+from tenure.core.runtime import logs
 from tenure.core.runtime.forks import exit_forked_child, this_process
 from tenure.core.runtime.io_thread import threads_stopped
 from tenure.core.runtime.steps import settled, without_loop
@@ -28,7 +28,7 @@ from tenure.electors.callables import check_async, check_sync
 from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions, require_one_leader
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 W = TypeVar("W", bound=Callable[[str], object])
 Keys = str | Callable[[], Iterable[str]]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import logging
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -13,6 +12,7 @@ from tenure.core.errors import LossReason, UsageError, lost_error
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import RENEW_AT, LeaseState, counted_from
 from tenure.core.limits import CLOCK_DRIFT
+from tenure.core.runtime import logs
 from tenure.core.runtime.waiters import reap_closed_loops
 from tenure.core.values import Extended, ExtendOutcome, NotHeld, Outcome, Unknown
 from tenure.stores.rules.bodies import NameBody, decode
@@ -25,7 +25,7 @@ from tenure.stores.rules.requests import Rule, Sleep
 from tenure.stores.runner import StoreLoop
 from tenure.stores.tasks import Task
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 POLL_MIN_S: Final = 0.02
 # The longest interval between polls. It is half of ``waiters.TURN_S``, so that the first waiter notices a free slot

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Any, Final
 
+from tenure.core.runtime import logs
 from tenure.stores.holding import Holding
 from tenure.stores.rules.requests import Refresh, Rule
 from tenure.stores.tasks import Task
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 REFRESH_S: Final = 5.0
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import dataclasses
-import logging
 import threading
 from collections.abc import Callable
 from typing import Any, Final, Protocol, cast
@@ -22,6 +21,7 @@ from tenure.core.errors import (
     UsageError,
 )
 from tenure.core.promises import Promises
+from tenure.core.runtime import logs
 from tenure.core.runtime.call_loop import CallLoop
 from tenure.core.runtime.env import Timers
 from tenure.core.runtime.thread_pool import ThreadPool
@@ -32,7 +32,7 @@ from tenure.stores.rules.requests import DescribeEpoch, EndTransactions, OutboxC
 from tenure.stores.sender import PendingRequest, Sender
 from tenure.stores.store import Read, Swap
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 RETRY_MAX_S: Final = 1.0
 CLOSE_S: Final = 0.05

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import itertools
-import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Generic, TypeVar
 
 from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, closing_error
+from tenure.core.runtime import logs
 from tenure.core.runtime.env import Timer
 from tenure.core.runtime.waiters import Awaited, TaskWaiter
 from tenure.stores.rules.contention import PRIORITY
@@ -27,7 +27,7 @@ from tenure.stores.runner import RETRY_MAX_S, TIMED_OUT, StoreLoop
 from tenure.stores.sender import PendingRequest
 from tenure.stores.store import Read, Swap
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 RETRY_MIN_S: Final = 0.02
 # Extra time that lets the adapter's own timeout fire first, because its error message is more informative.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
@@ -11,6 +10,7 @@ from typing import Any, Final
 
 from tenure.core.arguments import read_metadata
 from tenure.core.errors import ProtocolError
+from tenure.core.runtime import logs
 from tenure.core.values import LeaderGroupState, LeaderInfo, LeaseEvent, LeaseInfo, LeasePeriod, Record, WatchGap
 from tenure.stores.rules.bodies import B, NameBody, RecordBody, decode
 from tenure.stores.rules.documents import ROOT
@@ -21,7 +21,7 @@ from tenure.stores.rules.requests import Rule, Sleep
 from tenure.stores.rules.sweep import IDLE_S
 from tenure.stores.tasks import Task
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 WAITING_LISTED: Final = 5
 

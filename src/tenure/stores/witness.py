@@ -8,11 +8,11 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
-import logging
 from collections.abc import Callable
 from typing import Final
 
 from tenure.core.errors import ProtocolError
+from tenure.core.runtime import logs
 from tenure.core.runtime.call_loop import LoopListener
 from tenure.core.runtime.processes import ProcessMonitor
 from tenure.core.runtime.thread_pool import ThreadPool
@@ -21,7 +21,7 @@ from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.names import NAMES
 from tenure.stores.rules.requests import Rule
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 # How long to keep retrying the release of a dead process's leases. After that, they are left to expire.
 REPORT_S: Final = 60.0

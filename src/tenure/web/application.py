@@ -7,7 +7,6 @@ import base64
 import contextlib
 import hmac
 import json
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from importlib.resources import files
@@ -17,6 +16,7 @@ from tenure.core import arguments
 from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError
 from tenure.core.plain import plain
+from tenure.core.runtime import logs
 from tenure.core.runtime.extras import extra
 from tenure.jobs.codec import Unreadable
 from tenure.jobs.records import error_text
@@ -36,7 +36,7 @@ with extra("web"):
     from starlette.responses import RedirectResponse, Response, StreamingResponse
     from starlette.routing import Route
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 Role: TypeAlias = Literal["viewer", "admin"]
 

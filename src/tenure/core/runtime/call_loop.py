@@ -5,17 +5,17 @@ Any thread may queue work with ``post``. A burst of posts wakes the I/O thread o
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TypeVar
 
+from tenure.core.runtime import logs
 from tenure.core.runtime.env import Timers, is_closed_loop
 from tenure.core.runtime.forks import this_process
 from tenure.core.runtime.waiters import Waiter
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 T_co = TypeVar("T_co", covariant=True)
 

@@ -6,7 +6,6 @@ import asyncio
 import atexit
 import concurrent.futures
 import contextlib
-import logging
 import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, TypeVar
@@ -16,7 +15,7 @@ from tenure.core.runtime import logs
 from tenure.core.runtime.env import LoopEnv, new_loop
 from tenure.core.runtime.forks import PerProcess, this_process
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 T = TypeVar("T")
 E_co = TypeVar("E_co", bound=LoopEnv, covariant=True)
@@ -68,6 +67,9 @@ class IoThread(Generic[E_co]):
     def _run(self) -> None:
         _thread_state.is_io_thread = True
         logs.log_in_background()
+        # The loop would otherwise run log handlers on this thread, for errors and for the warnings of debug mode.
+        self._loop.set_exception_handler(lambda loop, error: logs.emit(lambda: loop.default_exception_handler(error)))
+        self._loop.set_debug(False)
         asyncio.set_event_loop(self._loop)
         resolvers: list[threading.Thread] = []
         self._loop.set_default_executor(

@@ -16,11 +16,8 @@ from typing import Final
 
 from tenure.core.runtime.forks import PerProcess
 
-logger = logging.getLogger(__name__)
-
 QUEUED_MAX: Final = 10_000
 EXIT_S: Final = 1.5
-_OWN_LOGGERS: Final = frozenset(("cluster", "tenure", "pysyncobj", "asyncio"))
 
 
 class _LoggingThreadState(threading.local):
@@ -33,40 +30,34 @@ _thread_state = _LoggingThreadState()
 def log_in_background() -> None:
     """Hand the calling thread's log records to the logging thread from now on, so that handlers cannot block it."""
     _thread_state.must_not_block = True
-    patch_loggers()
 
 
-def patch_loggers() -> None:
-    """Install the background logging filter on tenure's loggers. Call this again after importing more modules."""
-    for name, found in list(logging.root.manager.loggerDict.items()):
-        if (
-            isinstance(found, logging.Logger)
-            and name.partition(".")[0] in _OWN_LOGGERS
-            and _divert_record not in found.filters
-        ):
-            # This filter goes first, because the application's filters may block too, and would otherwise see each
-            # record twice.
-            found.filters.insert(0, _divert_record)
-            found.isEnabledFor = _enabled(found)  # type: ignore[assignment, method-assign]
+def emit(log: Callable[[], object]) -> None:
+    """Call a function that runs log handlers, on the logging thread if the current thread must not block."""
+    if not (_thread_state.must_not_block and _threads.get().submit(log)):
+        log()
 
 
-def _enabled(found: logging.Logger) -> Callable[[int], bool]:
-    """Return a lock-free ``isEnabledFor``, because ``logging.config`` can hold the logging lock for a long time."""
-    original = found.isEnabledFor
+class Logger(logging.Logger):
+    """Creates a module's log records, and passes them to the standard logger of the same name through ``emit``.
 
-    def enabled(level: int) -> bool:
-        if not _thread_state.must_not_block:
-            return original(level)
-        return not found.disabled and found.manager.disable < level >= found.getEffectiveLevel()
+    It is not part of the logger hierarchy. The application configures the standard logger as usual.
+    """
 
-    return enabled
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self._target = logging.getLogger(name)
+
+    def isEnabledFor(self, level: int) -> bool:
+        # The standard method takes the logging lock, which ``logging.config`` can hold for a long time.
+        target = self._target
+        return not target.disabled and target.manager.disable < level >= target.getEffectiveLevel()
+
+    def handle(self, record: logging.LogRecord) -> None:
+        emit(lambda: self._target.handle(record))
 
 
-def _divert_record(record: logging.LogRecord) -> bool:
-    """A logging filter that diverts the record to the logging thread if the current thread must not block."""
-    return not _thread_state.must_not_block or not _threads.get().submit(
-        lambda: logging.getLogger(record.name).handle(record)
-    )
+logger = Logger(__name__)
 
 
 class BackgroundThread:

@@ -16,7 +16,6 @@ descendant, unless its own mark shows a different origin.
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import resource
 import select
@@ -26,10 +25,11 @@ import sys
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
+from tenure.core.runtime import logs
 from tenure.core.runtime.forks import release_after_fork
 from tenure.core.runtime.switches import switch_is_on
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 # The environment variable that turns this mechanism off for a process.
 SWITCH: Final = "TENURE_WITNESS"

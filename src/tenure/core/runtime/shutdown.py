@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from tenure.core.held_leases import HeldLeases
+from tenure.core.runtime import logs
 from tenure.core.runtime.call_loop import CallLoop
 from tenure.core.runtime.env import Timer
 from tenure.core.runtime.io_thread import ExitHook, IoThread, at_exit, forget_exit
 from tenure.core.runtime.waiters import ThreadWaiter
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 CLOSE_POLL_S: Final = 0.01
 FLUSH_S: Final = 1.0

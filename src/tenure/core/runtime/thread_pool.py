@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import logging
 import threading
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-log = logging.getLogger(__name__)
+from tenure.core.runtime import logs
+
+log = logs.Logger(__name__)
 
 WORKERS_MAX: Final = 256
 # The same upper limit as Python's default executor.

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import sys
 import threading
 from _thread import LockType, allocate_lock
@@ -19,8 +18,9 @@ from typing import Any, Final, Protocol
 from weakref import WeakKeyDictionary
 
 from tenure.core.errors import Indeterminate
+from tenure.core.runtime import logs
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 ALIVE_CHECK_S: Final = 1.0
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-import logging
 from collections.abc import Callable, Iterator
 from typing import Any, Literal, get_args
 
 from tenure.core import arguments
 from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.runtime import logs
 from tenure.electors import context
 from tenure.electors.callables import check_async, check_returned, check_sync, not_awaitable
 from tenure.electors.context import NoLease
@@ -20,7 +20,7 @@ from tenure.electors.results import Skipped, Unled
 from tenure.electors.run import OUTAGE
 from tenure.electors.tasks import AsyncLeaderElector
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 Function = Callable[..., Any]
 FailureMode = Literal["raise", "skip", "run_anyway"]

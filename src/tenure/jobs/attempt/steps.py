@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import math
 import sys
 import uuid
@@ -20,6 +19,7 @@ from typing import Any, Final, NamedTuple
 from tenure.core.arguments import shown
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
+from tenure.core.runtime import logs
 from tenure.jobs import states
 from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import RESERVED_BYTES, Invocation, add_frames
@@ -36,7 +36,7 @@ from tenure.jobs.transactions.uncommitted import has_outer_transaction, uncommit
 from tenure.jobs.values import item_key, pack, unpack
 from tenure.observe.jobs import log_fields
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 RetryOn = type[Exception] | tuple[type[Exception], ...]
 

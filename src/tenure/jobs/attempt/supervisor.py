@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Final
 
 from tenure.core.errors import CoordinationError
+from tenure.core.runtime import logs
 from tenure.jobs import states
 from tenure.jobs.attempt.calls import error_handler
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt
@@ -18,7 +18,7 @@ from tenure.jobs.logs import call_of
 from tenure.jobs.records import Work
 from tenure.observe.jobs import CallKind, JobFailure, log_fields, observers
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 # How long a call may continue after its run is cancelled, so that a short step can finish and report its result.
 CANCEL_GRACE_S: Final = 0.5

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import logging
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar
@@ -19,6 +18,7 @@ from tenure.core.backend import Backend, Page, Write
 from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import CoordinationError, VersionConflictError
 from tenure.core.lease import AsyncLease, Lease
+from tenure.core.runtime import logs
 from tenure.core.runtime.call_loop import Call
 from tenure.core.runtime.steps import settled
 from tenure.core.runtime.waiters import TaskWaiter, ThreadWaiter
@@ -26,7 +26,7 @@ from tenure.core.values import LeaseInfo, Record
 from tenure.electors.context import AnyLease
 from tenure.jobs.codec import S, Stored, Unreadable, decode, encode
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 T = TypeVar("T")
 
 RetryPredicate = Callable[[], bool]

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import contextlib
 import json
-import logging
 from collections.abc import Awaitable, Callable
 from hashlib import sha256
 from typing import Any, Final
 
 from tenure.core.errors import CoordinationError
+from tenure.core.runtime import logs
 from tenure.jobs import states, sweep
 from tenure.jobs.attempt.claim import EndAttempt
 from tenure.jobs.attempt.invocation import Invocation
@@ -31,7 +31,7 @@ from tenure.jobs.transactions.databases import (
 from tenure.jobs.transactions.outbox import submit_stored, take_deferred
 from tenure.jobs.transactions.uncommitted import uncommitted
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 CREATE: Final = """CREATE TABLE IF NOT EXISTS tenure_steps (
     namespace VARCHAR(40) NOT NULL,

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import logging
 import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine
@@ -20,6 +19,7 @@ from weakref import WeakKeyDictionary
 from tenure.core.backend import Backend
 from tenure.core.coordinator import AsyncCoordinator
 from tenure.core.errors import Unavailable, VersionConflictError
+from tenure.core.runtime import logs
 from tenure.core.runtime.env import Timer
 from tenure.electors.context import AnyLease
 from tenure.jobs import capacity, states, sweep
@@ -31,7 +31,7 @@ from tenure.jobs.transactions.outbox import OutboxMover
 from tenure.jobs.worker.roster import Roster
 from tenure.jobs.worker.served import ServedJob, log_retry
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 
 # The queue's poll interval while notifications work. Without them, it is ``POLL_FRACTION * promises.poll_interval``.
 POLL_S: Final = 5.0

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import concurrent.futures
-import logging
 import math
 import zlib
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Protocol, TypeVar
 
 from tenure.core.errors import CoordinationError
+from tenure.core.runtime import logs
 from tenure.core.runtime.env import Timer
 from tenure.jobs import capacity
 from tenure.jobs.attempt.claim import Worker
@@ -23,7 +23,7 @@ from tenure.jobs.times import ms_of
 from tenure.jobs.worker.finder import Finder
 from tenure.jobs.worker.roster import Roster
 
-log = logging.getLogger(__name__)
+log = logs.Logger(__name__)
 T = TypeVar("T")
 
 # Workers check a schedule at staggered times to avoid contention. These are the delay from one worker to the next, and

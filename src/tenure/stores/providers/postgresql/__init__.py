@@ -7,7 +7,6 @@ call is one transaction and leaves no session state behind, so the adapter also 
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import threading
 import time
@@ -18,6 +17,7 @@ from typing import Any, Final
 from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.limits import FIRST_PAGE
 from tenure.core.promises import Promises
+from tenure.core.runtime import logs
 from tenure.stores.connections import Connections, timeout_per_host
 from tenure.stores.providers.postgresql import epoch, schema, settings
 from tenure.stores.providers.postgresql.batch import RequestBatch
@@ -26,7 +26,7 @@ from tenure.stores.providers.postgresql.outbox import PostgresOutbox
 from tenure.stores.providers.postgresql.unconfirmed import Unconfirmed
 from tenure.stores.store import Answer, Document, EpochInfo, Read, Seen, Store, Swap
 
-logger = logging.getLogger(__name__)
+logger = logs.Logger(__name__)
 
 PAGE: Final = 500
 HEARTBEAT_S: Final = 5.0
