@@ -1,4 +1,4 @@
-"""Fixtures that run each contract test against every kind of coordinator and every form of the API.
+"""Fixtures that run each contract test on Raft, on the memory store, on PostgreSQL and on Redis.
 
 A form is one way to call the API: blocking, asyncio, futures or threads. Tests share coordinators and Raft groups, so
 each test uses its own lease names. Use ``-k client``, for example, to select one kind of coordinator.
@@ -31,8 +31,12 @@ from tests.contract.support_forms import (
     Threads,
 )
 from tests.contract.support_strategic import StrategicAsyncio, StrategicBlocking
-from tests.support.nodes import NodeGroup, free_ports
+from tests.stores.support_memory import run
+from tests.stores.support_postgresql import DurablePostgres
+from tests.stores.support_servers import Redis
+from tests.support.nodes import free_ports
 
+STORES = ("memory", "postgresql", "redis")
 _names = itertools.count(1)
 
 
@@ -42,16 +46,9 @@ class CoordinatorPair(NamedTuple):
     Where possible, the two are separate nodes or clients. Otherwise they are the same object.
     """
 
-    kind: str
     one: Any
     other: Any
     endpoints: str = ""
-
-
-@contextlib.contextmanager
-def _local(directory: Path) -> Iterator[CoordinatorPair]:
-    with tenure.local() as coordinator:
-        yield CoordinatorPair("local", coordinator, coordinator)
 
 
 @contextlib.contextmanager
@@ -63,7 +60,7 @@ def _embedded(directory: Path) -> Iterator[CoordinatorPair]:
         nodes = [stack.enter_context(call.result(30.0)) for call in starting]
         leader = nodes[0].status().leader
         nodes.sort(key=lambda node: node.status().node_id != leader)
-        yield CoordinatorPair("embedded", nodes[0], nodes[1], ",".join(addresses))
+        yield CoordinatorPair(nodes[0], nodes[1], ",".join(addresses))
 
 
 def _joiner(address: str, addresses: list[str], directory: Path) -> Any:
@@ -71,41 +68,48 @@ def _joiner(address: str, addresses: list[str], directory: Path) -> Any:
     return lambda: tenure.join(address, addresses, data_dir=str(data_dir), durability="process")
 
 
-@contextlib.contextmanager
-def _client(group: NodeGroup) -> Iterator[CoordinatorPair]:
-    with tenure.connect(group.endpoints) as one, tenure.connect(group.endpoints) as other:
-        yield CoordinatorPair("client", one, other, group.endpoints)
+@pytest.fixture(scope="session")
+def postgresql_url() -> Iterator[str]:
+    with DurablePostgres().running() as server:
+        yield server.url
 
 
-@contextlib.contextmanager
-def _plain(directory: Path) -> Iterator[CoordinatorPair]:
-    with plain() as coordinator:
-        yield CoordinatorPair("plain", coordinator, coordinator)
+@pytest.fixture(scope="session")
+def redis_url() -> Iterator[str]:
+    with Redis().running() as server:
+        yield server.url
 
 
-@contextlib.contextmanager
-def _store(directory: Path) -> Iterator[CoordinatorPair]:
-    url = f"memory://{directory.name}"
-    with tenure.connect(url) as one, tenure.connect(url) as other:
-        yield CoordinatorPair("store", one, other, url)
+def _endpoints(kind: str, request: pytest.FixtureRequest) -> str:
+    if kind == "client":
+        return str(request.getfixturevalue("tenure_group").endpoints)
+    namespace = f"contract{next(_names)}"
+    if kind == "memory":
+        return f"memory://{namespace}"
+    # The grace period limits ``remaining()``, so it exceeds every lease time here. Skip it, as ``tenure init`` does.
+    url = f"{request.getfixturevalue(f'{kind}_url')}?namespace={namespace}&grace=300"
+    with tenure.connect(url) as coordinator:
+        run(coordinator, lambda backend: backend.grace.skip())
+    return url
 
 
-_MAKERS = {"plain": _plain, "store": _store, "local": _local, "embedded": _embedded}
-
-
-@pytest.fixture(scope="module", params=[*_MAKERS, "client"])
+@pytest.fixture(scope="module", params=["plain", "local", "embedded", "client", *STORES])
 def pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[CoordinatorPair]:
     """Provide two coordinators of each kind.
 
     They are closed after each module, because leftover leases would otherwise log warnings during unrelated tests.
     """
     kind: str = request.param
-    opened = (
-        _client(request.getfixturevalue("tenure_group"))
-        if kind == "client"
-        else _MAKERS[kind](tmp_path_factory.mktemp(kind))
-    )
-    with opened as made:
+    with contextlib.ExitStack() as stack:
+        if kind == "embedded":
+            made = stack.enter_context(_embedded(tmp_path_factory.mktemp(kind)))
+        elif kind in ("plain", "local"):
+            coordinator = stack.enter_context(plain() if kind == "plain" else tenure.local())
+            made = CoordinatorPair(coordinator, coordinator)
+        else:
+            endpoints = _endpoints(kind, request)
+            one, other = (stack.enter_context(tenure.connect(endpoints)) for _ in range(2))
+            made = CoordinatorPair(one, other, endpoints)
         yield made
         made.one.close(limit=0)
         made.other.close(limit=0)
@@ -134,8 +138,10 @@ _ON_EMBEDDED = {
     "test_revoke.py": "blocking",
     "test_watch.py": "asyncio",
 }
-# To a backend, the forms differ only in how calls are cancelled, so most files run on a store in the blocking form.
-_ALL_FORMS_ON_STORE = ("test_cancellation.py", "test_watch.py")
+# To a backend, the forms differ only in how calls are cancelled, so only ``local`` runs every form in every file.
+_ASYNCIO_EVERYWHERE = ("test_cancellation.py", "test_watch.py")
+# These files test the code above the backend, so the quick tier does not repeat them on a store.
+_ELECTOR_FILES = ("test_cancellation.py", "test_listeners.py", "test_rules.py")
 
 
 @pytest.fixture(params=["blocking", "asyncio"])
@@ -150,38 +156,53 @@ def make_form(which: str, loop: asyncio.AbstractEventLoop) -> Form:
     return Asyncio(loop) if which == "asyncio" else PLAIN[which]()
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect combinations of backend and form that are redundant or unsupported.
+    """Deselect the combinations of backend and form that are unsupported or redundant, and mark the quick ones."""
+    deselected = set()
+    for item in items:
+        params = getattr(getattr(item, "callspec", None), "params", {})
+        if item.path.parent != Path(__file__).parent or "pair" not in params:
+            continue
+        kind, form = params["pair"], params.get("form", "")
+        if not _is_supported(item, kind, form) or _is_redundant(item.path.name, kind, form):
+            deselected.add(item)
+        elif _is_quick(item.path.name, kind, form):
+            item.add_marker(pytest.mark.quick)
+    config.hook.pytest_deselected(items=list(deselected))
+    items[:] = [item for item in items if item not in deselected]
 
-    Tests with "leading" in their name do not run in the future and thread forms, which have no separate ``leading``.
-    """
-    deselected = [item for item in items if _is_deselected(item)]
-    if deselected:
-        config.hook.pytest_deselected(items=deselected)
-        gone = set(deselected)
-        items[:] = [item for item in items if item not in gone]
 
-
-def _is_deselected(item: pytest.Item) -> bool:
-    params = getattr(getattr(item, "callspec", None), "params", {})
-    form, pair = str(params.get("form", "")), params.get("pair")
-    needs = [promise for mark in item.iter_markers("needs") for promise in mark.args] + ["candidates"] * (
-        form in STRATEGIC_FORMS
-    )
-    if pair == "plain" and not all(getattr(PlainBackend.promises, promise) for promise in needs):
-        return True
+def _is_supported(item: pytest.Item, kind: str, form: str) -> bool:
+    if form in ("future", "thread") and "leading" in item.name:
+        return False  # These electors have no ``leading`` of their own.
+    needs = {promise for mark in item.iter_markers("needs") for promise in mark.args}
+    if form in STRATEGIC_FORMS:
+        needs.add("candidates")
+    if kind == "plain":
+        return all(getattr(PlainBackend.promises, promise) for promise in needs)
     # A store that notifies its waiters serves them in order unless one dies, so it passes the ``fair_queue`` tests.
-    if pair == "store" and ({"hand_over", "global_order", "raft_group"} & set(needs)):
-        return True
-    if (
-        pair == "store"
-        and form not in ("", "blocking", "strategic-blocking")
-        and item.path.name not in _ALL_FORMS_ON_STORE
-    ):
-        return True
-    if pair == "embedded" and _ON_EMBEDDED.get(item.path.name) != form:
-        return True
-    return form in ("future", "thread") and "leading" in item.name
+    return kind not in STORES or not needs & {"hand_over", "global_order", "raft_group"}
+
+
+def _is_redundant(file: str, kind: str, form: str) -> bool:
+    if kind == "embedded":
+        return form != _ON_EMBEDDED.get(file)
+    # Revoking needs a second connection, which ``local`` does not offer.
+    if kind == "local" or (kind, file) == ("memory", "test_revoke.py"):
+        return False
+    if form == "asyncio":
+        # A client can send a blocking call from the caller's thread, so an asyncio call takes a different path.
+        return kind != "client" and file not in _ASYNCIO_EVERYWHERE
+    return form not in ("", "blocking", "strategic-blocking")
+
+
+def _is_quick(file: str, kind: str, form: str) -> bool:
+    if kind == "local":
+        return form in ("", "asyncio") or (file == "test_rules.py" and form in ("future", "thread"))
+    if kind == "memory":
+        return form in ("", "blocking") and file not in _ELECTOR_FILES
+    return (kind, file) == ("embedded", "test_rules.py")
 
 
 @pytest.fixture

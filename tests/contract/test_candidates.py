@@ -133,6 +133,7 @@ def test_candidacy_is_renewed_until_closed(pair: CoordinatorPair, form: Form, na
 
 @pytest.mark.parametrize("operation", ["register_candidate", "keep_candidate"])
 @pytest.mark.shows("F5")
+@pytest.mark.parametrize("pair", ["local"], indirect=True)
 def test_invalid_candidate_is_rejected(pair: CoordinatorPair, form: Form, name: str, operation: str) -> None:
     with pytest.raises(UsageError, match="weight=nan"):
         form.call(pair.one, operation, name, CandidateInfo("a", weight=float("nan")))

@@ -109,6 +109,7 @@ def test_client_with_lower_limit_is_skipped_until_enough_leaders_release(
 
 
 @pytest.mark.parametrize("pair", ["local", "client"], indirect=True)
+@pytest.mark.full
 def test_auto_extend_holds_every_slot_past_its_lease_time(pair: CoordinatorPair, form: Form, name: str) -> None:
     runs = [started(form, pair.one, name, max_leaders=2, lease_time=0.8, auto_extend=True) for _ in range(2)]
     # Without renewal, the waiter would get a slot after 0.8 s.

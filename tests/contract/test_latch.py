@@ -13,7 +13,7 @@ import tenure
 from tenure import LeaderLatch, UsageError
 from tenure.electors import AsyncLeaderLatch
 from tests.contract.conftest import CoordinatorPair
-from tests.contract.support_forms import TIMEOUT_S, LoopThread
+from tests.contract.support_forms import TIMEOUT_S, Form, LoopThread
 from tests.support import eventually
 
 
@@ -77,9 +77,9 @@ class LatchFactory:
             latch.do("close")
 
 
-@pytest.fixture(params=["blocking", "asyncio"])
-def make_latch(request: pytest.FixtureRequest, loop_thread: LoopThread) -> Iterator[LatchFactory]:
-    maker = LatchFactory(request.param, loop_thread.loop)
+@pytest.fixture
+def make_latch(form: Form, loop_thread: LoopThread) -> Iterator[LatchFactory]:
+    maker = LatchFactory(form.name, loop_thread.loop)
     yield maker
     maker.close()
 
@@ -141,7 +141,7 @@ def test_closing_latch_holds_lease_until_on_lost_returns(
     lease.release()
 
 
-@pytest.mark.parametrize("pair", ["client"], indirect=True)
+@pytest.mark.parametrize("pair", ["client", "memory"], indirect=True)
 @pytest.mark.shows("rule 7")
 def test_revoked_latch_calls_on_lost_and_rejoins_queue(
     pair: CoordinatorPair, make_latch: LatchFactory, name: str
@@ -183,6 +183,7 @@ def test_tenant_latch_uses_prefixed_name(pair: CoordinatorPair, make_latch: Latc
 
 
 @pytest.mark.shows("B6")
+@pytest.mark.parametrize("pair", ["local"], indirect=True)
 def test_latch_rejects_invalid_arguments_and_second_start(
     pair: CoordinatorPair, make_latch: LatchFactory, name: str
 ) -> None:

@@ -1,7 +1,4 @@
-"""Tests that closed, failed or interrupted latches leak no leases, waiters, tasks, threads or file descriptors.
-
-``-m long`` runs each scenario 1,000 times.
-"""
+"""Tests that closed, failed or interrupted latches leak no leases, waiters, tasks, threads or file descriptors."""
 
 from __future__ import annotations
 
@@ -173,7 +170,7 @@ SCENARIOS = [
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-@pytest.mark.parametrize("rounds", [10, pytest.param(1000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("rounds", [10, pytest.param(1000, marks=pytest.mark.campaign)])
 @pytest.mark.shows("C4")
 def test_latch_leaks_nothing(
     factory: LatchFactory, name: str, scenario: Callable[[LatchFactory, list[str]], None], rounds: int

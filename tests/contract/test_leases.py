@@ -113,6 +113,7 @@ def test_extend_keeps_the_token_and_never_shortens(pair: CoordinatorPair, form: 
 
 @pytest.mark.parametrize("bad", [0, -1, math.nan, math.inf, 10**9, "5", True])
 @pytest.mark.shows("B6")
+@pytest.mark.parametrize("pair", ["local"], indirect=True)
 def test_extend_rejects_invalid_lease_time(pair: CoordinatorPair, form: Form, name: str, bad: Any) -> None:
     lease = form.acquire(pair.one, name)
     with pytest.raises(UsageError, match="lease_time"):
@@ -282,6 +283,7 @@ def test_acquire_all_grants_all_or_none(pair: CoordinatorPair, form: Form, name:
 
 @pytest.mark.parametrize("bad", ["", "-x", ".x", "a b", "a\n", "ä", "x" * 256, None, 7])
 @pytest.mark.shows("B6")
+@pytest.mark.parametrize("pair", ["local"], indirect=True)
 def test_invalid_name_is_rejected(pair: CoordinatorPair, form: Form, bad: Any) -> None:
     with pytest.raises(UsageError, match="name"):
         form.acquire(pair.one, bad)
@@ -290,6 +292,7 @@ def test_invalid_name_is_rejected(pair: CoordinatorPair, form: Form, bad: Any) -
 @pytest.mark.parametrize("field", ["lease_time", "wait_time", "min_lease_time"])
 @pytest.mark.parametrize("bad", [-1, math.nan, math.inf, -math.inf, 10**12, "5", None, True])
 @pytest.mark.shows("B6")
+@pytest.mark.parametrize("pair", ["local"], indirect=True)
 def test_invalid_duration_is_rejected(pair: CoordinatorPair, form: Form, name: str, field: str, bad: Any) -> None:
     with pytest.raises(UsageError, match=field):
         form.acquire(pair.one, name, **{field: bad})

@@ -100,7 +100,6 @@ def test_lost_event_arrives_before_action_finishes(pair: CoordinatorPair, form: 
 
 
 @pytest.mark.parametrize("pair", ["client"], indirect=True)
-@pytest.mark.parametrize("form", FORMS, indirect=True)
 def test_lost_event_reports_revocation_as_reason(pair: CoordinatorPair, form: Form, name: str) -> None:
     listener, work = RecordingListener(), Work(ignore_cancel=True)
     call = form.start(pair.one, name, work, result=True, listeners=[listener])

@@ -24,6 +24,7 @@ def group(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeGroup]:
 
 
 @pytest.mark.shows("rule 6")
+@pytest.mark.quick
 def test_connect_to_closed_port_raises_unavailable() -> None:
     (port,) = free_ports(1)
     with pytest.raises(Unavailable, match=f"127.0.0.1:{port}"):
@@ -79,7 +80,6 @@ def test_assert_leader_with_verify_fails_without_majority(group: NodeGroup, name
         group.wait_ready()
 
 
-@every_form
 @pytest.mark.shows("A4")
 def test_lease_survives_raft_leader_crash(group: NodeGroup, form: Form, name: str) -> None:
     group.start()

@@ -157,6 +157,7 @@ def test_value_size_limit(pair: CoordinatorPair, form: Form, name: str) -> None:
     ],
 )
 @pytest.mark.shows("B6")
+@pytest.mark.parametrize("pair", ["local"], indirect=True)
 def test_invalid_arguments_are_rejected(
     pair: CoordinatorPair, form: Form, operation: str, args: tuple[Any, ...], options: dict[str, Any], message: str
 ) -> None:

@@ -15,11 +15,11 @@ import tenure.electors
 from tenure import NotLeaderError, UsageError
 from tenure.errors import LossReason
 from tenure.types import NotHeld
-from tests.contract.conftest import FORMS, CoordinatorPair
+from tests.contract.conftest import FORMS, STORES, CoordinatorPair
 from tests.contract.support_forms import Form, Work, lost
 from tests.support import eventually
 
-pytestmark = pytest.mark.parametrize("pair", ["embedded", "client", "store"], indirect=True)
+pytestmark = pytest.mark.parametrize("pair", ["embedded", "client", *STORES], indirect=True)
 
 
 @pytest.fixture
@@ -90,7 +90,7 @@ def test_revoke_by_token_does_not_affect_successor(pair: CoordinatorPair, name: 
         operator.revoke(name, 0, token=first.token)
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_revoke_by_token_is_atomic(pair: CoordinatorPair, name: str, operator: Any) -> None:
     """The lease changes hands constantly, so the holder often changes between ``state`` and ``revoke``."""
     asked, lost_tokens, over = set[int](), [], threading.Event()

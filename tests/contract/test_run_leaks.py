@@ -1,7 +1,6 @@
 """Tests that interrupted or failed runs leak no leases, waiters, tasks, threads or file descriptors.
 
-Blocking calls are interrupted with Ctrl-C, and the other forms are cancelled. ``-m long`` runs each scenario 1,000
-times.
+Blocking calls are interrupted with Ctrl-C, and the other forms are cancelled.
 """
 
 from __future__ import annotations
@@ -201,7 +200,7 @@ SCENARIOS = [
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-@pytest.mark.parametrize("rounds", [10, pytest.param(1000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("rounds", [10, pytest.param(1000, marks=pytest.mark.campaign)])
 @pytest.mark.shows("C4")
 def test_run_leaks_nothing(
     coordinator: Any, form: Form, name: str, scenario: Callable[[Form, Any, list[str]], None], rounds: int

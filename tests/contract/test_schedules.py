@@ -74,6 +74,7 @@ def wait_five_periods() -> None:
     eventually(lambda: datetime.now(timezone.utc) > until, 20)
 
 
+@pytest.mark.full
 def test_pause_run_now_and_resume_apply_to_all_processes(pair: CoordinatorPair, form: Form, name: str) -> None:
     due: list[datetime] = []
     closers = [
