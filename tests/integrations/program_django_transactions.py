@@ -11,6 +11,7 @@ import json
 import sys
 import unittest
 from typing import Any
+from unittest.mock import Mock, patch
 
 import django
 from asgiref.sync import async_to_sync, sync_to_async
@@ -172,6 +173,17 @@ class InProduction(unittest.TestCase):
             eventually(lambda: invoices() == ["kept"] and list(coordinator.jobs.runs("async-invoice")), 60)
         assert [run.id for run in coordinator.jobs.runs("async-invoice")] == ["async-kept"]
         assert {run.id for state in (None, "done") for run in coordinator.jobs.runs("invoice", state=state)} == {"kept"}
+
+    @unittest.skipIf(HAS_OUTBOX, "the previous test uses the real outbox")
+    def test_submit_writes_to_the_outbox_before_the_commit(self) -> None:
+        outbox = Mock(insertion=lambda job, *_: ("INSERT INTO invoices VALUES (?)", job))
+        with (
+            patch.object(coordinator._backend, "outbox", outbox),
+            patch("tenure.jobs.transactions.outbox.reaches_store", return_value=True),
+            transaction.atomic(),
+        ):
+            plain.submit("in-outbox")
+            assert invoices() == ["plain"]
 
     def test_deployment_check_warns_unless_there_is_an_outbox(self) -> None:
         found = {each.id for each in checks.run_checks(tags=["tenure"], include_deployment_checks=True)}

@@ -28,9 +28,10 @@ def run_program(database: dict[str, object], store: str, prelude: str = "") -> N
     command = [sys.executable, "-c", start, json.dumps(database), store]
     ended = subprocess.run(command, env=environ({}), capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
-    assert "Ran 12 tests" in ended.stderr
+    assert "Ran 13 tests" in ended.stderr
 
 
+@pytest.mark.quick
 def test_transactions_on_sqlite(tmp_path: Path) -> None:
     run_program({"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "shop.db")}, "local")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
 from typing import Any
@@ -42,6 +43,29 @@ def test_due_retry_goes_before_runs_that_were_submitted_after_it() -> None:
     )
     finder.end_listing(listing, 100, complete=True)
     assert [run.slot for run in iter(lambda: finder.take(100), None)] == ["early", "retry", "late"]
+
+
+@pytest.mark.quick
+def test_worker_executes_as_many_runs_at_once_as_its_concurrency(tenure_local: tenure.Coordinator) -> None:
+    running, counts = set[str](), list[int]()
+
+    @tenure.aio.job(tenure_local, "job", concurrency=2)
+    async def job(run: Any) -> None:
+        running.add(run.id)
+        counts.append(len(running))
+        # These round trips give the worker time to claim every other run that it has picked.
+        for _ in range(30):
+            await tenure_local.aio.state("anything")
+        running.remove(run.id)
+
+    async def work() -> None:
+        for id in "abcd":
+            await job.submit(id)
+        async with job:
+            await asyncio.to_thread(eventually, lambda: len(counts) == 4, 20)
+
+    asyncio.run(work())
+    assert max(counts) == 2
 
 
 @pytest.mark.usefixtures("no_polls")

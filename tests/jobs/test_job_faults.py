@@ -72,6 +72,7 @@ def test_worker_frozen_past_repeat_after_reports_duplicate(tenure_fake: FakeCoor
     assert (charges.effects, listed.id, listed.step, [listed.key]) == ({"ada": 2}, "a", "charge", list(charges.by_key))
 
 
+@pytest.mark.quick
 def test_worker_that_loses_its_lease_before_the_call_reports_that_it_did_not_call(tenure_fake: FakeCoordinator) -> None:
     charges = Charges()
     sender = stepping(tenure_fake, kill)
@@ -469,6 +470,18 @@ def test_id_is_forgotten_after_its_retention_unless_an_open_run_needs_it(tenure_
         driver.advance(110)
     left = {key.split("/")[1] for key in stored_keys(tenure_fake, "job/")}
     assert left <= {"about", "history", "notify", "swept", "worker"}
+
+
+@pytest.mark.quick
+def test_retention_counts_from_the_end_of_a_run(tenure_fake: FakeCoordinator) -> None:
+    job = tenure.job(tenure_fake, "job", retention=100)(lambda run: None)
+    job.submit("a")
+    tenure_fake.clock.advance(DAY)
+    job.run("a")
+    for seconds, is_forgotten in ((90, False), (20, True)):
+        tenure_fake.clock.advance(seconds)
+        sweep_now(job)
+        assert job.submit("a") is is_forgotten
 
 
 def test_run_written_by_newer_release_is_ignored(tenure_fake: FakeCoordinator) -> None:

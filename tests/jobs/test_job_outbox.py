@@ -10,17 +10,20 @@ from collections.abc import Callable
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 import tenure
+from tenure.core.backend import OutboxRow
 from tenure.core.runtime.steps import without_loop
+from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.transactions import outbox
 from tenure.jobs.worker import dispatcher
 from tenure.testing import FakeCoordinator, JobDriver, eventually
-from tests.jobs.support_jobs import DAY, Killed, stored
+from tests.jobs.support_jobs import DAY, Killed, before_write, kill, states, stored
 from tests.jobs.support_transactions import POSTGRESQL, Shop, awaited
 from tests.jobs.test_job_transactions import PATIENCE_S, crediting, kinds
 from tests.jobs.test_job_transactions import fake as fake
@@ -126,6 +129,19 @@ def test_run_is_created_once_wherever_its_mover_crashes(
         if not reached:
             break
     assert place > 4
+
+
+@pytest.mark.quick
+def test_row_is_deleted_only_after_its_run_exists(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with tenure.connect(f"memory://{tmp_path.name}") as store:
+        run = definition_of(tenure.job(store, "job")(print)).new_run("a")
+        rows = [OutboxRow(1, "job", run.created, outbox._as_text(run).encode(), "")]
+        store._backend.outbox = Mock(rows=lambda *_: list(rows), delete=lambda *_: rows.clear())
+        before_write(monkeypatch, lambda key, value: key.startswith("job/run/"), kill)
+        with pytest.raises(Killed):
+            move(store)
+        move(store)
+        assert (states(store), rows) == ({"a": "ready"}, [])
 
 
 def test_outbox_keeps_the_time_of_a_delayed_run(shop: Shop, store: tenure.Coordinator) -> None:

@@ -67,6 +67,7 @@ def after(run: StoredRun, event: Event) -> StoredRun:
 
 
 @pytest.mark.parametrize("event", get_args(Event))
+@pytest.mark.quick
 def test_event_in_every_state(event: Event) -> None:
     found = {}
     for state in get_args(State):

@@ -45,9 +45,12 @@ def test_deadline_counts_from_request_send_time() -> None:
 
 
 @pytest.mark.shows("A11")
+@pytest.mark.quick
 def test_a_repeated_reply_does_not_move_the_deadline() -> None:
     async def scenario(world: World) -> None:
         await connect_first(world)
+        # The retry must take longer than the safety margin, which would otherwise hide a deadline that is too late.
+        world.cluster.delay_s = 0.1
         world.cluster.once(Op.ACQUIRE, SEVERED_AFTER)
         lease = await world.aio.acquire("job", lease_time=10)
         first, *_, again = world.cluster.of(Op.ACQUIRE)
