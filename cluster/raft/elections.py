@@ -100,7 +100,7 @@ class Elections(ElectionsFields):
         self._round += 1
         self._runtime.update_role()
 
-    # Implements the "stickiness" safeguard (docs/raft.md): a node that is cut off cannot depose a healthy leader.
+    # Safeguard "leader_stickiness": a node that is cut off cannot depose a healthy leader.
     def _has_leader(self) -> bool:
         """Return whether this node must withhold its vote because the current leader may still be alive.
 
@@ -140,7 +140,7 @@ class Elections(ElectionsFields):
             self._runtime.send(peer.id, m.encode(m.LEADER_ENDED, term))
         self.campaign()
 
-    # Implements the "stickiness" safeguard (docs/raft.md): a restarted node cannot help depose a healthy leader.
+    # Safeguard "leader_stickiness": a restarted node cannot help depose a healthy leader.
     def _in_quiet_period(self) -> bool:
         """Return whether this node started too recently to vote or to start an election.
 
@@ -183,7 +183,7 @@ class Elections(ElectionsFields):
         else:
             self._start_election(forced)
 
-    # Implements the "prevote" safeguard (docs/raft.md): a node that cannot win an election does not disrupt the leader.
+    # Safeguard "pre_vote": a node that cannot win an election does not disrupt the leader.
     def _needs_pre_vote(self, forced: bool) -> bool:
         """Return whether to check with a pre-vote that this node could win, before it increments its term.
 
@@ -244,7 +244,7 @@ class Elections(ElectionsFields):
             self._engine.vote_received(peer.node, message[1])
             self._runtime.update_role()
 
-    # Implements the "voteid" safeguard (docs/raft.md): a duplicated vote is not counted twice.
+    # Safeguard "count_votes_once": a duplicated vote is not counted twice.
     def _is_first_vote(self, peer: Peer, term: int) -> bool:
         """Record the vote, and return whether it is the peer's first vote in the current term.
 
@@ -310,8 +310,7 @@ class Elections(ElectionsFields):
             self._round += 1
             self.postpone()
 
-    # Implements the "unlisted" safeguard (docs/raft.md): an uncommitted removal of a member cannot block elections
-    # forever.
+    # Safeguard "vote_despite_removal": an uncommitted removal of a member cannot block elections forever.
     def _needed_log(self, candidate: Peer) -> tuple[int, int]:
         """Return the term and index of the last entry that a candidate must have to get this node's vote.
 

@@ -85,12 +85,12 @@ class FollowerLog:
         engine.election_deadline = now + elections.timeout_s
         return True
 
-    # Implements the "stepdown" safeguard (docs/raft.md): a deposed leader does not keep acting as the leader.
+    # Safeguard "step_down": a deposed leader does not keep acting as the leader.
     def _reject_stale_leader(self, peer: Peer, sent: float) -> None:
         """Send the current term to a stale leader, so that it steps down. pysyncobj would not respond."""
         self.answer(peer, sent, self._log.commit_index, False)
 
-    # Implements the "trim" safeguard (docs/raft.md): a delayed append cannot delete acknowledged entries.
+    # Safeguard "keep_matching_entries": a delayed append cannot delete acknowledged entries.
     def _merge_entries(self, prev: int, prev_term: int, entries: Sequence[Any]) -> int | None:
         """Merge entries that do not directly follow the end of the log, removing only those that conflict.
 
@@ -135,8 +135,7 @@ class FollowerLog:
         self._journal.deleteEntriesFrom(index - self._log.first)
         self._members.cut(index)
 
-    # Implements the "backtrack" safeguard (docs/raft.md): a log conflict cannot cause an endless loop of rejected
-    # appends.
+    # Safeguard "conflict_backtracking": a log conflict cannot cause an endless loop of rejected appends.
     def _resume_after(self, term: int, prev: int) -> int:
         """After a mismatch at ``prev``, return an index at which the logs are certain to match.
 
@@ -160,8 +159,7 @@ class FollowerLog:
             log.commit_index = index
             log.apply()
 
-    # Implements the "snapcommit" safeguard (docs/raft.md): entries that may differ from the leader's are never
-    # committed.
+    # Safeguard "commit_verified_only": entries that may differ from the leader's are never committed.
     def _verified_commit_index(self, leader_commit: int, verified: int) -> int:
         """Limit the leader's commit index to the entries that are known to match the leader's log.
 

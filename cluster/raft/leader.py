@@ -218,7 +218,7 @@ class Replication(ReplicationFields):
                     m.append_frame(self._engine.term, peer.sent_at, last, last_term, self._log.commit_index, ()),
                 )
 
-    # Implements the "checkquorum" safeguard (docs/raft.md): a leader that is cut off from the majority steps down.
+    # Safeguard "check_quorum": a leader that is cut off from the majority steps down.
     def lost_majority(self, now: float) -> bool:
         """Return whether the leader must step down because no majority responded for an election timeout.
 
@@ -255,8 +255,7 @@ class Replication(ReplicationFields):
             self.replicate(peer)
         self._forget_match(peer)
 
-    # Implements the "asksanew" safeguard (docs/raft.md): entries that a follower lost in a crash do not count as
-    # replicated.
+    # Safeguard "reset_match_index": entries that a follower lost in a crash do not count as replicated.
     def _forget_match(self, peer: Peer) -> None:
         """Reset the match index, because a member can reconnect without the last entries it acknowledged.
 
@@ -348,8 +347,7 @@ class Replication(ReplicationFields):
             self.replicate(peer)
         self.on_answer(peer)
 
-    # Implements the "forward" safeguard (docs/raft.md): an acknowledgment does not cause entries in flight to be sent
-    # again.
+    # Safeguard "no_rewind": an acknowledgment does not cause entries in flight to be sent again.
     def _acknowledged(self, peer: Peer, index: int) -> None:
         """Advance the follower's match index without changing its next index.
 
@@ -358,7 +356,7 @@ class Replication(ReplicationFields):
         """
         peer.matches(index)
 
-    # Implements the "backtrack" safeguard (docs/raft.md): outdated rejections cannot restart replication over and over.
+    # Safeguard "conflict_backtracking": outdated rejections cannot restart replication over and over.
     def _is_stale_rejection(self, peer: Peer, sent: float) -> bool:
         """Return whether the rejected append was sent before replication last restarted from an earlier index.
 

@@ -208,7 +208,7 @@ class MemberChanges(MemberChangesFields):
     def _must_wait(self) -> bool:
         return self._leader.paused or self._is_uncommitted() or self._is_new_leader()
 
-    # Implements the "oneatatime" safeguard (docs/raft.md): two membership changes never run concurrently.
+    # Safeguard "one_change_at_a_time": two membership changes never run concurrently.
     def _is_uncommitted(self) -> bool:
         """Return whether the previous change is still uncommitted, in which case the next one must wait.
 
@@ -217,7 +217,7 @@ class MemberChanges(MemberChangesFields):
         """
         return self._members.lists[-1].index > self._log.commit_index
 
-    # Implements the "owntermfirst" safeguard (docs/raft.md): membership changes by successive leaders cannot conflict.
+    # Safeguard "commit_before_change": membership changes by successive leaders cannot conflict.
     def _is_new_leader(self) -> bool:
         """Return whether this leader has yet to commit an entry from its own term, in which case changes must wait.
 

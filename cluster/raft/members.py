@@ -63,7 +63,7 @@ class Members(MembersFields):
 
     # Loading the member list at startup.
 
-    # Implements the "keepsmembers" safeguard (docs/raft.md): a restart does not undo membership changes.
+    # Safeguard "members_from_log": a restart does not undo membership changes.
     def _lists_at_start(self) -> list[MemberList]:
         """Load the member lists from the log. The newest list takes effect even if it is uncommitted.
 

@@ -20,7 +20,7 @@ class MessageFilter(MessageFilterFields):
         self._leader = leader
         self._newest: tuple[int, float] = (0, -inf)
 
-    # Implements the "oneconn" safeguard (docs/raft.md): late messages from a replaced connection are not processed.
+    # Safeguard "current_connection_only": late messages from a replaced connection are not processed.
     def is_from_current_connection(self, peer: Peer, message: list[Any]) -> bool:
         """Return whether a message belongs to the peer's current connection and arrived in order.
 
@@ -42,12 +42,12 @@ class MessageFilter(MessageFilterFields):
             return False
         return True
 
-    # Implements the "stepdown" safeguard (docs/raft.md): a deposed leader does not keep acting as the leader.
+    # Safeguard "step_down": a deposed leader does not keep acting as the leader.
     def shows_later_term(self, message: list[Any]) -> bool:
         """Return whether a response has a higher term, which makes this node step down. pysyncobj ignores this case."""
         return message[0] in m.ANSWERS and message[1] > self._engine.term
 
-    # Implements the "ackterm" safeguard (docs/raft.md): acknowledgments from an earlier term cannot commit entries.
+    # Safeguard "response_term_check": acknowledgments from an earlier term cannot commit entries.
     def is_from_current_term(self, message: list[Any]) -> bool:
         """Return False for a response from another term, or to a message sent before this node became the leader.
 

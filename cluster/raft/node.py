@@ -316,8 +316,7 @@ class RaftNode:
         if not late and self._changes.current is None:
             self._transfer.transfer_if_disk_stalled(now)
 
-    # Implements the "latetimers" safeguard (docs/raft.md): a pause of this process is not mistaken for a failure of its
-    # peers.
+    # Safeguard "pause_detection": a pause of this process is not mistaken for a failure of its peers.
     def _is_late(self, lateness_s: float) -> bool:
         """Return whether the timer fired so late that the sockets must be read before acting on a timeout.
 

@@ -96,8 +96,7 @@ class RaftLog(RaftLogFields):
         self._apply_later = False
         self.apply()
 
-    # Implements the "poison" safeguard (docs/raft.md): a command that cannot be applied is never skipped or retried
-    # forever.
+    # Safeguard "stop_on_apply_error": a command that cannot be applied is never skipped or retried forever.
     def _apply_command(self, index: int, term: int, command: bytes) -> None:
         """Apply one command, and stop the node if the command fails or the state machine does not recognize it.
 

@@ -40,7 +40,7 @@ HOLD_FACTOR: Final = 4
 """Snapshot transfers can delay log compaction until the log reaches this multiple of ``compact_bytes``."""
 
 
-# Implements the "startup" safeguard (docs/raft.md): a crash during log compaction does not lose acknowledged entries.
+# Safeguard "startup_recovery": a crash during log compaction does not lose acknowledged entries.
 def restore(runtime: Runtime) -> tuple[int, MemberList | None]:
     """Load the newest snapshot, and keep the log entries that follow it.
 
@@ -392,7 +392,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
         arrived, self._arrived, self._incoming = bytes(self._arrived), bytearray(), None
         self._install(peer, sent, identity, arrived)
 
-    # Implements the "snapseq" safeguard (docs/raft.md): missing or repeated chunks cannot corrupt a snapshot.
+    # Safeguard "chunk_order": missing or repeated chunks cannot corrupt a snapshot.
     def _collect(self, identity: Identity, offset: int, data: bytes) -> None:
         """Accept a chunk only if it has the next expected offset. A chunk of another snapshot restarts the transfer.
 
@@ -403,7 +403,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
         if offset == len(self._arrived) and offset + len(data) <= identity.size:
             self._arrived += data
 
-    # Implements the "snapkeep" safeguard (docs/raft.md): an old snapshot cannot roll back this node's state.
+    # Safeguard "snapshot_keeps_log": an old snapshot cannot roll back this node's state.
     def _is_obsolete(self, index: int) -> bool:
         """Return whether a snapshot at ``index`` is already covered by committed entries and must not be installed."""
         return index <= self._log.commit_index
@@ -442,7 +442,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
         done = partial(self._runtime.guard, self._saved, identity, peer, peer.connected_at, self._engine.term, sent)
         self._runtime.storage.snapshots.save(index, identity.term, data, done)
 
-    # Implements the "failstop" safeguard (docs/raft.md): a snapshot that failed to load is never acknowledged.
+    # Safeguard "reject_bad_snapshot": a snapshot that failed to load is never acknowledged.
     def _load(self, identity: Identity, data: bytes) -> bool:
         """Load a received snapshot into the state machine, and return whether that succeeded.
 
@@ -482,7 +482,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
         self._follower.on_progress()
         self._runtime.update_role()
 
-    # Implements the "snapkeep" safeguard (docs/raft.md): installing a snapshot does not delete acknowledged entries.
+    # Safeguard "snapshot_keeps_log": installing a snapshot does not delete acknowledged entries.
     def _trim_log(self, index: int, term: int) -> None:
         """Trim the log up to the snapshot, and keep the later entries if they are consistent with it.
 

@@ -127,7 +127,7 @@ def test_failing_command_stops_node_without_retry() -> None:
     assert not whole["A"].raft.is_leader
     assert whole["A"].raft.propose(b"x1") is None
     assert whole["A"].machine.roles[-1][0] is False, "the state machine is notified of the loss of leadership"
-    damaged = s17_command_that_fails(without("poison"))
+    damaged = s17_command_that_fails(without("stop_on_apply_error"))
     for i in range(1, 4):
         damaged.propose("A", f"x{i}")
         damaged.heartbeat("A", "BC")

@@ -82,7 +82,7 @@ def test_log_is_not_compacted_without_snapshot_on_disk(monkeypatch: pytest.Monke
     without_check_files(monkeypatch)
     with pytest.raises(StorageDamaged, match="there is no snapshot"):
         s13_log_without_its_snapshot(UNMODIFIED)
-    gone = s13_log_without_its_snapshot(without("startup"))
+    gone = s13_log_without_its_snapshot(without("startup_recovery"))
     assert commands(gone["A"].machine) == [], "the compacted entries are lost on every node"
     assert gone["A"].raft._log.first > 1
 
@@ -173,4 +173,4 @@ def test_old_snapshot_never_replaces_newer_one(monkeypatch: pytest.MonkeyPatch) 
     without_check_files(monkeypatch)
     with pytest.raises(StorageDamaged, match="begins at index"):
         s20_late_snapshot_write(UNMODIFIED)
-    assert "AckedLost" in rules(s20_late_snapshot_write(without("startup")))
+    assert "AckedLost" in rules(s20_late_snapshot_write(without("startup_recovery")))

@@ -65,9 +65,9 @@ def s02_pipelined_replies(variant: Variant) -> list[tuple[str, str]]:
 @pytest.mark.shows("s02", "I9")
 def test_pipelined_entries_are_not_truncated() -> None:
     assert s02_pipelined_replies(UNMODIFIED) == []
-    assert s02_pipelined_replies(without("trim")) == []
-    assert s02_pipelined_replies(without("forward")) == []
-    damage = rules(s02_pipelined_replies(without("trim", "forward")))
+    assert s02_pipelined_replies(without("keep_matching_entries")) == []
+    assert s02_pipelined_replies(without("no_rewind")) == []
+    damage = rules(s02_pipelined_replies(without("keep_matching_entries", "no_rewind")))
     assert "AckedLost" in damage
 
 
@@ -101,7 +101,7 @@ def s03_reply_from_earlier_term(variant: Variant) -> list[tuple[str, str]]:
 @pytest.mark.shows("s03", "I9")
 def test_reply_from_earlier_term_is_ignored() -> None:
     assert s03_reply_from_earlier_term(UNMODIFIED) == []
-    assert rules(s03_reply_from_earlier_term(without("ackterm"))) >= {"AckedLost"}
+    assert rules(s03_reply_from_earlier_term(without("response_term_check"))) >= {"AckedLost"}
 
 
 def s10_two_connections(variant: Variant) -> list[tuple[str, str]]:
@@ -132,9 +132,9 @@ def s10_two_connections(variant: Variant) -> list[tuple[str, str]]:
 @pytest.mark.shows("s10", "I9")
 def test_messages_from_old_connection_are_ignored() -> None:
     assert s10_two_connections(UNMODIFIED) == []
-    assert s10_two_connections(without("oneconn")) == []
-    assert s10_two_connections(without("trim")) == []
-    assert rules(s10_two_connections(without("oneconn", "trim"))) & {
+    assert s10_two_connections(without("current_connection_only")) == []
+    assert s10_two_connections(without("keep_matching_entries")) == []
+    assert rules(s10_two_connections(without("current_connection_only", "keep_matching_entries"))) & {
         "AckedLost",
         "StateMachineSafety",
     }
@@ -177,7 +177,7 @@ STORM = 500
 @pytest.mark.shows("s11")
 def test_conflicting_tail_is_resolved_quickly() -> None:
     assert s11_conflict_and_many_batches(UNMODIFIED) < 40
-    assert s11_conflict_and_many_batches(without("backtrack")) == STORM
+    assert s11_conflict_and_many_batches(without("conflict_backtracking")) == STORM
 
 
 def test_rejection_of_append_from_earlier_term_is_ignored() -> None:

@@ -61,7 +61,7 @@ def test_lost_last_entry_is_resent() -> None:
 
 
 def test_group_stalls_if_match_index_is_not_reset() -> None:
-    w, sent = one_of_two_forgets(without("asksanew"))
+    w, sent = one_of_two_forgets(without("reset_match_index"))
     assert b"later" not in w.checker.acked
     assert w["A"].raft.is_leader, "the rejections count as contact with a quorum"
     assert sent > 400
@@ -111,5 +111,5 @@ def commit_after_follower_lost_entry(variant: Variant) -> list[tuple[str, str]]:
 @pytest.mark.shows("I9")
 def test_lost_entry_does_not_count_toward_commit() -> None:
     assert commit_after_follower_lost_entry(UNMODIFIED) == []
-    rules = {rule for rule, _ in commit_after_follower_lost_entry(without("asksanew"))}
+    rules = {rule for rule, _ in commit_after_follower_lost_entry(without("reset_match_index"))}
     assert "AckedLost" in rules

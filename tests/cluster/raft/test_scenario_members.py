@@ -38,7 +38,7 @@ def concurrent_removals(variant: Variant) -> World:
 
 @pytest.mark.shows("s08", "I9")
 def test_concurrent_membership_changes_are_prevented() -> None:
-    w = concurrent_removals(without("oneatatime"))
+    w = concurrent_removals(without("one_change_at_a_time"))
     assert b"p0" in w.checker.acked
     assert {rule for rule, _ in w.checker.violations} & {"LeaderCompleteness", "StateMachineSafety"}
     w = concurrent_removals(UNMODIFIED)
@@ -76,7 +76,7 @@ def forgotten(variant: Variant) -> World:
 
 @pytest.mark.shows("s19", "I9")
 def test_restart_keeps_members_from_log() -> None:
-    w = forgotten(without("keepsmembers"))
+    w = forgotten(without("members_from_log"))
     assert {rule for rule, _ in w.checker.violations} & {"LeaderCompleteness", "StateMachineSafety"}
     w = forgotten(UNMODIFIED)
     assert not w.checker.violations
@@ -113,7 +113,7 @@ def change_at_start_of_term(variant: Variant) -> World:
 
 @pytest.mark.shows("I9")
 def test_leader_commits_in_own_term_before_changing_members() -> None:
-    w = change_at_start_of_term(without("owntermfirst"))
+    w = change_at_start_of_term(without("commit_before_change"))
     assert b"q0" in w.checker.acked
     assert {rule for rule, _ in w.checker.violations} & {"LeaderCompleteness", "StateMachineSafety"}
     w = change_at_start_of_term(UNMODIFIED)
@@ -152,7 +152,7 @@ def removal_that_is_lost(variant: Variant, before: str = "") -> World:
 @pytest.mark.parametrize("before", ["", "p0"])
 @pytest.mark.shows("I9")
 def test_node_with_uncommitted_removal_still_votes(before: str) -> None:
-    w = removal_that_is_lost(without("unlisted"), before)
+    w = removal_that_is_lost(without("vote_despite_removal"), before)
     with pytest.raises(AssertionError, match="A was not elected"):
         w.elect("A", "B")
     w = removal_that_is_lost(UNMODIFIED, before)

@@ -60,7 +60,7 @@ def test_snapshot_does_not_commit_unverified_entries() -> None:
     correct = s01_tail_under_a_snapshot(UNMODIFIED)
     assert not correct.checker.violations
     assert commands(correct["A"].machine) == ["y0", "y1", "y2", "y3"]
-    damaged = s01_tail_under_a_snapshot(without("snapcommit"))
+    damaged = s01_tail_under_a_snapshot(without("commit_verified_only"))
     assert "StateMachineSafety" in rules(damaged.checker.violations)
     assert b"x1" in damaged.checker.acked, "the lost entry was acknowledged to its client"
 
@@ -98,9 +98,9 @@ def s04_snapshot_twice(variant: Variant) -> list[tuple[str, str]]:
 @pytest.mark.shows("s04", "I9")
 def test_duplicate_snapshot_keeps_later_entries() -> None:
     assert s04_snapshot_twice(UNMODIFIED) == []
-    assert s04_snapshot_twice(without("snapkeep")) == []
-    assert s04_snapshot_twice(without("oneconn")) == []
-    assert rules(s04_snapshot_twice(without("oneconn", "snapkeep"))) & {
+    assert s04_snapshot_twice(without("snapshot_keeps_log")) == []
+    assert s04_snapshot_twice(without("current_connection_only")) == []
+    assert rules(s04_snapshot_twice(without("current_connection_only", "snapshot_keeps_log"))) & {
         "AckedLost",
         "StateMachineSafety",
     }
@@ -143,10 +143,10 @@ def test_chunks_of_two_snapshots_are_never_mixed(caplog: pytest.LogCaptureFixtur
     assert not correct.checker.violations
     assert commands(correct["C"].machine) == commands(correct["B"].machine)
     assert "raft.snapshot_damaged" not in caplog.text
-    mixed = s05_transfer_is_broken_off(without("snapseq"))
+    mixed = s05_transfer_is_broken_off(without("chunk_order"))
     assert "raft.snapshot_damaged" in caplog.text, "the checksum is the only remaining safeguard"
     assert commands(mixed["C"].machine) == commands(mixed["B"].machine)
-    loaded = s05_transfer_is_broken_off(without("snapseq", "failstop"))
+    loaded = s05_transfer_is_broken_off(without("chunk_order", "reject_bad_snapshot"))
     status = loaded["B"].raft.status()
     acknowledged = next(member for member in status["members"] if member["node_id"] == "C")
     assert acknowledged["match_index"] > 0, "the leader assumes that C is up to date"
@@ -225,7 +225,7 @@ def s06_killed_between_snapshot_and_log(variant: Variant) -> list[tuple[str, str
 @pytest.mark.shows("s06", "I9")
 def test_entries_after_snapshot_survive_crash_before_compaction() -> None:
     assert s06_killed_between_snapshot_and_log(UNMODIFIED) == []
-    assert "AckedLost" in rules(s06_killed_between_snapshot_and_log(without("startup")))
+    assert "AckedLost" in rules(s06_killed_between_snapshot_and_log(without("startup_recovery")))
 
 
 def s07_killed_inside_compaction() -> set[str]:
@@ -295,7 +295,7 @@ def s12_unreadable_snapshot(variant: Variant) -> World:
 def test_node_does_not_start_from_unreadable_snapshot() -> None:
     with pytest.raises(StorageDamaged, match="snapshot of index"):
         s12_unreadable_snapshot(UNMODIFIED)
-    w = s12_unreadable_snapshot(without("startup"))
+    w = s12_unreadable_snapshot(without("startup_recovery"))
     w.heartbeat("A", "BC")
     w.elect("B", "AC")
     assert commands(w["B"].machine) == [], "B leads with an empty state"

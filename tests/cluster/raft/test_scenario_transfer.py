@@ -86,7 +86,7 @@ def snapshot_that_cannot_be_loaded(variant: Variant) -> World:
 def test_unloadable_snapshot_is_not_acknowledged() -> None:
     correct = snapshot_that_cannot_be_loaded(UNMODIFIED)
     assert correct["C"].fatal
-    swallowed = snapshot_that_cannot_be_loaded(without("failstop"))
+    swallowed = snapshot_that_cannot_be_loaded(without("reject_bad_snapshot"))
     assert not swallowed["C"].fatal
     assert swallowed["A"].raft._members.peers["C"].match == swallowed["A"].last, (
         "the leader assumes that C has the snapshot"

@@ -59,7 +59,7 @@ def s15_vote_twice(variant: Variant) -> list[tuple[str, str]]:
 @pytest.mark.shows("s15")
 def test_duplicate_vote_counts_once_election_safety() -> None:
     assert s15_vote_twice(UNMODIFIED) == []
-    assert [rule for rule, _ in s15_vote_twice(without("voteid"))] == ["ElectionSafety"]
+    assert [rule for rule, _ in s15_vote_twice(without("count_votes_once"))] == ["ElectionSafety"]
 
 
 def test_stale_vote_does_not_reset_duplicate_detection_election_safety() -> None:
@@ -95,8 +95,8 @@ def s18_deaf_follower(variant: Variant) -> int:
 @pytest.mark.shows("s18")
 def test_follower_that_receives_nothing_does_not_depose_leader() -> None:
     assert s18_deaf_follower(UNMODIFIED) == 0
-    assert s18_deaf_follower(without("prevote", "stickiness")) > 5
-    assert s18_deaf_follower(without("prevote")) > 5, "without pre-vote, the follower's higher term deposes the leader"
+    assert s18_deaf_follower(without("pre_vote", "leader_stickiness")) > 5
+    assert s18_deaf_follower(without("pre_vote")) > 5, "without pre-vote, the follower's higher term deposes the leader"
 
 
 def r5_paused_follower(variant: Variant) -> int:
@@ -119,9 +119,9 @@ def r5_paused_follower(variant: Variant) -> int:
 @pytest.mark.shows("R5")
 def test_follower_pauses_do_not_change_term() -> None:
     assert r5_paused_follower(UNMODIFIED) == 0
-    assert r5_paused_follower(without("latetimers")) == 0, "pre-vote is enough"
-    without_votes = r5_paused_follower(without("prevote", "stickiness"))
-    without_all = r5_paused_follower(without("prevote", "stickiness", "latetimers"))
+    assert r5_paused_follower(without("pause_detection")) == 0, "pre-vote is enough"
+    without_votes = r5_paused_follower(without("pre_vote", "leader_stickiness"))
+    without_all = r5_paused_follower(without("pre_vote", "leader_stickiness", "pause_detection"))
     assert without_votes <= 8 < 15 <= without_all, (
         "reading the sockets first helps, except for timers that expire just before the pause ends"
     )
@@ -149,7 +149,7 @@ def r6_isolated_leader(variant: Variant) -> bool:
 @pytest.mark.shows("R6", "E2")
 def test_isolated_leader_steps_down_within_election_timeout() -> None:
     assert not r6_isolated_leader(UNMODIFIED)
-    assert r6_isolated_leader(without("checkquorum"))
+    assert r6_isolated_leader(without("check_quorum"))
 
 
 def old_leader_returns(variant: Variant) -> bool:
@@ -168,7 +168,7 @@ def old_leader_returns(variant: Variant) -> bool:
 
 def test_old_leader_steps_down_on_reply_with_higher_term() -> None:
     assert old_leader_returns(UNMODIFIED)
-    assert not old_leader_returns(without("stepdown"))
+    assert not old_leader_returns(without("step_down"))
 
 
 def test_no_vote_within_minimum_timeout_of_leader_contact() -> None:

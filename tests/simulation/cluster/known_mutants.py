@@ -58,21 +58,21 @@ FOUND_AT: dict[str, tuple[int, str]] = {
     ),
     "wiped node's earlier acknowledgements counted": (82, _DISAGREE),
     "vote right after the start": (0, _MEMORY),
-    "without stickiness": (0, f"{_MEMORY}|Violation: .* \\(E3\\)"),
-    "without trim": (17, r"Violation: .* was removed from its Raft group"),
-    "without forward": (13, _DISAGREE),
-    "without trim and forward": (
+    "without leader_stickiness": (0, f"{_MEMORY}|Violation: .* \\(E3\\)"),
+    "without keep_matching_entries": (17, r"Violation: .* was removed from its Raft group"),
+    "without no_rewind": (13, _DISAGREE),
+    "without keep_matching_entries and no_rewind": (
         1,
         _DISAGREE + r"|Violation: .* stopped itself: .*cannot delete entry \d+ because it is committed",
     ),
-    "without snapcommit": (1, r"Violation: .* applies index \d+, which no node had applied"),
-    "without prevote": (9, r"Violation: .* was cut off .* \(E3\)"),
-    "without checkquorum": (1, r"Violation: .* still leads in term \d+ .* \(E2\)"),
-    "without keepsmembers": (12, f"{_DISAGREE}|Violation: .* was removed from its Raft group"),
+    "without commit_verified_only": (1, r"Violation: .* applies index \d+, which no node had applied"),
+    "without pre_vote": (9, r"Violation: .* was cut off .* \(E3\)"),
+    "without check_quorum": (1, r"Violation: .* still leads in term \d+ .* \(E2\)"),
+    "without members_from_log": (12, f"{_DISAGREE}|Violation: .* was removed from its Raft group"),
     "consistent read from memory": (2, _READ),
     "leader counts itself before its sync": (59, f"{_DIVERGED}|{_READ}"),
-    "without startup": (10, f"{_DIVERGED}|{_DISAGREE}"),
-    "without stepdown": (0, r"Violation: .* started an election that no other node noticed"),
+    "without startup_recovery": (10, f"{_DIVERGED}|{_DISAGREE}"),
+    "without step_down": (0, r"Violation: .* started an election that no other node noticed"),
     "queue kept after the reign": (12, f"{_ENDED}|{_TAKEN}|Violation: .* requests of an earlier epoch are queued"),
     "retry answered without remaining": (2, _COUNTS),
     "record written without the lease it is bound to": (1, r"Violation: .* I10: written under another name"),
@@ -112,72 +112,72 @@ ELSEWHERE: dict[str, tuple[str, str]] = {
         "same client, and both copies carry the same id.",
         "tests/ext/wire/test_queue.py::test_drop_forgets_one_connections_operations_only",
     ),
-    "without snapseq": (
-        "A wrongly assembled snapshot fails its checksum and is fetched again (`failstop`). Detecting the mix-up "
+    "without chunk_order": (
+        "A wrongly assembled snapshot fails its checksum and is fetched again (`reject_bad_snapshot`). Detecting the mix-up "
         "requires small chunks that are delivered twice.",
-        f"{_RAFT}[without snapseq-pieces]",
+        f"{_RAFT}[without chunk_order-pieces]",
     ),
-    "without snapseq and failstop": (
+    "without chunk_order and reject_bad_snapshot": (
         "A node must receive half of a snapshot from one leader and the rest from another. With small chunks that "
         "are delivered twice, its state diverges.",
-        f"{_RAFT}[without snapseq and failstop-pieces]",
+        f"{_RAFT}[without chunk_order and reject_bad_snapshot-pieces]",
     ),
-    "without failstop": (
-        "This needs a snapshot that the sender can write but the receiver cannot read, or mixed chunks (`snapseq`). "
+    "without reject_bad_snapshot": (
+        "This needs a snapshot that the sender can write but the receiver cannot read, or mixed chunks (`chunk_order`). "
         "With a state machine that fails once, a node's state diverges.",
-        f"{_RAFT}[without failstop-failing]",
+        f"{_RAFT}[without reject_bad_snapshot-failing]",
     ),
-    "without snapkeep": (
+    "without snapshot_keeps_log": (
         "The same leader resends the dropped entries. Comparing each log before and after a snapshot shows that "
-        "committed entries disappear, and they are lost for good if `oneconn` is also disabled.",
-        f"{_RAFT}[without snapkeep-far]",
+        "committed entries disappear, and they are lost for good if `current_connection_only` is also disabled.",
+        f"{_RAFT}[without snapshot_keeps_log-far]",
     ),
-    "without oneconn": (
-        "The network layer already keeps one connection per peer (`tests/cluster/net/test_one_connection.py`), and `trim` is "
+    "without current_connection_only": (
+        "The network layer already keeps one connection per peer (`tests/cluster/net/test_one_connection.py`), and `keep_matching_entries` is "
         "a second safeguard. With duplicated messages, a leader counts replies from an old connection.",
-        f"{_RAFT}[without oneconn-echo5]",
+        f"{_RAFT}[without current_connection_only-echo5]",
     ),
-    "without voteid": (
+    "without count_votes_once": (
         "A single ordered connection per peer delivers each vote once. With duplicated messages, two nodes are "
         "elected in the same term.",
-        f"{_RAFT}[without voteid-echo5]",
+        f"{_RAFT}[without count_votes_once-echo5]",
     ),
-    "without ackterm": (
+    "without response_term_check": (
         "This needs a reply that stays in flight across two elections, and several entries in flight, whereas the "
         "server has only one. If a leader is re-elected with such replies in flight, a follower never catches up.",
-        f"{_RAFT}[without ackterm-returns]",
+        f"{_RAFT}[without response_term_check-returns]",
     ),
-    "without backtrack": (
+    "without conflict_backtracking": (
         "This needs several conflicting entries and several appends in flight, whereas the server has only one. "
         "With distant peers and many entries, a follower never catches up.",
-        f"{_RAFT}[without backtrack-far]",
+        f"{_RAFT}[without conflict_backtracking-far]",
     ),
-    "without poison": (
+    "without stop_on_apply_error": (
         "No command can fail, because the table's `apply` accepts any input (I7). With a state machine that fails "
         "in the middle of a command, a node's state diverges.",
-        f"{_RAFT}[without poison-failing]",
+        f"{_RAFT}[without stop_on_apply_error-failing]",
     ),
-    "without latetimers": (
-        "A node that starts an election too early gets no votes (`prevote`, `stickiness`). Pausing nodes shows that "
+    "without pause_detection": (
+        "A node that starts an election too early gets no votes (`pre_vote`, `leader_stickiness`). Pausing nodes shows that "
         "they start elections while messages from their leader are still unread.",
-        f"{_RAFT}[without latetimers-base]",
+        f"{_RAFT}[without pause_detection-base]",
     ),
-    "without oneatatime": (
+    "without one_change_at_a_time": (
         "A pending membership change already blocks the next one. If that is disabled too, a small group with "
         "frequent membership changes gets two leaders.",
         "tests/cluster/raft/test_scenario_members.py::test_concurrent_membership_changes_are_prevented",
     ),
-    "without owntermfirst": (
+    "without commit_before_change": (
         "This needs two leaders that each start a membership change before committing anything, with the first "
         "change on a minority only. This simulation replaces at most two members per run, which is too few.",
-        f"{_RAFT}[without owntermfirst-stormmembers]",
+        f"{_RAFT}[without commit_before_change-stormmembers]",
     ),
-    "without unlisted": (
+    "without vote_despite_removal": (
         "This needs the leader of a two-node group to remove the other node and then lose that entry, after which "
         "neither node can be elected. The groups in this simulation have at least three members.",
-        f"{_RAFT}[without unlisted-pairs]",
+        f"{_RAFT}[without vote_despite_removal-pairs]",
     ),
-    "without asksanew": (
+    "without reset_match_index": (
         "This needs a member that loses the end of its log but keeps its incarnation. No simulated disk damages only "
         "the last write, and a power cut without fsync loses much more than that.",
         "tests/cluster/raft/test_scenario_lost_entries.py::test_group_stalls_if_match_index_is_not_reset",

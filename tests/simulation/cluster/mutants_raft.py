@@ -44,7 +44,7 @@ def _still_the_same(original: Any) -> Any:
 @contextmanager
 def earlier_ones_counted() -> Iterator[None]:
     """Count the acknowledgements that a node sent before it was wiped, by disabling both checks that prevent it."""
-    with replaced(RaftNode, "_connected", _still_the_same)(), without("asksanew").installed():
+    with replaced(RaftNode, "_connected", _still_the_same)(), without("reset_match_index").installed():
         yield
 
 
@@ -132,6 +132,6 @@ MUTANTS: dict[str, Mutant] = {
     "apply twice": replaced(RaftLog, "_apply_command", _twice),
     "last command of the snapshot applied again": replaced(snapshots, "restore", _last_one_again),
     **{f"without {hazard}": without(hazard).installed for hazard in HAZARDS},
-    "without trim and forward": without("trim", "forward").installed,
-    "without snapseq and failstop": without("snapseq", "failstop").installed,
+    "without keep_matching_entries and no_rewind": without("keep_matching_entries", "no_rewind").installed,
+    "without chunk_order and reject_bad_snapshot": without("chunk_order", "reject_bad_snapshot").installed,
 }

@@ -117,7 +117,7 @@ setattr(ForgetsItsVote, CALLED_METHODS["save_term"], ForgetsItsVote.save_term)
 
 
 class SeveralAtOnce(MemberChanges):
-    """Disables the ``oneatatime`` safeguard and forgets each change once it is appended, so that changes overlap."""
+    """Disables the ``one_change_at_a_time`` safeguard and forgets each change once it is appended, so that changes overlap."""
 
     def request(self, add: bool, node_id: str, request: bytes, settled: Any) -> None:
         if self.current is not None and self.current.index:
@@ -137,30 +137,30 @@ BROKEN: list[tuple[Variant, str, set[str]]] = [
     (broken(CountsItself), "slowdisk", {"LeaderCompleteness", "AckedLost", "StateMachineSafety", "Stopped"}),
     (broken(TrustsItself), "storm", {"LeaseViolated"}),
     (broken(ForgetsItsVote), "quiet", {"ElectionSafety", "Stopped"}),
-    (without("snapcommit"), "base", {"MinorityCommit", "StateMachineSafety"}),
-    (without("startup"), "storm", {"LeaderCompleteness", "AckedLost", "Stuck"}),
-    (without("stickiness"), "quiet", {"LeaseViolated"}),
-    (without("stickiness", "prevote"), "quiet", {"LeaseViolated"}),
-    (without("ackterm"), "returns", {"Stuck"}),
-    (without("voteid"), "echo5", {"ElectionSafety"}),
-    (without("trim"), "echo", {"LeaderCompleteness"}),
-    (without("forward"), "echo", {"Stuck"}),
-    (without("backtrack"), "far", {"Stuck"}),
-    (without("stepdown"), "echo", {"Stuck"}),
-    (without("oneconn", "snapkeep"), "echo", {"Stuck", "LeaderCompleteness", "AckedLost"}),
-    (without("oneconn", "snapseq"), "pieces", {"Stuck"}),
-    (without("snapseq", "failstop"), "pieces", {"StateDivergence"}),
-    (without("oneconn"), "echo5", {"OldConnection"}),
-    (without("snapseq"), "pieces", {"PiecesMixed"}),
-    (without("snapkeep"), "far", {"CommittedRemoved"}),
-    (without("failstop"), "failing", {"StateDivergence", "StateMachineSafety"}),
-    (without("poison"), "failing", {"StateDivergence"}),
-    (without("latetimers"), "base", {"StoodUnread"}),
-    (without("unlisted"), "pairs", {"Stuck"}),
-    (without("owntermfirst"), "stormmembers", {"ChangedTooEarly"}),
+    (without("commit_verified_only"), "base", {"MinorityCommit", "StateMachineSafety"}),
+    (without("startup_recovery"), "storm", {"LeaderCompleteness", "AckedLost", "Stuck"}),
+    (without("leader_stickiness"), "quiet", {"LeaseViolated"}),
+    (without("leader_stickiness", "pre_vote"), "quiet", {"LeaseViolated"}),
+    (without("response_term_check"), "returns", {"Stuck"}),
+    (without("count_votes_once"), "echo5", {"ElectionSafety"}),
+    (without("keep_matching_entries"), "echo", {"LeaderCompleteness"}),
+    (without("no_rewind"), "echo", {"Stuck"}),
+    (without("conflict_backtracking"), "far", {"Stuck"}),
+    (without("step_down"), "echo", {"Stuck"}),
+    (without("current_connection_only", "snapshot_keeps_log"), "echo", {"Stuck", "LeaderCompleteness", "AckedLost"}),
+    (without("current_connection_only", "chunk_order"), "pieces", {"Stuck"}),
+    (without("chunk_order", "reject_bad_snapshot"), "pieces", {"StateDivergence"}),
+    (without("current_connection_only"), "echo5", {"OldConnection"}),
+    (without("chunk_order"), "pieces", {"PiecesMixed"}),
+    (without("snapshot_keeps_log"), "far", {"CommittedRemoved"}),
+    (without("reject_bad_snapshot"), "failing", {"StateDivergence", "StateMachineSafety"}),
+    (without("stop_on_apply_error"), "failing", {"StateDivergence"}),
+    (without("pause_detection"), "base", {"StoodUnread"}),
+    (without("vote_despite_removal"), "pairs", {"Stuck"}),
+    (without("commit_before_change"), "stormmembers", {"ChangedTooEarly"}),
     (broken(SeveralAtOnce), "pairs", {"ElectionSafety", "LeaseViolated", "StateMachineSafety", "Stuck"}),
     (
-        without("keepsmembers"),
+        without("members_from_log"),
         "members1",
         {"WronglyRemoved", "ElectionSafety", "LeaderCompleteness", "StateMachineSafety"},
     ),
@@ -171,21 +171,21 @@ FIRST_FAILING_SEED = {
     "CountsItself-slowdisk": 15,
     "TrustsItself-storm": 6,
     "ForgetsItsVote-quiet": 59,
-    "without stickiness and prevote-quiet": 29,
-    "without ackterm-returns": 6,
-    "without voteid-echo5": 129,
-    "without trim-echo": 80,
-    "without forward-echo": 47,
-    "without backtrack-far": 31,
-    "without stepdown-echo": 111,
-    "without oneconn and snapkeep-echo": 23,
-    "without oneconn and snapseq-pieces": 47,
-    "without snapseq and failstop-pieces": 9,
-    "without snapseq-pieces": 9,
-    "without unlisted-pairs": 59,
-    "without owntermfirst-stormmembers": 27,
+    "without leader_stickiness and pre_vote-quiet": 29,
+    "without response_term_check-returns": 6,
+    "without count_votes_once-echo5": 129,
+    "without keep_matching_entries-echo": 80,
+    "without no_rewind-echo": 47,
+    "without conflict_backtracking-far": 31,
+    "without step_down-echo": 111,
+    "without current_connection_only and snapshot_keeps_log-echo": 23,
+    "without current_connection_only and chunk_order-pieces": 47,
+    "without chunk_order and reject_bad_snapshot-pieces": 9,
+    "without chunk_order-pieces": 9,
+    "without vote_despite_removal-pairs": 59,
+    "without commit_before_change-stormmembers": 27,
     "SeveralAtOnce-pairs": 341,
-    "without keepsmembers-members1": 2,
+    "without members_from_log-members1": 2,
 }
 """The first seed that exposes each hard-to-find bug. The search starts there, and falls back to other seeds."""
 
@@ -207,7 +207,7 @@ def test_injected_bug_is_detected(variant: Variant, profile: str, expected: set[
 def test_docs_list_hazards_that_simulation_does_not_detect() -> None:
     found = {variant.name for variant, _, _ in BROKEN}
     rest = {hazard for hazard in HAZARDS if f"without {hazard}" not in found}
-    assert rest == {"asksanew", "oneatatime", "prevote", "checkquorum"}
+    assert rest == {"reset_match_index", "one_change_at_a_time", "pre_vote", "check_quorum"}
     documented = read("docs/raft.md").partition("any single safeguard, except for")[2].partition("\n")[0]
     assert all(f"`{each}`" in documented for each in rest)
 
@@ -215,7 +215,7 @@ def test_docs_list_hazards_that_simulation_does_not_detect() -> None:
 @pytest.mark.quick
 def test_hazard_labels_match_tests_and_docs() -> None:
     code = "".join(read(path) for path in files("cluster/raft") if path.endswith(".py"))
-    assert set(re.findall(r'# Implements the "(\w+)" safeguard', code)) == set(HAZARDS)
+    assert set(re.findall(r'# Safeguard "(\w+)"', code)) == set(HAZARDS)
     table = read("docs/raft.md").partition("| Code | Hazard |")[2]
     assert all(f"`{hazard}`" in table for hazard in HAZARDS)
 
