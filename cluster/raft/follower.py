@@ -13,6 +13,7 @@ from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.pysyncobj_engine import PysyncobjEngine
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
+from tenure.cluster.storage import TERM
 from tenure.core.runtime import logs
 
 logger = logs.Logger(__name__)
@@ -108,14 +109,14 @@ class FollowerLog:
             if through <= first:
                 return through
             entries = entries[first - prev :]
-            prev, prev_term = first, journal[0][2]
-        last = journal[-1][1]
-        if prev > last or journal[prev - first][2] != prev_term:
+            prev, prev_term = first, journal[0][TERM]
+        last = journal.last_index
+        if prev > last or journal[prev - first][TERM] != prev_term:
             return None
         index = prev
         for at, (term, _) in enumerate(entries):
             index += 1
-            if index <= last and journal[index - first][2] == term:
+            if index <= last and journal[index - first][TERM] == term:
                 continue
             if index <= last:
                 self._truncate(index)
@@ -131,7 +132,7 @@ class FollowerLog:
         if index <= self._log.commit_index:
             self._runtime.stop(f"the Raft leader's log conflicts with the committed entry at index {index}")
             raise AssertionError(f"conflict with committed entry {index}")
-        logger.info("raft.cut node=%s from=%d last=%d", self._runtime.node_id, index, self._journal[-1][1])
+        logger.info("raft.cut node=%s from=%d last=%d", self._runtime.node_id, index, self._journal.last_index)
         self._journal.deleteEntriesFrom(index - self._log.first)
         self._members.cut(index)
 
@@ -153,7 +154,7 @@ class FollowerLog:
         log = self._log
         index = self._verified_commit_index(leader_commit, verified)
         # While a snapshot is being installed, the commit index can be beyond the end of the journal.
-        if not log.caught_up_index and index == leader_commit and log.first <= index <= self._journal[-1][1]:
+        if not log.caught_up_index and index == leader_commit and log.first <= index <= self._journal.last_index:
             log.caught_up_index = index if log.term_at(index) == self._engine.term else 0
         if index > log.commit_index:
             log.commit_index = index

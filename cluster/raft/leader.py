@@ -18,7 +18,7 @@ from tenure.cluster.raft.pysyncobj_engine import LEADER, PysyncobjEngine
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
 from tenure.cluster.raft.snapshots import SnapshotSender
-from tenure.cluster.storage import Entry
+from tenure.cluster.storage import INDEX, TERM, Entry
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.core.runtime import logs
 
@@ -144,7 +144,7 @@ class Replication(ReplicationFields):
     def _synced(self) -> None:
         self._syncing = False
         self._runtime.guard(self._commit)
-        last = self._journal[-1][1]
+        last = self._journal.last_index
         if self._journal.durable_index < last and self.leads:
             self._sync(last)
 
@@ -161,7 +161,7 @@ class Replication(ReplicationFields):
             return
         held.sort(reverse=True)
         index = held[majority - 1]
-        if index > log.commit_index and journal[index - log.first][2] == engine.term:
+        if index > log.commit_index and journal[index - log.first][TERM] == engine.term:
             log.commit_index = index
             log.caught_up_index = log.caught_up_index or index
             log.apply()
@@ -173,7 +173,7 @@ class Replication(ReplicationFields):
         # This timestamp is used to detect responses to messages from an earlier term.
         self.leading_since = self._stamps.after(self._stamps.last)
         self.paused, self.trusted = False, True
-        engine, last = self._engine, self._journal[-1][1]
+        engine, last = self._engine, self._journal.last_index
         for peer in self._members.followers:
             peer.begin(last)
         logger.info("raft.lead node=%s term=%d last_index=%d", self._runtime.node_id, engine.term, last)
@@ -250,7 +250,7 @@ class Replication(ReplicationFields):
             )
             self.silence_s = max(0.0, silence_ms / 1000.0)
         if self.leads and peer in self._members.followers:
-            if peer.next > self._journal[-1][1]:
+            if peer.next > self._journal.last_index:
                 self.send_append(peer, ())
             self.replicate(peer)
         self._forget_match(peer)
@@ -267,7 +267,7 @@ class Replication(ReplicationFields):
 
     def replicate(self, peer: Peer) -> None:
         """Send the entries that this follower is missing, up to APPENDS_IN_FLIGHT_MAX appends."""
-        last = self._journal[-1][1]
+        last = self._journal.last_index
         while peer.open and peer.next <= last and len(peer.in_flight) < APPENDS_IN_FLIGHT_MAX:
             if peer.next <= self._log.first:
                 self._snapshots.begin(peer)
@@ -293,7 +293,7 @@ class Replication(ReplicationFields):
             # The entries are committed, so they are valid in any term, but the follower may need different ones by now.
             if (
                 peer.open
-                and peer.next == entries[0][1] > self._log.first
+                and peer.next == entries[0][INDEX] > self._log.first
                 and len(peer.in_flight) < APPENDS_IN_FLIGHT_MAX
             ):
                 self.send_append(peer, [(term, command) for command, _, term in entries])
@@ -315,7 +315,7 @@ class Replication(ReplicationFields):
         prev, log = peer.next - 1, self._log
         now = self._stamps.now()
         frame = m.append_frame(
-            self._engine.term, now, prev, self._journal[prev - log.first][2], log.commit_index, entries
+            self._engine.term, now, prev, self._journal[prev - log.first][TERM], log.commit_index, entries
         )
         if entries:
             peer.next += len(entries)
@@ -343,7 +343,7 @@ class Replication(ReplicationFields):
             recount = True
         if recount and peer.match > self._log.commit_index:
             self._commit()
-        if peer.open and peer.next <= self._journal[-1][1]:
+        if peer.open and peer.next <= self._journal.last_index:
             self.replicate(peer)
         self.on_answer(peer)
 
@@ -373,5 +373,5 @@ class Replication(ReplicationFields):
         peer.open = peer.connected
         if peer.next <= self._log.first:
             self._snapshots.begin(peer)
-        elif peer.next > self._journal[-1][1]:
+        elif peer.next > self._journal.last_index:
             self.send_append(peer, ())

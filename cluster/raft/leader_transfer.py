@@ -98,7 +98,7 @@ class LeaderTransfer(LeaderTransferFields):
 
     def answered(self, peer: Peer) -> None:
         """Send TIMEOUT_NOW to the target of the transfer once it has the whole log."""
-        if peer is self._target and not self._asked and peer.match == self._runtime.journal[-1][1]:
+        if peer is self._target and not self._asked and peer.match == self._runtime.journal.last_index:
             self._asked = True
             # From now on, the other nodes may vote for the target even while they receive this leader's heartbeats.
             self._leader.trusted = False
@@ -134,7 +134,7 @@ class LeaderTransfer(LeaderTransferFields):
         min_wait_s = DISK_STALL_TIMEOUTS * config.election_max_s
         if now - self._leader.leading_since < min_wait_s * 2 ** min(self._attempts, BACKOFF_EXPONENT_MAX):
             return
-        last, behind = journal[-1][1], journal.unsettled_bytes
+        last, behind = journal.last_index, journal.unsettled_bytes
         # The followers can commit without the leader's disk. Unwritten entries then accumulate in the leader's memory,
         # and its log cannot be compacted.
         if behind <= config.compact_bytes:

@@ -202,7 +202,7 @@ class MemberChanges(MemberChangesFields):
             return
         if not change.add:
             members.others[name] = LEAVING
-        change.index = self._log.journal[-1][1] + 1
+        change.index = self._log.journal.last_index + 1
         self._leader.append(encode_member_list(names, change.request))
 
     def _must_wait(self) -> bool:
@@ -232,7 +232,7 @@ class MemberChanges(MemberChangesFields):
 
         The second condition is for high-latency nodes, which always have many entries in flight.
         """
-        now, last = self._runtime.clock(), self._log.journal[-1][1]
+        now, last = self._runtime.clock(), self._log.journal.last_index
         if now - change.sampled_at > self._runtime.config.election_max_s:
             change.sampled_at, change.sampled_index = now, last
         return newcomer.match >= min(change.sampled_index, last - CAUGHT_UP_ENTRIES)

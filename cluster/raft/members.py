@@ -251,7 +251,7 @@ class Members(MembersFields):
     def _new_peer(self, name: str) -> Peer:
         peer = Peer(name)
         journal = self._runtime.journal
-        peer.begin(journal[-1][1] if len(journal) else 1)
+        peer.begin(journal.last_index if len(journal) else 1)
         self._runtime.net.add_peer(name)
         return peer
 

@@ -27,7 +27,7 @@ from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.pysyncobj_engine import PysyncobjEngine
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
-from tenure.cluster.storage import Meta
+from tenure.cluster.storage import TERM, Meta
 from tenure.core.errors import UsageError
 from tenure.core.runtime import logs
 
@@ -113,9 +113,9 @@ class Membership:
     def _is_blank(self) -> bool:
         """Return whether this node has no vote, term or log entry, other than a state restored from a backup."""
         meta, log = self._meta, self._log.journal
-        if meta.term == 0 and log[-1][2] == 0:
+        if meta.term == 0 and log[-1][TERM] == 0:
             return True
-        return _is_restored(meta) and len(log) == 1 and meta.term == log[0][2] and meta.voted_for is None
+        return _is_restored(meta) and len(log) == 1 and meta.term == log[0][TERM] and meta.voted_for is None
 
     def _member_since(self) -> tuple[int, int]:
         me, lists, begin, since = self._me, self._lists_since_joined(), -1, self._meta.member_since

@@ -222,7 +222,7 @@ class RaftNode:
         if same:
             peer.reconnect()
         else:
-            peer.begin(self._log.journal[-1][1])
+            peer.begin(self._log.journal.last_index)
         self._engine.connected(peer.node)
         if not self._members.joined:
             # Do not warn about a missing leader while the group is still waiting for its nodes to start.

@@ -8,6 +8,7 @@ from tenure.cluster._peer import RaftLogFields
 from tenure.cluster.raft.config import APPLY_SLICE_BYTES
 from tenure.cluster.raft.formats import RESERVED
 from tenure.cluster.raft.runtime import Runtime
+from tenure.cluster.storage import INDEX, TERM
 from tenure.core.errors import CoordinationError
 from tenure.core.runtime import logs
 
@@ -32,7 +33,7 @@ class RaftLog(RaftLogFields):
     def __init__(self, runtime: Runtime, applied_index: int) -> None:
         self._runtime = runtime
         self.journal = runtime.journal
-        self.first: int = self.journal[0][1]
+        self.first: int = self.journal[0][INDEX]
         # The commit index is not persisted, so only the snapshot is known to be committed at startup.
         self.commit_index = self.applied_index = max(applied_index, self.first)
         self.installing = 0
@@ -49,8 +50,7 @@ class RaftLog(RaftLogFields):
         return term, index
 
     def term_at(self, index: int) -> int:
-        term: int = self.journal[index - self.first][2]
-        return term
+        return self.journal[index - self.first][TERM]
 
     @property
     def durable_index(self) -> int:

@@ -21,7 +21,7 @@ from tenure.cluster.raft.progress import Outgoing, Peer, SendingClock, Transfer
 from tenure.cluster.raft.pysyncobj_engine import LEADER, PysyncobjEngine
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
-from tenure.cluster.storage import Journal, StorageDamaged
+from tenure.cluster.storage import INDEX, TERM, Journal, StorageDamaged
 from tenure.core.runtime import logs
 
 logger = logs.Logger(__name__)
@@ -55,9 +55,11 @@ def restore(runtime: Runtime) -> tuple[int, MemberList | None]:
     """
     journal, newest = runtime.journal, runtime.storage.snapshots.latest()
     if newest is None:
-        if len(journal) and journal[0][1] != 1:
+        if len(journal) and journal[0][INDEX] != 1:
             raise StorageDamaged(
-                "journal", 0, f"the log begins at index {journal[0][1]}, but there is no snapshot of earlier entries"
+                "journal",
+                0,
+                f"the log begins at index {journal[0][INDEX]}, but there is no snapshot of earlier entries",
             )
         return 1, None
     index, term, data = newest
@@ -74,8 +76,8 @@ def restore(runtime: Runtime) -> tuple[int, MemberList | None]:
 
 def _align_log(journal: Journal, index: int, term: int) -> None:
     """Make the log consistent with the snapshot, so that it contains the snapshot's last entry."""
-    first, last = (journal[0][1], journal[-1][1]) if len(journal) else (0, 0)
-    if first <= index <= last and journal[index - first][2] == term:
+    first, last = (journal[0][INDEX], journal.last_index) if len(journal) else (0, 0)
+    if first <= index <= last and journal[index - first][TERM] == term:
         return
     if first == index + 1:
         journal.reset([(b"", index, term), *journal[:]])
@@ -328,7 +330,7 @@ class Compaction(CompactionFields):
             pos = bisect_right(list(accumulate(sizes)), spare) - 1
             if pos > 0:
                 journal.deleteEntriesTo(pos)
-                log.first = journal[0][1]
+                log.first = journal[0][INDEX]
             if pos == DROP_SLICE_ENTRIES:
                 self._runtime.soon(self._drop_head, index, through)
                 return
@@ -475,7 +477,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
             self._runtime.stop(f"cannot write the snapshot at index {identity.index}: {error}")
             return
         self._trim_log(identity.index, identity.term)
-        log.first = self._runtime.journal[0][1]
+        log.first = self._runtime.journal[0][INDEX]
         self._members.replaced()
         if connected_at == peer.connected_at and term == self._engine.term and self._engine.leader is peer.node:
             self._follower.acknowledge(peer, term, sent, identity.index)
@@ -489,7 +491,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
         pysyncobj clears the whole log for every snapshot, including acknowledged entries.
         """
         journal, first = self._runtime.journal, self._log.first
-        if first <= index <= journal[-1][1] and journal[index - first][2] == term:
+        if first <= index <= journal.last_index and journal[index - first][TERM] == term:
             journal.deleteEntriesTo(index - first)
         else:
             journal.reset([(b"", index, term)])

@@ -5,6 +5,8 @@ This package defines the file formats (see docs/storage.md) and does not import 
 
 from tenure.cluster.storage.damage import StorageDamaged as StorageDamaged
 from tenure.cluster.storage.journal import Journal as Journal
+from tenure.cluster.storage.journal_format import INDEX as INDEX
+from tenure.cluster.storage.journal_format import TERM as TERM
 from tenure.cluster.storage.journal_format import Entry as Entry
 from tenure.cluster.storage.meta import Meta as Meta
 from tenure.cluster.storage.snapshots import Snapshot as Snapshot

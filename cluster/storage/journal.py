@@ -13,7 +13,7 @@ from typing import Final, overload
 
 from tenure.cluster._peer import JournalFields
 from tenure.cluster.storage import journal_format as r
-from tenure.cluster.storage.journal_format import Entry
+from tenure.cluster.storage.journal_format import COMMAND, INDEX, Entry
 from tenure.cluster.storage.meta import Meta
 from tenure.cluster.storage.segments import SegmentLog
 from tenure.core.runtime import logs
@@ -97,6 +97,10 @@ class Journal(JournalFields):
     def __len__(self) -> int:
         return len(self._old_terms) + len(self._entries)
 
+    @property
+    def last_index(self) -> int:
+        return self._entries[-1][INDEX]
+
     @overload
     def __getitem__(self, pos: int) -> Entry: ...
     @overload
@@ -147,7 +151,7 @@ class Journal(JournalFields):
         """
         if not self._entries:
             return 0
-        return self._entries[0][1] - 1 + bisect_left(self._starts, self._log.settled)
+        return self._entries[0][INDEX] - 1 + bisect_left(self._starts, self._log.settled)
 
     def add(self, command: bytes, index: int, term: int) -> None:
         """Append one entry. Raises ValueError if ``index`` does not follow the last one."""
@@ -163,7 +167,7 @@ class Journal(JournalFields):
         old = len(self._old_terms)
         if pos >= len(self):
             return
-        index = self[pos][1]
+        index = self[pos][INDEX]
         if old and pos <= old:
             raise ValueError(f"cannot delete entry {index} because it is committed")
         self._log.append(r.CUT, index, 0, b"")
@@ -179,7 +183,7 @@ class Journal(JournalFields):
         pos = min(pos, len(self))
         if pos <= 0:
             return
-        record = self._log.append(r.HEAD, self[0][1] + pos, 0, b"")
+        record = self._log.append(r.HEAD, self[0][INDEX] + pos, 0, b"")
         self._forget(slice(pos), slice(max(0, pos - len(self._old_terms))))
         self._log.drop_before((self._old_starts or self._starts or [record])[0])
 
@@ -187,15 +191,15 @@ class Journal(JournalFields):
         """Atomically replace the whole log with ``entries``, which must have consecutive indexes."""
         entries = [(bytes(command), index, term) for command, index, term in entries]
         for before, after in pairwise(entries):
-            if after[1] != before[1] + 1:
-                raise ValueError(f"entry {after[1]} cannot follow entry {before[1]}")
-        first = entries[0][1] if entries else 0
+            if after[INDEX] != before[INDEX] + 1:
+                raise ValueError(f"entry {after[INDEX]} cannot follow entry {before[INDEX]}")
+        first = entries[0][INDEX] if entries else 0
         record = self._log.append(r.RESET, first, len(entries), r.encode_entries(entries))
         self._forget(slice(None), slice(0))
         self._entries[:] = entries
         self._starts[:] = [record] * len(entries)
         self.loaded_bytes = sum(map(_size, entries))
-        self._log.next_index = entries[-1][1] + 1 if entries else 0
+        self._log.next_index = entries[-1][INDEX] + 1 if entries else 0
         self._log.drop_before(record)
 
     def clear(self) -> None:
@@ -216,14 +220,14 @@ class Journal(JournalFields):
             self._entries[loaded],
             self._starts[loaded],
         )
-        self._kept = [entry for entry in self._kept if self._old_terms and entry[1] >= self[0][1]]
+        self._kept = [entry for entry in self._kept if self._old_terms and entry[INDEX] >= self[0][INDEX]]
 
     # Evicting old entries from memory, and reading them back from disk.
 
     @property
     def loaded_from(self) -> int:
         """The index of the first entry that is still in memory."""
-        return self._entries[0][1]
+        return self._entries[0][INDEX]
 
     def in_memory(self) -> list[Entry]:
         """Return the entries whose commands are in memory: those that ``unload`` retained, and the loaded ones."""
@@ -260,7 +264,7 @@ class Journal(JournalFields):
         with an OSError or StorageDamaged.
         """
         assert isinstance(self._log, SegmentLog)
-        pos = index - self[0][1]
+        pos = index - self[0][INDEX]
         sums = list(accumulate(self._old_sizes[pos : pos + count]))
         starts = self._old_starts[pos : pos + min(len(sums), bisect_left(sums, full_bytes) + 1)]
         # Find where the last record ends. All entries of a reset share one record, so skip equal positions.
@@ -330,11 +334,11 @@ class Journal(JournalFields):
 
     def getRaftCommitIndex(self) -> int:
         """Return the first index, which is always committed. The node learns the real commit index from the leader."""
-        return self[0][1] if self._entries else 1
+        return self[0][INDEX] if self._entries else 1
 
 
 def _size(entry: Entry) -> int:
-    return r.RECORD_BYTES + len(entry[0])
+    return r.RECORD_BYTES + len(entry[COMMAND])
 
 
 def _nothing() -> None:

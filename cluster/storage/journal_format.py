@@ -20,7 +20,13 @@ from typing import Final
 from tenure.cluster import _peer
 
 Entry = tuple[bytes, int, int]
-"""``(command, index, term)``, in the order that pysyncobj uses."""
+"""``(command, index, term)``, in the order that pysyncobj uses.
+
+A named tuple is several times slower to create, and the compiled code needs exact tuples, so the positions have names.
+"""
+COMMAND: Final = 0
+INDEX: Final = 1
+TERM: Final = 2
 
 MAGIC: Final = b"TENUREJ\n"
 VERSION: Final = 1

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from tenure.cluster.storage import journal_format as r
 from tenure.cluster.storage.damage import StorageDamaged
-from tenure.cluster.storage.journal_format import Entry, Header
+from tenure.cluster.storage.journal_format import INDEX, Entry, Header
 
 
 class Segment(NamedTuple):
@@ -60,7 +60,7 @@ class Log:
     @property
     def head(self) -> int:
         """The index of the first entry, or ``next_index`` if the log is empty."""
-        return self.entries[0][1] if self.entries else self.next_index
+        return self.entries[0][INDEX] if self.entries else self.next_index
 
 
 def replay(segments: Sequence[Segment]) -> Log:
@@ -171,15 +171,15 @@ def _take(log: Log, record: r.JournalRecord, position: int) -> None:
         log.starts.clear()
         log.next_index = 0
         for entry in entries:
-            if log.next_index not in (0, entry[1]):
-                raise ValueError(f"a RESET record has entry {entry[1]}, expected entry {log.next_index}")
+            if log.next_index not in (0, entry[INDEX]):
+                raise ValueError(f"a RESET record has entry {entry[INDEX]}, expected entry {log.next_index}")
             _append(log, entry, position)
 
 
 def _append(log: Log, entry: Entry, position: int) -> None:
     log.entries.append(entry)
     log.starts.append(position)
-    log.next_index = entry[1] + 1
+    log.next_index = entry[INDEX] + 1
 
 
 def _settled_after(segments: Sequence[Segment], headers: Sequence[Header], ordinal: int, offset: int) -> int:

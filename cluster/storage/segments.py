@@ -28,7 +28,7 @@ from tenure.cluster.platform.ports import Disk, Env, File
 from tenure.cluster.storage import journal_format as r
 from tenure.cluster.storage.damage import StorageDamaged
 from tenure.cluster.storage.disk_thread import DiskThread
-from tenure.cluster.storage.journal_format import Entry, Header
+from tenure.cluster.storage.journal_format import INDEX, Entry, Header
 from tenure.cluster.storage.replay import Log, Segment
 from tenure.core.runtime import logs
 
@@ -289,7 +289,7 @@ class SegmentLog(SegmentLogFields):
                 entries.extend(
                     entry
                     for entry in found
-                    if 0 <= entry[1] - index < len(starts) and starts[entry[1] - index] == start
+                    if 0 <= entry[INDEX] - index < len(starts) and starts[entry[INDEX] - index] == start
                 )
 
         self._work.submit(work, partial(done, entries))

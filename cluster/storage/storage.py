@@ -15,7 +15,7 @@ from tenure.cluster.storage import snapshots as snapshot_files
 from tenure.cluster.storage.damage import StorageDamaged
 from tenure.cluster.storage.disk_thread import DiskThread
 from tenure.cluster.storage.journal import Journal, MemoryLog
-from tenure.cluster.storage.journal_format import Entry
+from tenure.cluster.storage.journal_format import INDEX, TERM, Entry
 from tenure.cluster.storage.meta import Meta, PersistentState
 from tenure.cluster.storage.replay import Log, Segment, replay, without_unused
 from tenure.cluster.storage.segments import SEGMENT_BYTES, SegmentLog
@@ -45,7 +45,7 @@ class Storage:
     def empty(self) -> bool:
         """Whether this node has never been part of a Raft group, so it has no term, snapshot or real log entry."""
         journal = self.journal
-        return not self.meta.term and not self.snapshots.index and not (len(journal) and journal[-1][2])
+        return not self.meta.term and not self.snapshots.index and not (len(journal) and journal[-1][TERM])
 
     def close(self) -> None:
         """Write buffered records, close the files and unlock the directory. Pending callbacks are never called.
@@ -261,7 +261,7 @@ def check_files(found: DirectoryFiles) -> None:
     if log.head > covered + 1:
         have = f"the snapshot ends at {covered}" if covered else "there is no snapshot"
         raise StorageDamaged(first_segment, 0, f"the journal begins at index {log.head} and {have}")
-    newest = max(snapshot[1] if snapshot else 0, log.entries[-1][2] if log.entries else 0)
+    newest = max(snapshot[1] if snapshot else 0, log.entries[-1][TERM] if log.entries else 0)
     if state.term < newest:
         raise StorageDamaged(
             meta_file.NAME,
@@ -279,5 +279,5 @@ def entries_kept(found: DirectoryFiles) -> Sequence[Entry]:
     if not entries or found.snapshot is None:
         return entries
     index, term, _ = found.snapshot
-    pos = index - entries[0][1]
-    return entries if pos < len(entries) and (pos < 0 or entries[pos][2] == term) else ()
+    pos = index - entries[0][INDEX]
+    return entries if pos < len(entries) and (pos < 0 or entries[pos][TERM] == term) else ()
