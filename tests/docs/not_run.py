@@ -14,7 +14,7 @@ NOT_RUN = {
         "pip install '.[",
     ),
     ".ci/run runs it outside the tests": ("python -m tenure demo", "tox"),
-    "would run the tests inside a test": ("python -m pytest ", "python -m tests.simulation.raft.world "),
+    "would run the tests inside a test": ("python -m pytest ", "python -m tests.simulation "),
     "takes minutes: fuzzing with sanitizers": (
         'CFLAGS="-fsanitize=',
         "export LD_PRELOAD=",

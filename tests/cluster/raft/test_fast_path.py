@@ -14,8 +14,7 @@ from tests.simulation.raft.lab import Link, World
 from tests.simulation.raft.profiles import PROFILES
 from tests.simulation.raft.world import Simulation
 from tests.simulation.virtual.python_only import in_python
-
-SEEDS = [5000, *(pytest.param(seed, marks=pytest.mark.long) for seed in (5001, 5002))]
+from tests.support.seeds import first_seed
 
 
 class Recorded(Simulation):
@@ -39,9 +38,9 @@ def play(profile: str, seed: int) -> tuple[Any, ...]:
 
 
 @pytest.mark.parametrize("profile", ["base", "storm", "members", "slowdisk", "members1"])
-@pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.timeout(300)
-def test_compiled_and_python_paths_send_and_write_same_bytes(profile: str, seed: int) -> None:
+def test_compiled_and_python_paths_send_and_write_same_bytes(profile: str) -> None:
+    seed = first_seed()
     compiled = play(profile, seed)
     with in_python():
         assert play(profile, seed) == compiled

@@ -13,7 +13,7 @@ import pytest
 
 from tenure.cluster.raft import RaftNode, pysyncobj_engine
 from tests.simulation.raft.lab import World
-from tests.simulation.raft.world import run_seed
+from tests.simulation.raft.run import play
 
 pytestmark = pytest.mark.quick
 
@@ -138,5 +138,5 @@ def test_methods_documented_as_unused_are_never_called(monkeypatch: pytest.Monke
         if kind == "never":
             monkeypatch.setattr(pysyncobj.syncobj.SyncObj, name, trap(name))
     for seed in range(3):
-        assert not run_seed(seed, "storm").checker.violations
+        play("storm", seed)
     assert ran == []

@@ -1,4 +1,4 @@
-"""Snapshot transfers. The simulation found one of these scenarios (`python -m tests.simulation.cluster --seed 2001` at 27de3ec)."""
+"""Scenarios of snapshot transfers."""
 
 from __future__ import annotations
 

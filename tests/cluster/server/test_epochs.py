@@ -11,7 +11,7 @@ from tenure.cluster.protocol.codes import Op
 from tenure.cluster.server.batcher import batch_of
 from tenure.cluster.server.server import Server
 from tests.cluster.server.test_format_levels import Group, formed_group, table
-from tests.simulation.cluster.mutants import epoch_entry_is_a_base
+from tests.simulation.cluster.mutants.leases import epoch_entry_is_a_base
 
 pytestmark = pytest.mark.quick
 

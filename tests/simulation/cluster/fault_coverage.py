@@ -63,24 +63,3 @@ def not_covered(counts: Counter[str]) -> list[str]:
     for kind in ("crash", "pause", "isolate"):
         missing += [f"{kind} during {state}" for state in ("election", "transfer", "joining") if not met(kind, state)]
     return missing
-
-
-_COLUMNS = ("leader", "follower", "joining", "down", "election", "transfer", "held")
-
-
-def table(counts: Counter[str]) -> str:
-    """Format a table of how often each fault occurred in each state, followed by all other counters."""
-    kinds: dict[str, Counter[str]] = {name: Counter() for name in _all_kinds()}
-    for key, number in counts.items():
-        if key.startswith("fault "):
-            kind, _, state = key.removeprefix("fault ").partition(": ")
-            kinds.setdefault(kind, Counter()).update(dict.fromkeys(["all", *state.split()], number))
-    lines = [f"{'fault':28}" + "".join(f"{column:>10}" for column in ("all", *_COLUMNS))]
-    for kind, met in sorted(kinds.items()):
-        lines.append(f"{kind:28}" + "".join(f"{met[column]:10}" for column in ("all", *_COLUMNS)))
-    lines += [f"{number:8} {what}" for what, number in sorted(counts.items()) if not what.startswith("fault ")]
-    return "\n".join(lines) + "\n"
-
-
-def _all_kinds() -> list[str]:
-    return [*ON_NODES, *ELSEWHERE, *(name for fault in FAULTS for name in fault.names)]

@@ -43,11 +43,11 @@ class GroupSettings:
     append_entries: int = 512
 
 
-def drawn_settings(rng: random.Random, nodes: int = 0) -> GroupSettings:
+def drawn_settings(rng: random.Random) -> GroupSettings:
     """Choose random settings. The limits are often tiny, so that even a short run reaches them."""
     compact = rng.choice([2_000, 6_000, 20_000, 64 << 20])
     return GroupSettings(
-        nodes=nodes or rng.choice([3, 3, 3, 5]),
+        nodes=rng.choice([3, 3, 3, 5]),
         tracks=rng.choice([1, 2, 2, 3]),
         compact_bytes=compact,
         tail_bytes=rng.choice([0, compact // 8, compact // 2]),

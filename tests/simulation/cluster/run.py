@@ -4,21 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import random
+import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from unittest.mock import patch
 
+from tenure.cluster.server import events
 from tenure.cluster.storage import Durability
 from tests.simulation.cluster.faults import Faults
+from tests.simulation.cluster.faults_power import PowerCuts
 from tests.simulation.cluster.group_settings import applied_settings, drawn_settings
+from tests.simulation.cluster.watchers import Watched
+from tests.simulation.cluster.work import WORKS
 from tests.simulation.cluster.world import World
 from tests.simulation.history import recorder
 from tests.simulation.history.checker import check
 from tests.simulation.violation import Violation
 
+logger = logging.getLogger(__name__)
+
+PROFILES = (*WORKS, "watchers", "power-cuts")
 TASKS_PER_WORKER = 3
 WORK_ENDS_S = 60.0
 """Long enough for the longest wait plus the longest time that a client holds a lease."""
@@ -34,11 +45,22 @@ class SimulationResult:
     fingerprint: str
 
 
+def play(profile: str, seed: int) -> Counter[str]:
+    history = None
+    if logger.isEnabledFor(logging.INFO):
+        history = Path(tempfile.gettempdir(), f"tenure-history-{profile}-{seed}.jsonl")
+    if profile == "power-cuts":
+        return run(seed, 12.0, history=history, injector=partial(PowerCuts, written_back=False)).counts
+    if profile == "watchers":
+        # In about half of the runs, the nodes keep so few events that watchers fall behind.
+        with patch.object(events, "EVENTS_KEPT_MAX_BYTES", 4_000 if seed % 2 else events.EVENTS_KEPT_MAX_BYTES):
+            return run(seed, 8.0, history=history, injector=Watched).counts
+    return run(seed, history=history, work=profile).counts
+
+
 def run(
     seed: int,
     seconds: float = 20.0,
-    nodes: int = 0,
-    workers: int = 3,
     *,
     history: Path | None = None,
     durability: Durability = "fsync",
@@ -48,7 +70,6 @@ def run(
     """Run the simulation for one seed.
 
     Args:
-        nodes: the group size, or 0 to let the seed choose it.
         history: where to save the clients' history if the run fails.
         injector: creates the fault injector. The default injects random faults.
         work: the client workload, a key of ``work.WORKS``.
@@ -57,9 +78,9 @@ def run(
         Violation: an invariant does not hold, or the system does not recover.
     """
     rng = random.Random(seed)
-    settings = drawn_settings(rng, nodes)
+    settings = drawn_settings(rng)
     with applied_settings(settings), _no_collection():
-        world = World(rng, settings, workers, durability, work)
+        world = World(rng, settings, durability=durability, work=work)
         try:
             world.loop.run_until_complete(_play(world, injector(world), seconds))
             world.raise_failure()
@@ -72,6 +93,7 @@ def run(
         except Exception as failure:
             if history is not None:
                 recorder.save(world.history.events, history)
+                logger.info("to recheck the history: python -m tests.simulation.history %s", history)
             # Report the first violation, because it stops a node and later errors are only consequences.
             if world.failure is not None and failure is not world.failure:
                 raise world.failure from failure

@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import logging
 import random
 import sys
-from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
 
@@ -33,13 +31,6 @@ QUIET_S, RESTARTS = 60.0, 0.1
 EVENTS_BYTES = 8 << 10
 WARM_HOURS = 3
 GROWTH_MAX = 1.03
-
-
-@pytest.fixture(autouse=True)
-def _quiet() -> Iterator[None]:
-    logging.disable(logging.CRITICAL)
-    yield
-    logging.disable(logging.NOTSET)
 
 
 class NullObserver:
@@ -139,7 +130,7 @@ def test_resources_stay_bounded_for_two_hours() -> None:
     play(2)
 
 
-@pytest.mark.long
+@pytest.mark.campaign
 @pytest.mark.timeout(3600)
 @pytest.mark.shows("E9")
 def test_resources_stay_bounded_for_a_day() -> None:

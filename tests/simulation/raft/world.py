@@ -12,19 +12,14 @@
 from __future__ import annotations
 
 import itertools
-import logging
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from typing import Any
-from unittest.mock import patch
 
-from tenure.cluster.raft import snapshots
 from tests.simulation.raft.faults import Faults
 from tests.simulation.raft.internal_checks import watched
 from tests.simulation.raft.lab import LabEnv, Link
-from tests.simulation.raft.profiles import PROFILES, Profile
+from tests.simulation.raft.profiles import Profile
 from tests.simulation.raft.variants import UNMODIFIED, Variant
 from tests.simulation.virtual.disk import Crash
 
@@ -377,25 +372,3 @@ class Simulation(Faults):
         for node in self.members():
             self.checker.check_state(node.name, node.raft.status()["applied_index"], node.machine.commands)
             self.checker.check_kept(node.name, node.machine.commands)
-
-
-def run_seed(seed: int, profile: str, variant: Variant = UNMODIFIED, **changes: Any) -> Simulation:
-    simulation = Simulation(seed, replace(PROFILES[profile], **changes), variant)
-    with patch.object(snapshots, "PIECE_BYTES", simulation.profile.piece_bytes):
-        simulation.run()
-    return simulation
-
-
-def main() -> None:
-    """Run one seed and print the log messages of all nodes: ``python -m tests.simulation.raft.world PROFILE SEED``."""
-    profile, seed = sys.argv[1], int(sys.argv[2])
-    logging.basicConfig(level=logging.INFO, format="%(name)s %(message)s", stream=sys.stdout)
-    simulation = run_seed(seed, profile)
-    sys.stdout.write(f"{len(simulation.checker.acked)} acknowledged, {simulation.checker.elections} elections\n")
-    for rule, what in simulation.checker.violations:
-        sys.stdout.write(f"{rule}: {what}\n")
-    sys.exit(1 if simulation.checker.violations else 0)
-
-
-if __name__ == "__main__":
-    main()

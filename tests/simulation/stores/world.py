@@ -24,10 +24,8 @@ from unittest import mock
 from tenure.stores import FIRST_EPOCH, Document, Read, Seen, Swap
 from tenure.stores.rules.bodies import NameBody, RecordBody, StoredHolder, decode
 from tenure.stores.rules.requests import EndTransactions, Scan
-from tests.simulation.history import checker
-from tests.simulation.history.calls import read_calls, read_holds
-from tests.simulation.history.record_checker import check_records
 from tests.simulation.history.recorder import Recorder
+from tests.simulation.stores.checks import check_history, check_write
 from tests.simulation.stores.processes import NAMES, START, Process, Timer, unique
 
 # The last two scenarios lose no messages. Instead, holders write records as fast as they can, or are killed with
@@ -120,7 +118,7 @@ class World:
         for name in NAMES:
             if not any(each == name and 0 <= at - self.calm_at <= REGRANT_S for each, at in self.delivered_at.values()):
                 self.liveness_violations.append(f"{name!r} was not granted again")
-        return self._check_safety()
+        return check_history(self)
 
     def start(self, distance_s: float, programs: int) -> Process:
         process = Process(self, next(self._names), distance_s, programs)
@@ -221,7 +219,7 @@ class World:
             return True, self._seen(key)
         self.documents[key] = new
         if key.startswith("n/"):
-            self._watch(key[2:], decode(NameBody, key, before.value), decode(NameBody, key, new.value))
+            check_write(self, key[2:], decode(NameBody, key, before.value), decode(NameBody, key, new.value))
         elif key.startswith("r/"):
             record = decode(RecordBody, key, new.value)
             if record.token and record.version != decode(RecordBody, key, before.value).version:
@@ -236,54 +234,3 @@ class World:
         body = decode(NameBody, name, self._seen(f"n/{name}").value)
         if any(each.token == token and not each.ended for each in body.holders):
             self.transactions[name, token] = aborted
-
-    # Safety checks.
-
-    def _watch(self, name: str, before: NameBody, body: NameBody) -> None:
-        holders = {unique(name, each.token): each.slot for each in body.holders}
-        live = {unique(name, each.token) for each in body.holders if not each.ended}
-        for token in {unique(name, each.token) for each in before.holders} - live:
-            self.ended.setdefault(token, self.now)
-        for each in body.holders:
-            if (token := unique(name, each.token)) not in self.listed:
-                self.listed[token], self.entries[token] = self.now, each
-                for former in (self.entries[unique(of, other)] for of, other in self.transactions if of == name):
-                    if former.slot == each.slot or 1 in (former.max_leaders, each.max_leaders):
-                        self.safety_violations.append(
-                            f"at {self.now:.4f} {name!r} was granted during a transaction of {former.token}"
-                        )
-        for revocation in body.revocations.keys() - before.revocations.keys():
-            for token in (unique(name, each) for each in body.revocations[revocation]):
-                self.revoked.add(token)
-                if self.force:
-                    self.forced.setdefault(token, self.now)
-        slots = [slot for token, slot in holders.items() if token in self.delivered_at]
-        if len(slots) > len(set(slots)):
-            self.safety_violations.append(f"at {self.now:.4f} the store confirmed two holders of one slot: {holders}")
-
-    def _check_safety(self) -> list[str]:
-        events = self.history.events
-        calls, safety_violations = read_calls(events), self.safety_violations
-        for name in NAMES:
-            holds, twice = read_holds({number: call for number, call in calls.items() if call.names == [name]}, events)
-            ordered = [holds[token] for token in sorted(holds)]
-            for hold in ordered:
-                hold.held_at = min(hold.held_at, self.forced.get(hold.token, hold.held_at))
-            safety_violations += (
-                twice + checker.tokens_increase(ordered) + checker.exclusive(ordered) + checker.deadlines_hold(ordered)
-            )
-        if self.fault != "lost writes":
-            # The holders of a group may write one record in any order of their tokens.
-            safety_violations += check_records(call for call in calls.values() if call.names[0].startswith("one/"))
-            for at, name, token in self.landed:
-                if at > self.ended.get(token, at) and any(
-                    each == name
-                    and delivered_at < at
-                    and self.listed.get(successor, 0) >= self.ended[token]
-                    and successor != token
-                    for successor, (each, delivered_at) in self.delivered_at.items()
-                ):
-                    safety_violations.append(
-                        f"a write under token {token} landed at {at:.4f}, after its successor had begun"
-                    )
-        return safety_violations

@@ -1,12 +1,9 @@
-"""Mutants that each break one design rule in the running code, to check that the simulation detects it.
-
-The mutants of the Raft node are in ``mutants_raft``.
-"""
+"""Mutants that break the rules for time, the lease table and the server."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -29,20 +26,7 @@ from tests.ext.table.encoding import HEADER
 from tests.ext.table.model import Lease, Model, Terms
 from tests.ext.table.mutants import ExtensionShortens, JoiningDoesNotRenew, LiveUntilSwept, RestoresWithoutGracePeriod
 from tests.simulation.cluster.model_table import in_place, table_of
-
-Mutant = Callable[[], AbstractContextManager[object]]
-
-
-def replaced(owner: Any, name: str, make: Callable[[Any], Any]) -> Mutant:
-    """Return a mutant that replaces the attribute ``name`` of ``owner`` with ``make(original)``."""
-
-    @contextmanager
-    def broken() -> Iterator[None]:
-        with patch.object(owner, name, make(getattr(owner, name))):
-            yield
-
-    return broken
-
+from tests.simulation.mutant import Patch, replaced
 
 # Time.
 
@@ -218,7 +202,7 @@ def no_epoch_check() -> Iterator[None]:
         yield
 
 
-def _table(model: type[Model]) -> Mutant:
+def _table(model: type[Model]) -> Patch:
     return lambda: in_place(model)
 
 
@@ -303,7 +287,7 @@ def restore_without_the_wait() -> Iterator[None]:
         yield
 
 
-MUTANTS: dict[str, Mutant] = {
+PATCHES: dict[str, Patch] = {
     "clock base taken early": base_taken_early,
     "clock base renewed at every batch": replaced(context_module, "ClusterClock", lambda original: BaseRenewed),
     "epoch entry taken for a base": epoch_entry_is_a_base,

@@ -1,4 +1,4 @@
-"""Mutants that break the handling of dead processes, in the workload or in the server. See ``mutants``."""
+"""Mutants that break the handling of dead processes, in the workload or in the server."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from tenure.cluster.raft.elections import Elections
 from tenure.cluster.server.connections import ClientConnections
 from tenure.cluster.server.handlers import EndedClientHandler
 from tests.simulation.cluster import work_deaths
-from tests.simulation.cluster.mutants import Mutant, replaced
 from tests.simulation.cluster.work_deaths import DoomedWorker
+from tests.simulation.mutant import Patch, replaced
 
 
 def _search_immediately(original: Any) -> Any:
@@ -31,7 +31,7 @@ def _any_key(original: Any) -> Any:
     return lambda self, boot_key: self._end_term(self._engine.term)
 
 
-MUTANTS: dict[str, Mutant] = {
+PATCHES: dict[str, Patch] = {
     "closed connection taken for a death": replaced(
         DoomedWorker, "may_be_reported_at", lambda original: lambda self: self.silent_at
     ),

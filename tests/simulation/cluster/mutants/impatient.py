@@ -1,11 +1,11 @@
-"""A mutant that breaks the cleanup after a cancelled acquire request. See ``mutants``."""
+"""A mutant that breaks the cleanup after a cancelled acquire request."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from tenure.cluster.client.acquire import AcquireRequest, Phase
-from tests.simulation.cluster.mutants import Mutant, replaced
+from tests.simulation.mutant import Patch, replaced
 
 
 def _forgotten(original: Any) -> Any:
@@ -17,6 +17,6 @@ def _forgotten(original: Any) -> Any:
     return abandon
 
 
-MUTANTS: dict[str, Mutant] = {
+PATCHES: dict[str, Patch] = {
     "what was given up is not abandoned": replaced(AcquireRequest, "_abandon", _forgotten),
 }

@@ -17,7 +17,7 @@ from tenure.cluster.raft.node import RaftNode
 from tenure.cluster.raft.pysyncobj_engine import LEADER
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.storage import meta, storage
-from tests.simulation.cluster.mutants import Mutant, replaced
+from tests.simulation.mutant import Patch, replaced
 from tests.simulation.raft.variants import HAZARDS, without
 
 # Members and votes.
@@ -120,7 +120,7 @@ def _last_one_again(original: Any) -> Any:
     return restore
 
 
-MUTANTS: dict[str, Mutant] = {
+PATCHES: dict[str, Patch] = {
     "wiped node counted before it has caught up": replaced(Members, "acknowledges", _yes),
     "wiped node's earlier acknowledgements counted": earlier_ones_counted,
     "wiped node votes at once": wiped_votes,

@@ -2,6 +2,26 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+from tests.simulation.cluster.mutants import candidates, deaths, electors, impatient, leases, raft, records
+from tests.simulation.cluster.run import play
+from tests.simulation.mutant import Mutant
+
+PATCHES = {
+    name: patch
+    for module in (leases, raft, records, candidates, electors, impatient, deaths)
+    for name, patch in module.PATCHES.items()
+}
+_WORK_OF = {
+    **records.WORK_OF,
+    **dict.fromkeys(electors.PATCHES, "electors"),
+    **dict.fromkeys(impatient.PATCHES, "impatient"),
+    **dict.fromkeys(deaths.PATCHES, "deaths"),
+    "requests of another epoch accepted": "impatient",
+    "replaced connection heard": "impatient",
+}
+
 _COUNTS = r"Violation: .* relies on token .* \(I8\)"
 _RECORDED = r"Violation: .* whose exit had already been recorded"
 _TAKEN = r"Violation: .* (relies on token|too early) .*\(I8\)"
@@ -99,12 +119,12 @@ FOUND_AT: dict[str, tuple[int, str]] = {
     "any node's end taken for the leader's": (0, _MEMORY),
     "what was given up is not abandoned": (0, r"Violation: '\w+' could not be acquired within 10 s after all work"),
 }
-"""Maps each mutant to the first seed that detects it and a pattern for the start of ``"Type: message"``.
+MUTANTS = {
+    name: Mutant(PATCHES[name], partial(play, _WORK_OF.get(name, "all")), expected, seed)
+    for name, (seed, expected) in FOUND_AT.items()
+}
 
-Any other error means that the mutant itself is broken.
-"""
-
-_RAFT = "tests/simulation/raft/test_mutants.py::test_injected_bug_is_detected"
+RAFT_SIMULATION = "tests/simulation/raft/test_mutants.py::test_mutant_is_detected"
 
 ELSEWHERE: dict[str, tuple[str, str]] = {
     "unsealed requests of a gone connection kept": (
@@ -113,54 +133,55 @@ ELSEWHERE: dict[str, tuple[str, str]] = {
         "tests/ext/wire/test_queue.py::test_drop_forgets_one_connections_operations_only",
     ),
     "without chunk_order": (
-        "A wrongly assembled snapshot fails its checksum and is fetched again (`reject_bad_snapshot`). Detecting the mix-up "
-        "requires small chunks that are delivered twice.",
-        f"{_RAFT}[without chunk_order-pieces]",
+        "A wrongly assembled snapshot fails its checksum and is fetched again (`reject_bad_snapshot`). Detecting the "
+        "mix-up requires small chunks that are delivered twice.",
+        RAFT_SIMULATION,
     ),
     "without chunk_order and reject_bad_snapshot": (
-        "A node must receive half of a snapshot from one leader and the rest from another. With small chunks that "
-        "are delivered twice, its state diverges.",
-        f"{_RAFT}[without chunk_order and reject_bad_snapshot-pieces]",
+        "A node must receive half of a snapshot from one leader and the rest from another. With small chunks that are "
+        "delivered twice, its state diverges.",
+        RAFT_SIMULATION,
     ),
     "without reject_bad_snapshot": (
-        "This needs a snapshot that the sender can write but the receiver cannot read, or mixed chunks (`chunk_order`). "
-        "With a state machine that fails once, a node's state diverges.",
-        f"{_RAFT}[without reject_bad_snapshot-failing]",
+        "This needs a snapshot that the sender can write but the receiver cannot read, or mixed chunks "
+        "(`chunk_order`). With a state machine that fails once, a node's state diverges.",
+        RAFT_SIMULATION,
     ),
     "without snapshot_keeps_log": (
         "The same leader resends the dropped entries. Comparing each log before and after a snapshot shows that "
         "committed entries disappear, and they are lost for good if `current_connection_only` is also disabled.",
-        f"{_RAFT}[without snapshot_keeps_log-far]",
+        RAFT_SIMULATION,
     ),
     "without current_connection_only": (
-        "The network layer already keeps one connection per peer (`tests/cluster/net/test_one_connection.py`), and `keep_matching_entries` is "
-        "a second safeguard. With duplicated messages, a leader counts replies from an old connection.",
-        f"{_RAFT}[without current_connection_only-echo5]",
+        "The network layer already keeps one connection per peer (`tests/cluster/net/test_one_connection.py`), and "
+        "`keep_matching_entries` is a second safeguard. With duplicated messages, a leader counts replies from an old "
+        "connection.",
+        RAFT_SIMULATION,
     ),
     "without count_votes_once": (
         "A single ordered connection per peer delivers each vote once. With duplicated messages, two nodes are "
         "elected in the same term.",
-        f"{_RAFT}[without count_votes_once-echo5]",
+        RAFT_SIMULATION,
     ),
     "without response_term_check": (
         "This needs a reply that stays in flight across two elections, and several entries in flight, whereas the "
         "server has only one. If a leader is re-elected with such replies in flight, a follower never catches up.",
-        f"{_RAFT}[without response_term_check-returns]",
+        RAFT_SIMULATION,
     ),
     "without conflict_backtracking": (
-        "This needs several conflicting entries and several appends in flight, whereas the server has only one. "
-        "With distant peers and many entries, a follower never catches up.",
-        f"{_RAFT}[without conflict_backtracking-far]",
+        "This needs several conflicting entries and several appends in flight, whereas the server has only one. With "
+        "distant peers and many entries, a follower never catches up.",
+        RAFT_SIMULATION,
     ),
     "without stop_on_apply_error": (
-        "No command can fail, because the table's `apply` accepts any input (I7). With a state machine that fails "
-        "in the middle of a command, a node's state diverges.",
-        f"{_RAFT}[without stop_on_apply_error-failing]",
+        "No command can fail, because the table's `apply` accepts any input (I7). With a state machine that fails in "
+        "the middle of a command, a node's state diverges.",
+        RAFT_SIMULATION,
     ),
     "without pause_detection": (
-        "A node that starts an election too early gets no votes (`pre_vote`, `leader_stickiness`). Pausing nodes shows that "
-        "they start elections while messages from their leader are still unread.",
-        f"{_RAFT}[without pause_detection-base]",
+        "A node that starts an election too early gets no votes (`pre_vote`, `leader_stickiness`). Pausing nodes "
+        "shows that they start elections while messages from their leader are still unread.",
+        RAFT_SIMULATION,
     ),
     "without one_change_at_a_time": (
         "A pending membership change already blocks the next one. If that is disabled too, a small group with "
@@ -168,14 +189,14 @@ ELSEWHERE: dict[str, tuple[str, str]] = {
         "tests/cluster/raft/test_scenario_members.py::test_concurrent_membership_changes_are_prevented",
     ),
     "without commit_before_change": (
-        "This needs two leaders that each start a membership change before committing anything, with the first "
-        "change on a minority only. This simulation replaces at most two members per run, which is too few.",
-        f"{_RAFT}[without commit_before_change-stormmembers]",
+        "This needs two leaders that each start a membership change before committing anything, with the first change "
+        "on a minority only. This simulation replaces at most two members per run, which is too few.",
+        RAFT_SIMULATION,
     ),
     "without vote_despite_removal": (
         "This needs the leader of a two-node group to remove the other node and then lose that entry, after which "
         "neither node can be elected. The groups in this simulation have at least three members.",
-        f"{_RAFT}[without vote_despite_removal-pairs]",
+        RAFT_SIMULATION,
     ),
     "without reset_match_index": (
         "This needs a member that loses the end of its log but keeps its incarnation. No simulated disk damages only "

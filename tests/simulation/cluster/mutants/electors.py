@@ -1,4 +1,4 @@
-"""Mutants that break the rules for electors. See ``mutants``."""
+"""Mutants that break the rules for electors."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from tenure.electors import cancellation as _cancellation
-from tests.simulation.cluster.mutants import Mutant, replaced
+from tests.simulation.mutant import Patch, replaced
 
 
 def _only_signalled(original: Any) -> Any:
@@ -32,7 +32,7 @@ def _not_waited_for(original: Any) -> Any:
     return wait_for_work
 
 
-MUTANTS: dict[str, Mutant] = {
+PATCHES: dict[str, Patch] = {
     "action not cancelled when its lease is lost": replaced(_cancellation, "wait_for_work", _only_signalled),
     "released before the action has ended": replaced(_cancellation, "wait_for_work", _not_waited_for),
 }

@@ -1,0 +1,33 @@
+"""The runner reports failures in a way that reproduces them."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from contextlib import nullcontext
+from unittest.mock import Mock, call
+
+import pytest
+
+from tests.simulation import __main__ as command_line
+from tests.simulation.mutant import Mutant
+from tests.simulation.runner import REPRODUCE, run_seeds
+from tests.simulation.violation import Violation
+
+pytestmark = pytest.mark.quick
+
+
+def test_failure_includes_the_command_that_reproduces_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    play = Mock(side_effect=[Counter(), KeyError(), KeyError()])
+    monkeypatch.setattr("tests.simulation.raft.run.play", play)
+    monkeypatch.setattr(command_line, "faulthandler", Mock())
+    with pytest.raises(Violation) as failure:
+        run_seeds("raft", "storm", [4, 5, 6])
+    monkeypatch.setattr(sys, "argv", str(failure.value).partition(f"{REPRODUCE}python -m ")[2].split())
+    assert command_line.main() == 1
+    assert play.mock_calls == [call("storm", 4), call("storm", 5), call("storm", 5)]
+
+
+def test_crashing_mutant_does_not_count_as_detected() -> None:
+    with pytest.raises(AssertionError, match="last error: ZeroDivisionError"):
+        Mutant(nullcontext, lambda seed: seed / 0, "Violation").detect()
