@@ -25,7 +25,7 @@ def test_failure_includes_the_command_to_reproduce_it() -> None:
     def broken(data: bytes) -> object:
         return data[4] if len(data) > 3 else None
 
-    with pytest.raises(Found, match=r"python -m tests\.fuzz --seed 7 broken"):
+    with pytest.raises(Found, match=r"python -m tests\.cluster\.fuzz --seed 7 broken"):
         fuzz(Target("broken", lambda: [b"12345678"], broken), 7, lambda runs: runs >= 5_000)
 
 
