@@ -13,7 +13,6 @@ from tenure.cluster.client.election.candidates import encoded, read_candidate_po
 from tenure.cluster.client.election.elected_acquire import ElectedAcquire
 from tenure.cluster.client.election.registrations import Registrations
 from tenure.cluster.client.group_info import GroupInfoCache
-from tenure.cluster.client.handover import ExportedLease, ExportRequest, ResumeRequest
 from tenure.cluster.client.lease_history import HistoryListing
 from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest, VerifyRequest
 from tenure.cluster.client.link.connector import Connector
@@ -59,7 +58,7 @@ from tenure.core.values import (
 T = TypeVar("T")
 
 PROMISES: Final = Promises(
-    "raft", fair_queue=True, global_order=True, acquire_all=True, hand_over=True, watches=True, candidates=True,
+    "raft", fair_queue=True, global_order=True, acquire_all=True, watches=True, candidates=True,
     raft_group=True, loss="noticed", wakes="push",
 )  # fmt: skip
 
@@ -175,12 +174,6 @@ class RaftBackend(Backend):
 
     def release(self, lease: LeaseState, until: float, outcome: Outcome) -> Call[bool]:
         return ReleaseRequest(self.dispatcher, self.held, lease, until, outcome, self.timeout_s)
-
-    def export(self, lease: LeaseState, lease_ms: int) -> Call[str]:
-        return ExportRequest(self.dispatcher, self.held, lease, lease_ms, self.timeout_s)
-
-    def resume(self, text: object, timeout_s: float) -> Call[LeaseState]:
-        return ResumeRequest(self.dispatcher, self.held, ExportedLease.read(text), timeout_s)
 
     def state(self, name: bytes, consistent: bool, timeout_s: float) -> Call[LeaderGroupState]:
         return self.request(operations.state(name, consistent, self.dispatcher.wall), timeout_s)

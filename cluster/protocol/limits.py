@@ -6,7 +6,7 @@ The limits of the replicated format are compiled into the lease table, so rebuil
 from typing import Final
 
 # The version of the handshake and framing. Two sides with different versions cannot connect.
-PROTOCOL_VERSION: Final = 2
+PROTOCOL_VERSION: Final = 3
 # The format level is the version of the stored and replicated data. A release can read every level up to its own, and a
 # new Raft group starts at the first level.
 FIRST_FORMAT_LEVEL: Final = 1

@@ -14,7 +14,7 @@ from tenure.cluster.storage.damage import StorageDamaged
 NAME: Final = "meta"
 NEW: Final = "meta.new"
 MAGIC: Final = b"TENUREM\n"
-VERSION: Final = 1
+VERSION: Final = 2
 
 _FRONT = struct.Struct("<8sHHII")
 _NUMBERS = struct.Struct("<QQQBB")

@@ -182,7 +182,7 @@ def _is_supported(item: pytest.Item, kind: str, form: str) -> bool:
     if kind == "plain":
         return all(getattr(PlainBackend.promises, promise) for promise in needs)
     # A store that notifies its waiters serves them in order unless one dies, so it passes the ``fair_queue`` tests.
-    return kind not in STORES or not needs & {"hand_over", "global_order", "raft_group"}
+    return kind not in STORES or not needs & {"global_order", "raft_group"}
 
 
 def _is_redundant(file: str, kind: str, form: str) -> bool:

@@ -246,14 +246,10 @@ def test_exception_from_signal_handler_propagates(
     assert at > 50
 
 
-@pytest.mark.parametrize("operation", ["acquire", "acquire_all", "resume"])
+@pytest.mark.parametrize("operation", ["acquire", "acquire_all"])
 def test_task_interrupted_right_after_grant_leaves_no_lease(operation: str) -> None:
     with tenure.local() as coordinator:
         what: object = ["job"] if operation == "acquire_all" else "job"
-        if operation == "resume":
-            lease = coordinator.acquire("job")
-            assert lease is not None
-            what = lease.export()
         assert interrupted_at(1, lambda: asyncio.run(getattr(coordinator.aio, operation)(what)), (f"{CORE}/lease.py",))
         eventually(functools.partial(is_free, coordinator), what="the lock is free")
 

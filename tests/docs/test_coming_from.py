@@ -31,9 +31,8 @@ def run(fragment: str, names: dict[str, Any]) -> object:
 
 
 def fragment_globals(coordinator: tenure.Coordinator, stack: ExitStack) -> dict[str, Any]:
-    lease, exported = coordinator.acquire("held"), coordinator.acquire("exported")
+    lease = coordinator.acquire("held")
     assert lease is not None
-    assert exported is not None
     stack.callback(lease.release)
     return {
         **{name: getattr(tenure, name) for name in dir(tenure)},
@@ -44,7 +43,6 @@ def fragment_globals(coordinator: tenure.Coordinator, stack: ExitStack) -> dict[
         "latch": tenure.LeaderLatch(coordinator),
         "options": tenure.ElectionOptions(),
         "lease": lease,
-        "text": exported.export(),
         "name": "job",
         "keys": lambda: ["acme"],
         "key": "path/color",

@@ -43,7 +43,6 @@ PRINTED: dict[str, dict[str, list[str]]] = {
         "one": ["holding import"],
         "asyncio": ["holding import"],
         "all": ["['account:1', 'account:2']", "account:2 alone: None"],
-        "handover": ["same token: True"],
         "shared": ["writer during two reads: None", "reader during a write: None"],
     },
     "once": {"gate": ["ALTER TABLE orders ADD COLUMN paid_at", "ready"]},

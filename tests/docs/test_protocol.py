@@ -74,7 +74,6 @@ def test_replies_have_as_many_fields_as_described() -> None:
         Op.ACQUIRE: acquire(b"other", 2)[1:],
         Op.EXTEND: [*holder, 1_000],
         Op.CHECK: holder,
-        Op.HAND_OVER: [*holder, ident(1), 1_000],
         Op.SESSION_RENEW: [session],
         Op.REVOKE: [b"nobody", None, False],
         Op.TICK: [],

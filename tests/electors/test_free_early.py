@@ -22,8 +22,6 @@ def backend(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
         return tenure.connect(f"sqlite:///{tmp_path}/tenure.db")
 
     if request.param == "store":
-        if request.node.callspec.params.get("form") == "resumed":
-            pytest.skip("stores do not support lease handover")
         monkeypatch.setattr(tenure, "local", connect)
         monkeypatch.setattr(tenure.aio, "local", lambda: connect().aio)
 
@@ -56,21 +54,16 @@ def leave(*_: object) -> None:
     raise SystemExit
 
 
-@pytest.mark.parametrize("form", ["latch", "acquire_all", "resumed"])
+@pytest.mark.parametrize("form", ["latch", "acquire_all"])
 def test_system_exit_keeps_lease_in_every_form(form: str) -> None:
     with tenure.local() as coordinator:
         with contextlib.suppress(SystemExit):
             if form == "latch":
                 tenure.LeaderLatch(coordinator, OPTIONS).run("job", leave)
-            elif form == "acquire_all":
+            else:
                 leases = coordinator.acquire_all(["job", "other"], free_early=False)
                 assert leases is not None
                 with leases:
-                    leave()
-            else:
-                lease = coordinator.acquire("job", free_early=False)
-                assert lease is not None
-                with coordinator.resume(lease.export()):
                     leave()
         assert coordinator.acquire("job") is None
 

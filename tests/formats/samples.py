@@ -13,7 +13,6 @@ from typing import Any
 from tenure.cluster import backup
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.client.election.candidates import encoded
-from tenure.cluster.client.handover import ExportedLease
 from tenure.cluster.embedded import LocalNode
 from tenure.cluster.net.handshake import AcceptorHandshake, DialerHandshake
 from tenure.cluster.net.secrets import Secrets
@@ -148,7 +147,6 @@ def own_records() -> Samples:
     yield "completion of once", record_value("host:1")
     yield "metadata", arguments.metadata({"a": [1, "é"]})
     yield "candidate", encoded(CandidateInfo("host:1", 2.0, 3, {"a": 1}), ID).info
-    yield "exported lease", ExportedLease(b"job", ID, 1, 2, b"host:1", 3, True, False).encode()
 
 
 async def replies(env: FixedEnv) -> dict[str, Any]:

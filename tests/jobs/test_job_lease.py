@@ -164,8 +164,6 @@ def test_lease_works_during_the_attempt_and_fails_after_it(coordinator: tenure.C
         lease.verify()
         assert (lease.name, lease.lost.is_set(), bool(lease.extend())) == ("job/job/a", False, True)
         assert lease.remaining() > 0
-        with pytest.raises(tenure.UsageError, match="cannot be exported"):
-            lease.export()
     assert_has_ended(coordinator, lease)
 
 

@@ -357,22 +357,21 @@ def test_node_group_ignores_tenure_environment_variables(tmp_path: Path, monkeyp
         assert coordinator.status().has_quorum
 
 
-def test_handover_record_watch_and_job_commands_work_with_frozen_clock(
+def test_record_watch_and_job_commands_work_with_frozen_clock(
     tenure_fake: FakeCoordinator,
 ) -> None:
     lease = tenure_fake.acquire("job", lease_time=60, auto_extend=True)
     assert lease is not None
-    resumed = tenure_fake.resume(lease.export())
     tenure_fake.clock.advance(600)
-    resumed.check()
-    tenure_fake.records.put("config/a", b"1", lease=resumed)
+    lease.check()
+    tenure_fake.records.put("config/a", b"1", lease=lease)
     assert [key for key, _ in tenure_fake.records.list("config/")] == ["config/a"]
     with tenure_fake.records.watch("config/") as watch:
         assert next(watch)[0] == "config/a"
-        tenure_fake.records.delete("config/a", lease=resumed)
+        tenure_fake.records.delete("config/a", lease=lease)
         assert next(watch) == ("config/a", None)
     assert tenure_fake.lose("job") == 1
-    assert resumed.lost.is_set()
+    assert lease.lost.is_set()
     assert tenure.job(tenure_fake, "report")(print).submit("a")
     tenure_fake.jobs.pause("report")
     assert tenure_fake.jobs.state("report").paused

@@ -45,40 +45,6 @@ cdef void extend_or_check(Table *t, const Operation *o) noexcept nogil:
     reply_number(t, OK, <uint64_t>(ends_at(t, l) - t.time_ms))
 
 
-cdef void hand_over(Table *t, const Operation *o) noexcept nogil:
-    """Transfer a live lease to a new acquisition id, keeping its token and detaching it from its session.
-
-    Retrying the operation has no further effect.
-    """
-    cdef Slot *slot = find_name(t, &o.name)
-    cdef Survey found
-    cdef uint32_t ref
-    cdef Lease *l
-    cdef int64_t end
-    survey(t, slot.ref if slot != NULL else 0, o.new_id.at, MAX_LEADERS_MAX, t.time_ms, &found)
-    ref = found.mine
-    if ref and lease_at(&t.arena, ref).token != o.token:
-        reply_number(t, INVALID, 4)
-        return
-    if ref == 0:
-        find_holder(t, o, &ref)
-    if ref == 0 or lease_at(&t.arena, ref).flags & FLAG_DEAD:
-        reply(t, NOT_HELD)
-        return
-    l = lease_at(&t.arena, ref)
-    if l.flags & FLAG_REVOKED:
-        reply_number(t, REVOKED, <uint64_t>(ends_at(t, l) - t.time_ms))
-        return
-    if found.mine == 0:
-        end = later(ends_at(t, l), t.time_ms + <int64_t>o.lease_ms)
-        detach(t, ref)
-        memcpy(l.id, o.new_id.at, ID_BYTES)
-        l.deadline = end
-        add_deadline(t, ref)
-        note_lease_time(t, o.lease_ms)
-    reply_number(t, OK, <uint64_t>(ends_at(t, l) - t.time_ms))
-
-
 cdef void release(Table *t, const Operation *o) noexcept nogil:
     cdef uint32_t ref
     cdef Slot *slot = find_holder(t, o, &ref)
@@ -246,8 +212,6 @@ cdef inline void apply_operation(Table *t, const Operation *o) noexcept nogil:
         extend_or_check(t, o)
     elif operation == SESSION_RENEW:
         session_renew(t, o)
-    elif operation == HAND_OVER:
-        hand_over(t, o)
     elif operation == RELEASE:
         release(t, o)
     elif operation == ABANDON:

@@ -320,12 +320,6 @@ class Backend(ABC):
     def acquire_all(self, spec: AcquireSpec, timeout_s: float) -> Call[Grants]:
         raise self._unsupported("acquire_all")
 
-    def export(self, lease: LeaseState, lease_ms: int) -> Call[str]:
-        raise self._unsupported("export")
-
-    def resume(self, text: object, timeout_s: float) -> Call[LeaseState]:
-        raise self._unsupported("resume")
-
     def newest_event(self, timeout_s: float) -> Call[int]:
         raise self._unsupported("watch")
 

@@ -135,31 +135,6 @@ class Coordinator(CandidateApi):
             backend.loop.post(request.give_up)
             raise
 
-    def resume(self, text: str, *, timeout: arguments.Seconds | None = None) -> Lease:
-        """Take over a lease that another process exported with ``Lease.export``.
-
-        The lease keeps its fencing token, slot, lease time, ``auto_extend`` and ``free_early``. An exported lease can
-        only be resumed once.
-
-        Args:
-            text: the string that ``Lease.export`` returned.
-            timeout: seconds. Defaults to the coordinator's timeout.
-
-        Raises:
-            LeaseLostError: another process has already resumed the lease (``reason`` is ``LossReason.EXPORTED``), or
-                the lease has ended and you need to acquire a new one.
-            UsageError: ``text`` is malformed, or the coordinator is closed. Nothing was sent.
-            Unavailable: the lease was not resumed. You can retry with the same string.
-            Indeterminate: the request timed out. If the lease was resumed, the client releases it.
-        """
-        backend, timeout_s = self._open("resume", timeout)
-        request = backend.resume(text, timeout_s)
-        try:
-            return Lease(backend, backend.run(request))
-        except BaseException:
-            backend.loop.post(request.give_up)
-            raise
-
     def acquire_all(
         self,
         names: Iterable[str],
@@ -454,16 +429,6 @@ class AsyncCoordinator(AsyncCandidateApi):
         try:
             leases = await backend.run_async(request)
             return None if leases is None else AsyncLease(backend, leases[0])
-        except BaseException:
-            backend.loop.post(request.give_up)
-            raise
-
-    async def resume(self, text: str, *, timeout: arguments.Seconds | None = None) -> AsyncLease:
-        """See ``Coordinator.resume``."""
-        backend, timeout_s = self._open("resume", timeout)
-        request = backend.resume(text, timeout_s)
-        try:
-            return AsyncLease(backend, await backend.run_async(request))
         except BaseException:
             backend.loop.post(request.give_up)
             raise

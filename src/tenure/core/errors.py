@@ -25,8 +25,6 @@ class LossReason(str, Enum):
         CLUSTER_CHANGED: the Raft nodes now belong to a different cluster, for example after a restore.
         PROCESS_FORKED: this process is a forked child, and the lease belongs to its parent.
         RELEASED: you released the lease. This reason only appears on ``LeaseLostError``.
-        EXPORTED: you exported the lease, and another process may have resumed it. This reason only appears on
-            ``LeaseLostError``.
     """
 
     EXPIRED = "expired"
@@ -39,7 +37,6 @@ class LossReason(str, Enum):
     CLUSTER_CHANGED = "cluster_changed"
     PROCESS_FORKED = "process_forked"
     RELEASED = "released"
-    EXPORTED = "exported"
 
     def __str__(self) -> str:
         return str(self.value)
@@ -161,7 +158,6 @@ _LOSS_DESCRIPTIONS = {
     LossReason.CLUSTER_CHANGED: "the Raft nodes now belong to a different cluster",
     LossReason.PROCESS_FORKED: "it belongs to the parent of this forked process",
     LossReason.RELEASED: "it was released",
-    LossReason.EXPORTED: "it was exported, and another process may have resumed it",
 }
 
 

@@ -303,28 +303,6 @@ class Lease(LeaseBase, Block):
         """
         self._backend.run(self._backend.verify(self._state))
 
-    def export(self, lease_time: arguments.Seconds | None = None) -> str:
-        """Hand the lease over without releasing it, so that another process can take it with ``Coordinator.resume``.
-
-        Stop your work first. The lease keeps its fencing token, so fencing cannot distinguish late writes by this
-        process from writes by the next holder. After this call, ``check`` raises and the lease is no longer renewed.
-
-        Args:
-            lease_time: how long the lease stays reserved for the next holder, in seconds (0.1 to 7 days). Defaults to
-                the lease time that was passed to ``acquire``.
-
-        Returns:
-            A string that can be passed to ``resume`` once. Treat it as a secret, because any client that has it can
-            take the lease.
-
-        Raises:
-            LeaseLostError: the lease has already ended, and was not exported.
-            Unavailable, Indeterminate: the request timed out. The client releases the lease in the background.
-            UsageError: ``lease_time`` is invalid, or the method was called on the coordinator's I/O thread or in a
-                forked child.
-        """
-        return self._backend.run(self._backend.export(self._state, self._lease_ms(lease_time)))
-
     def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool:
         """Release the lease. This is idempotent, and never affects a later holder of the same name.
 
@@ -376,10 +354,6 @@ class AsyncLease(LeaseBase, AsyncBlock):
     async def verify(self) -> None:
         """See ``Lease.verify``."""
         await self._backend.run_async(self._backend.verify(self._state))
-
-    async def export(self, lease_time: arguments.Seconds | None = None) -> str:
-        """See ``Lease.export``."""
-        return await self._backend.run_async(self._backend.export(self._state, self._lease_ms(lease_time)))
 
     async def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool:
         """See ``Lease.release``."""

@@ -93,7 +93,7 @@ class LeaseState:
         reason: why the lease ended, or an empty string while it is held.
         detail: diagnostics about the loss. See ``LostEvent.detail``.
         was_lost: whether the lease was lost rather than released, in which case ``lost`` is set.
-        released_by_holder: whether the lease was released or exported, or was never delivered to the application.
+        released_by_holder: whether the lease was released, or was never delivered to the application.
         handle: a weak reference to the application's handle, used to warn if it is garbage-collected while the lease is
             being renewed.
     """
@@ -197,8 +197,8 @@ class LeaseState:
             self.reason = reason
             return True
 
-    def mark_released(self, how: LossReason = LossReason.RELEASED) -> LossReason | Literal[""] | None:
-        """Mark the lease as released or exported. Thread-safe.
+    def mark_released(self) -> LossReason | Literal[""] | None:
+        """Mark the lease as released. Thread-safe.
 
         Returns None if this was already done. Otherwise returns the reason why the lease had already ended, or an empty
         string if it was still held.
@@ -210,7 +210,7 @@ class LeaseState:
             self.released_by_holder, self.handle = True, None
             reason = self.reason
             if not reason:
-                self.reason = how
+                self.reason = LossReason.RELEASED
             return reason
 
     def take_callbacks(self) -> list[Callable[[], object]]:

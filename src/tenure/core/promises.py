@@ -21,7 +21,6 @@ class Promises:
         poll_interval: the minimum number of seconds between polls of a record that has no change notifications. 0 means
             that polling is cheap.
         acquire_all: whether ``acquire_all`` is supported.
-        hand_over: whether ``Lease.export`` and ``resume`` are supported.
         watches: whether ``watch``, ``records.watch`` and ``lease_history`` are supported. Without ``global_order``, a
             resumed watch starts with a gap.
         candidates: whether strategic elections are supported.
@@ -43,7 +42,6 @@ class Promises:
     global_order: bool = False
     poll_interval: float = 0.0
     acquire_all: bool = False
-    hand_over: bool = False
     watches: bool = False
     candidates: bool = False
     raft_group: bool = False

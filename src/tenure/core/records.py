@@ -46,7 +46,7 @@ def _writer(lease: object) -> LeaseState | None:
         raise UsageError(
             f"lease must be a Lease or None, got {type(lease).__name__}", "pass the lease that acquire() returned"
         )
-    if lease._state.over() and lease._state.reason in (LossReason.EXPORTED, LossReason.PROCESS_FORKED):
+    if lease._state.over() and lease._state.reason == LossReason.PROCESS_FORKED:
         # The backend would still accept the token, but it now belongs to another process, so raise here.
         lease.check()
     if (granted := lease._fencing()) is None:

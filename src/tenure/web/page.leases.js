@@ -105,7 +105,7 @@ function memberCard(status, member) {
 
 function storeTab() {
   const { status, promises, can, ready } = app.overview;
-  const parts = { fair_queue: "Waiting in a fair queue", acquire_all: "Acquiring several names at once", hand_over: "Lease handover", candidates: "Strategic election", watches: "Watches and history", fence_in_transaction: "Fencing in your own transaction" };
+  const parts = { fair_queue: "Waiting in a fair queue", acquire_all: "Acquiring several names at once", candidates: "Strategic election", watches: "Watches and history", fence_in_transaction: "Fencing in your own transaction" };
   const gone = status?.members.filter((member) => member.connected === false).length;
   const where = status ? `${plural(status.members.length, "member")}${gone ? `, ${gone} unreachable` : ""} · format level ${status.format_level}` : can.namespace && `Namespace ${can.namespace}`;
   const title = can.store === "local" ? "Only this process" : status ? (ready ? "The Raft group has a quorum" : "The Raft group has no quorum") : `${storeName(app.overview)} ${ready ? "is available" : "is unavailable"}`;

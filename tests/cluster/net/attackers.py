@@ -85,7 +85,7 @@ def _exactly(caller: socket.socket, size: int) -> bytes:
 def messages(bomb: Path, rng: random.Random) -> list[bytes]:
     """Return malicious payloads to send in place of a handshake."""
     pickles = [pickle.dumps(Bomb(bomb), protocol) for protocol in (0, 2, 5)]
-    hello = ["tenure", 2, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1]
+    hello = ["tenure", 3, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1]
     payloads = [*pickles, *map(frame, pickles), *(frame(pack([*hello[:7], {"info": bad}])) for bad in pickles)]
     payloads += [frame(b"\xc7" + bytes([len(bad) & 0xFF]) + b"\x01" + bad) for bad in pickles]
     payloads += [
@@ -96,7 +96,7 @@ def messages(bomb: Path, rng: random.Random) -> list[bytes]:
         frame(b"\x91" * 3000),
     ]
     payloads += [frame(pack(hello)) * 20]
-    payloads += [frame(pack(["tenure", 2, "peer", *hello[3:]])), b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x40\0" * 100]
+    payloads += [frame(pack(["tenure", 3, "peer", *hello[3:]])), b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x40\0" * 100]
     return payloads + [rng.randbytes(rng.choice((1, 5, 100, 5000))) for _ in range(20)]
 
 

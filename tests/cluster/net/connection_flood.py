@@ -98,7 +98,7 @@ class ConnectionFlood:
 
     def drip(self, address: str, count: int) -> None:
         """Keep ``count`` connections open that each send their hello one byte at a time."""
-        hello = frame(pack(["tenure", 2, "client", b"", "x" * 200, b"I" * 16, b"N" * 32, {}, 1]))
+        hello = frame(pack(["tenure", 3, "client", b"", "x" * 200, b"I" * 16, b"N" * 32, {}, 1]))
 
         def work() -> None:
             callers: dict[socket.socket, int] = {}

@@ -46,7 +46,7 @@ HOSTILE = {
     "wide": frame(b"\xdd\xff\xff\xff\xff"),
     "extension": frame(b"\xd6\xff\0\0\0\0"),
     "another version": frame(pack(["tenure", 99])),
-    "two hellos": frame(pack(["tenure", 2, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])) * 2,
+    "two hellos": frame(pack(["tenure", 3, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])) * 2,
 }
 
 
@@ -62,7 +62,7 @@ def test_unauthenticated_hello_uses_bounded_memory(role: str) -> None:
 
     waiting = [accepting() for _ in range(10)]
     hello = Hello(role, "10.0.0.1:7101", b"I" * 16, info={"peers": [[] for _ in range(11_000)]})
-    payload = pack(["tenure", 2, role, b"", hello.node_id, hello.incarnation, b"n" * NONCE_BYTES, dict(hello.info), 1])
+    payload = pack(["tenure", 3, role, b"", hello.node_id, hello.incarnation, b"n" * NONCE_BYTES, dict(hello.info), 1])
     tracemalloc.start()
     try:
         for handshake in waiting:
@@ -126,7 +126,7 @@ def test_hello_sent_byte_by_byte_is_accepted() -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
-        hello = frame(pack(["tenure", 2, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1]))
+        hello = frame(pack(["tenure", 3, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1]))
         for number in range(len(hello)):
             await raw.send(hello[number : number + 1])
         challenge = unpack(await raw.frame())
@@ -164,7 +164,7 @@ def test_stalled_handshake_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
-        await raw.send(frame(pack(["tenure", 2, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])))
+        await raw.send(frame(pack(["tenure", 3, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])))
         await raw.frame()
         assert await raw.read() == b""
         raw.close()

@@ -176,7 +176,7 @@ class InvariantChecker:
         for event in happened:
             self._follow(*event)
         self._check_events_complete(after)
-        self._check_surviving_leases(after, happened, asked)
+        self._check_surviving_leases(after, happened)
         self.record_checker.observe(self.before, after, asked)
         self.candidate_checker.observe(self.before, after, asked)
         if all(answer[0] != 0 for answer in answers):
@@ -275,19 +275,13 @@ class InvariantChecker:
         assert set(self.slots.values()) == set(after.leases), "I7: a lease appeared without an event"
         assert not self.ended & set(after.leases), "I5: an ended lease reappeared"
 
-    def _check_surviving_leases(
-        self, after: State, happened: list[Any], asked: list[tuple[list[Any], list[Any]]]
-    ) -> None:
-        new_ids = {
-            operation[3]: operation[4] for operation, answer in asked if operation[0] == Op.HAND_OVER and answer[0] == 0
-        }
+    def _check_surviving_leases(self, after: State, happened: list[Any]) -> None:
         marked = {event[3] for event in happened if event[0] in (MARKED, RELEASED)}
         for token, lease in after.leases.items():
             earlier = self.before.leases.get(token)
             if earlier is None:
                 continue
-            expected = earlier._replace(acq_id=new_ids.get(token, earlier.acq_id))
-            assert immutable_fields(lease) == immutable_fields(expected), "I4: an immutable lease field changed"
+            assert immutable_fields(lease) == immutable_fields(earlier), "I4: an immutable lease field changed"
             if self.before.ends(earlier) <= after.now:
                 # The deadline may have been copied from the expired session to the lease, so compare effective
                 # deadlines.

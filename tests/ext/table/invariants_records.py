@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 OK, FENCED, VERSION_DIFFERS = 0, 9, 10
 ACQUIRE, ACQUIRE_ALL, RELEASE, ABANDON, REVOKE = 1, 2, 5, 6, 7
-SESSION_OPEN, PUT, DELETE, ELECT, HAND_OVER, RESTORE = 12, 14, 15, 19, 21, 31
+SESSION_OPEN, PUT, DELETE, ELECT, RESTORE = 12, 14, 15, 19, 31
 
 
 @dataclass(frozen=True)
@@ -70,8 +70,6 @@ class RecordChecker:
                 self._granted(grant, name, operation[1])
         elif answer[0] == OK and code == RELEASE:
             self._live.pop(operation[3], None)
-        elif answer[0] == OK and code == HAND_OVER:
-            self._live[operation[3]] = replace(self._live[operation[3]], acq_id=operation[4])
         elif code == ABANDON and answer[0] == OK:
             self._end(lambda holder: (holder.name, holder.acq_id) == (operation[2], operation[1]))
         elif code == REVOKE and answer[0] == OK and operation[3]:

@@ -98,7 +98,7 @@ class Model(RecordRules, CandidateRules):
             31: self.end_for_restore,
             14: self.record_put, 15: self.record_delete,
             16: self.candidate_register, 17: self.candidate_refresh, 18: self.candidate_unregister, 19: self.elect,
-            20: self.candidate_refresh_all, 21: self.hand_over, 22: self.candidate_add,
+            20: self.candidate_refresh_all, 22: self.candidate_add,
         }  # fmt: skip
         answer: list[Any] = handlers[code](*arguments)
         return answer
@@ -273,18 +273,6 @@ class Model(RecordRules, CandidateRules):
         if lease is None or lease.dead:
             return [NOT_HELD]
         return [REVOKED if lease.revoked else OK, self.remaining(lease)]
-
-    def hand_over(self, acq_id: bytes, name: bytes, token: int, new_id: bytes, lease_ms: int) -> list[Any]:
-        receiver = self.live(name, new_id)
-        if receiver:
-            return self.check(new_id, name, token) if receiver.token == token else [INVALID, 4]
-        answer = self.check(acq_id, name, token)
-        lease = self.holder(acq_id, name, token)
-        if answer[0] != OK or lease is None:
-            return answer
-        lease.acq_id, lease.deadline, lease.session = new_id, max(self.ends(lease), self.now + lease_ms), 0
-        self.longest_ms = max(self.longest_ms, lease_ms)
-        return [OK, self.remaining(lease)]
 
     def release(self, acq_id: bytes, name: bytes, token: int, outcome: int) -> list[Any]:
         lease = self.holder(acq_id, name, token)

@@ -63,16 +63,6 @@ class SessionsTakeNoToken(Model):
         return answer
 
 
-class HandedOverWithItsSession(Model):
-    def hand_over(self, acq_id: bytes, name: bytes, token: int, new_id: bytes, lease_ms: int) -> list[Any]:
-        lease = self.holder(acq_id, name, token)
-        session = lease.session if lease else 0
-        answer = super().hand_over(acq_id, name, token, new_id, lease_ms)
-        if lease and answer[0] == OK:
-            lease.session = session
-        return answer
-
-
 class StaleTokenAccepted(Model):
     def holder(self, acq_id: bytes, name: bytes, token: int) -> Lease | None:
         return next((lease for lease in self.occupants(name) if lease.acq_id == acq_id), None)

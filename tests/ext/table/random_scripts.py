@@ -91,8 +91,6 @@ class BatchGenerator:
                 self.tokens.extend((asked[1], name, grant[0]) for name, grant in zip(asked[2], answer[1], strict=True))
             elif asked[0] == 12:
                 self.sessions.append(answer[1])
-            elif asked[0] == 21:
-                self.tokens.append((asked[4], asked[2], asked[3]))
             elif asked[0] == 31 and self.rng.randrange(4):
                 self.stamp += answer[1]  # Skip the grace period, which would block most later grants.
             elif asked[0] in (16, 17, 22):
@@ -128,10 +126,8 @@ class BatchGenerator:
             return [7, self._name(), rng.choice([None, None, 0, 1, 2, 1023, 1024]), rng.randrange(3) == 0]
         if kind < 86:
             return [12, rng.choice(LEASES_MS), self._node()]
-        if kind < 90:
-            return [13, *self._holding()]
         if kind < 93:
-            return [21, *self._holding(), self._id(), rng.choice([*LEASES_MS, 20_000, 99])]
+            return [13, *self._holding()]
         if kind == 99 and rng.randrange(2):
             return [31, rng.choice([0, 0, 200, LEASE_MAX_MS + 1])]
         others: list[list[Any]] = [

@@ -61,10 +61,6 @@ def session_open(lease_ms: int = 1_000, node: bytes = b"host:1") -> list[Any]:
     return [12, lease_ms, node]
 
 
-def hand_over(name: bytes, by: int, token: int, to: int, lease_ms: int = 1_000) -> list[Any]:
-    return [21, ident(by), name, token, ident(to), lease_ms]
-
-
 def check(name: bytes, by: int, token: int) -> list[Any]:
     return [13, ident(by), name, token]
 

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from tenure.core import arguments
 from tenure.core.backend import Backend
-from tenure.core.errors import LossReason, UsageError
+from tenure.core.errors import LossReason
 from tenure.core.lease import AsyncLease, Lease, LeaseBase
 from tenure.core.lease_state import LeaseState, LostEvent
 from tenure.core.runtime.steps import without_loop
@@ -122,12 +122,6 @@ class _ViewBase(LeaseBase):
         self._lease_ms(lease_time)
         return NotHeld() if self._state.over() else Extended(self.remaining())
 
-    def _not_exported(self) -> UsageError:
-        return UsageError(
-            "the lease of a run cannot be exported",
-            "it is only valid during the current attempt; acquire a separate lease to hand over to another process",
-        )
-
 
 class LeaseView(_ViewBase, Lease):
     def __init__(self, backend: Backend, state: ViewState, viewed: Viewed) -> None:
@@ -141,9 +135,6 @@ class LeaseView(_ViewBase, Lease):
         self.check()
         without_loop(self._viewed.verify(blocking=True))
         self.check()
-
-    def export(self, lease_time: arguments.Seconds | None = None) -> str:
-        raise self._not_exported()
 
     def release(self, outcome: Outcome = Outcome.COMPLETED) -> bool:
         return self._released()
@@ -164,9 +155,6 @@ class AsyncLeaseView(_ViewBase, AsyncLease):
         self.check()
         await self._viewed.verify(blocking=False)
         self.check()
-
-    async def export(self, lease_time: arguments.Seconds | None = None) -> str:
-        raise self._not_exported()
 
     def _begin_release(self, outcome: Outcome = Outcome.COMPLETED) -> asyncio.Future[bool]:
         released: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
