@@ -39,8 +39,7 @@ class Operator(ExitStack):
             "backup" if word.startswith(("/var/backups", "FILE")) else word
             for word in shlex.split(at_ports(line, self._ports))[1:]
         ]
-        # Skip ``bench``, which takes 20 s and is covered by ``tests/cli/test_bench.py``.
-        if line in self._running or words[0] == "bench":
+        if line in self._running:
             return
         if words[0] == "node" or "--watch" in words:
             self._running.add(line)

@@ -62,11 +62,6 @@ def test_dashboard_shows_leases_and_promises(url: str) -> None:
         assert len(httpx.get(f"{address}/api/name?name=job", auth=VIEWER).json()["history"]) == 1
 
 
-@pytest.mark.long
-def test_bench_runs_only_one_stage_by_default(url: str) -> None:
-    assert len(json.loads(command("bench", "--json").stdout)["stages"]) == 1
-
-
 FORKS = """
 import os, tenure
 coordinator = tenure.connect()

@@ -39,7 +39,6 @@ COMMANDS: dict[str, str] = {
     "leases": "list leases and their holders",
     "jobs": "show jobs and their problems; pause, retry, cancel or resolve runs",
     "doctor": "check the backend for configuration problems",
-    "bench": "measure lease throughput and latency",
     "web": "serve the dashboard for jobs and leases, and its metrics",
     "revoke": "revoke a lease that another process holds",
     "members": "list, add or remove members of a Raft group",
