@@ -7,7 +7,6 @@ import shutil
 import socket
 import subprocess
 import sys
-from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -16,15 +15,12 @@ import tenure
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.testing import NodeGroup, NodeProcess
-from tests.cluster.support_run_log import Run, check_runs
 from tests.support import eventually
 from tests.support.project_files import ROOT
 
 pytestmark = pytest.mark.shows("J3")
 
 WITHIN_S = 30.0
-# The first commit with format levels. Every later commit must interoperate with it.
-EARLIEST = "f9e4a98"
 
 
 @pytest.mark.parametrize("role", ["peer", "client"])
@@ -54,10 +50,6 @@ def build_next_release(directory: Path) -> dict[str, str]:
             f"\nFORMAT_LEVEL: Final = {FORMAT_LEVEL}", f"\nFORMAT_LEVEL: Final = {FORMAT_LEVEL + 1}"
         )
     )
-    return build(directory)
-
-
-def build(directory: Path) -> dict[str, str]:
     command = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]
     subprocess.run(command, cwd=directory, env={**os.environ, "CFLAGS": "-O0"}, check=True)
     return {"PYTHONPATH": str(directory / "src")}
@@ -132,90 +124,3 @@ def test_group_is_updated_node_by_node(tmp_path: Path) -> None:
         update.restart(last, newer)
         assert update.level_with_leader(last) == FORMAT_LEVEL + 1
         assert held.release()
-
-
-def build_earliest_commit(directory: Path) -> dict[str, str]:
-    archive = subprocess.run(["git", "archive", EARLIEST], cwd=ROOT, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"this checkout lacks the commit {EARLIEST}")
-    directory.mkdir()
-    subprocess.run(["tar", "-x"], cwd=directory, input=archive.stdout, check=True)
-    return build(directory)
-
-
-class Clients(ExitStack):
-    """Processes of ``program_any_release.py``, by label."""
-
-    def __init__(self, directory: Path, nodes: str) -> None:
-        super().__init__()
-        self._directory, self._nodes = directory, nodes
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
-
-    def add(self, label: str, environ: dict[str, str]) -> None:
-        command = [sys.executable, str(Path(__file__).with_name("program_any_release.py")), self._nodes, label]
-        with (self._directory / label).open("wb") as output:
-            process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output, env={**os.environ, **environ})
-        self.processes[label] = self.enter_context(process)
-        self.callback(process.kill)
-
-    def printed(self, label: str, kind: str) -> list[list[str]]:
-        return [
-            line.split()[1:] for line in (self._directory / label).read_text().splitlines() if line.startswith(kind)
-        ]
-
-    def wait_for_runs(self) -> None:
-        """Wait until every client has completed another hundred runs."""
-        goals = {label: len(self.printed(label, "run")) + 100 for label in self.processes}
-        eventually(
-            lambda: all(len(self.printed(label, "run")) >= goal for label, goal in goals.items()),
-            120.0,
-            "all clients make progress",
-        )
-
-    def end(self) -> None:
-        for process in self.processes.values():
-            process.communicate(timeout=WITHIN_S)
-            assert process.returncode == 0
-
-
-@pytest.mark.long
-@pytest.mark.timeout(900)
-def test_group_of_the_earliest_commit_is_updated_under_load(tmp_path: Path) -> None:
-    old = build_earliest_commit(tmp_path / "earliest")
-    group = NodeGroup(tmp_path)
-    modules = [node.module for node in group.nodes]
-    for node in group.nodes:
-        node.module, node.environ = "tenure", old
-    with (
-        group,
-        Clients(tmp_path, group.endpoints) as clients,
-        tenure.connect(group.endpoints, role="admin", timeout=60) as coordinator,
-    ):
-        for label, environ in (("old-1", old), ("old-2", old), ("new-1", {}), ("new-2", {})):
-            clients.add(label, environ)
-        clients.wait_for_runs()
-        # The dashboard revokes by token, which the old nodes do not support. They must reject it and revoke nothing.
-        with pytest.raises(tenure.CoordinationError) as refusal:
-            coordinator.revoke("held/old-1", token=1)
-        assert refusal.value.applied == "no"
-        for node, module in zip(group.nodes, modules, strict=True):
-            node.stop()
-            clients.wait_for_runs()
-            node.module = module
-            Update(group, coordinator).restart(node, {})
-            wait_until_it_votes(coordinator, node)
-            coordinator.transfer_leadership(node.address)
-            clients.wait_for_runs()
-        assert coordinator.status().format_level == FORMAT_LEVEL
-        clients.end()
-        written = {key: record.value.decode() for key, record in coordinator.records.list("written/")}
-
-    for label in clients.processes:
-        assert clients.printed(label, "source")[0][0].startswith(old["PYTHONPATH"]) == label.startswith("old")
-    runs = [(label, *printed) for label in clients.processes for printed in clients.printed(label, "run")]
-    assert sorted(int(run[1]) for run in runs) == list(range(1, len(runs) + 1))
-    assert written == {f"written/{number}": label for label, number, *_ in runs}
-    assert check_runs(Run(0, int(token), float(began), float(end)) for _, _, token, began, end in runs).good
-    times = [due for label in clients.processes for (due,) in clients.printed(label, "due")]
-    assert 0 < len(times) == len(set(times))
-    sys.stdout.write(f"{len(runs)} runs and {len(times)} scheduled times\n")

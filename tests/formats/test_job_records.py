@@ -1,7 +1,4 @@
-"""Different releases can read each other's job records.
-
-``jobs.json`` holds the stored samples, and ``jobs-1.json`` holds samples of format 1.
-"""
+"""Different releases can read each other's job records. ``jobs.json`` holds the stored samples."""
 
 from __future__ import annotations
 
@@ -9,7 +6,6 @@ import copy
 import dataclasses
 import json
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,7 +13,7 @@ import pytest
 import tenure
 from tenure.jobs import records
 from tenure.jobs.attempt.steps import key_of
-from tenure.jobs.codec import NewerFormat, Part, Stored, Unreadable, decode, encode
+from tenure.jobs.codec import OLDEST_FORMAT, NewerFormat, Part, Stored, Unreadable, decode, encode
 from tenure.jobs.storage import Message, Ready, keys
 from tenure.jobs.times import run_id
 from tests.formats.job_samples import ITEM, SAMPLES, stored
@@ -25,7 +21,6 @@ from tests.support import eventually
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("J3")]
 
-FORMAT_1 = json.loads(Path(__file__).with_name("jobs-1.json").read_text())
 ADVICE = "open runs depend on these: see 'Change a format' in docs/contributing.md"
 
 each_kind = pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: type(sample).__name__)
@@ -68,9 +63,12 @@ def test_every_stored_sample_survives_a_save(sample: Stored) -> None:
         assert json.loads(encode(decode(type(sample), "key", text.encode()))) == json.loads(text), ADVICE
 
 
-def test_idempotency_keys_and_scheduled_run_ids_match_format_1() -> None:
-    assert [key_of(ITEM, "charge", 0), key_of(ITEM, "charge", 1)] == FORMAT_1["idempotency keys"], ADVICE
-    assert [run_id(1000), run_id(1001)] == FORMAT_1["ids of times"], ADVICE
+def test_idempotency_keys_and_scheduled_run_ids_do_not_change() -> None:
+    assert [key_of(ITEM, "charge", 0), key_of(ITEM, "charge", 1)] == [
+        "d95a249c-b0e8-5803-93e7-38c0ac79013a",
+        "27f930d3-36d2-54a2-9824-2ea3e2439080",
+    ], ADVICE
+    assert [run_id(1000), run_id(1001)] == ["1970-01-01T00:00:01Z", "1970-01-01T00:00:01.001Z"], ADVICE
 
 
 def test_keys_and_notifications_do_not_change(tenure_local: tenure.Coordinator) -> None:
@@ -172,29 +170,8 @@ def test_worker_skips_only_the_record_with_a_newer_format(key: str, tenure_local
     ]
 
 
-@pytest.mark.parametrize("name", ["run", "marker", "verdict", "suspect", "about"])
-def test_record_of_format_1_is_refused_as_every_kind(name: str) -> None:
+def test_record_below_the_oldest_format_is_refused() -> None:
     for sample in SAMPLES:
-        with pytest.raises(Unreadable, match="format 1, which was written by a development version") as refusal:
-            decode(type(sample), name, FORMAT_1[name].encode())
-        assert not isinstance(refusal.value, NewerFormat)
-
-
-def test_job_with_records_of_format_1_does_no_work_until_they_are_deleted(
-    tenure_local: tenure.Coordinator, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Format 1 stored runs under keys that are no longer read, so a finished run could otherwise run again."""
-    tenure_local.records.put("job/about/billing", FORMAT_1["about"].encode())
-    tenure_local.records.put("job/open/billing/night", FORMAT_1["run"].encode())
-    ran: list[str] = []
-    job = tenure.job(tenure_local, "billing", every=0.1)(lambda run: ran.append(run.id))
-    for attempt in (job.submit, job.run):
-        with pytest.raises(tenure.UsageError, match=r"format 1, .* delete the records"):
-            attempt("night")
-    with job:
-        eventually(lambda: "format 1, which was written by a development version" in caplog.text, 20)
-        (problem,) = tenure_local.jobs.problems()
-        assert (problem.id, "format 1" in problem.message, ran) == ("billing:unreadable", True, [])
-    for key in ("job/open/billing/night", "job/about/billing"):
-        tenure_local.records.delete(key)
-    assert tenure.job(tenure_local, "billing")(job.function).run("night").state == "done"
+        older = json.loads(encode(sample)) | {"format": OLDEST_FORMAT - 1}
+        with pytest.raises(Unreadable, match="not written by a job"):
+            decode(type(sample), "key", json.dumps(older).encode())

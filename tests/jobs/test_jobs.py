@@ -277,24 +277,6 @@ def test_bad_argument_is_refused(tenure_local: tenure.Coordinator, mistake: Any)
 
 
 @pytest.mark.parametrize("decorator", [tenure.job, tenure.aio.job])
-@pytest.mark.parametrize(
-    ("removed", "hint"),
-    [
-        ("options", "keyword arguments"),
-        ("tries", "max_attempts="),
-        ("at_once", "concurrency="),
-        ("keep", "retention="),
-        ("poll", "workers are notified"),
-        ("retries", "max_attempts, on_error"),
-    ],
-)
-def test_removed_option_names_its_replacement(
-    tenure_local: tenure.Coordinator, decorator: Any, removed: str, hint: str
-) -> None:
-    with pytest.raises(tenure.UsageError, match=f"no option {removed}=.*{hint}"):
-        decorator(tenure_local, "job", **{removed: 1})
-
-
-def test_removed_step_option_fails_the_run_and_names_its_replacement(tenure_local: tenure.Coordinator) -> None:
-    state = tenure.job(tenure_local, "job")(lambda run: run.step("charge", pytest.fail, key_lasts=DAY)).run("a")
-    assert (state.state, state.error) == ("failed", "step 'charge' has no option key_lasts=: use key_ttl=")
+def test_unknown_option_is_refused_with_the_list_of_options(tenure_local: tenure.Coordinator, decorator: Any) -> None:
+    with pytest.raises(tenure.UsageError, match=r"no option retries=.*max_attempts, on_error"):
+        decorator(tenure_local, "job", retries=1)

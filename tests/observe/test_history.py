@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import sqlite3
 import subprocess
@@ -214,20 +213,6 @@ def test_sqlite_sink_keeps_newest_records_and_can_be_shared(tmp_path: Path) -> N
     sink = SQLiteSink(path, keep_for=50)
     sink.write([RunRecord("id", "job", "skipped", runs[-1].began_at)])
     assert [run.token for run in sink.runs()] == [6, 7, 8, None]
-
-
-def test_sqlite_sink_adds_reason_column_to_old_table(tmp_path: Path) -> None:
-    path = str(tmp_path / "runs.db")
-    with contextlib.closing(sqlite3.connect(path)) as connection, connection:
-        connection.execute(
-            "CREATE TABLE tenure_runs (run_id TEXT PRIMARY KEY, name TEXT NOT NULL, status TEXT NOT NULL,"
-            " began_at REAL NOT NULL, ended_at REAL, node_id TEXT, slot INTEGER, token INTEGER, error_type TEXT,"
-            " message TEXT)"
-        )
-        connection.execute("INSERT INTO tenure_runs VALUES ('old', 'job', 'completed', 1, 2, 'a', 0, 1, NULL, NULL)")
-    sink = SQLiteSink(path)
-    sink.write([RunRecord("new", "job", "lost", 3, 4, "a", 0, 2, reason="unreachable")])
-    assert [(run.run_id, run.reason) for run in sink.runs()] == [("old", None), ("new", "unreachable")]
 
 
 def test_unusable_sqlite_file_does_not_affect_runs(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

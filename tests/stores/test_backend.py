@@ -307,7 +307,7 @@ def test_stale_response_does_not_end_restored_lease(
     ("value", "message"),
     [
         (b'{"format":3}', r"newer version of tenure \(format 3\)"),
-        (b'{"format":1}', "development version"),
+        (b'{"format":1,"id":"a","sum":"a3a6bf43","body":{}}', "corrupt"),
         (b"\xff", "corrupt"),
         (None, "corrupt"),
     ],

@@ -235,7 +235,7 @@ def test_out_of_memory_fails_only_the_write_in_a_batch() -> None:
 
 def test_key_of_another_type_is_refused_and_left_alone(server: Redis) -> None:
     server.execute("HSET", "tenure:hash", "root", "{}")
-    with pytest.raises(tenure.UsageError, match="earlier version of tenure"):
+    with pytest.raises(tenure.UsageError, match="belongs to another program"):
         tenure.connect(server.url, namespace="hash")
     assert server.execute("HGETALL", "tenure:hash") == ["root", "{}"]
 

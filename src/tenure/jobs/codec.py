@@ -18,7 +18,6 @@ from typing import Any, ClassVar, Final, Literal, TypeVar
 from tenure.core.errors import UsageError
 from tenure.jobs.values import Item, load_item, tagged
 
-# Format 1 was written by pre-release versions with different keys and fields, and is not supported.
 OLDEST_FORMAT: Final = 2
 NOT_STORED: Final = {"stored": False}
 """Dataclass field metadata that excludes a field from serialization."""
@@ -74,16 +73,13 @@ def decode(kind: type[S], key: str, data: bytes, revision: int = 0) -> S:
             record: S = _load_part(kind, found)
             record.revision = revision
             return record
+        newer = number > kind.FORMAT
     except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError):
-        raise Unreadable(
-            f"the record {key!r} was not written by a job", "delete it, and keep your own records outside job/"
-        ) from None
-    if number > kind.FORMAT:
+        newer = False
+    if newer:
         raise NewerFormat(f"the record {key!r} was written by a later release of tenure", "upgrade this process")
     raise Unreadable(
-        f"the record {key!r} has format {number}, which was written by a development version of tenure and is not "
-        "supported",
-        "finish the open runs with that version, then delete the records whose keys start with job/ or schedule",
+        f"the record {key!r} was not written by a job", "delete it, and keep your own records outside job/"
     )
 
 

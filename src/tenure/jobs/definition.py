@@ -47,14 +47,6 @@ DEFAULT_ZONE: Final = timezone(timedelta(0), "UTC")
 """The default time zone, equal to UTC. Framework integrations replace this exact object with their own time zone."""
 
 NO_RETRY: Final = RetryPolicy(1, 0.0, 0.0)
-REMOVED: Final = {
-    "options": "pass the options as keyword arguments, such as max_attempts=5",
-    "tries": "use max_attempts=",
-    "at_once": "use concurrency=",
-    "keep": "use retention=",
-    "poll": "remove it, because workers are notified now",
-    "key_lasts": "use key_ttl=",
-}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,7 +106,7 @@ def takes(
         @functools.wraps(function)
         def with_keywords(*args: Any, **keywords: Any) -> R:
             for name in keywords.keys() - known - {each.name for each in own}:
-                hint = REMOVED.get(name) or f"the options are {', '.join(sorted(known))}"
+                hint = f"the options are {', '.join(sorted(known))}"
                 raise UsageError(f"{function.__name__}() has no option {name}=", hint)
             given = {name: keywords.pop(name) for name in known & keywords.keys()}
             return function(*args, **keywords, **{last.name: declared(**given)})

@@ -153,10 +153,6 @@ class SQLiteSink:
         connection = sqlite3.connect(self._path, timeout=_BUSY_S)
         try:
             connection.executescript(_SCHEMA)
-            if "reason" not in [column[1] for column in connection.execute("PRAGMA table_info(tenure_runs)")]:
-                # Upgrade a table created by an older version. This fails harmlessly if another process does it first.
-                with contextlib.suppress(sqlite3.OperationalError):
-                    connection.execute("ALTER TABLE tenure_runs ADD COLUMN reason TEXT")
         except BaseException:
             connection.close()
             raise

@@ -40,10 +40,16 @@ def test_any_bit_flip_or_truncation_is_detected() -> None:
         decode(data + b"\0")
 
 
-def sealed(body: bytes) -> bytes:
+def sealed(body: bytes, version: int = VERSION) -> bytes:
     """Return a meta file with valid checksums around an arbitrary body."""
-    front = struct.pack("<8sHHII", MAGIC, VERSION, 0, len(body), zlib.crc32(body))
+    front = struct.pack("<8sHHII", MAGIC, version, 0, len(body), zlib.crc32(body))
     return front + struct.pack("<I", zlib.crc32(front)) + body
+
+
+@pytest.mark.parametrize("version", [VERSION - 1, VERSION + 1])
+def test_another_format_is_refused(version: int) -> None:
+    with pytest.raises(StorageDamaged, match=f"the file has format {version}"):
+        decode(sealed(encode(STATE)[24:], version))
 
 
 def test_invalid_body_with_valid_checksum_is_detected() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import datetime
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, Generic, TypeVar
 
 from tenure.core.arguments import Seconds
 from tenure.core.lease import AsyncLease, Lease
@@ -83,7 +83,6 @@ class Run(_RunBase[Lease]):
         repeat_after: Seconds | None = None,
         retry_on: RetryOn = (),
         connection: object = None,
-        **removed: NoReturn,
     ) -> T:
         """Call ``do(key)`` unless this step has already completed, and return its stored result.
 
@@ -116,7 +115,7 @@ class Run(_RunBase[Lease]):
                 argument, ``do`` must commit its own writes, and the step must not run inside a transaction.
         """
         result: T = without_loop(
-            self._steps.step(StepRequest(name, do, key_ttl, lookup, repeat_after, retry_on, connection, removed))
+            self._steps.step(StepRequest(name, do, key_ttl, lookup, repeat_after, retry_on, connection))
         )
         return result
 
@@ -134,14 +133,13 @@ class AsyncRun(_RunBase[AsyncLease]):
         repeat_after: Seconds | None = None,
         retry_on: RetryOn = (),
         connection: object = None,
-        **removed: NoReturn,
     ) -> Coroutine[Any, Any, T]:
         """The asyncio version of ``Run.step``. The run fails if you do not await the result.
 
         ``do`` is cancelled when the job times out or the run is cancelled, but not when the lease is lost.
         """
         self._steps.unawaited.append(name)
-        return self._steps.step(StepRequest(name, do, key_ttl, lookup, repeat_after, retry_on, connection, removed))
+        return self._steps.step(StepRequest(name, do, key_ttl, lookup, repeat_after, retry_on, connection))
 
 
 def handle_of(steps: Steps) -> Run | AsyncRun:

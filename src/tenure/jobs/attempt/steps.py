@@ -25,7 +25,7 @@ from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import RESERVED_BYTES, Invocation, add_frames
 from tenure.jobs.attempt.placeholder import MissingResult, refuse_if_captured
 from tenure.jobs.codec import encode
-from tenure.jobs.definition import REMOVED, Definition, NeverRan, seconds
+from tenure.jobs.definition import Definition, NeverRan, seconds
 from tenure.jobs.errors import NotDone
 from tenure.jobs.records import FOREVER_S, RESULT_MAX_BYTES, Duplicate, Intent, Resolution, Step, StoredRun, describe
 from tenure.jobs.storage import slot
@@ -118,7 +118,6 @@ class StepRequest(NamedTuple):
     repeat_after: Any
     retry_on: Any
     connection: Any
-    unknown: dict[str, Any]
 
 
 class _StepOptions(NamedTuple):
@@ -184,14 +183,12 @@ class Steps:
             invocation.in_step = False
 
     def _checked(self, request: StepRequest) -> _StepOptions:
-        name, do, key_ttl, lookup, repeat_after, retry_on, connection, unknown = request
+        name, do, key_ttl, lookup, repeat_after, retry_on, connection = request
         job, rejection = self.invocation.job, self.invocation.rejection
         if not isinstance(name, str) or not 0 < len(name) <= STEP_NAME_MAX:
             raise rejection(
                 f"the name of a step must be a string of 1 to {STEP_NAME_MAX} characters, got {shown(name)}"
             )
-        for option in unknown:
-            raise rejection(f"step {name!r} has no option {option}=: {REMOVED.get(option, 'see run.step')}")
         if name in self._reached:
             raise rejection(f"step {name!r} was reached twice: each step needs its own name")
         self._reached.add(name)

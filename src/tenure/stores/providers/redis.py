@@ -247,7 +247,7 @@ class RedisStore(Store):
             return self._command_error(message)
         if "WRONGTYPE" in message:
             return UsageError(
-                f"the key {self._key.decode()} belongs to another program, or to an earlier version of tenure",
+                f"the key {self._key.decode()} belongs to another program",
                 "use another namespace, or stop every process that uses the key and delete it",
             )
         return error

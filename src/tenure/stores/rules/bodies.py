@@ -355,12 +355,7 @@ def decode(kind: type[B], key: str, value: bytes | None) -> B:
                 f"the document {key!r} was written by a newer version of tenure (format {whole['format']})",
                 "upgrade tenure in this process",
             )
-        if whole["format"] < FORMAT:
-            raise ProtocolError(
-                f"the document {key!r} was written by a development version of tenure",
-                "use a new namespace, or stop all processes and delete the old one",
-            )
-        if whole["sum"] == _checksum(value.partition(b'"body":')[2][:-1]):
+        if whole["format"] == FORMAT and whole["sum"] == _checksum(value.partition(b'"body":')[2][:-1]):
             return cast(B, _codec(kind).load(whole["body"]))
     except (ValueError, TypeError, KeyError, RecursionError):
         pass
