@@ -163,7 +163,7 @@ class BatchGenerator:
         terms = self._terms()
         if rng.randrange(10):
             terms[4] = node
-        revision = self.revisions.get(name, 0) + (0 if rng.randrange(12) else rng.choice([-1, 1]))
+        revision = self.revisions.get(name, 0) + (0 if rng.randrange(4) else rng.choice([-1, 1]))
         place = rng.choice([0, 0, 0, 1, 2, 1023, 1024])
         claim = [
             max(revision, 0),
