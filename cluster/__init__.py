@@ -14,15 +14,15 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
+    from tenure._connect_raft import join_or_connect
     from tenure.cluster.net.tls import Tls
-    from tenure.cluster.shared_node import join_or_connect
     from tenure.core.values import ClusterStatus, MemberInfo
 else:
     __getattr__ = lazy.loader(
         __name__,
         {
             "cluster.net.tls": "Tls",
-            "cluster.shared_node": "join_or_connect",
+            "_connect_raft": "join_or_connect",
             "core.values": "ClusterStatus MemberInfo",
         },
     )

@@ -12,7 +12,7 @@ from tenure.cluster.client.connect import open_client
 from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.witness import Witness
-from tenure.cluster.drain import DRAIN_TIMEOUT_S, NodeDrain
+from tenure.cluster.drain import NodeDrain
 from tenure.cluster.net import memory_pair
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.net.tls import Tls
@@ -23,8 +23,7 @@ from tenure.cluster.platform.ports import ChangeOutcome, Connection, Env, Hello,
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.cluster.server.server import Server
 from tenure.cluster.storage import Durability
-from tenure.core.arguments import Seconds, flag, limit_s
-from tenure.core.coordinator import Coordinator
+from tenure.core.arguments import flag
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.io_thread import IoService, IoThread
@@ -120,77 +119,10 @@ def node_config(
     return config
 
 
-def join(
-    listen: str,
-    peers: str | Iterable[str] = (),
-    *,
-    single: bool = False,
-    data_dir: str | None = None,
-    ephemeral: bool = False,
-    durability: Durability = "fsync",
-    node_id: str | None = None,
-    secret: Secret = None,
-    tls: Tls | None = None,
-    insecure: bool = False,
-    advertise: str | None = None,
-    election: str = "default",
-    metrics: str | None = None,
-    metrics_names: Iterable[str] = (),
-    ready_timeout: Seconds = READY_TIMEOUT_S,
-    drain_timeout: Seconds = DRAIN_TIMEOUT_S,
-) -> Coordinator:
-    """Run a node of a Raft group inside this process, and return a coordinator that uses the group.
-
-    Use this only in long-running processes. Short-lived programs should use ``connect``, because the group can lose its
-    majority when a node exits.
-
-    Args:
-        listen: the address on which this node accepts connections from other nodes and from clients.
-        peers: the addresses of all members. Use the same list on every node; it may include this node's own address.
-        single: run a Raft group with only this node. There is no failover when the process exits, so you must opt in
-            explicitly.
-        data_dir: the directory for this node's Raft log and snapshots, which no other node may use. Defaults to
-            ``./tenure-data/<address>``.
-        ephemeral: store nothing on disk. After each start, the node copies the state from the other nodes before it
-            votes.
-        durability: ``"fsync"`` keeps the log safe from power failures. ``"process"`` only protects it from a crash of
-            the process.
-        node_id: the label that identifies this lease holder in listings and logs. Defaults to ``hostname:pid``.
-        secret: the secret shared by all nodes and clients, or a mapping with a separate secret for each of ``"peer"``,
-            ``"client"`` and ``"admin"``.
-        tls: the certificate files for TLS. By default, TLS is off.
-        insecure: allow other machines to connect although there is neither a secret nor TLS.
-        advertise: the address at which the other nodes reach this node, if it differs from ``listen``.
-        election: how long the group waits for an unresponsive leader before it elects a new one: ``"low"`` (0.15 to 0.3
-            s), ``"default"`` (0.3 to 0.6 s) or ``"region"`` (1 to 2 s).
-        metrics: the address on which to serve Prometheus metrics.
-        metrics_names: the lease names whose holders are included in the metrics.
-        ready_timeout: seconds to wait for a Raft leader, from 0 to 1 day. Pass 0 to return immediately, so that your
-            program can start before the other members. Until they are running, operations raise ``Unavailable``, and
-            latches and schedules wait.
-        drain_timeout: seconds, from 0 to 1 day. If the other nodes need this one for their quorum, ``close`` keeps it
-            running for up to this long, so that they can finish their work and release their leases.
-
-    Returns:
-        A coordinator. Closing it also stops the node. In a forked child, it acts as a client of this node and its
-        peers.
-
-    Raises:
-        UsageError: an argument is invalid, or an address or directory cannot be used. Nothing was started.
-        Unavailable: no Raft leader was elected within ``ready_timeout``, because too few members are running.
-        AuthenticationError, ProtocolError: no Raft leader was elected, and this node and a member rejected each other,
-            for example because their secrets or peer lists differ.
-        CoordinationError: the data directory is damaged, or the node had to stop, for example because the disk is full
-            or the node was removed from the Raft group.
-    """
-    config = node_config(
-        listen, peers, single, data_dir, ephemeral, durability, secret, tls, insecure, advertise, election,
-        metrics, metrics_names,
-    )  # fmt: skip
-    return _start(config, node_id, limit_s(ready_timeout, "ready_timeout"), limit_s(drain_timeout, "drain_timeout"))
-
-
-def _start(config: NodeConfig, node_id: str | None, ready_timeout_s: float, drain_s: float) -> Coordinator:
+def open_embedded(
+    config: NodeConfig, node_id: str | None, ready_timeout_s: float, drain_s: float
+) -> tuple[RaftBackend, Callable[[], RaftBackend]]:
+    """Start a node. Return its client, and a function that opens another client in a forked child."""
     report_blocked_loop()
     io = IoThread("tenure-node", RealEnv)
     node: Node | None = None
@@ -209,7 +141,7 @@ def _start(config: NodeConfig, node_id: str | None, ready_timeout_s: float, drai
         client = RaftBackend(connector, node_id=node_id, io=io, at_close=drain.close)
         client.shutdown.drain = drain
         client.enable_death_detection(node.server.table.cluster_id, node.net.boot_key)
-        return Coordinator(client, functools.partial(open_client, connector.sockets, node_id=node_id), node_id)
+        return client, functools.partial(open_client, connector.sockets, node_id=node_id)
     except BaseException:
         io.stop()
         raise
@@ -354,12 +286,7 @@ class LocalConnector:
         return await self.node.open_client(hello)
 
 
-def local(*, node_id: str | None = None) -> Coordinator:
-    """Return an in-memory coordinator, for tests and for programs that run as a single process.
-
-    It uses no network and no files. Leases behave as they do in a Raft group, and the coordinator is allowed to revoke
-    them. Each call returns an independent coordinator with its own leases.
-    """
+def open_local(node_id: str | None) -> RaftBackend:
     io = IoThread("tenure-local", RealEnv)
     try:
         node = io.run(_start_local(io.env))
@@ -367,7 +294,7 @@ def local(*, node_id: str | None = None) -> Coordinator:
             LocalConnector(node), store="local", role="admin", node_id=node_id, io=io, at_close=node.close
         )
         client.close_when_unreferenced()
-        return Coordinator(client)
+        return client
     except BaseException:
         io.stop()
         raise

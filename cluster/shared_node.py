@@ -11,31 +11,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import functools
-from collections.abc import Iterable
 from typing import Final
 
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.client.witness import Witness
-from tenure.cluster.drain import DRAIN_TIMEOUT_S, NodeDrain
-from tenure.cluster.embedded import READY_TIMEOUT_S, node_config
-from tenure.cluster.net.secrets import Secret
-from tenure.cluster.net.tls import Credentials, Tls
+from tenure.cluster.drain import NodeDrain
+from tenure.cluster.net.tls import Credentials
 from tenure.cluster.node import Node, NodeConfig
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import LockedFile, touch
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
-from tenure.cluster.storage import Durability
-from tenure.core.arguments import Seconds, limit_s
-from tenure.core.backend import TIMEOUT_S
-from tenure.core.coordinator import Coordinator
+from tenure.core.arguments import Seconds
 from tenure.core.errors import CoordinationError, Unavailable, UsageError
 from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import process_id
 from tenure.core.runtime.io_thread import IoService, IoThread
-from tenure.core.runtime.waiters import report_blocked_loop
 
 logger = logs.Logger(__name__)
 
@@ -99,7 +91,7 @@ class SharedNode:
         """Wait until this process or another one runs the node. Raises the error if starting it here fails."""
         await asyncio.shield(self._settled)
 
-    async def ready(self, coordinator: Coordinator, limit_s: float) -> None:
+    async def ready(self, client: RaftBackend, limit_s: float) -> None:
         """Wait until a Raft leader is known.
 
         Raises:
@@ -114,7 +106,7 @@ class SharedNode:
             if self._node is not None:
                 await self._node.ready(left)
             try:
-                if (await coordinator.aio.status(timeout=max(0.001, min(STATUS_TIMEOUT_S, left)))).leader:
+                if (await client.run_async(client.status(max(0.001, min(STATUS_TIMEOUT_S, left))))).leader:
                     return
             except Unavailable:
                 if left <= STATUS_TIMEOUT_S:
@@ -243,7 +235,7 @@ class SharedNode:
             self._lock = None
 
 
-def _socket_address(path: object) -> Address:
+def socket_address(path: object) -> Address:
     text = str(path)
     address = Address.parse(text if text.startswith("unix:") else f"unix:{text}", what="socket_path")
     if not address.path.startswith("/"):
@@ -253,78 +245,7 @@ def _socket_address(path: object) -> Address:
     return address
 
 
-def join_or_connect(
-    socket_path: object,
-    listen: str,
-    peers: str | Iterable[str] = (),
-    *,
-    single: bool = False,
-    data_dir: str | None = None,
-    ephemeral: bool = False,
-    durability: Durability = "fsync",
-    node_id: str | None = None,
-    secret: Secret = None,
-    tls: Tls | None = None,
-    insecure: bool = False,
-    advertise: str | None = None,
-    election: str = "default",
-    metrics: str | None = None,
-    metrics_names: Iterable[str] = (),
-    timeout: Seconds = TIMEOUT_S,
-    ready_timeout: Seconds = READY_TIMEOUT_S,
-    drain_timeout: Seconds = DRAIN_TIMEOUT_S,
-) -> Coordinator:
-    """Share one Raft node among all processes on this machine, such as the workers of a prefork server.
-
-    Call this in each process with the same arguments. A forked child joins automatically when it first uses the
-    coordinator. One process runs the node, and the others connect to it over a Unix socket. When that process exits,
-    another one restarts the node with the same data directory within about a second. The coordinators, leases and
-    sessions of the other processes remain valid.
-
-    Args:
-        socket_path: the absolute path of the Unix socket, as a string or ``pathlib.Path``. Its directory must exist. A
-            lock file next to the socket contains the process id of the node. Without a ``secret``, any user with write
-            access to the directory can connect.
-        timeout: the coordinator's default timeout in seconds, from 0.001 to 1 day.
-        ready_timeout: seconds to wait for a Raft leader, from 0 to 1 day. As with ``join``, 0 returns immediately.
-
-    The other arguments are the same as for ``join``. Do not combine ``ephemeral`` with ``single``: all leases would be
-    lost when the node's process exits, and the next node would grant leases that other processes still hold.
-
-    Returns:
-        A coordinator. If the node runs in this process, closing the coordinator stops it, and another process takes
-        over.
-
-    Raises:
-        UsageError: an argument is invalid, or an address, directory or lock file cannot be used. Nothing was started.
-        Unavailable: there was no Raft leader within ``ready_timeout``.
-        CoordinationError: the data directory is damaged, or the node runs in this process and had to stop, for example
-            because the disk is full or the node was removed from the Raft group. The message gives the reason.
-    """
-    config = node_config(
-        listen,
-        peers,
-        single,
-        data_dir,
-        ephemeral,
-        durability,
-        secret,
-        tls,
-        insecure,
-        advertise,
-        election,
-        metrics,
-        metrics_names,
-    )
-    socket = _socket_address(socket_path)
-    ready_timeout_s = limit_s(ready_timeout, "ready_timeout")
-    drain_s = limit_s(drain_timeout, "drain_timeout")
-    report_blocked_loop()
-    open_backend = functools.partial(_open_backend, config, socket, timeout, node_id, drain_s)
-    return Coordinator(open_backend(ready_timeout_s), functools.partial(open_backend, 0.0), node_id)
-
-
-def _open_backend(
+def open_shared(
     config: NodeConfig, socket: Address, timeout: Seconds, node_id: str | None, drain_s: float, ready_timeout_s: float
 ) -> RaftBackend:
     io = IoThread("tenure-node", RealEnv)
@@ -342,7 +263,7 @@ def _open_backend(
         with contextlib.ExitStack() as undo:
             undo.callback(client.close, 0.0)
             if ready_timeout_s:
-                io.run(shared.ready(Coordinator(client), ready_timeout_s))
+                io.run(shared.ready(client, ready_timeout_s))
             undo.pop_all()
         return client
     except BaseException:

@@ -145,12 +145,14 @@ def public_name(app: Sphinx, env: BuildEnvironment, node: pending_xref, text: no
 def shorten(
     app: Sphinx, what: str, name: str, value: object, options: object, signature: str | None, returns: str | None
 ) -> Any:
-    """Hide internal constructors, and simplify the signatures that Sphinx cannot parse."""
+    """Hide internal constructors and base classes, and simplify the signatures that Sphinx cannot parse."""
     if signature and inspect.isclass(value) and (issubclass(value, BaseException) or NOT_YOURS.search(signature)):
         return "", returns
+    if signature:
+        signature = re.sub(r"core\.coordinator\.(Async)?BaseCoordinator", r"_coordinator.\1Coordinator", signature)
     if signature and ("~P" in signature or "<factory>" in signature):
         return re.sub(r"~(?:\w+\.)*(?=\w)", "", signature).replace("<factory>", "{}"), returns
-    return None
+    return signature, returns
 
 
 def keep_colons(app: Sphinx, what: str, name: str, value: object, options: object, lines: list[str]) -> None:

@@ -29,9 +29,8 @@ from tenure.cluster.protocol.codes import Op, Push
 from tenure.cluster.protocol.operations import ID_BYTES
 from tenure.core import arguments
 from tenure.core.arguments import AcquireSpec
-from tenure.core.backend import TIMEOUT_S, Backend, Grants, Loss, Page, Steps, Write
+from tenure.core.backend import TIMEOUT_S, Backend, EventPage, Grants, Loss, Page, Steps, Write
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
-from tenure.core.coordinator import Coordinator
 from tenure.core.errors import LossReason
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import LeaseSession, LeaseState
@@ -46,13 +45,11 @@ from tenure.core.values import (
     ClusterStatus,
     ExtendOutcome,
     LeaderGroupState,
-    LeaseEvent,
     LeaseInfo,
     LeasePeriod,
     MemberInfo,
     Outcome,
     Record,
-    WatchGap,
 )
 
 T = TypeVar("T")
@@ -224,7 +221,7 @@ class RaftBackend(Backend):
     def newest_event(self, timeout_s: float) -> Call[int]:
         return self.request(operations.newest_event(self.dispatcher.new_id()), timeout_s)
 
-    def events(self, prefix: bytes, after: int, extended: bool) -> Call[tuple[list[LeaseEvent | WatchGap], int]]:
+    def events(self, prefix: bytes, after: int, extended: bool) -> Call[EventPage]:
         return lease_events(self.dispatcher, prefix, after, extended)
 
     def record_feed(self, prefix: bytes) -> RecordFeed:
@@ -282,11 +279,3 @@ class RaftBackend(Backend):
 
     def transfer_leadership(self, to: object, timeout_s: float) -> Call[None]:
         return self.request(operations.transfer(to), timeout_s)
-
-
-def raft_of(coordinator: Coordinator) -> RaftBackend:
-    """Return the coordinator's Raft client. Raises UsageError if the coordinator uses another backend."""
-    backend = coordinator._backend
-    if not isinstance(backend, RaftBackend):
-        raise backend._unsupported("this command")
-    return backend

@@ -1,9 +1,9 @@
-"""Creates a coordinator that connects to Raft nodes running in other processes."""
+"""Opens a client of Raft nodes running in other processes."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from tenure.cluster.client import replies
@@ -16,8 +16,6 @@ from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.net.tls import Credentials, Tls
 from tenure.cluster.protocol.codes import Op
 from tenure.core import arguments
-from tenure.core.backend import TIMEOUT_S
-from tenure.core.coordinator import Coordinator
 from tenure.core.errors import UsageError
 from tenure.core.runtime import logs
 from tenure.core.runtime.env import check_threads
@@ -69,16 +67,10 @@ def _contact(client: RaftBackend, addresses: list[str]) -> None:
         logs.flush()
 
 
-def connect(
-    endpoints: str | Iterable[str],
-    *,
-    secret: Secret = None,
-    tls: Tls | None = None,
-    timeout: arguments.Seconds = TIMEOUT_S,
-    role: str = "client",
-    wait: bool = True,
-) -> Coordinator:
-    """Connect as a client to nodes that run in other processes. See ``tenure.connect``."""
+def opener(
+    endpoints: str | Iterable[str], secret: Secret, tls: Tls | None, timeout: arguments.Seconds, role: str, wait: bool
+) -> Callable[[], RaftBackend]:
+    """Check the arguments, and return a function that opens a client of these nodes. See ``tenure.connect``."""
     addresses = parse_endpoints(endpoints)
     if role not in ("client", "admin"):
         raise UsageError(f"unknown role {role!r}", 'pass "client", or "admin" for administrative operations')
@@ -93,4 +85,4 @@ def connect(
         # Create the marker that lets other processes detect this process's exit. Do it now, so that child processes
         # inherit it even if they are started before the first request.
         own_mark()
-    return Coordinator(None, functools.partial(open_client, connector, timeout=timeout_s, role=role))
+    return functools.partial(open_client, connector, timeout=timeout_s, role=role)

@@ -12,9 +12,9 @@ from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.watch_requests import WatchRequest
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.limits import LEASES_PAGE_MAX
+from tenure.core.backend import RecordItem
 from tenure.core.limits import FIRST_PAGE
 from tenure.core.values import Record
-from tenure.core.watch import RecordItem
 
 _DELETION_ROW_LENGTH: Final = 2
 

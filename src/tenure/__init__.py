@@ -56,8 +56,8 @@ if TYPE_CHECKING:
     from tenure import recipes as recipes
     from tenure._connect import connect
     from tenure._connect_raft import join, local
+    from tenure._coordinator import Coordinator
     from tenure._serve import serve
-    from tenure.core.coordinator import Coordinator
     from tenure.core.errors import (
         CoordinationError,
         FencedError,
@@ -90,7 +90,7 @@ else:
             "_connect": "connect",
             "_connect_raft": "join local",
             "_serve": "serve",
-            "core.coordinator": "Coordinator",
+            "_coordinator": "Coordinator",
             "core.errors": "CoordinationError UsageError Unavailable Indeterminate "
             "LeaseLostError NotLeaderError FencedError",
             "core.lease": "Lease",

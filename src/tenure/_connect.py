@@ -12,9 +12,9 @@ import threading
 from collections.abc import Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, ParamSpec, cast
 
+from tenure._coordinator import AsyncCoordinator, Coordinator
 from tenure.core import arguments
 from tenure.core.backend import TIMEOUT_S
-from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import UsageError
 from tenure.stores import lookup
 
@@ -98,20 +98,20 @@ def connect(
             raise UsageError(
                 "secret and tls only apply to Raft nodes", "put a store's credentials and TLS settings in its URL"
             )
-        return stores.connect(lookup.find(target, namespace), arguments.timeout_s(timeout), wait)
+        return Coordinator(None, stores.opener(lookup.find(target, namespace), arguments.timeout_s(timeout), wait))
     if not is_raft_target(target):
-        from tenure.cluster.embedded import local
+        from tenure.cluster.embedded import open_local
 
         # Every local coordinator is already isolated from all others, so the namespace is ignored.
-        return local()
+        return Coordinator(open_local(None))
     if namespace is not None:
         raise UsageError("namespace only applies to stores", "on a Raft group, use for_tenant or prefix your names")
-    from tenure.cluster.client.connect import connect as connect_to_nodes
+    from tenure.cluster.client.connect import opener
 
     if from_environment:
         secret, tls = _credentials(secret, tls)
     addresses = cast("Iterable[str]", target)
-    return connect_to_nodes(addresses, secret=secret, tls=tls, timeout=timeout, role=role, wait=wait)
+    return Coordinator(None, opener(addresses, secret, tls, timeout, role, wait))
 
 
 def _credentials(secret: Secret, tls: Tls | None) -> tuple[Secret, Tls | None]:

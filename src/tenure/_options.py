@@ -19,7 +19,7 @@ from tenure.core.runtime.switches import switch_is_on
 
 if TYPE_CHECKING:
     from tenure._connect_raft import Secrets, Tls
-    from tenure.core.coordinator import AsyncCoordinator, Coordinator
+    from tenure._coordinator import AsyncCoordinator, Coordinator
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,8 +41,8 @@ if TYPE_CHECKING:
     from tenure._connect_raft import join_async as join
     from tenure._connect_raft import join_or_connect_async as join_or_connect
     from tenure._connect_raft import local_async as local
+    from tenure._coordinator import AsyncCoordinator as Coordinator
     from tenure._serve import serve_async as serve
-    from tenure.core.coordinator import AsyncCoordinator as Coordinator
     from tenure.core.lease import AsyncLease as Lease
     from tenure.electors import AsyncLeaderElector as LeaderElector
     from tenure.electors import AsyncLeaderGroupElector as LeaderGroupElector
@@ -62,7 +62,7 @@ else:
             "_connect": "connect=connect_async",
             "_connect_raft": "join=join_async local=local_async join_or_connect=join_or_connect_async",
             "_serve": "serve=serve_async",
-            "core.coordinator": "Coordinator=AsyncCoordinator",
+            "_coordinator": "Coordinator=AsyncCoordinator",
             "core.lease": "Lease=AsyncLease",
             "electors": "LeaderElector=AsyncLeaderElector LeaderGroupElector=AsyncLeaderGroupElector "
             "LeaderLatch=AsyncLeaderLatch",

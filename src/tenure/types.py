@@ -1,6 +1,6 @@
 """The types that coordinators return, for use in type annotations and ``match`` statements."""
 
-from tenure.core.coordinator import AsyncCoordinator
+from tenure._coordinator import AsyncCoordinator
 from tenure.core.lease import AsyncLease
 from tenure.core.lease_set import AsyncLeaseSet, LeaseSet
 from tenure.core.promises import Promises

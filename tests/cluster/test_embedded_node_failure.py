@@ -13,7 +13,7 @@ import pytest
 
 import tenure
 import tenure.cluster
-from tenure.cluster.client.connect import connect
+from tenure import connect
 from tenure.cluster.storage.meta import Meta
 from tenure.core.runtime.env import boot_clock
 from tests.support import eventually

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.cluster.client.backend import raft_of
+from tenure._connect_raft import raft_of
 from tenure.cluster.platform.files import BEFORE_RECOVERY_SUFFIX
 from tenure.testing import FakeCoordinator
 from tests.cluster.test_backup import restore, run_json

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.cluster.client.connect import connect
-from tenure.core.coordinator import Coordinator
+from tenure import connect
+from tenure._coordinator import Coordinator
 from tests.support import eventually
 from tests.support.nodes import READY_WITHIN_S, ROOT, NodeGroup, NodeProcess, free_ports
 

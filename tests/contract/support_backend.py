@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from typing import Any
 
+from tenure._coordinator import Coordinator
 from tenure.core.arguments import AcquireSpec, read_metadata
 from tenure.core.backend import TIMEOUT_S, Backend, Write
-from tenure.core.coordinator import Coordinator
 from tenure.core.errors import CoordinationError, LossReason, closing_error, fenced_error, lost_error, version_error
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import LeaseState, local_deadline

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.client.backend import raft_of
-from tenure.core.coordinator import Coordinator
+from tenure._connect_raft import raft_of
+from tenure._coordinator import Coordinator
 from tests.cluster.client.support import counts
 from tests.support import eventually
 

@@ -11,9 +11,9 @@ from collections.abc import Callable
 import pytest
 
 import tenure
-from tenure.cluster.client.backend import raft_of
+from tenure._connect_raft import raft_of
+from tenure._coordinator import Coordinator
 from tenure.core import backend
-from tenure.core.coordinator import Coordinator
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick

@@ -23,7 +23,7 @@ import pytest
 
 import tenure
 from tenure import LeaderElector
-from tenure.cluster.client.backend import raft_of
+from tenure._connect_raft import raft_of
 from tenure.core.runtime.env import new_loop
 from tenure.core.runtime.waiters import TaskWaiter
 from tenure.core.values import Outcome

@@ -110,7 +110,7 @@ def test_exit_completes_pending_releases_but_keeps_held_leases(forked: bool) -> 
     status, out, err, _ = run(
         f"""
         import atexit
-        from tenure.cluster.client.backend import raft_of
+        from tenure._connect_raft import raft_of
         # Simulate a server that loads the application before forking its workers.
         if {forked} and os.fork():
             os.wait()

@@ -33,7 +33,7 @@ def test_examples_run(name: str) -> None:
 
 
 def test_there_are_examples() -> None:
-    assert {"tenure", "tenure.testing", "tenure.core.coordinator"} <= set(modules_with_examples())
+    assert {"tenure", "tenure.testing", "tenure._coordinator"} <= set(modules_with_examples())
 
 
 def test_star_import_provides_every_public_name() -> None:

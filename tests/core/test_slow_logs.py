@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 import tenure
-from tenure.cluster.client.backend import raft_of
-from tenure.core.coordinator import Coordinator
+from tenure._connect_raft import raft_of
+from tenure._coordinator import Coordinator
 from tenure.core.runtime import logs
 from tenure.testing import free_ports
 from tests.core.test_processes import run

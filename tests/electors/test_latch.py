@@ -17,7 +17,7 @@ import pytest
 
 import tenure
 from tenure import ElectionOptions, LeaderLatch, UsageError
-from tenure.cluster.client.backend import raft_of
+from tenure._connect_raft import raft_of
 from tenure.electors import AsyncLeaderLatch, aio_latch
 from tenure.electors.background import background
 from tenure.testing import FakeCoordinator

@@ -17,7 +17,7 @@ import pytest
 import tenure
 import tenure.aio
 from tenure import UsageError
-from tenure.cluster.client.backend import raft_of
+from tenure._connect_raft import raft_of
 from tenure.core.limits import SCHEDULE_EVERY_MAX_MS, SCHEDULE_EVERY_MIN_MS, SCHEDULE_JITTER_MAX_MS
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import AsyncJob, Job

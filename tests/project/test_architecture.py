@@ -12,6 +12,7 @@ from tests.support.project_files import (
     cython_imports,
     files,
     import_circles,
+    import_graph,
     imports,
     module_of,
     nodes,
@@ -22,32 +23,48 @@ pytestmark = pytest.mark.quick
 
 PRODUCT = ("cluster", "src")
 
-# The one exception to the import rule: ``Coordinator.jobs`` imports its class when it is first used.
-LAZY_IMPORT = ("tenure.core.coordinator", "tenure.jobs.admin")
 SHARED_CLASS_NAMES = {
     # The second is the asyncio form of the first.
     "Tenure": ["tenure.integrations.flask", "tenure.integrations.starlette"],
 }
 
 
+# The layers of docs/architecture.md, lowest first. A module belongs to the longest name that it starts with.
+LAYERS = {
+    "foundation": "core",
+    "adapters": "stores.providers stores.store stores.connections",
+    "backends": "stores cluster",
+    "leases": "core.coordinator core.api_base core.candidate_api core.lease core.lease_set core.members core.records "
+    "core.watch",
+    "features": "jobs electors strategic recipes observe fencing",
+    "coordinator": "_coordinator _connect _connect_raft _serve",
+    "public names": "__init__ aio errors types cluster.__init__",
+    "applications": "cli web integrations testing _options __main__ cluster.__main__",
+}
+LAYER_OF = {f"tenure.{name}.": layer for layer, names in LAYERS.items() for name in names.split()}
+
+
+def layer_of(module: str) -> str:
+    return LAYER_OF[max(filter(f"{module}.__init__.".startswith, LAYER_OF), key=len)]
+
+
 def may_import(importer: str, module: str) -> bool:
-    """Return whether the layers in docs/architecture.md allow this import. Both names are relative to ``tenure``."""
-    package, wanted = importer.partition(".")[0], module.partition(".")[0]
-    if package == "core":
-        return wanted == "core"
-    if package in ("cluster", "stores"):
-        return wanted in (package, "core") or (importer, module) == ("cluster.__main__", "cli.entry")
-    return wanted != "cluster" or importer.startswith(("_connect", "cli.group.", "testing."))
+    order = list(LAYERS)
+    if order.index(layer_of(module)) > order.index(layer_of(importer)):
+        return False
+    if module.startswith("tenure.cluster"):
+        return importer.startswith(("tenure.cluster", "tenure._connect", "tenure.cli.group", "tenure.testing"))
+    if module.startswith("tenure.stores"):
+        return importer.startswith("tenure.stores") or layer_of(importer) in ("coordinator", "applications")
+    return True
 
 
 def test_imports_follow_the_layers() -> None:
     upward = [
-        f"{found.file}:{found.line} imports {found.module}"
-        for name in files("cluster", "src/tenure")
-        for found in imports(name)
-        if found.module.partition(".")[0] == "tenure"
-        and not may_import(module_of(name).partition(".")[2], found.module.partition(".")[2])
-        and (module_of(name), found.module) != LAZY_IMPORT
+        f"{importer} imports {module}"
+        for importer, modules in import_graph(files("cluster", "src/tenure", suffixes=(".py", ".pyi"))).items()
+        for module in modules
+        if not may_import(importer, module)
     ]
     upward += [
         f"{name} imports {module}"
@@ -70,7 +87,7 @@ def test_web_and_integrations_do_not_import_cli() -> None:
 
 
 def test_there_are_no_import_cycles() -> None:
-    assert import_circles(files(*PRODUCT, suffixes=(".py", ".pyi")), LAZY_IMPORT) == []
+    assert import_circles(import_graph(files(*PRODUCT, suffixes=(".py", ".pyi")))) == []
 
 
 def test_no_two_classes_share_a_name() -> None:

@@ -90,13 +90,10 @@ def module_of(name: str) -> str:
     return ("tenure." if name.startswith("cluster") else "") + path.replace("/", ".")
 
 
-def import_circles(names: list[str], ignored: tuple[str, str]) -> list[set[str]]:
-    """Return the groups of modules that form import cycles, counting imports in functions and for type checking.
-
-    ``ignored`` is one import to disregard, given as (importing module, imported module).
-    """
+def import_graph(names: list[str]) -> dict[str, set[str]]:
+    """Return which of these modules each one imports, counting imports in functions and for type checking."""
     found = {module_of(name): name for name in names}
-    imported = {
+    return {
         module: {
             inner if inner in found else outer
             for node in nodes(name)
@@ -108,7 +105,10 @@ def import_circles(names: list[str], ignored: tuple[str, str]) -> list[set[str]]
         & found.keys() - {module}
         for module, name in found.items()
     }
-    imported[ignored[0]].remove(ignored[1])
+
+
+def import_circles(imported: dict[str, set[str]]) -> list[set[str]]:
+    """Return the groups of modules that form cycles in an ``import_graph``."""
     reached = imported
     while (
         further := {module: seen.union(*(reached[each] for each in seen)) for module, seen in reached.items()}

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster.client.backend import raft_of
+from tenure._connect_raft import raft_of
 from tenure.cluster.client.operations import Operation, nothing
 from tenure.cluster.net.handshake import DialerHandshake
 from tenure.cluster.net.metrics_page import SCRAPERS_MAX

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from tenure.cluster.client import replies
-from tenure.cluster.client.backend import raft_of
+from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.operations import Operation
 from tenure.cluster.client.replies import Reply
 from tenure.cluster.protocol.codes import Op
-from tenure.core.coordinator import Coordinator
 
 Piece = tuple[bytes, int, int, bytes]
 
 
-def fetch_backup(coordinator: Coordinator, *, any_node: bool, timeout_s: float) -> bytes:
+def fetch_backup(backend: RaftBackend, *, any_node: bool, timeout_s: float) -> bytes:
     """Download a backup, blocking until it is complete. This requires the admin role.
 
     Args:
@@ -24,7 +23,7 @@ def fetch_backup(coordinator: Coordinator, *, any_node: bool, timeout_s: float) 
         UsageError: the client does not have the admin role.
         Unavailable, ProtocolError: the download failed. Nothing was changed.
     """
-    backend, made, data = raft_of(coordinator), b"", bytearray()
+    made, data = b"", bytearray()
     while True:
         next_piece = Operation("snapshot save", (int(Op.BACKUP), made, len(data)), _piece, anywhere=any_node)
         backup_id, size, offset, piece = backend.run(backend.request(next_piece, timeout_s))

@@ -20,13 +20,12 @@ from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.watch_requests import WatchRequest, lease_events
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core import arguments
-from tenure.core.backend import Grants, Steps
+from tenure.core.backend import EventPage, Grants, Steps
 from tenure.core.candidates import Strategy, place_in
 from tenure.core.errors import closing_error
 from tenure.core.runtime.env import Timer
 from tenure.core.runtime.waiters import Waiter
 from tenure.core.values import WatchGap
-from tenure.core.watch import Page
 
 # The poll interval while the lock is free and other candidates have priority. Polls are cheap, because the Raft leader
 # serves them from memory.
@@ -118,7 +117,7 @@ class ElectionPause:
             watch.waiter = self
             watch.begin()
 
-    def finish(self, page: Page | None, error: BaseException | None = None) -> bool:
+    def finish(self, page: EventPage | None, error: BaseException | None = None) -> bool:
         """Handle a page of events from the watch. If the watch failed, only the timer ends the sleep."""
         self._watch = None
         if self.waiter is None or page is None:

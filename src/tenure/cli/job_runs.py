@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
 from typing import Any, Final
 
+from tenure._coordinator import Coordinator
 from tenure.cli.output import emit, emit_json, moment, printable
-from tenure.core.coordinator import Coordinator
 from tenure.core.errors import UsageError
 from tenure.core.plain import plain
 from tenure.jobs import bulk, status

@@ -7,11 +7,11 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, get_args
 
+from tenure._coordinator import Coordinator
 from tenure._options import CLIENT, JSON, Parser, open_coordinator
 from tenure.cli import job_runs
 from tenure.cli.action import Action
 from tenure.cli.output import duration, emit, emit_json, moment, printable, table
-from tenure.core.coordinator import Coordinator
 from tenure.core.errors import UsageError
 from tenure.core.plain import plain
 from tenure.core.runtime.steps import without_loop

@@ -12,7 +12,7 @@ from tenure.core.errors import UsageError
 from tenure.core.plain import plain
 
 if TYPE_CHECKING:
-    from tenure.core.coordinator import Coordinator
+    from tenure._coordinator import Coordinator
     from tenure.core.values import LeaseEvent, LeasePeriod, WatchGap
 
 DESCRIPTION = """

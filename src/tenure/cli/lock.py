@@ -26,7 +26,7 @@ from tenure.core.runtime.env import boot_clock
 from tenure.core.values import Outcome
 
 if TYPE_CHECKING:
-    from tenure.core.coordinator import AsyncCoordinator
+    from tenure._coordinator import AsyncCoordinator
     from tenure.core.lease import AsyncLease
 
 T = TypeVar("T")
@@ -178,7 +178,7 @@ async def until_signal(work: Coroutine[Any, Any, T], signals: asyncio.Queue[int]
     if not number.done():
         number.cancel()
         return task.result()
-    from tenure.core.coordinator import AsyncCoordinator
+    from tenure._coordinator import AsyncCoordinator
     from tenure.core.lease import AsyncLease
 
     task.cancel()

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 from typing import Any, cast
 
+from tenure._coordinator import AsyncCoordinator
 from tenure._options import CLIENT, TIMEOUT, Option, Parser, open_coordinator_async, seconds
 from tenure.cli.guarded_command import GuardedCommand
 from tenure.cli.lock import (
@@ -22,7 +23,6 @@ from tenure.cli.lock import (
 )
 from tenure.cli.main import EXIT_FAILURE, EXIT_NOT_GRANTED, EXIT_UNAVAILABLE, report_error, report_problem
 from tenure.cli.output import background_stderr, printable
-from tenure.core.coordinator import AsyncCoordinator
 from tenure.core.errors import CoordinationError
 from tenure.core.lease import AsyncLease
 from tenure.core.limits import WAIT_MAX_S

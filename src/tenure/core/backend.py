@@ -55,6 +55,9 @@ T_co = TypeVar("T_co", covariant=True)
 Steps = Generator[Call[Any], Any, T]
 """An operation that makes several backend calls, written as a generator that yields each call and gets its result."""
 
+RecordItem = tuple[str, Record | None]
+"""A key and its record, which is None if the record was deleted."""
+EventPage = tuple[list[LeaseEvent | WatchGap], int]
 Page = tuple[Iterable[T], Any]
 """One page of a listing, and the cursor of the next page. The cursor is None after the last page."""
 
@@ -323,7 +326,7 @@ class Backend(ABC):
     def newest_event(self, timeout_s: float) -> Call[int]:
         raise self._unsupported("watch")
 
-    def events(self, prefix: bytes, after: int, extended: bool) -> Call[tuple[list[LeaseEvent | WatchGap], int]]:
+    def events(self, prefix: bytes, after: int, extended: bool) -> Call[EventPage]:
         """Wait for lease events. The result also includes the sequence number to resume from."""
         raise self._unsupported("watch")
 

@@ -1,9 +1,12 @@
-"""``Coordinator`` and ``AsyncCoordinator``, the application's entry points to a backend."""
+"""The coordinator's leases and records, on which jobs, electors and recipes are built.
+
+The public classes in ``tenure._coordinator`` add the features above this layer.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from tenure.core import arguments
 from tenure.core.api_base import ApiBase, Backends, async_listing, async_method
@@ -17,24 +20,13 @@ from tenure.core.records import AsyncRecords, Records
 from tenure.core.values import ClusterStatus, LeaderGroupState, LeaderState, LeaseInfo, LeasePeriod
 from tenure.core.watch import AsyncWatch, LeaseFeed, Watch
 
-if TYPE_CHECKING:
-    from tenure.jobs.admin import AsyncJobs, Jobs
-
-Self = TypeVar("Self", bound="Coordinator")
+Self = TypeVar("Self", bound="BaseCoordinator")
+AsyncSelf = TypeVar("AsyncSelf", bound="AsyncBaseCoordinator")
 W = TypeVar("W", Watch, AsyncWatch)
 
 
-class Coordinator(CandidateApi):
-    """Acquires leases and reports who holds them.
-
-    Create a coordinator with ``connect``, ``join`` or ``local``, and share it within the process: it is safe to use
-    from multiple threads, event loops and tasks. Use it as a context manager, or call ``close``. A coordinator from
-    ``connect`` or ``local`` also shuts down once it has been garbage-collected and holds no leases. One from ``join``
-    keeps running, because it is a Raft node.
-
-    In a forked child, the coordinator opens a new connection and does not inherit the parent's leases. A coordinator
-    from ``local`` cannot be used after a fork, and raises ``UsageError``.
-    """
+class BaseCoordinator(CandidateApi):
+    """Every method of ``Coordinator`` that needs only a backend."""
 
     def __init__(
         self, backend: Backend | None, open_backend: Callable[[], Backend] | None = None, node_id: str | None = None
@@ -56,12 +48,11 @@ class Coordinator(CandidateApi):
         return self._backends.clock()
 
     @property
-    def aio(self) -> AsyncCoordinator:
-        """The asyncio interface of this coordinator. It can be used from any event loop."""
-        return AsyncCoordinator(self)
+    def aio(self) -> AsyncBaseCoordinator:
+        return AsyncBaseCoordinator(self)
 
     @property
-    def blocking(self) -> Coordinator:
+    def blocking(self: Self) -> Self:
         """Return ``self``. Both coordinator classes have ``aio`` and ``blocking``, so your code can accept either."""
         return self
 
@@ -69,15 +60,6 @@ class Coordinator(CandidateApi):
     def records(self) -> Records:
         """A key-value store for small values, whose writes can be protected by a lease."""
         return Records(self._backends)
-
-    @property
-    def jobs(self) -> Jobs:
-        """The job administration API: inspect runs, pause jobs and resolve in-doubt steps, across all processes."""
-        # This is the only place where ``core`` imports a higher layer. The import is lazy so that applications without
-        # jobs do not load that package.
-        from tenure.jobs.admin import Jobs
-
-        return Jobs(self)
 
     def acquire(
         self,
@@ -349,32 +331,19 @@ class Coordinator(CandidateApi):
         return f"<Coordinator {self.node_id} {'closed' if self.closed else 'open'}>"
 
 
-class AsyncCoordinator(AsyncCandidateApi):
-    """The asyncio version of ``Coordinator``, available from ``tenure.aio`` or as ``coordinator.aio``.
+class AsyncBaseCoordinator(AsyncCandidateApi):
+    """The asyncio version of ``BaseCoordinator``."""
 
-    It can be used from several event loops. Cancellation is safe: if a cancelled call is granted a lease, the lease is
-    released automatically.
-
-    >>> import asyncio, tenure
-    >>> async def main() -> str:
-    ...     async with tenure.aio.local() as coordinator:
-    ...         async with await coordinator.acquire("nightly-report") as lease:
-    ...             return lease.name
-    >>> asyncio.run(main())
-    'nightly-report'
-    """
-
-    def __init__(self, blocking: Coordinator) -> None:
+    def __init__(self, blocking: BaseCoordinator) -> None:
         super().__init__(blocking._backends)
         self._blocking = blocking
 
     @property
-    def blocking(self) -> Coordinator:
-        """The blocking interface of this coordinator, for use from threads."""
+    def blocking(self) -> BaseCoordinator:
         return self._blocking
 
     @property
-    def aio(self) -> AsyncCoordinator:
+    def aio(self: AsyncSelf) -> AsyncSelf:
         """Return ``self``. Both coordinator classes have ``aio`` and ``blocking``, so your code can accept either."""
         return self
 
@@ -397,13 +366,6 @@ class AsyncCoordinator(AsyncCandidateApi):
     def records(self) -> AsyncRecords:
         """See ``Coordinator.records``."""
         return AsyncRecords(self._backends)
-
-    @property
-    def jobs(self) -> AsyncJobs:
-        """See ``Coordinator.jobs``."""
-        from tenure.jobs.admin import AsyncJobs
-
-        return AsyncJobs(self)
 
     async def acquire(
         self,
@@ -461,14 +423,14 @@ class AsyncCoordinator(AsyncCandidateApi):
             backend.loop.post(request.give_up)
             raise
 
-    state = async_method(Coordinator.state)
-    group_state = async_method(Coordinator.group_state)
-    status = async_method(Coordinator.status)
-    revoke = async_method(Coordinator.revoke)
-    transfer_leadership = async_method(Coordinator.transfer_leadership)
-    lease_history = async_method(Coordinator.lease_history)
-    ready = async_method(Coordinator.ready)
-    leases = async_listing(Coordinator.leases)
+    state = async_method(BaseCoordinator.state)
+    group_state = async_method(BaseCoordinator.group_state)
+    status = async_method(BaseCoordinator.status)
+    revoke = async_method(BaseCoordinator.revoke)
+    transfer_leadership = async_method(BaseCoordinator.transfer_leadership)
+    lease_history = async_method(BaseCoordinator.lease_history)
+    ready = async_method(BaseCoordinator.ready)
+    leases = async_listing(BaseCoordinator.leases)
 
     async def watch(
         self,
@@ -492,7 +454,7 @@ class AsyncCoordinator(AsyncCandidateApi):
         if backend := self._backends.close():
             await backend.close_async(limit_s)
 
-    async def __aenter__(self) -> AsyncCoordinator:
+    async def __aenter__(self: AsyncSelf) -> AsyncSelf:
         self._backends.check_open("async with")
         return self
 

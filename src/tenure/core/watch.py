@@ -13,16 +13,13 @@ from collections import deque
 from typing import Any, Generic, TypeVar
 
 from tenure.core import arguments
-from tenure.core.backend import Backend, Feed
+from tenure.core.backend import Backend, EventPage, Feed, RecordItem
 from tenure.core.errors import UsageError, closing_error
 from tenure.core.runtime.call_loop import Call
 from tenure.core.runtime.waiters import ALIVE_CHECK_S, TaskWaiter, ThreadWaiter, Waiter
-from tenure.core.values import LeaseEvent, Record, WatchGap
+from tenure.core.values import LeaseEvent, WatchGap
 
 WatchItem = LeaseEvent | WatchGap
-RecordItem = tuple[str, Record | None]
-"""A key and its record, which is None if the record was deleted."""
-Page = tuple[list[WatchItem], int]
 Item = TypeVar("Item")
 Self = TypeVar("Self")
 
@@ -228,10 +225,10 @@ class LeaseFeed:
         self._position = after
         self.sequence = after
 
-    def next_call(self) -> Call[Page]:
+    def next_call(self) -> Call[EventPage]:
         return self._backend.events(self._prefix, self._position, self._extended)
 
-    def store(self, page: Page) -> None:
+    def store(self, page: EventPage) -> None:
         # Assign both in one statement, so that Ctrl-C cannot leave the page and the position inconsistent.
         self._page, self._position = deque(page[0]), page[1]
         if not self._page:

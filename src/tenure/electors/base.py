@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, ClassVar, TypeVar
 
 from tenure.core import arguments
-from tenure.core.coordinator import AsyncCoordinator, Coordinator
+from tenure.core.coordinator import AsyncBaseCoordinator, BaseCoordinator
 from tenure.core.errors import UsageError
 from tenure.core.lease import Lease
 from tenure.core.runtime.env import boot_clock
@@ -19,7 +19,7 @@ from tenure.electors.options import ElectionOptions, acquire_arguments
 from tenure.electors.run import ElectorRun
 from tenure.observe.listeners import ElectionListener, checked
 
-AnyCoordinator = Coordinator | AsyncCoordinator
+AnyCoordinator = BaseCoordinator | AsyncBaseCoordinator
 Self = TypeVar("Self", bound="ElectorBase")
 
 
@@ -63,7 +63,7 @@ class ElectorBase:
         self._coordinator = coordinator.blocking
         self._aio = coordinator.aio
         # A test double may not have a clock. Check the real type, because a mock can pass ``isinstance``.
-        clock = self._coordinator.monotonic if issubclass(type(self._coordinator), Coordinator) else boot_clock
+        clock = self._coordinator.monotonic if issubclass(type(self._coordinator), BaseCoordinator) else boot_clock
         self._listeners = Listeners(checked(listeners, history, metrics), clock)
 
     @property

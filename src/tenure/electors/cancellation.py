@@ -12,7 +12,7 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
-from tenure.core.coordinator import AsyncCoordinator
+from tenure.core.coordinator import AsyncBaseCoordinator
 from tenure.core.errors import CoordinationError
 from tenure.core.lease import AsyncLease, release_all_soon
 from tenure.core.runtime import logs
@@ -80,7 +80,7 @@ async def _work(run: ElectorRun[Any], lease: AsyncLease, work: Work, cancels: bo
         raise
 
 
-async def find_holder(run: ElectorRun[Any], aio: AsyncCoordinator) -> None:
+async def find_holder(run: ElectorRun[Any], aio: AsyncBaseCoordinator) -> None:
     """Look up the current holder of the lease for a skipped run."""
     try:
         run.holder = holder_of(await aio.state(run.name, timeout=HOLDER_TIMEOUT_S))

@@ -15,9 +15,9 @@ from datetime import timezone, tzinfo
 from typing import Any, Literal, NoReturn, Protocol, TypeVar, overload
 
 from tenure._connect import awaitable
+from tenure._coordinator import Coordinator
 from tenure.core import arguments
 from tenure.core.arguments import Seconds
-from tenure.core.coordinator import Coordinator
 from tenure.core.errors import UsageError
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.runtime.forks import PerProcess

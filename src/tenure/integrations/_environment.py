@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 import tenure
+from tenure._coordinator import Coordinator
 from tenure._options import CLIENT, CONNECT, Parser, name_list, read_tls
-from tenure.core.coordinator import Coordinator
 from tenure.core.errors import UsageError
 from tenure.stores import lookup
 

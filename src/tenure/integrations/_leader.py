@@ -9,7 +9,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from tenure.core.coordinator import AsyncCoordinator
+from tenure._coordinator import AsyncCoordinator
 from tenure.core.errors import UsageError
 from tenure.core.lease import AsyncLease
 from tenure.core.runtime import logs

@@ -9,7 +9,7 @@ from dataclasses import replace
 from datetime import datetime
 from typing import Final, Literal, NamedTuple
 
-from tenure.core.coordinator import Coordinator
+from tenure._coordinator import Coordinator
 from tenure.core.errors import CoordinationError, VersionConflictError
 from tenure.core.lease import Lease
 from tenure.core.runtime import logs

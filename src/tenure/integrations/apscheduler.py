@@ -16,8 +16,8 @@ from datetime import datetime, timezone
 from functools import cached_property, partial
 from typing import Any, Final, TypeAlias
 
+from tenure._coordinator import Coordinator
 from tenure.core import arguments
-from tenure.core.coordinator import Coordinator
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.lease import Lease
 from tenure.core.runtime import logs

@@ -14,7 +14,7 @@ from functools import partial
 from hashlib import sha256
 from typing import Any, Final
 
-from tenure.core.coordinator import Coordinator
+from tenure._coordinator import Coordinator
 from tenure.core.errors import CoordinationError, LeaseLostError
 from tenure.core.lease import Lease
 from tenure.core.limits import RENEWED_LEASE_S

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final
 
+from tenure._coordinator import Coordinator
 from tenure.core import arguments
-from tenure.core.coordinator import Coordinator
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.lease import AsyncLease
 from tenure.core.runtime.extras import extra

@@ -11,7 +11,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, get_args
 
 from tenure.core import arguments
 from tenure.core.arguments import Seconds
-from tenure.core.coordinator import AsyncCoordinator, Coordinator
+from tenure.core.coordinator import AsyncBaseCoordinator, BaseCoordinator
 from tenure.core.errors import CoordinationError, Unavailable, UsageError, VersionConflictError
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import health, states, status
@@ -50,7 +50,7 @@ CANCELLING_KEPT: Final = 100
 class AsyncJobs:
     """The asyncio version of ``Jobs``. Every method is a coroutine."""
 
-    def __init__(self, coordinator: Coordinator | AsyncCoordinator) -> None:
+    def __init__(self, coordinator: BaseCoordinator | AsyncBaseCoordinator) -> None:
         self._storage = JobStorage(coordinator)
 
     # Read-only methods that report the state of jobs and runs.
@@ -487,7 +487,7 @@ class Jobs:
     In addition to its documented errors, each method can raise the same errors as ``Records``.
     """
 
-    def __init__(self, coordinator: Coordinator) -> None:
+    def __init__(self, coordinator: BaseCoordinator) -> None:
         self._shared = AsyncJobs(coordinator)
 
     names = _blocking(AsyncJobs.names)

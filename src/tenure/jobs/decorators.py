@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import Any, Generic, Literal, Protocol, TypeVar, cast, overload
 
 from tenure.core.arguments import Seconds
-from tenure.core.coordinator import AsyncCoordinator, Coordinator
+from tenure.core.coordinator import AsyncBaseCoordinator, BaseCoordinator
 from tenure.core.errors import UsageError
 from tenure.core.runtime.forks import this_process
 from tenure.core.runtime.io_thread import on_io_thread, threads_stopped
@@ -30,7 +30,7 @@ from tenure.jobs.values import RunId
 from tenure.jobs.worker.dispatcher import serve
 from tenure.jobs.worker.served import Runner, ServedJob
 
-AnyCoordinator = Coordinator | AsyncCoordinator
+AnyCoordinator = BaseCoordinator | AsyncBaseCoordinator
 J = TypeVar("J", bound="_JobBase")
 F = TypeVar("F", bound=Callable[..., object])
 AsyncF = TypeVar("AsyncF", bound=Callable[..., Awaitable[object]])
@@ -189,7 +189,7 @@ def is_async(function: object) -> bool:
 def decorator(
     kind: type[J], coordinator: object, name: str, settings: JobSettings | ScheduleSettings
 ) -> Callable[[Callable[..., Any]], J]:
-    if not isinstance(coordinator, (Coordinator, AsyncCoordinator)):
+    if not isinstance(coordinator, (BaseCoordinator, AsyncBaseCoordinator)):
         raise UsageError(
             f"the first argument must be a coordinator, got {type(coordinator).__name__}",
             "pass the object returned by tenure.connect()",

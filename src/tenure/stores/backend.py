@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 from tenure.core.arguments import AcquireSpec
-from tenure.core.backend import Backend, Election, Feed, Grants, Loss, Page, Steps, Write
+from tenure.core.backend import Backend, Election, EventPage, Feed, Grants, Loss, Page, Steps, Write
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import LeaseState
@@ -22,12 +22,10 @@ from tenure.core.runtime.io_thread import IoThread
 from tenure.core.values import (
     ExtendOutcome,
     LeaderGroupState,
-    LeaseEvent,
     LeaseInfo,
     LeasePeriod,
     Outcome,
     Record,
-    WatchGap,
 )
 from tenure.stores.election import StoreElection, StoreRegistrations
 from tenure.stores.holding import DefaultTimeout, Holding
@@ -221,7 +219,7 @@ class StoreBackend(Backend):
     def newest_event(self, timeout_s: float) -> Call[int]:
         return self.task("watch", self._views.newest, timeout_s)
 
-    def events(self, prefix: bytes, after: int, extended: bool) -> Call[tuple[list[LeaseEvent | WatchGap], int]]:
+    def events(self, prefix: bytes, after: int, extended: bool) -> Call[EventPage]:
         return self._watching(
             functools.partial(self._views.events, prefix.decode(), after, extended, self._watch_every_s)
         )

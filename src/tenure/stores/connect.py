@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from tenure.core.coordinator import Coordinator
 from tenure.core.errors import Indeterminate
 from tenure.core.promises import Promises
 from tenure.core.runtime import logs
@@ -105,10 +104,10 @@ def _open(target: Target, timeout_s: float, known: Promises | None) -> StoreBack
     return backend
 
 
-def connect(target: Target, timeout_s: float, wait: bool) -> Coordinator:
-    """Implement ``tenure.connect`` for a store URL."""
+def opener(target: Target, timeout_s: float, wait: bool) -> Callable[[], StoreBackend]:
+    """Check the store, and return a function that opens a backend on it. See ``tenure.connect``."""
     check_threads()
     target.store().close()
     known = examine(target, timeout_s).promises if wait else None
     _set_up_marker(target)
-    return Coordinator(None, functools.partial(_open, target, timeout_s, known))
+    return functools.partial(_open, target, timeout_s, known)

@@ -27,10 +27,9 @@ from tenure.core.runtime.env import Timers
 from tenure.core.runtime.thread_pool import ThreadPool
 from tenure.stores.lookup import Target
 from tenure.stores.rules.documents import WAKE_ALL, refused
-from tenure.stores.rules.names import RECORDS
 from tenure.stores.rules.requests import DescribeEpoch, EndTransactions, OutboxCall, Scan, StoreRequest
 from tenure.stores.sender import PendingRequest, Sender
-from tenure.stores.store import Read, Swap
+from tenure.stores.store import RECORDS, Read, Swap
 
 logger = logs.Logger(__name__)
 

@@ -18,6 +18,8 @@ DOCUMENT_MAX_BYTES: Final = 200 * 1024
 KEY_MAX_BYTES: Final = 260
 MAX_CONNECTIONS: Final = 5
 BATCH_MAX_REQUESTS: Final = 64
+RECORDS: Final = "r/"
+"""Prefix for the keys of records."""
 FIRST_EPOCH: Final = "first:"
 """Prefix for the epoch of a newly created store. Such a store cannot have lost writes, so it needs no grace period."""
 

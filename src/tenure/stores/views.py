@@ -15,10 +15,11 @@ from tenure.core.values import LeaderGroupState, LeaderInfo, LeaseEvent, LeaseIn
 from tenure.stores.rules.bodies import B, NameBody, RecordBody, decode
 from tenure.stores.rules.documents import ROOT
 from tenure.stores.rules.leases import LeaseRules
-from tenure.stores.rules.names import NAMES, RECORDS, events
+from tenure.stores.rules.names import NAMES, events
 from tenure.stores.rules.records import record_in
 from tenure.stores.rules.requests import Rule, Sleep
 from tenure.stores.rules.sweep import IDLE_S
+from tenure.stores.store import RECORDS
 from tenure.stores.tasks import Task
 
 logger = logs.Logger(__name__)

@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterator
 from typing import Final
 from weakref import WeakSet
 
+from tenure._coordinator import Coordinator
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.lease_requests import AbandonRequest
 from tenure.cluster.embedded import LocalConnector, LocalNode
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.core import arguments
-from tenure.core.coordinator import Coordinator
 from tenure.core.errors import LossReason, UsageError
 from tenure.core.runtime.io_thread import IoThread
 from tenure.core.runtime.shutdown import Shutdown

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from importlib.resources import files
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
+from tenure._coordinator import AsyncCoordinator, Coordinator
 from tenure.core import arguments
-from tenure.core.coordinator import AsyncCoordinator, Coordinator
 from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError
 from tenure.core.plain import plain
 from tenure.core.runtime import logs

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Any, Final
 
-from tenure.core.coordinator import AsyncCoordinator
+from tenure._coordinator import AsyncCoordinator
 from tenure.core.errors import UsageError
 from tenure.jobs import bulk
 from tenure.jobs.admin import AsyncJobs

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime, timezone
 from typing import Final
 
-from tenure.core.coordinator import AsyncCoordinator
+from tenure._coordinator import AsyncCoordinator
 from tenure.core.holder_metrics import Holder, holder_lines, metric_lines
 from tenure.core.values import LeasePeriod
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, MutableMapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from tenure.core.coordinator import Coordinator
+from tenure._coordinator import Coordinator
 from tenure.core.errors import UsageError
 from tenure.web.application import HOST_SESSION, DashboardUser, HostSession, hosted_app
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Generic, TypeVar
 
-from tenure.core.coordinator import AsyncCoordinator
+from tenure._coordinator import AsyncCoordinator
 from tenure.core.errors import CoordinationError
 from tenure.core.values import ClusterStatus, LeaseInfo
 from tenure.jobs.status import RunFailure, read_failures, read_status

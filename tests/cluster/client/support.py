@@ -7,8 +7,9 @@ import random
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
-from tenure.cluster.client.backend import RaftBackend, raft_of
-from tenure.core.coordinator import AsyncCoordinator, Coordinator
+from tenure._connect_raft import raft_of
+from tenure._coordinator import AsyncCoordinator, Coordinator
+from tenure.cluster.client.backend import RaftBackend
 from tenure.core.lease import AsyncLease
 from tests.cluster.client.fake_cluster import FakeCluster
 from tests.simulation.virtual.host import SimEnv

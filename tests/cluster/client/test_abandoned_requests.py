@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.client.backend import raft_of
+from tenure._connect_raft import raft_of
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.errors import Indeterminate, Unavailable, UsageError
 from tenure.core.values import Outcome

@@ -16,8 +16,8 @@ import pytest
 import tenure
 import tenure.electors
 import tenure.types
+from tenure._connect_raft import raft_of
 from tenure.cluster.client.acquire import AcquireRequest
-from tenure.cluster.client.backend import raft_of
 from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.net.connection import SharedConnection

@@ -7,9 +7,9 @@ from unittest import mock
 
 import pytest
 
+from tenure._coordinator import Coordinator
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.protocol.codes import Op
-from tenure.core.coordinator import Coordinator
 from tenure.core.errors import LeaseLostError
 from tests.cluster.client.support import World, held, simulate
 

@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 
+from tenure import connect
 from tenure._connect import connect_async
-from tenure.cluster.client.connect import connect
+from tenure._coordinator import Coordinator
 from tenure.cluster.embedded import LocalNode
 from tenure.cluster.net import NodeNetwork
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello
-from tenure.core.coordinator import Coordinator
 from tenure.core.errors import AuthenticationError, CoordinationError, ProtocolError, Unavailable, UsageError
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.io_thread import IoThread
@@ -173,8 +173,8 @@ def test_another_service_at_the_address_is_reported() -> None:
 @pytest.mark.shows("B6")
 def test_bad_arguments_are_refused_before_anything_is_opened() -> None:
     bad: list[dict[str, Any]] = [
-        {"endpoints": ""},
-        {"endpoints": "127.0.0.1:0"},
+        {"target": ""},
+        {"target": "127.0.0.1:0"},
         {"timeout": 0},
         {"secret": ""},
         {"tls": object()},
@@ -184,7 +184,7 @@ def test_bad_arguments_are_refused_before_anything_is_opened() -> None:
     ]
     for arguments in bad:
         with pytest.raises(UsageError):
-            connect(**{"endpoints": "127.0.0.1:7101", **arguments})
+            connect(**{"target": "127.0.0.1:7101", **arguments})
 
 
 @pytest.mark.full

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster.client.backend import raft_of
+from tenure._connect_raft import raft_of
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.protocol.codes import Op
 from tenure.cluster.protocol.operations import BOOT_KEY_PREFIX

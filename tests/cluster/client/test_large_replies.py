@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tenure.cluster.embedded import local
+from tenure import local
 from tenure.cluster.protocol.limits import FRAME_MAX_BYTES
 from tenure.core.limits import METADATA_MAX_BYTES
 

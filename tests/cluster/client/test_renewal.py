@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tenure.cluster.client.backend import raft_of
+from tenure._connect_raft import raft_of
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.errors import Unavailable
 from tenure.core.lease import AsyncLease

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tenure.cluster.client.backend import raft_of
+from tenure._connect_raft import raft_of
 from tenure.cluster.protocol.codes import Op
 from tenure.core.errors import Indeterminate
 from tests.cluster.client.fake_cluster import LOST_REPLY, Fate, Request

@@ -20,9 +20,9 @@ from unittest.mock import patch
 
 import pytest
 
+from tenure._connect_raft import raft_of
 from tenure.cluster.client import renewal
 from tenure.cluster.client.acquire import AcquireRequest
-from tenure.cluster.client.backend import raft_of
 from tenure.cluster.client.link.request import RequestState
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op

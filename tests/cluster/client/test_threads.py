@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster.client.backend import raft_of
-from tenure.core.coordinator import Coordinator
+from tenure._connect_raft import raft_of
+from tenure._coordinator import Coordinator
 from tenure.core.errors import LeaseLostError, UsageError
 from tenure.core.lease import Lease
 from tenure.core.values import Extended

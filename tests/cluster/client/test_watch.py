@@ -12,9 +12,9 @@ from datetime import timedelta
 import pytest
 
 import tenure
-from tenure.cluster.client.backend import raft_of
+from tenure._connect_raft import raft_of
+from tenure._coordinator import Coordinator
 from tenure.cluster.server import events as events_module
-from tenure.core.coordinator import Coordinator
 from tenure.core.errors import Unavailable, UsageError
 from tenure.core.values import LeaseEvent, WatchGap
 from tests.cluster.client.support import counts

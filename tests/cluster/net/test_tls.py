@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.client.connect import connect
+from tenure import connect
 from tenure.cluster.net import open_client
 from tenure.cluster.net.tls import Credentials, Tls, TlsFailure
 from tenure.cluster.platform.env import RealEnv

@@ -9,9 +9,11 @@ from typing import Any
 
 import pytest
 
+from tenure._connect_raft import raft_of
+from tenure._coordinator import Coordinator
 from tenure.cluster.backup import decode, describe, new_group_state
 from tenure.cluster.client.admin.backup_download import fetch_backup
-from tenure.cluster.client.backend import RaftBackend, raft_of
+from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.embedded import LocalConnector, LocalNode
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.protocol.codec import unpack
@@ -19,7 +21,6 @@ from tenure.cluster.protocol.codes import Status
 from tenure.cluster.protocol.limits import BACKUP_PIECE_BYTES
 from tenure.cluster.server import backups as backups_module
 from tenure.cluster.server.backups import Backups
-from tenure.core.coordinator import Coordinator
 from tenure.core.errors import Unavailable, UsageError
 from tenure.core.limits import METADATA_MAX_BYTES
 from tenure.core.runtime.io_thread import IoThread
@@ -58,7 +59,7 @@ def test_multi_chunk_backup_arrives_complete(any_node: bool) -> None:
         count = 2 * BACKUP_PIECE_BYTES // METADATA_MAX_BYTES + 20
         for _ in range(count):
             assert coordinator.acquire("crowd", max_leaders=1024, lease_time=60, metadata=text) is not None
-        data = fetch_backup(coordinator, any_node=any_node, timeout_s=10.0)
+        data = fetch_backup(raft_of(coordinator), any_node=any_node, timeout_s=10.0)
         assert len(data) > 2 * BACKUP_PIECE_BYTES
         backup = decode(data, "backup")
         assert (backup.node_id, backup.members) == ("local", ("local",))
@@ -69,7 +70,7 @@ def test_multi_chunk_backup_arrives_complete(any_node: bool) -> None:
 def test_backup_requires_admin_role() -> None:
     coordinator, _ = with_node("client")
     with coordinator, pytest.raises(UsageError, match="admin"):
-        fetch_backup(coordinator, any_node=False, timeout_s=5.0)
+        fetch_backup(raft_of(coordinator), any_node=False, timeout_s=5.0)
 
 
 def run_async(scenario: Callable[[RealEnv], Coroutine[Any, Any, None]]) -> None:
@@ -187,7 +188,7 @@ def test_grace_period_after_restore_is_not_reported_as_contention() -> None:
     source, _ = with_node("admin")
     with source:
         assert source.acquire("job", lease_time=0.8) is not None
-        backup = decode(fetch_backup(source, any_node=False, timeout_s=5.0), "backup")
+        backup = decode(fetch_backup(raft_of(source), any_node=False, timeout_s=5.0), "backup")
     coordinator, node = with_node("client")
     with coordinator:
         server = node.server
@@ -211,7 +212,7 @@ def test_idle_follower_reports_end_of_grace_period() -> None:
     source, _ = with_node("admin")
     with source:
         assert source.acquire("job", lease_time=0.8) is not None
-        backup = decode(fetch_backup(source, any_node=False, timeout_s=5.0), "backup")
+        backup = decode(fetch_backup(raft_of(source), any_node=False, timeout_s=5.0), "backup")
     coordinator, node = with_node("client")
     with coordinator:
         server = node.server

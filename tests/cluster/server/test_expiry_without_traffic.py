@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from tenure._coordinator import Coordinator
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.embedded import LocalConnector, LocalNode
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.server.server import Server
-from tenure.core.coordinator import Coordinator
 from tenure.core.runtime.io_thread import IoThread
 from tests.support import eventually
 

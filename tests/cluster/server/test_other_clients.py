@@ -9,7 +9,7 @@ import pytest
 
 import tenure
 import tenure.strategic
-from tenure.cluster.client.backend import raft_of
+from tenure._connect_raft import raft_of
 from tenure.cluster.embedded import LocalNode
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op, Status

@@ -7,10 +7,10 @@ from collections.abc import Callable, Coroutine
 
 import pytest
 
+from tenure._coordinator import Coordinator
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.embedded import LocalConnector, LocalNode
 from tenure.cluster.platform.env import RealEnv
-from tenure.core.coordinator import Coordinator
 from tests.cluster.client.fake_cluster import pause
 from tests.simulation.virtual.loop import VirtualLoop
 

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from tenure.cluster.client.backend import raft_of
+from tenure._connect_raft import raft_of
 from tenure.cluster.client.witness import ClientEndedRequest, NodeEndedRequest
 from tenure.cluster.protocol.codes import Status
 from tenure.core.errors import CoordinationError

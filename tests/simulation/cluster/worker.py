@@ -8,14 +8,15 @@ import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from tenure._connect_raft import raft_of
+from tenure._coordinator import Coordinator
 from tenure.cluster.client.acquire import CONFIRM_TIMEOUT_MIN_S, AcquireRequest
-from tenure.cluster.client.backend import RaftBackend, raft_of
+from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.lease_requests import AbandonRequest, ReleaseRequest
 from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.client.link.request import Request
 from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.protocol.codes import Status
-from tenure.core.coordinator import Coordinator
 from tenure.core.errors import CoordinationError, Indeterminate, LeaseLostError, Unavailable
 from tenure.core.values import Extended, NotHeld, Unknown
 from tests.simulation.cluster import work_records

@@ -13,7 +13,7 @@ from tenure.cli.output import emit, emit_json, table, yes_no
 from tenure.core.plain import plain
 
 if TYPE_CHECKING:
-    from tenure.core.coordinator import Coordinator
+    from tenure._coordinator import Coordinator
 
 # Membership changes get a longer timeout, because a new node has to copy the data first.
 _LONG_TIMEOUT = replace(TIMEOUT, default=60.0, read=seconds(0.05, 86_400))

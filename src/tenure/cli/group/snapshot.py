@@ -168,6 +168,7 @@ def _declare_save(parser: Parser) -> None:
 
 
 def _save(args: argparse.Namespace) -> int:
+    from tenure._connect_raft import raft_of
     from tenure.cluster.backup import decode
     from tenure.cluster.client.admin.backup_download import fetch_backup
     from tenure.cluster.platform.files import write_file
@@ -175,7 +176,7 @@ def _save(args: argparse.Namespace) -> int:
     if os.path.exists(args.file) and not args.force:
         raise UsageError(f"{args.file} already exists", "choose a different file, or pass --force to replace it")
     with open_coordinator(args, admin=True) as coordinator:
-        data = fetch_backup(coordinator, any_node=args.any_node, timeout_s=args.timeout)
+        data = fetch_backup(raft_of(coordinator), any_node=args.any_node, timeout_s=args.timeout)
     backup = decode(data, "the node's response")
     write_file(args.file, data)
     return _show(args, backup, len(data))

@@ -17,7 +17,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from tenure.core.backend import Backend
-from tenure.core.coordinator import AsyncCoordinator
+from tenure.core.coordinator import AsyncBaseCoordinator
 from tenure.core.errors import Unavailable, VersionConflictError
 from tenure.core.runtime import logs
 from tenure.core.runtime.env import Timer
@@ -100,7 +100,7 @@ class _Session:
 class JobDispatcher:
     """Finds and dispatches runs for a set of jobs. Implements ``Host``, and must only be used on the I/O thread."""
 
-    def __init__(self, coordinator: AsyncCoordinator, lease_time: float) -> None:
+    def __init__(self, coordinator: AsyncBaseCoordinator, lease_time: float) -> None:
         self.storage, self.backend = JobStorage(coordinator), coordinator._backend
         self.roster = Roster(self.storage, self._workers_changed)
         self.executing: dict[tuple[str, str], tuple[str | None, list[Callable[[], object]]]] = {}

@@ -14,8 +14,7 @@ from tenure.core.errors import ProtocolError
 from tenure.stores.rules.bodies import Incident, RecordBody, RootBody, Trust, decode
 from tenure.stores.rules.documents import NUMBERS_PER_S
 from tenure.stores.rules.evidence import Confirmed, Evidence
-from tenure.stores.rules.names import RECORDS
-from tenure.stores.store import Durability, EpochInfo, Seen
+from tenure.stores.store import RECORDS, Durability, EpochInfo, Seen
 
 # The age of the newest write is the only way to distinguish crash recovery from a restored disk snapshot. A restart
 # within this many seconds of that write is assumed to be crash recovery.

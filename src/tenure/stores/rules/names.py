@@ -22,10 +22,9 @@ from tenure.stores.rules.bodies import (
 from tenure.stores.rules.contention import PAUSE_MAX_S
 from tenure.stores.rules.documents import Changed, Documents, Draft, refused
 from tenure.stores.rules.requests import Rule
-from tenure.stores.store import Seen
+from tenure.stores.store import RECORDS, Seen
 
 NAMES: Final = "n/"
-RECORDS: Final = "r/"
 EVENTS_KEPT: Final = 16
 # Once a document exceeds ``GROWTH_MAX_BYTES``, new holders and candidates are rejected. Once it exceeds
 # ``NOTES_MAX_BYTES``, so are new waiters and record writes. The remaining space is reserved for edits that must never

@@ -24,10 +24,9 @@ from tenure.stores.rules.bodies import RecordBody, Unsettled, copy, decode
 from tenure.stores.rules.contention import Race
 from tenure.stores.rules.documents import CLOCK_READING_MAX_AGE_S, Documents, Draft
 from tenure.stores.rules.leases import Hold, LastWrite, LeaseRules
-from tenure.stores.rules.names import RECORDS
 from tenure.stores.rules.record_cache import Cached
 from tenure.stores.rules.requests import Admit, Rule
-from tenure.stores.store import Seen, Swap
+from tenure.stores.store import RECORDS, Seen, Swap
 
 RECENT_KEPT: Final = 8
 # For this many seconds after a lease check, repeated writes to the same record skip the check.

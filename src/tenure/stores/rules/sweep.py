@@ -10,9 +10,9 @@ from tenure.stores.rules.bodies import Body, NameBody, PriorityBody, RecordBody,
 from tenure.stores.rules.contention import PRIORITY
 from tenure.stores.rules.documents import Documents, Draft
 from tenure.stores.rules.leases import LeaseRules
-from tenure.stores.rules.names import NAMES, RECORDS
+from tenure.stores.rules.names import NAMES
 from tenure.stores.rules.requests import Rule
-from tenure.stores.store import Swap
+from tenure.stores.store import RECORDS, Swap
 
 IDLE_S: Final = 600.0
 SWEPT: Final = "swept"

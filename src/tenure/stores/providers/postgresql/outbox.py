@@ -10,7 +10,7 @@ from tenure.core.backend import OutboxRow
 from tenure.stores.providers.postgresql.connection import Rows
 from tenure.stores.providers.postgresql.epoch import ESTABLISH
 from tenure.stores.providers.postgresql.schema import CURRENT_EPOCH, DATABASE_OID
-from tenure.stores.rules.names import RECORDS
+from tenure.stores.store import RECORDS
 
 # The server's start time is included because a physical copy has the same object ids as the original database.
 _IDENTITY: Final = f"""SELECT concat_ws(' ', (extract(epoch FROM pg_postmaster_start_time()) * 1000)::bigint,

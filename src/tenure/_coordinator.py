@@ -1,0 +1,68 @@
+"""``Coordinator`` and ``AsyncCoordinator``, the application's entry points to a backend.
+
+The jobs package is imported on first use, so that applications without jobs do not load it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from tenure.core.coordinator import AsyncBaseCoordinator, BaseCoordinator
+
+if TYPE_CHECKING:
+    from tenure.jobs.admin import AsyncJobs, Jobs
+
+
+class Coordinator(BaseCoordinator):
+    """Acquires leases and reports who holds them.
+
+    Create a coordinator with ``connect``, ``join`` or ``local``, and share it within the process: it is safe to use
+    from multiple threads, event loops and tasks. Use it as a context manager, or call ``close``. A coordinator from
+    ``connect`` or ``local`` also shuts down once it has been garbage-collected and holds no leases. One from ``join``
+    keeps running, because it is a Raft node.
+
+    In a forked child, the coordinator opens a new connection and does not inherit the parent's leases. A coordinator
+    from ``local`` cannot be used after a fork, and raises ``UsageError``.
+    """
+
+    @property
+    def aio(self) -> AsyncCoordinator:
+        """The asyncio interface of this coordinator. It can be used from any event loop."""
+        return AsyncCoordinator(self)
+
+    @property
+    def jobs(self) -> Jobs:
+        """The job administration API: inspect runs, pause jobs and resolve in-doubt steps, across all processes."""
+        from tenure.jobs.admin import Jobs
+
+        return Jobs(self)
+
+
+class AsyncCoordinator(AsyncBaseCoordinator):
+    """The asyncio version of ``Coordinator``, available from ``tenure.aio`` or as ``coordinator.aio``.
+
+    It can be used from several event loops. Cancellation is safe: if a cancelled call is granted a lease, the lease is
+    released automatically.
+
+    >>> import asyncio, tenure
+    >>> async def main() -> str:
+    ...     async with tenure.aio.local() as coordinator:
+    ...         async with await coordinator.acquire("nightly-report") as lease:
+    ...             return lease.name
+    >>> asyncio.run(main())
+    'nightly-report'
+    """
+
+    _blocking: Coordinator
+
+    @property
+    def blocking(self) -> Coordinator:
+        """The blocking interface of this coordinator, for use from threads."""
+        return self._blocking
+
+    @property
+    def jobs(self) -> AsyncJobs:
+        """See ``Coordinator.jobs``."""
+        from tenure.jobs.admin import AsyncJobs
+
+        return AsyncJobs(self)
