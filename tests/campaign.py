@@ -13,7 +13,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.cluster.fuzz.targets import TARGETS
 from tests.simulation.runner import REPRODUCE
 from tests.support.seeds import first_seed
 
@@ -34,7 +33,7 @@ def commands(part: str, seed: int, minutes: float) -> list[str]:
         return [f"tests.cluster.faults.soak --minutes {minutes:g} --seed {seed}"]
     command = f"tests.simulation {part} --minutes {minutes:g}"
     if part == "fuzz":
-        command = f"tests.cluster.fuzz --seconds {60 * minutes / len(TARGETS):g}"
+        command = f"tests.cluster.fuzz --seconds {60 * minutes:g}"
     return [f"{command} --seed {seed + core * SEEDS_PER_PROCESS}" for core in range(os.cpu_count() or 1)]
 
 
@@ -62,12 +61,13 @@ class TimedTests:
 
     def __init__(self, seed: int, minutes: float) -> None:
         self._seed = seed
-        self._until = time.monotonic() + 60 * minutes
+        self._minutes = minutes
         self._failed: set[str] = set()
         self.not_reached = 0
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
         random.Random(self._seed).shuffle(session.items)
+        self._until = time.monotonic() + 60 * self._minutes
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtest_setup(self) -> None:

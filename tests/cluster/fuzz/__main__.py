@@ -20,16 +20,17 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.cluster.fuzz", description="Fuzz the parsers for data from the network and from disk."
     )
-    parser.add_argument("--seconds", type=float, default=10.0, help="time per target (default: 10)")
+    parser.add_argument("--seconds", type=float, default=60.0, help="time for all targets together (default: 60)")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("targets", nargs="*", metavar="TARGET", help=f"any of {', '.join(TARGETS)} (default: all)")
     found = parser.parse_args()
     status = 0
-    for name in found.targets or TARGETS:
+    names = found.targets or TARGETS
+    for name in names:
         if name not in TARGETS:
             parser.error(f"unknown target {name!r}; choose from {', '.join(TARGETS)}")
         try:
-            report = fuzz(TARGETS[name], found.seed, _lasting(found.seconds))
+            report = fuzz(TARGETS[name], found.seed, _lasting(found.seconds / len(names)))
         except Found as error:
             sys.stdout.write(f"{error}\n  {error.__cause__!r}\n")
             status = 1
