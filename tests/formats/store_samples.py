@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import json
 import re
+import zlib
 from pathlib import Path
+from typing import Any
 
 from tenure.core.backend import Loss
 from tenure.jobs.transactions import step_table
@@ -60,6 +62,19 @@ BODIES: list[b.Body] = [
     ),
     b.PriorityBody(until=102.5, pause=0.25),
 ]
+
+
+def with_new_fields(document: bytes) -> bytes:
+    """Return the document as a later release might write it, with the field ``later`` in each of its objects."""
+
+    def extend(value: Any) -> Any:
+        if isinstance(value, dict):
+            mappings = ("recent", "revocations")
+            return {name: each if name in mappings else extend(each) for name, each in value.items()} | {"later": [1]}
+        return list(map(extend, value)) if isinstance(value, list) else value
+
+    body = json.dumps(extend(json.loads(document)["body"]))
+    return f'{{"format":{b.FORMAT},"id":"later","sum":"{zlib.crc32(body.encode()):08x}","body":{body}}}'.encode()
 
 
 def tables(sql: str) -> dict[str, str]:

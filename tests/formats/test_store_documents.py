@@ -14,7 +14,7 @@ from tenure.core.runtime.steps import without_loop
 from tenure.jobs.records import StoredRun
 from tenure.jobs.storage import JobStorage
 from tenure.stores.rules import bodies
-from tests.formats.store_samples import BODIES, EVENT, WRITE_ID, samples, stored
+from tests.formats.store_samples import BODIES, EVENT, WRITE_ID, samples, stored, with_new_fields
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("J3")]
 
@@ -35,7 +35,7 @@ def test_samples_set_every_field_of_every_document() -> None:
     for body in BODIES:
         values = {field.name: getattr(body, field.name) for field in dataclasses.fields(body)}
         unset = {name for name, value in values.items() if value == getattr(type(body)(), name)}
-        assert unset == (set() if type(body) is bodies.Body else inherited)
+        assert unset == ({"unknown"} if type(body) is bodies.Body else inherited)
         for part in named_tuples_in(tuple(values.values())):
             assert not [name for name, default in part._field_defaults.items() if getattr(part, name) == default]
 
@@ -51,6 +51,14 @@ def test_every_stored_document_is_read_without_loss(body: bodies.Body) -> None:
     for text in texts:
         again = bodies.encode(bodies.decode(type(body), "key", text.encode()), WRITE_ID)
         assert json.loads(again)["body"] == json.loads(text)["body"], ADVICE
+
+
+@pytest.mark.parametrize("body", BODIES, ids=lambda body: type(body).__name__)
+def test_unknown_fields_are_kept_at_every_depth(body: bodies.Body) -> None:
+    later = with_new_fields(bodies.encode(body, WRITE_ID))
+    read = bodies.decode(type(body), "key", later)
+    assert read == body
+    assert json.loads(bodies.encode(bodies.copy(read), WRITE_ID))["body"] == json.loads(later)["body"]
 
 
 def test_stored_event_is_read() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib.metadata
+import json
 import time
 import traceback
 from collections.abc import Callable
@@ -23,6 +24,7 @@ from tenure.stores.rules.documents import NUMBERS_PER_S, Draft
 from tenure.stores.rules.names import EVENTS_KEPT
 from tenure.stores.runner import StoreLoop
 from tenure.types import Extended, LeaseEvent, NotHeld, WatchGap
+from tests.formats.store_samples import with_new_fields
 from tests.stores.support_memory import coordinator as coordinator
 from tests.stores.support_memory import epoch_began, held, lose_next_response, real_swap, run
 from tests.stores.support_memory import lose_writes as lose_writes
@@ -301,6 +303,21 @@ def test_stale_response_does_not_end_restored_lease(
         lose_writes()
         monkeypatch.setattr(MemoryStore, "read", late)
         lease.verify()
+
+
+@pytest.mark.shows("J3")
+def test_operations_keep_the_fields_of_a_later_release(coordinator: tenure.Coordinator, url: str) -> None:
+    lease = held(coordinator)
+    coordinator.records.put("key", b"1")
+    store, keys = lookup.find(url).store(), ("n/job", "r/key")
+    for key in keys:
+        seen = store.read(key, 1.0)
+        store.swap(key, seen.version, Document("later", with_new_fields(seen.value or b"")), 1.0)
+    assert lease.extend()
+    coordinator.records.put("key", b"2", lease=lease)
+    assert coordinator.revoke("job") == 1
+    name, record = (json.loads(store.read(key, 1.0).value or b"")["body"] for key in keys)
+    assert [each.get("later") for each in (name, *name["holders"], record)] == [[1]] * 3
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,8 @@ import traceback
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal
 
-from tenure.jobs.codec import NOT_STORED, Part, Stored
+from tenure.core.codec import NOT_STORED
+from tenure.jobs.codec import Part, Stored
 from tenure.jobs.values import Item
 
 State = Literal["scheduled", "ready", "running", "waiting", "in_doubt", "failed", "done", "cancelled"]

@@ -1,16 +1,14 @@
 """The contents of each kind of document, and their JSON encoding.
 
-A body is a mutable dataclass whose fields hold immutable values, so a shallow copy is safe to edit. Fields that have
-their default value are omitted from the JSON.
+A body is a mutable dataclass whose fields hold immutable values, so a shallow copy is safe to edit. Change a named
+tuple with ``_replace``, which keeps the fields that a newer release added to it.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import json
 import operator
-import types
 import typing
 import zlib
 from collections.abc import Callable, Mapping
@@ -19,6 +17,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeVar, cast
 from urllib.parse import quote, unquote
 
 from tenure.core.backend import Loss
+from tenure.core.codec import MALFORMED, NOT_STORED, Codec
 from tenure.core.errors import ProtocolError
 from tenure.core.values import EventKind
 from tenure.stores.store import Durability
@@ -172,11 +171,13 @@ class Body:
         at: the time of the last write, according to the store's clock. It never decreases.
         wall: the time of the last write, according to the writer's wall clock.
         streak: the number of writes in quick succession, which is used to detect contention. See ``contention.py``.
+        unknown: the fields that a newer release added.
     """
 
     at: float = 0.0
     wall: float = 0.0
     streak: int = 0
+    unknown: dict[str, Any] | None = field(default=None, compare=False, metadata=NOT_STORED)
 
 
 @dataclass(slots=True)
@@ -278,58 +279,14 @@ class PriorityBody(Body):
 
 
 B = TypeVar("B", bound=Body)
-_Convert = Callable[[Any], Any]
-_REQUIRED: Final = object()
 _to_json: Final = json.JSONEncoder(separators=(",", ":"), check_circular=False).encode
-
-
-class _Codec:
-    """Converts a body or a named tuple to a JSON object and back, following its type annotations."""
-
-    def __init__(self, kind: Any) -> None:
-        hints = typing.get_type_hints(kind)
-        defaults = kind._field_defaults if hasattr(kind, "_fields") else dataclasses.asdict(kind())
-        self._kind: Any = kind
-        self.values: Callable[[Any], tuple[Any, ...]] = operator.attrgetter(*hints)
-        converters = {name: _converters(hint) for name, hint in hints.items()}
-        self._dumpers = [(name, defaults.get(name, _REQUIRED), dump) for name, (dump, _) in converters.items()]
-        self._loaders = {name: load for name, (_, load) in converters.items() if load is not None}
-
-    def dump(self, instance: Any) -> dict[str, Any]:
-        return {
-            name: value if dump is None else dump(value)
-            for (name, default, dump), value in zip(self._dumpers, self.values(instance), strict=True)
-            if value != default
-        }
-
-    def load(self, stored: dict[str, Any]) -> Any:
-        for name, load in self._loaders.items():
-            if name in stored:
-                stored[name] = load(stored[name])
-        return self._kind(**stored)
-
-
-_codec: Final[Callable[[Any], _Codec]] = functools.cache(_Codec)
-
-
-def _converters(hint: Any) -> tuple[_Convert | None, _Convert | None]:
-    """Return the functions that encode and decode a value of this type, or None where no conversion is needed."""
-    origin = typing.get_origin(hint)
-    if origin in (typing.Union, types.UnionType):
-        # Optional fields default to None and defaults are not stored, so only the other type needs a converter.
-        return _converters(typing.get_args(hint)[0])
-    if origin is tuple:
-        dump, load = _converters(typing.get_args(hint)[0])
-        if dump is None or load is None:
-            return None, tuple
-        return lambda items: list(map(dump, items)), lambda items: tuple(map(load, items))
-    if hasattr(hint, "_fields"):
-        return _codec(hint).dump, _codec(hint).load
-    return None, None
+# The checksum shows that tenure wrote a document, so its types need no check.
+_codec: Final[Callable[[type], Codec]] = functools.cache(functools.partial(Codec, check_types=False))
+_values: Final[Callable[[type], Any]] = functools.cache(lambda kind: operator.attrgetter(*typing.get_type_hints(kind)))
 
 
 def copy(body: B) -> B:
-    return type(body)(*_codec(type(body)).values(body))
+    return type(body)(*_values(type(body))(body))
 
 
 def _checksum(text: bytes) -> str:
@@ -349,7 +306,7 @@ def decode(kind: type[B], key: str, value: bytes | None) -> B:
     if value is None:
         return kind()
     try:
-        whole = json.loads(value)
+        whole = json.loads(value.decode())
         if whole["format"] > FORMAT:
             raise ProtocolError(
                 f"the document {key!r} was written by a newer version of tenure (format {whole['format']})",
@@ -357,7 +314,7 @@ def decode(kind: type[B], key: str, value: bytes | None) -> B:
             )
         if whole["format"] == FORMAT and whole["sum"] == _checksum(value.partition(b'"body":')[2][:-1]):
             return cast(B, _codec(kind).load(whole["body"]))
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except MALFORMED:
         pass
     raise ProtocolError(
         f"the document {key!r} is corrupt", "stop the processes that use it, then delete it from the store"

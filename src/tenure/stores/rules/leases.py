@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from tenure.core.arguments import AcquireSpec
+from tenure.core.codec import keep_unknown
 from tenure.core.errors import LossReason
 from tenure.core.lease_state import RENEW_AT, local_deadline
 from tenure.core.values import Outcome
@@ -146,7 +147,8 @@ class LeaseRules:
                 return LossReason.REVOKED
             hold.end = max(hold.end, now + seconds)
             # Start from the local entry, because the stored one may have outdated options.
-            mine = self._rewrite(hold, draft.body, hold.entry._replace(stamp=self.documents.stamp(hold.end - now)))
+            renewed = hold.entry._replace(stamp=self.documents.stamp(hold.end - now))
+            mine = self._rewrite(hold, draft.body, keep_unknown(mine, renewed))
             if manual:
                 self.names.add_event(draft.body, "extended", mine)
                 # Notify the first waiter, because its polling schedule only anticipates automatic renewals.
