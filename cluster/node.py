@@ -212,7 +212,7 @@ class Node:
         node.raft.start()
         if not storage.meta.joined and not config.single:
             logger.info(
-                "node.waits node=%s for=%s hint=a node without data must reach its peers first",
+                "node.waiting node=%s for=%s hint=a node without data must reach its peers first",
                 node.address,
                 ",".join(node.others),
             )
@@ -287,7 +287,7 @@ class Node:
                     "unless you are stopping the whole group, use connect instead of join in programs that exit"
                 )
                 logger.warning(
-                    "node.takes_majority node=%s left=%d members=%d hint=%s", self.address, left, len(members), hint
+                    "node.majority_lost node=%s left=%d members=%d hint=%s", self.address, left, len(members), hint
                 )
         self.close()
 

@@ -58,7 +58,7 @@ class AbandonRequest(Request):
 
     def on_reply(self, reply: Reply, base: float) -> None:
         if reply[0] != Status.OK:
-            logger.warning("abandon.refused name=%s answer=%s", self._names[0].decode("ascii"), reply[0])
+            logger.warning("lease.release_refused name=%s answer=%s", self._names[0].decode("ascii"), reply[0])
         self._names.pop(0)
         if self._names:
             self._dispatcher.submit(self, self.deadline)

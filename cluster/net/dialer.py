@@ -89,7 +89,7 @@ class Dialer:
         try:
             self._pending = self._make(self)
         except UsageError as error:
-            self._attempt_failed("peer.uncallable", str(error))
+            self._attempt_failed("peer.invalid_address", str(error))
             return
         self._task = self._env.spawn(self._dial(self._pending), f"dial {self.peer}")
 

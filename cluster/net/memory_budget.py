@@ -66,4 +66,4 @@ class MemoryBudget:
             closed += 1
             if self._total <= self._limit - self._limit // 4:
                 break
-        logger.warning("budget.exceeded what=%s held=%d limit=%d closed=%d", self._what, total, self._limit, closed)
+        logger.warning("net.memory_exceeded what=%s held=%d limit=%d closed=%d", self._what, total, self._limit, closed)

@@ -92,7 +92,8 @@ class NodeNetwork(Mesh):
             logger.warning("secret.short node=%s hint=a short secret can be guessed; use a longer one", self.node_id)
         if self._secrets and self._tls is None and not all(address.is_loopback for address in self._listen):
             logger.warning(
-                "wire.open node=%s hint=the secret only authenticates the handshake; enable TLS to protect the traffic",
+                "net.unencrypted node=%s hint=the secret only authenticates the handshake; "
+                "enable TLS to protect the traffic",
                 self.node_id,
             )
         try:

@@ -41,7 +41,7 @@ class OpenSockets:
         try:
             await asyncio.wait_for(self._empty.wait(), CLOSE_TIMEOUT_S)
         except asyncio.TimeoutError:
-            logger.warning("net.sockets_left count=%d within_s=%g", len(self), CLOSE_TIMEOUT_S)
+            logger.warning("net.close_timeout count=%d within_s=%g", len(self), CLOSE_TIMEOUT_S)
 
 
 class Stream(asyncio.Protocol):

@@ -227,14 +227,14 @@ class SocketListener:
             self._accept_tasks.add(task)
             task.add_done_callback(self._accept_tasks.discard)
         if self._retries.pop(listening, None) is not None:
-            logger.log(self._level, "listener.back address=%s", self.address)
+            logger.log(self._level, "listener.resumed address=%s", self.address)
 
     async def _receive(self, accepted: socket.socket) -> None:
         try:
             await self._loop.connect_accepted_socket(self._factory, accepted)
         except OSError as error:
             accepted.close()
-            logger.debug("listener.arrival_lost address=%s reason=%s", self.address, error)
+            logger.debug("listener.connection_aborted address=%s reason=%s", self.address, error)
         except BaseException:
             accepted.close()
             raise

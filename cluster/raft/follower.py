@@ -132,7 +132,9 @@ class FollowerLog:
         if index <= self._log.commit_index:
             self._runtime.stop(f"the Raft leader's log conflicts with the committed entry at index {index}")
             raise AssertionError(f"conflict with committed entry {index}")
-        logger.info("raft.cut node=%s from=%d last=%d", self._runtime.node_id, index, self._journal.last_index)
+        logger.info(
+            "raft.log_truncated node=%s from=%d last=%d", self._runtime.node_id, index, self._journal.last_index
+        )
         self._journal.deleteEntriesFrom(index - self._log.first)
         self._members.cut(index)
 

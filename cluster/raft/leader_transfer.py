@@ -91,7 +91,7 @@ class LeaderTransfer(LeaderTransferFields):
         target = max(eligible, key=lambda peer: peer.match)
         self._target, self._asked, self._settled = target, False, settled
         self._leader.paused = True
-        logger.info("raft.handover node=%s to=%s term=%d", self._runtime.node_id, target.id, self._engine.term)
+        logger.info("raft.transfer_started node=%s to=%s term=%d", self._runtime.node_id, target.id, self._engine.term)
         self._runtime.later(self._runtime.config.election_max_s, self._on_timeout, self._engine.term)
         self.answered(target)
         return True
@@ -108,7 +108,7 @@ class LeaderTransfer(LeaderTransferFields):
         leads = self._leader.leads
         if self._target is not None and self._engine.term == term:
             if leads:
-                logger.warning("raft.handover_failed node=%s to=%s", self._runtime.node_id, self._target.id)
+                logger.warning("raft.transfer_failed node=%s to=%s", self._runtime.node_id, self._target.id)
             self._target, self._leader.paused = None, False
         if leads and self._target is None:
             self._end(refused("the other member did not take over in time", "try again shortly", again=True))
@@ -149,7 +149,7 @@ class LeaderTransfer(LeaderTransferFields):
         ]
         if eligible:
             logger.error(
-                "raft.disk_behind node=%s bytes=%d hint=this node's disk has stalled or is too slow",
+                "raft.disk_slow node=%s bytes=%d hint=this node's disk has stalled or is too slow",
                 self._runtime.node_id,
                 behind,
             )

@@ -92,14 +92,14 @@ class Members(MembersFields):
         listed = self.lists[-1].names
         if self.joined and listed != self._configured:
             logger.warning(
-                "raft.members_kept node=%s kept=%s told=%s the configured members differ from those in the log and "
+                "raft.peers_ignored node=%s kept=%s told=%s the configured members differ from those in the log and "
                 "are ignored; use 'members add' and 'members remove' to change the members",
                 self._me, ",".join(listed), ",".join(self._configured),
             )  # fmt: skip
         known = {name for names in (self._meta.formed, *(each.names for each in self.lists)) for name in names}
         if self.joined and self._me not in known:
             logger.warning(
-                "raft.not_listed node=%s members=%s this node's address is not in the member list, so it cannot take "
+                "raft.not_member node=%s members=%s this node's address is not in the member list, so it cannot take "
                 "part in elections; add it with 'members add', or, if a majority of the nodes changed address, use "
                 "'recover' to start a new group with the new addresses",
                 self._me, ",".join(listed),
@@ -175,7 +175,7 @@ class Members(MembersFields):
         """Revert the member lists that were removed by truncating the log at ``index``."""
         if self.lists[-1].index >= index:
             self.lists = [self.lists[0], *(each for each in self.lists[1:] if each.index < index)]
-            logger.info("raft.members_undone node=%s members=%s", self._me, ",".join(self.lists[-1].names))
+            logger.info("raft.members_rolled_back node=%s members=%s", self._me, ",".join(self.lists[-1].names))
             self.update()
 
     def applied(self, index: int) -> None:

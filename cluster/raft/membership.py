@@ -156,7 +156,7 @@ class Membership:
                     times_ms.append(now)
                 else:
                     logger.warning(
-                        "raft.wall_clock node=%s peer=%s wall_ms=%d ignoring the peer's implausible wall clock",
+                        "raft.wall_clock_ignored node=%s peer=%s wall_ms=%d ignoring the peer's implausible wall clock",
                         self._me,
                         peer.id,
                         now,
@@ -240,7 +240,7 @@ class Membership:
         if hello.info.get("blank") and not same:
             self._warn_once(
                 peer.id,
-                "raft.beginnings_differ node=%s peer=%s "
+                "raft.restore_mismatch node=%s peer=%s "
                 "the group cannot form because these nodes were not restored from the same backup",
             )
         return bool(hello.info.get("blank")) and same and self._is_blank()
@@ -270,8 +270,9 @@ class Membership:
         if not joined and other.node_id not in self._runtime.config.peers and not self._listed_in_other_group:
             self._listed_in_other_group = True
             logger.warning(
-                "raft.expected node=%s by=%s this node has no data but is a member of the other node's group, so it "
-                "will not form a new one; to discard that group, stop all of its nodes and then restart this node",
+                "raft.old_group_exists node=%s by=%s this node has no data but is a member of the other node's "
+                "group, so it will not form a new one; to discard that group, "
+                "stop all of its nodes and then restart this node",
                 me, other.node_id,
             )  # fmt: skip
         # This excludes groups restored from a backup, whose log starts after index 1. For those, the operator decides

@@ -333,12 +333,12 @@ class RaftNode:
         if lateness_s >= self._runtime.config.election_min_s and self._late_rounds == 1:
             # The pause was long enough for the other nodes to elect a new leader, so log it as a possible cause.
             logger.warning(
-                "raft.stood_still node=%s for_ms=%d hint=this process was suspended, or a long call held the GIL",
+                "raft.stalled node=%s for_ms=%d hint=this process was suspended, or a long call held the GIL",
                 self.node_id,
                 lateness_s * 1000,
             )
         else:
-            logger.debug("raft.late node=%s late_ms=%d", self.node_id, lateness_s * 1000)
+            logger.debug("raft.timer_late node=%s late_ms=%d", self.node_id, lateness_s * 1000)
         return True
 
     def _report_missing_leader(self, now: float) -> None:

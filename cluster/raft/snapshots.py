@@ -151,7 +151,7 @@ class SnapshotSender:
             self._runtime.stop(str(error))
         elif error is not None:
             # Most likely, a newer snapshot replaced the file while it was being read.
-            logger.warning("raft.snapshot_unread node=%s error=%s", self._runtime.node_id, error)
+            logger.warning("raft.snapshot_read_failed node=%s error=%s", self._runtime.node_id, error)
         elif read[0] is None:
             self._runtime.stop(
                 f"the log begins at index {self._log.first}, but there is no snapshot of earlier entries"
@@ -301,7 +301,7 @@ class Compaction(CompactionFields):
     def _saved(self, index: int, error: BaseException | None) -> None:
         if error is not None:
             # Keep the whole log, and retry after it has grown by another compaction interval.
-            logger.error("raft.snapshot.failed node=%s index=%d error=%s", self._runtime.node_id, index, error)
+            logger.error("raft.snapshot_failed node=%s index=%d error=%s", self._runtime.node_id, index, error)
             self._compacted()
             return
         self.snapshot_s = self._runtime.clock() - self._started
@@ -421,7 +421,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
         if self._waits_for_space != identity:
             self._waits_for_space = identity
             logger.error(
-                "raft.snapshot_waits node=%s index=%d bytes=%d "
+                "raft.snapshot_no_space node=%s index=%d bytes=%d "
                 "hint=free enough disk space for the snapshot and one journal segment",
                 self._runtime.node_id,
                 identity.index,

@@ -156,7 +156,7 @@ def change_group(
             member = str(Address.parse(member, what="member"))
         except UsageError as error:
             return replies.refused(error.detail, error.hint, again=False)
-    logger.info("group.requested operation=%s member=%s by=%s", Op(code).name, member or "-", client)
+    logger.info("cluster.change_requested operation=%s member=%s by=%s", Op(code).name, member or "-", client)
 
     def done(outcome: ChangeOutcome) -> None:
         if outcome.kind == "done":

@@ -55,7 +55,7 @@ class MemoryLog:
 
 
 def _log_unhandled_error(error: BaseException) -> None:
-    logger.critical("journal.error_unheard error=%s", error)
+    logger.critical("journal.unhandled_error error=%s", error)
 
 
 class Journal(JournalFields):

@@ -357,7 +357,7 @@ class SegmentLog(SegmentLogFields):
             self._preparing = False
             if error is not None:
                 # The file is created again when it is needed, and a failure is reported as an error then.
-                logger.info("journal.not_prepared file=%s error=%s", segment_name(number), error)
+                logger.info("journal.preallocation_failed file=%s error=%s", segment_name(number), error)
                 return
             if number <= self._segments[-1].header.number and number in self._ahead:
                 # The segment was needed before it was ready, so another file has already been created with its name.

@@ -55,7 +55,7 @@ class Storage:
         """
         shut, self._shut = self._shut, None
         if shut is not None and not shut():
-            logger.warning("storage.close_gave_up the disk is not responding, so the data directory stays locked")
+            logger.warning("storage.close_timeout the disk is not responding, so the data directory stays locked")
 
 
 class DirectoryFiles(NamedTuple):
@@ -212,7 +212,7 @@ def _log_truncation(directory: str, segments: list[Segment], log: Log) -> None:
     assert log.cut is not None
     file = posixpath.join(directory, segments[log.cut.ordinal].name)
     logger.warning(
-        "journal.tail_cut file=%s offset=%d last_index=%d "
+        "journal.tail_truncated file=%s offset=%d last_index=%d "
         "discarded the last writes because they were incomplete or corrupt; earlier records are intact",
         file, log.cut.offset, log.next_index - 1,
     )  # fmt: skip

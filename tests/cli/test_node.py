@@ -130,7 +130,7 @@ def test_stored_membership_overrides_command_line(tmp_path: Path, option: str) -
         process = start(["node", "--listen", node.address, "--data-dir", str(node.data_dir), option, *peers], tmp_path)
         try:
             assert process.stderr is not None
-            log_line = next(line for line in iter(process.stderr.readline, "") if "raft.members_kept" in line)
+            log_line = next(line for line in iter(process.stderr.readline, "") if "raft.peers_ignored" in line)
             assert all(member.address in log_line for member in group.nodes), log_line
             members = {member.address for member in group.nodes}
 
@@ -170,7 +170,7 @@ def test_waiting_node_logs_missing_peers(tmp_path: Path) -> None:
     process = start(["node", "--listen", one, "--ephemeral", "--peers", f"{one},{two},{three}"], tmp_path)
     try:
         assert process.stderr is not None
-        line = next(line for line in iter(process.stderr.readline, "") if "node.waits" in line)
+        line = next(line for line in iter(process.stderr.readline, "") if "node.waiting" in line)
         assert f"for={two},{three}" in line
     finally:
         process.terminate()

@@ -31,5 +31,5 @@ def test_only_the_node_that_breaks_the_quorum_warns(caplog: pytest.LogCaptureFix
         eventually(
             lambda: caplog.text.count(f"peer.disconnected peer={nodes[1]}") >= 2, 10.0, "the last one has noticed"
         )
-    (warning,) = (message for message in caplog.messages if message.startswith("node.takes_majority"))
+    (warning,) = (message for message in caplog.messages if message.startswith("node.majority_lost"))
     assert f"node={nodes[1]} left=1 members=3" in warning

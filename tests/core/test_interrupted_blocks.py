@@ -181,7 +181,7 @@ def test_interrupt_releases_the_lease_except_at_the_known_points(
             if left_held(coordinator):
                 leaks.add(where)
                 # A ``Limit`` references the lease of each open block, so it is never reported as dropped.
-                assert form in (limit, async_limit) or "lease.handle_dropped name=job" in caplog.text, where
+                assert form in (limit, async_limit) or "lease.garbage_collected name=job" in caplog.text, where
         assert at > 50
         if len(leaks) >= len(FORMS[form]):
             break
@@ -230,4 +230,4 @@ def test_lease_dropped_without_exit_is_logged_and_stays_held(
 ) -> None:
     coordinator.acquire("job", auto_extend=True).__enter__()
     assert left_held(coordinator)
-    assert "lease.handle_dropped name=job" in caplog.text
+    assert "lease.garbage_collected name=job" in caplog.text

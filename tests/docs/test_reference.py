@@ -20,7 +20,7 @@ LEVELS = frozenset({"debug", "info", "warning", "error", "exception", "critical"
 EVENT = re.compile(r"([a-z]+(?:[._][a-z_-]+)+)")
 EVENT_AND_FIELD = re.compile(EVENT.pattern + r" \w+=%")
 # These event names are built at runtime, so the source scan cannot find them.
-COMPOSED = {"handshake.refused", "history.full", "listener.full", "peer.unreachable", "peer.uncallable"}
+COMPOSED = {"handshake.refused", "history.full", "listener.full", "peer.unreachable", "peer.invalid_address"}
 
 
 def public_names() -> dict[str, list[str]]:

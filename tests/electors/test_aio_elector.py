@@ -84,7 +84,7 @@ def test_release_error_does_not_mask_result_or_exception(caplog: pytest.LogCaptu
 
     asyncio.run(main())
     ours = [record for record in caplog.records if record.name.startswith("tenure")]
-    assert [record.getMessage().split()[0] for record in ours] == ["release.unconfirmed"] * 3
+    assert [record.getMessage().split()[0] for record in ours] == ["lease.release_unconfirmed"] * 3
 
 
 @pytest.mark.parametrize("error", [Unavailable("no majority"), Indeterminate("no answer"), UsageError("bad name")])

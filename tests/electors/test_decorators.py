@@ -15,7 +15,7 @@ import tenure.errors
 from tenure import ActionFailed, Elected, LeaderElector, NotLeaderError, Skipped, Unavailable, UsageError, leader_only
 from tenure.core.errors import CoordinationError
 from tenure.core.values import Outcome
-from tenure.electors import Unled
+from tenure.electors import RanWithoutLease
 from tests.electors.stub_coordinator import StubCoordinator, lost_run
 from tests.electors.support_decorated import CLOSED, OUTAGES, REFUSALS, Form, failing, outage, seen
 from tests.support import eventually
@@ -129,10 +129,10 @@ def test_run_anyway_is_marked_as_running_without_lease(
 
     assert form.decorated(work, failure_mode="run_anyway")("job") == "done"
     result = form.decorated(work, failure_mode="run_anyway", result=True)("job")
-    assert result == Unled("done", None, error)
+    assert result == RanWithoutLease("done", None, error)
     assert not isinstance(result, Elected)
     assert [record.getMessage().split()[0] for record in caplog.records if record.name.startswith("tenure")] == [
-        "run.unled"
+        "run.without_lease"
     ] * 2
     assert seen() == (None, False)
 
@@ -203,7 +203,7 @@ def test_exception_in_run_without_lease_is_not_chained_to_outage(form: Form, coo
     assert caught.value is error
     assert error.__context__ is None
     result = form.decorated(lambda: failing(error), failure_mode="run_anyway", result=True)()
-    assert result == Unled(None, error, OUTAGES[0])
+    assert result == RanWithoutLease(None, error, OUTAGES[0])
     assert seen() == (None, False)
 
 

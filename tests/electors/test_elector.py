@@ -101,7 +101,7 @@ def test_release_error_does_not_mask_result_or_exception(caplog: pytest.LogCaptu
         raise ValueError("mine")
     with elector.leading("job"):
         pass
-    assert [record.getMessage().split()[0] for record in caplog.records] == ["release.unconfirmed"] * 4
+    assert [record.getMessage().split()[0] for record in caplog.records] == ["lease.release_unconfirmed"] * 4
 
 
 @pytest.mark.parametrize("error", [Unavailable("no majority"), Indeterminate("no answer"), UsageError("bad name")])

@@ -43,7 +43,7 @@ def test_callback_exception_is_logged_and_ignored(error: BaseException, caplog: 
             latch.start("job")
             assert latch.wait(WITHIN_S)
         assert is_free(coordinator)
-    assert [record.getMessage().split()[0] for record in caplog.records] == ["latch.callback_raised"] * 2
+    assert [record.getMessage().split()[0] for record in caplog.records] == ["latch.callback_failed"] * 2
 
 
 @pytest.mark.shows("D9")
@@ -63,7 +63,7 @@ def test_cancelled_error_in_callback_is_logged_and_ignored(caplog: pytest.LogCap
     with tenure.local() as coordinator:
         asyncio.run(main(coordinator))
         assert is_free(coordinator)
-    assert [record.getMessage().split()[0] for record in caplog.records] == ["latch.callback_raised"] * 2
+    assert [record.getMessage().split()[0] for record in caplog.records] == ["latch.callback_failed"] * 2
 
 
 @pytest.mark.parametrize("ask", ["is_leader", "wait"])

@@ -262,7 +262,7 @@ def test_close_warns_while_it_waits_for_the_work(
 
     def work() -> None:
         latch.close()
-        eventually(lambda: "latch.close_waits name=poller" in caplog.text, 10.0)
+        eventually(lambda: "latch.close_delayed name=poller" in caplog.text, 10.0)
 
     latch.run("poller", work)
-    assert "latch.close_waits name=poller" in caplog.text
+    assert "latch.close_delayed name=poller" in caplog.text

@@ -94,7 +94,7 @@ def test_short_lease_time_logs_warning(caplog: pytest.LogCaptureFixture) -> None
         assert not caplog.records
         ElectionOptions(lease_time=2.9)
     assert [record.getMessage().split()[:3] for record in caplog.records] == [
-        ["options.lease-short", "lease_time_s=2.9", "advised_s=3:"]
+        ["options.short_lease", "lease_time_s=2.9", "advised_s=3:"]
     ]
 
 

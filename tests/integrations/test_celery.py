@@ -68,7 +68,7 @@ class Beats:
         """Return the index of the running beat process that logged the highest fencing token, if any."""
         leads = {}
         for number, beat in enumerate(self.running):
-            found = re.findall(r"celery\.leads name=celery-beat token=(\d+)", beat.printed())
+            found = re.findall(r"celery\.elected name=celery-beat token=(\d+)", beat.printed())
             if found and beat.process.poll() is None:
                 leads[int(found[-1])] = number
         return leads[max(leads)] if leads else None

@@ -335,7 +335,7 @@ def test_shutdown_during_outage_drops_unreported_result(
         tenure_fake.lose(stored(tenure_fake).owner.name)  # type: ignore[union-attr]  # it is running
         with tenure_fake.outage():
             hang.over.set()
-            advance_until(tenure_fake, lambda: "job.unreported name=job id=a" in caplog.text, 1.0)
+            advance_until(tenure_fake, lambda: "job.outcome_not_saved name=job id=a" in caplog.text, 1.0)
 
 
 def test_thread_start_failure_fails_attempt_and_backs_off(

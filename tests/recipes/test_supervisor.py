@@ -95,7 +95,7 @@ def test_failing_key_is_retried_without_affecting_others(
 
     with Supervisor(coordinator, lambda: ["broken", "good"], serve, **QUICK):
         eventually(lambda: min(calls["broken"], calls["good"]) > 3, 20.0, "both are called again")
-    assert "supervisor.work_raised name=supervisor/broken" in caplog.text
+    assert "supervisor.work_failed name=supervisor/broken" in caplog.text
 
 
 def test_work_is_not_called_again_during_shutdown(

@@ -180,7 +180,7 @@ def test_group_with_too_many_renewals_is_logged(
     run(coordinator, lambda backend: backend._rules.names.change("job", fill))
     held(coordinator, max_leaders=100)
     logs.flush()
-    assert ("store.crowded" in caplog.text) == warns
+    assert ("store.high_contention" in caplog.text) == warns
 
 
 def test_burst_that_overfills_a_document_gets_the_slots_that_fit(

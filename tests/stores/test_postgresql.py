@@ -135,7 +135,7 @@ def test_warns_if_publication_covers_new_tables(url: str, caplog: pytest.LogCapt
     with psycopg.connect(url, autocommit=True) as administrator:
         administrator.execute("CREATE PUBLICATION everything FOR ALL TABLES")
     tenure.connect(url).close()
-    assert "store.published publication=everything" in caplog.text
+    assert "store.tables_published publication=everything" in caplog.text
 
 
 def test_process_resumes_when_dropped_tables_have_been_created_again(url: str) -> None:

@@ -126,7 +126,7 @@ class CandidateRegistration:
     def lapsed(self) -> None:
         """Register again after the registration expired, for example in a long outage. Its counters restart at 0."""
         if self.group.remove(self):
-            logger.warning("candidate.lapsed name=%s node_id=%s", self.name.decode("ascii"), self.shown)
+            logger.warning("candidate.expired name=%s node_id=%s", self.name.decode("ascii"), self.shown)
             self.register()
 
     def register(self) -> None:

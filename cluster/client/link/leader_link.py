@@ -295,7 +295,7 @@ class LeaderLink:
         except (OSError, asyncio.TimeoutError, CoordinationError) as error:
             self._failed(address, error)
         except Exception as error:
-            logger.exception("link.dial_broke address=%s", address)
+            logger.exception("link.internal_error address=%s", address)
             self._failed(address, error)
         else:
             self._dials.pop(address, None)
@@ -355,7 +355,7 @@ class LeaderLink:
         if self._leaderless:
             self._leaderless = False
             logger.warning(
-                "link.leader_back address=%s after_s=%.0f", connection.address, self._env.clock() - self._led_at
+                "link.leader_available address=%s after_s=%.0f", connection.address, self._env.clock() - self._led_at
             )
         self.epoch = epoch
         self._search.found(connection.address, connection.node_id)

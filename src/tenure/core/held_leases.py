@@ -160,7 +160,7 @@ class HeldLeases(LoopListener):
                 lease.warned = True
                 lease.warnings += 1
                 logger.warning(
-                    "lease.nearly_over name=%s token=%d remaining_s=%.3f hint=extend it, or pass auto_extend=True",
+                    "lease.expiring name=%s token=%d remaining_s=%.3f hint=extend it, or pass auto_extend=True",
                     lease.shown, lease.token, deadline - now,
                 )  # fmt: skip
             else:
@@ -219,4 +219,4 @@ def _call(callback: Callable[[], object]) -> None:
         callback()
     except BaseException:
         # Catch SystemExit too, because it would stop the I/O thread and with it the renewal of all other leases.
-        logger.exception("lease.callback_raised callback=%r", callback)
+        logger.exception("lease.callback_failed callback=%r", callback)

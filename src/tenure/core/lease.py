@@ -52,7 +52,7 @@ def _warn_handle_dropped(state: LeaseState, _: object) -> None:
     """Warn that a lease handle was garbage-collected. The lease is kept, because its work may still be running."""
     if not state.reason and state.process is this_process():
         logger.warning(
-            "lease.handle_dropped name=%s token=%d "
+            "lease.garbage_collected name=%s token=%d "
             "hint=the lease was garbage-collected without a release, and is renewed until the coordinator closes",
             state.shown, state.token,
         )  # fmt: skip

@@ -8,7 +8,7 @@ from tenure.electors.decorators.decorators import leader_only
 from tenure.electors.futures import FutureLeaderElector, FutureLeaderGroupElector
 from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions
-from tenure.electors.results import ActionFailed, Elected, LeaseLost, RunResult, Skipped, Unled
+from tenure.electors.results import ActionFailed, Elected, LeaseLost, RanWithoutLease, RunResult, Skipped
 from tenure.electors.tasks import AsyncLeaderElector, AsyncLeaderGroupElector
 from tenure.electors.thread_future import ThreadFuture
 from tenure.electors.threads import ThreadLeaderElector, ThreadLeaderGroupElector
@@ -26,12 +26,12 @@ __all__ = [
     "LeaderGroupElector",
     "LeaderLatch",
     "LeaseLost",
+    "RanWithoutLease",
     "RunResult",
     "Skipped",
     "ThreadFuture",
     "ThreadLeaderElector",
     "ThreadLeaderGroupElector",
-    "Unled",
     "assert_leader",
     "current_lease",
     "extend_lease",

@@ -287,7 +287,7 @@ class AsyncLeaderLatch(AsyncState):
                 if lease is not None:
                     await self._hold(run, lease, closed)
         except Exception:
-            log.exception("latch.broke name=%s", full_name)
+            log.exception("latch.failed name=%s", full_name)
         finally:
             self._end()
 
@@ -365,7 +365,7 @@ class AsyncLeaderLatch(AsyncState):
             task.result()
         except (Exception, asyncio.CancelledError) as error:
             if interruption is None or isinstance(error, Exception):
-                log.exception("latch.callback_raised name=%s token=%d", lease.name, lease.token)
+                log.exception("latch.callback_failed name=%s token=%d", lease.name, lease.token)
                 self._run.callback_raised(error)
         if interruption is not None:
             raise interruption

@@ -240,5 +240,5 @@ def _release(run: ElectorRun[T], granted: list[Lease | None]) -> None:
             lease.release(outcome)
     except CoordinationError as error:
         # The work is already done, so return its result anyway and let the lease expire.
-        log.warning("release.unconfirmed name=%s token=%d error=%s", lease.name, lease.token, error)
+        log.warning("lease.release_unconfirmed name=%s token=%d error=%s", lease.name, lease.token, error)
     run.released = True

@@ -86,7 +86,7 @@ async def find_holder(run: ElectorRun[Any], aio: AsyncBaseCoordinator) -> None:
         run.holder = holder_of(await aio.state(run.name, timeout=HOLDER_TIMEOUT_S))
     except CoordinationError as error:
         # The holder is only informational, so a failed lookup should not turn a skipped run into an error.
-        log.debug("holder.unknown name=%s error=%s", run.name, error)
+        log.debug("lease.holder_unknown name=%s error=%s", run.name, error)
 
 
 def hide_task(task: asyncio.Task[Any]) -> None:
@@ -211,7 +211,7 @@ async def release_and_wait(run: ElectorRun[Any], lease: AsyncLease) -> None:
         future.result()
     except CoordinationError as error:
         # The work is already done, so return its result anyway and let the lease expire.
-        log.warning("release.unconfirmed name=%s token=%d error=%s", run.name, lease.token, error)
+        log.warning("lease.release_unconfirmed name=%s token=%d error=%s", run.name, lease.token, error)
 
 
 def release_in_background(run: ElectorRun[Any], lease: AsyncLease) -> None:
@@ -264,7 +264,7 @@ class BodyCancel:
         loop = asyncio.get_running_loop()
         self._disarm = lease.lost.on_set(lambda: call_loop(loop, lambda: self._cancel(lease)))
         # Also remove the callback when the task ends. Otherwise, if ``__aexit__`` never runs, the callback would keep
-        # the lease alive and suppress the ``lease.handle_dropped`` warning.
+        # the lease alive and suppress the ``lease.garbage_collected`` warning.
         self._task.add_done_callback(self.disarm)
 
     def _cancel(self, lease: AsyncLease) -> None:

@@ -168,7 +168,7 @@ def _cancel(inner: Future[Any]) -> None:
         try:
             inner.cancel()
         except BaseException:
-            log.exception("future.cancel_raised")
+            log.exception("future.cancel_failed")
 
 
 class FutureLeaderGroupElector(BlockingGroupState, FutureLeaderElector):

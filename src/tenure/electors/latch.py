@@ -286,7 +286,7 @@ class LeaderLatch(BlockingState):
                     callback_context.run(callback, lease._for_threads())
             except BaseException as error:
                 # Catch SystemExit too, because it would only end this thread and go unreported.
-                log.exception("latch.callback_raised name=%s token=%d", lease.name, lease.token)
+                log.exception("latch.callback_failed name=%s token=%d", lease.name, lease.token)
                 if self._inner is not None:
                     self._inner._run.callback_raised(error)
             finally:
@@ -298,7 +298,7 @@ class LeaderLatch(BlockingState):
 def _warn_about_slow_close(lease: AsyncLease | None) -> None:
     if lease is not None:
         log.warning(
-            "latch.close_waits name=%s hint=the lease is kept until your function or callback returns; "
+            "latch.close_delayed name=%s hint=the lease is kept until your function or callback returns; "
             "check latch.is_leader in it, because closing the latch does not set lease.lost",
             lease.name,
         )

@@ -78,7 +78,7 @@ class ElectionOptions:
         object.__setattr__(self, "min_lease_time", _seconds(self.min_lease_time))
         if lease_s < _RECOMMENDED_LEASE_MIN_S:
             log.warning(
-                "options.lease-short lease_time_s=%g advised_s=%g: the lease may expire during a backend failover",
+                "options.short_lease lease_time_s=%g advised_s=%g: the lease may expire during a backend failover",
                 lease_s,
                 _RECOMMENDED_LEASE_MIN_S,
             )

@@ -75,7 +75,7 @@ class LeaseLost(Generic[T]):
 
 
 @dataclass(frozen=True, slots=True)
-class Unled(Generic[T]):
+class RanWithoutLease(Generic[T]):
     """The action ran without a lease during an outage, because of ``failure_mode="run_anyway"``.
 
     Other processes may have run it too.

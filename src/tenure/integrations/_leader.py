@@ -57,7 +57,7 @@ class Leader:
             except (Exception, asyncio.CancelledError):
                 # A CancelledError here is a failure of the function, such as awaiting a cancelled task.
                 pause_s = PAUSE_S if clock() - began > PAUSE_MAX_S else pause_s
-                log.exception("leader.work_raised name=%s again_in_s=%g", self._name, pause_s)
+                log.exception("leader.work_failed name=%s again_in_s=%g", self._name, pause_s)
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, PAUSE_MAX_S)
 

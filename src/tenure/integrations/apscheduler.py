@@ -287,7 +287,7 @@ class _LeaderMixin(BaseScheduler):
         # happens, so that the lease does not bounce between processes that all have the same fault.
         if self._busy() or abs(now - self._stepped_down) <= self.jobstore_retry_interval:
             return False
-        log.warning("apscheduler.steps_down name=%s", self._leader_name)
+        log.warning("apscheduler.stepped_down name=%s", self._leader_name)
         self._stepped_down = now
         self._leave()
         return True

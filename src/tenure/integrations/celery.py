@@ -145,7 +145,7 @@ class Scheduler(beat.Scheduler):
 
     def _step_down(self, reason: object) -> None:
         """Release the lease so that another beat can lead. The next tick rejoins if the broker is reachable."""
-        log.warning("celery.steps_down name=%s reason=%s", self._name, reason)
+        log.warning("celery.stepped_down name=%s reason=%s", self._name, reason)
         latch, self._latch, self._just_sent = self._latch, None, False
         if latch is not None:
             latch.close()
@@ -183,7 +183,7 @@ class Scheduler(beat.Scheduler):
         self._token = lease.token
         assert self._listing is not None
         self._listing.lead(lease)
-        log.info("celery.leads name=%s token=%d", self._name, lease.token)
+        log.info("celery.elected name=%s token=%d", self._name, lease.token)
 
     def _restore(self, entry: Any, value: bytes | None) -> None:
         began, count = self._initial.setdefault(entry.name, (entry.last_run_at, entry.total_run_count))

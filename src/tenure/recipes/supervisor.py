@@ -219,7 +219,7 @@ class _SupervisorBase(ABC, Generic[W]):
         log.warning("supervisor.retry name=%s in_s=%g error=%s", self._name, in_s, error)
 
     def _failed(self, key: str, again_in_s: float) -> None:
-        log.exception("supervisor.work_raised name=%s/%s again_in_s=%g", self._name, key, again_in_s)
+        log.exception("supervisor.work_failed name=%s/%s again_in_s=%g", self._name, key, again_in_s)
 
 
 class AsyncSupervisor(_SupervisorBase[Callable[[str], Awaitable[object]]]):

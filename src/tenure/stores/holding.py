@@ -47,8 +47,8 @@ LATE_GRANT_FRACTION: Final = 0.25
 # The maximum lease time for the leases that ``acquire_all`` already holds while it waits for the next one. It is short
 # so that a process killed during the wait does not block those leases for long.
 PROVISIONAL_MS: Final = 10_000
-# The ``store.crowded`` warning is logged if renewals keep a lease's document busy for more than this fraction of the
-# time.
+# The ``store.high_contention`` warning is logged if renewals keep a lease's document busy for more than this fraction
+# of the time.
 CROWDED_FRACTION: Final = 0.3
 _REFUSAL_REASONS: Final = {
     "queue": "the first waiter in the queue has not claimed it yet",
@@ -314,7 +314,7 @@ class Holding:
         if hold.renewals_per_s * self.loop.sender.round_trip_s > CROWDED_FRACTION and hold.name not in self._crowded:
             self._crowded.add(hold.name)
             logger.warning(
-                "store.crowded name=%s hint=this lease has too many holders to renew reliably. "
+                "store.high_contention name=%s hint=this lease has too many holders to renew reliably. "
                 "Use a longer lease_time, or split the group over several names",
                 hold.name,
             )

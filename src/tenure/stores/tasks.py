@@ -420,7 +420,7 @@ class Task(Awaited, Generic[T]):
         if self.ended is not None:
             self.ended(error)
         if error is not None and self.waiter is None and not isinstance(error, CoordinationError):
-            logger.error("client.broke in=%s", self._description, exc_info=error)
+            logger.error("client.internal_error in=%s", self._description, exc_info=error)
         if self.undo is not None:
             self._value = value
             if isinstance(self.waiter, TaskWaiter):

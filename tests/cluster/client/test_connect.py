@@ -210,7 +210,7 @@ def test_client_can_start_before_nodes(caplog: pytest.LogCaptureFixture) -> None
         world.restart_nodes()
         lease = await waiting
         assert lease is not None
-        assert "link.leader_back address=" in caplog.text
+        assert "link.leader_available address=" in caplog.text
         await lease.release()
 
     simulate(scenario)

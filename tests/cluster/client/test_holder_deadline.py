@@ -241,7 +241,7 @@ def test_a_lease_that_is_not_extended_warns_once_near_its_end(caplog: pytest.Log
             await world.advance(7.8)
             assert not caplog.records
             await world.advance(0.3)
-            assert [record.getMessage().split()[0] for record in caplog.records] == ["lease.nearly_over"]
+            assert [record.getMessage().split()[0] for record in caplog.records] == ["lease.expiring"]
             await lease.extend()
             await world.advance(7.5)
             assert len(caplog.records) == 1

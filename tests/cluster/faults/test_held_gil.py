@@ -52,6 +52,6 @@ def test_embedded_leader_is_replaced_while_the_gil_is_held(tmp_path: Path, caplo
     finally:
         for node in there:
             node.kill()
-    logged = [record.message for record in caplog.records if record.message.startswith("raft.stood_still")]
+    logged = [record.message for record in caplog.records if record.message.startswith("raft.stalled")]
     # Nodes of other tests in this process may have logged the same stall.
     assert any(f"node={here.address}" in message for message in logged), logged

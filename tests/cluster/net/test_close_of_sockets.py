@@ -58,7 +58,7 @@ def test_waiting_for_sockets_times_out(monkeypatch: pytest.MonkeyPatch, caplog: 
         waiting = asyncio.ensure_future(open_sockets.wait_closed())
         open_sockets.discard(sockets[0])
         await waiting
-        assert "net.sockets_left count=1" in caplog.text
+        assert "net.close_timeout count=1" in caplog.text
         open_sockets.discard(sockets[1])
         caplog.clear()
         await open_sockets.wait_closed()

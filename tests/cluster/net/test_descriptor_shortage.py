@@ -90,9 +90,9 @@ def _run_short(program: str, loop: str) -> str:
 @pytest.mark.shows("E14")
 def test_listener_resumes_after_descriptor_shortage(loop: str) -> None:
     lines = [line.split()[0] for line in _run_short(_SHORTAGE, loop).splitlines()]
-    assert lines.index("listener.paused") < lines.index("listener.back") < lines.index("SERVED")
+    assert lines.index("listener.paused") < lines.index("listener.resumed") < lines.index("SERVED")
     assert lines.count("listener.paused") == 1, "must be logged once, not on every retry"
-    assert lines.count("listener.back") == 1
+    assert lines.count("listener.resumed") == 1
 
 
 _IDLE_CONNECTION_FLOOD = """

@@ -133,7 +133,7 @@ def _run_attack(legitimate: LegitimateClient, group: NodeGroup, attack: Connecti
     took += legitimate.grants("all")
     attack.wait()
     leader = group.leader(TIMEOUT_S)
-    eventually(lambda: "budget.exceeded what=unread replies" in leader.log(), TIMEOUT_S, "slow readers are closed")
+    eventually(lambda: "net.memory_exceeded what=unread replies" in leader.log(), TIMEOUT_S, "slow readers are closed")
     took += legitimate.grants("afterwards")
     assert max(grant.own_s for grant in took) < GRANT_MAX_S, sorted(took, key=lambda grant: -grant.own_s)[:5]
     assert not attack.faults

@@ -118,7 +118,7 @@ def test_slow_readers_are_closed_when_total_exceeds_budget(
 
     with caplog.at_level(logging.WARNING):
         run(work, plain=plain)
-    assert "budget.exceeded what=unread replies" in caplog.text
+    assert "net.memory_exceeded what=unread replies" in caplog.text
 
 
 @pytest.mark.parametrize("plain", [False, True], ids=["uvloop", "asyncio"])

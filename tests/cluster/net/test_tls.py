@@ -388,7 +388,7 @@ def test_secret_without_tls_logs_warning(
         await node.stop()
 
     run(work)
-    assert ("wire.open" in caplog.text) is is_logged
+    assert ("net.unencrypted" in caplog.text) is is_logged
 
 
 def test_tls_client_never_falls_back_to_plaintext(credentials: dict[str, Credentials]) -> None:

@@ -60,7 +60,7 @@ def test_leader_whose_disk_hangs_steps_down(w: World, caplog: pytest.LogCaptureF
     assert leaders(w) == "A", "the stall timeout has not elapsed yet"
     pass_time(w, 3, lambda: propose(w))
     assert leaders(w) in ("B", "C")
-    assert caplog.text.count("raft.disk_behind") == 1
+    assert caplog.text.count("raft.disk_slow") == 1
     assert not w.checker.violations
 
 

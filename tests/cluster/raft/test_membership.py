@@ -223,7 +223,7 @@ def test_stored_members_override_configured_peers(
     w["B"].config["single"] = names == "B"
     with caplog.at_level(logging.WARNING):
         w.restart("B")
-    assert f"raft.members_kept node=B kept=A,B,C told={','.join(names)} " in caplog.text
+    assert f"raft.peers_ignored node=B kept=A,B,C told={','.join(names)} " in caplog.text
     assert sorted(w["B"].net.known) == ["A", "C"]
     term = w["B"].raft.term
     w.now += 5.0
@@ -400,4 +400,4 @@ def test_late_formation_is_not_logged_as_pause(caplog: pytest.LogCaptureFixture)
     assert all(member(w, name) for name in "ABC")
     for name in "ABC":
         w[name].env.fire_due()
-    assert "stood_still" not in caplog.text
+    assert "raft.stalled" not in caplog.text

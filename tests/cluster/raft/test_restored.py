@@ -86,7 +86,7 @@ def test_restored_and_empty_nodes_do_not_form_group(restored: str, caplog: pytes
     with caplog.at_level(logging.WARNING):
         w = linked(world(restored, "ABC".replace(restored, "")))
     assert joined(w) == ""
-    assert any("raft.beginnings_differ node=C peer=A" in record.getMessage() for record in caplog.records)
+    assert any("raft.restore_mismatch node=C peer=A" in record.getMessage() for record in caplog.records)
 
 
 def test_nodes_from_different_backups_do_not_form_group() -> None:

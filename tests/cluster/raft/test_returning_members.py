@@ -408,7 +408,7 @@ def test_moved_member_can_be_added_under_new_address(
 ) -> None:
     w = formed_group()
     move(w, "C", "D", "AB")
-    assert "raft.not_listed node=D members=A,B,C " in caplog.text
+    assert "raft.not_member node=D members=A,B,C " in caplog.text
     caplog.clear()
     result = start_adding(w, "A", "D", "", "B")
     exchange(w, "A", "BD")
@@ -417,4 +417,4 @@ def test_moved_member_can_be_added_under_new_address(
     w["D"].configured_peers = ("E", "F")
     w.restart("D")
     assert members(w, "D") == "ABCD", "D is now a member, whatever its configured peers are"
-    assert "raft.not_listed" not in caplog.text
+    assert "raft.not_member" not in caplog.text

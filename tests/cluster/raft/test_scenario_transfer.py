@@ -183,7 +183,7 @@ def test_follower_waits_for_disk_space_before_saving_snapshot(
     assert not w["C"].fatal
     assert w["C"].raft.leader == "A"
     assert not w["C"].machine.commands
-    assert caplog.text.count("raft.snapshot_waits") == 1
+    assert caplog.text.count("raft.snapshot_no_space") == 1
     drive.capacity_bytes = used + w.segment_bytes + 4096
     w.propose("A", "x1")
     w.heartbeat("A", "BC", 4)

@@ -138,7 +138,7 @@ def test_close_waits_for_running_sync_but_not_for_hanging_disk(
     monkeypatch.setattr(disk_thread.DiskThread, "stop", lambda self: False)
     with caplog.at_level(logging.WARNING):
         hanging.close()
-    assert "storage.close_gave_up" in caplog.text
+    assert "storage.close_timeout" in caplog.text
     env.close()
     loop.close()
 

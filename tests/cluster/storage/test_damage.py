@@ -253,7 +253,7 @@ def test_tail_truncation_is_logged_with_file_and_offset(caplog: pytest.LogCaptur
             SteppedEnv(drive, random.Random(1)).port, "/srv/n1", "fsync", segment_bytes=SEGMENT_BYTES
         )
     assert storage.journal[:] == held[-1][:-1]
-    (reported,) = [record.getMessage() for record in caplog.records if "journal.tail_cut" in record.getMessage()]
+    (reported,) = [record.getMessage() for record in caplog.records if "journal.tail_truncated" in record.getMessage()]
     assert f"file=/srv/n1/{name}" in reported
     assert f"offset={start}" in reported
 

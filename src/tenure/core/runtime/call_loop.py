@@ -188,7 +188,7 @@ class CallLoop:
             try:
                 work(*args)
             except BaseException:
-                logger.exception("client.broke in=%s", getattr(work, "__qualname__", work))
+                logger.exception("client.internal_error in=%s", getattr(work, "__qualname__", work))
                 self._on_internal_error(getattr(work, "__self__", None))
 
     def _on_internal_error(self, owner: object) -> None:

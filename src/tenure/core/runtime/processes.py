@@ -112,7 +112,7 @@ def _set_mark() -> int:
     except ChildProcessError:
         return mark
     except (OSError, ValueError) as error:
-        logger.debug("witness.unmarked reason=%s", error)
+        logger.debug("witness.marker_failed reason=%s", error)
     return 0  # The resource limit could not be set, or an existing child process has not inherited it.
 
 
@@ -301,7 +301,7 @@ class ProcessMonitor:
             try:
                 peer.connection.send(_MESSAGE.pack(client_id, mark))
             except OSError as error:
-                logger.debug("witness.not_told process=%d reason=%s", peer.process, error)
+                logger.debug("witness.notify_failed process=%d reason=%s", peer.process, error)
 
     # Connection setup.
 
@@ -324,7 +324,7 @@ class ProcessMonitor:
                 self._add_peer(sock)
         except OSError as error:
             # Another process bound the socket first, the listener's backlog is full, or the system forbids the socket.
-            logger.debug("witness.alone reason=%s", error)
+            logger.debug("witness.connect_failed reason=%s", error)
             if sock is not None:
                 sock.close()
             self._reconnect_later()
@@ -349,7 +349,7 @@ class ProcessMonitor:
         try:
             self._add_peer(sock)
         except OSError as error:
-            logger.debug("witness.stranger reason=%s", error)
+            logger.debug("witness.peer_ignored reason=%s", error)
             sock.close()
 
     def _stop_listening(self) -> None:
@@ -438,7 +438,7 @@ class ProcessMonitor:
             if self._closed:
                 return
             if error is not None:
-                logger.warning("witness.blind process=%d reason=%s", peer.process, error)
+                logger.warning("witness.scan_failed process=%d reason=%s", peer.process, error)
             elif found[0] is None:
                 self._on_death(list(peer.clients))
             elif pause_s < _RETRY_MAX_S:

@@ -173,7 +173,7 @@ class Shutdown(ExitHook):
             try:
                 self._at_close()
             except BaseException:
-                logger.exception("client.at_close_failed")
+                logger.exception("client.close_failed")
         for done in self._on_stopped:
             done()
         self._on_stopped.clear()

@@ -73,7 +73,7 @@ class ThreadPool:
             try:
                 job()
             except BaseException:
-                log.exception("worker.job_raised pool=%s", self._name)
+                log.exception("worker.task_failed pool=%s", self._name)
             # Drop the reference, so that the job's objects are not kept alive while the thread is idle.
             del job
 

@@ -3,7 +3,7 @@
 ``failure_mode`` only controls what happens during an outage. If another process holds the lease, the call is always
 skipped, and invalid names, authentication errors and the function's own exceptions are always raised. When a function
 runs without a lease, ``current_lease`` returns None, ``assert_leader`` raises, ``runs_unled`` returns True, and the
-result object is ``Unled``.
+result object is ``RanWithoutLease``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tenure.core.errors import UsageError
 from tenure.electors.blocking import LeaderElector
 from tenure.electors.decorators.call_names import NameSource
 from tenure.electors.decorators.wrappers import FailureMode, decorator
-from tenure.electors.results import RunResult, Unled
+from tenure.electors.results import RanWithoutLease, RunResult
 from tenure.electors.tasks import AsyncLeaderElector
 
 P = ParamSpec("P")
@@ -32,7 +32,7 @@ class Decorator(Protocol):
 class ResultDecorator(Protocol):
     """Decorates a plain function so that it returns a result object."""
 
-    def __call__(self, function: Callable[P, T], /) -> Callable[P, RunResult[T] | Unled[T]]: ...
+    def __call__(self, function: Callable[P, T], /) -> Callable[P, RunResult[T] | RanWithoutLease[T]]: ...
 
 
 class AsyncDecorator(Protocol):
@@ -48,7 +48,7 @@ class AsyncResultDecorator(Protocol):
 
     def __call__(
         self, function: Callable[P, Coroutine[Any, Any, T]], /
-    ) -> Callable[P, Coroutine[Any, Any, RunResult[T] | Unled[T]]]: ...
+    ) -> Callable[P, Coroutine[Any, Any, RunResult[T] | RanWithoutLease[T]]]: ...
 
 
 @overload
@@ -98,7 +98,8 @@ def leader_only(
         failure_mode: what to do when the backend is unreachable. ``"raise"`` raises ``Unavailable`` or
             ``Indeterminate``. ``"skip"`` skips the call. ``"run_anyway"`` runs it without a lease, possibly in several
             processes concurrently (see ``runs_unled``), but still raises if the backend responded with an error.
-        result: return ``Elected``, ``Skipped``, ``ActionFailed``, ``LeaseLost`` or ``Unled`` instead of the value.
+        result: return ``Elected``, ``Skipped``, ``ActionFailed``, ``LeaseLost`` or ``RanWithoutLease`` instead of the
+            value.
 
     Raises:
         UsageError: at decoration time, if the elector does not suit the function, or ``name`` or ``failure_mode`` is

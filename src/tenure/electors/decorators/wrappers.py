@@ -16,7 +16,7 @@ from tenure.electors.callables import check_async, check_returned, check_sync, n
 from tenure.electors.context import NoLease
 from tenure.electors.decorators.call_names import CallName, NameSource
 from tenure.electors.observers import RunReport
-from tenure.electors.results import Skipped, Unled
+from tenure.electors.results import RanWithoutLease, Skipped
 from tenure.electors.run import OUTAGE
 from tenure.electors.tasks import AsyncLeaderElector
 
@@ -63,7 +63,7 @@ class _DecoratedFunction:
             )
             return None
         log.warning(
-            "run.unled name=%s: the backend is unavailable, and failure_mode lets it run without a lease: %s",
+            "run.without_lease name=%s: the backend is unavailable, and failure_mode lets it run without a lease: %s",
             full_name,
             outage,
         )
@@ -158,7 +158,7 @@ def _call_without_lease(
             value = action()
     except Exception as error:
         if decorated.result:
-            return Unled(None, error, outage)
+            return RanWithoutLease(None, error, outage)
         raise
     finally:
         context.remove(placeholder)
@@ -167,7 +167,7 @@ def _call_without_lease(
             f"{_function_name(action.func)} ran without a lease and returned pending work instead of a result",
             refused.hint,
         )
-    return Unled(value, None, outage) if decorated.result else value
+    return RanWithoutLease(value, None, outage) if decorated.result else value
 
 
 def _coroutine(decorated: _DecoratedFunction, function: Function) -> Function:
@@ -196,11 +196,11 @@ def _coroutine(decorated: _DecoratedFunction, function: Function) -> Function:
                 value = await _awaited(function, args, kwargs)
         except Exception as error:
             if decorated.result:
-                return Unled(None, error, outage)
+                return RanWithoutLease(None, error, outage)
             raise
         finally:
             context.remove(placeholder)
-        return Unled(value, None, outage) if decorated.result else value
+        return RanWithoutLease(value, None, outage) if decorated.result else value
 
     return call
 

@@ -525,7 +525,7 @@ class _Call:
                     transient = error.retryable or error.applied == "unknown"
                     if not transient or storage.monotonic() > until or not job.should_retry_write():
                         log.error(
-                            "job.unreported name=%s id=%s step=%s key=%s done=%s error=%s",
+                            "job.outcome_not_saved name=%s id=%s step=%s key=%s done=%s error=%s",
                             call.job, call.id, call.step, call.key, outcome and outcome.done, error, extra=log_fields(),
                         )  # fmt: skip
                         return None

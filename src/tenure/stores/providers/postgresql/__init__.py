@@ -105,8 +105,8 @@ class PostgresStore(Store):
             self._create(schema.SETUP, deadline)
             for (publication,) in self._run(_PUBLICATIONS, deadline):
                 logger.warning(
-                    "store.published publication=%s hint=logical replication stops until the subscribers also have "
-                    "tenure's new tables. Run the SQL from tenure init --print on each subscriber",
+                    "store.tables_published publication=%s hint=logical replication stops until the subscribers "
+                    "also have tenure's new tables. Run the SQL from tenure init --print on each subscriber",
                     publication.decode(errors="replace"),
                 )
             return promises
