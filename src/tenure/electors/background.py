@@ -49,9 +49,9 @@ class Background:
         """Run a coroutine on the loop, in a copy of the caller's context.
 
         Args:
-            drive: creates the coroutine, which must not raise anything except CancelledError.
-            ending: called after the coroutine finishes, to return the run's value or raise its error.
-            waits: returns whether the run is still waiting for its lease. Called on the loop.
+            run_coroutine: creates the coroutine, which must not raise anything except CancelledError.
+            get_result: called after the coroutine finishes, to return the run's value or raise its error.
+            is_waiting: returns whether the run is still waiting for its lease. Called on the loop.
 
         Returns:
             A future that is resolved on a worker thread.

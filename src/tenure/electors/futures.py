@@ -42,7 +42,7 @@ class BackgroundMixin(LeadingMixin):
         """Start a run in a copy of the caller's context.
 
         Args:
-            ending: computes the future's result, either ``ElectorRun.value`` or ``ElectorRun.result``.
+            get_result: computes the future's result, either ``ElectorRun.value`` or ``ElectorRun.result``.
             holder: whether to look up the current holder if the lease is not acquired.
         """
         run: ElectorRun[T] = self._new_run(name)

@@ -41,7 +41,7 @@ class ElectorRun(Generic[T]):
         is_strategic: whether this is a strategic election, in which a run can be skipped even though the lease is free.
         cancelled_on_loss: whether the elector cancelled the work because the lease was lost.
         result_error: the error to raise because the action returned an unsuitable value, such as a coroutine.
-        given_up: the CancelledError or KeyboardInterrupt that interrupted the caller.
+        interruption: the CancelledError or KeyboardInterrupt that interrupted the caller.
     """
 
     # Class-level defaults keep construction cheap, since most runs only change a few of these.
