@@ -28,6 +28,10 @@ BUSY_ROUND_TRIPS: Final = 6
 STALLED_CALLS: Final = 2
 # Additional connections are closed after they have been unused for this long.
 TRIM_AFTER_S: Final = 1.0
+# After a call that fails or takes longer than ``SLOW_CALL_S``, the store counts as slow until it responds quickly, or
+# for at most ``SLOW_STORE_S`` seconds.
+SLOW_CALL_S: Final = 1.0
+SLOW_STORE_S: Final = 10.0
 
 
 class RequestOwner(Protocol):
@@ -45,7 +49,7 @@ class PendingRequest:
     """A request that is queued or in flight.
 
     Attributes:
-        until: the time at which the owner stops waiting for the response.
+        until: the time at which the request times out.
         sent: whether the request was passed to the adapter, and may therefore take effect.
         dropped: whether the owner has abandoned the request.
     """
@@ -101,6 +105,7 @@ class Sender:
         self._in_flight: set[PendingRequest] = set()
         self._busy_since = 0.0
         self._answered_at = self.round_trip_s = 0.0
+        self._slow_until = float("inf")
         self._paused = False
         self._timer: tuple[float, Timer] | None = None
         self._parallel_at: float | None = None
@@ -120,7 +125,9 @@ class Sender:
         now = self._loop.clock()
         if self._in_flight and self._parallel_at is not None:
             self._parallel_at = now
-        if not isinstance(answers[0], Exception):
+        failed = isinstance(answers[0], Exception)
+        self._slow_until = now + SLOW_STORE_S if failed or now - batch[0].sent_at > SLOW_CALL_S else now
+        if not failed:
             self._answered_at = now
             # The estimate falls quickly but rises slowly, so that one slow call is not mistaken for network latency.
             self.round_trip_s = min(now - batch[0].sent_at, self.round_trip_s * 1.5 + 0.005)
@@ -176,8 +183,13 @@ class Sender:
                 self._loop.call_later(TRIM_AFTER_S, self._trim_if_quiet)
             self._parallel_at = now
         self._in_flight.add(batch[0])
+        # A firewall may have silently dropped the idle connections. A timeout makes the adapter close them all, so keep
+        # half of the time for the task's retry. A slow store needs all of the time instead.
+        may_be_dropped = self._answered_at < self._busy_since and self._slow_until <= now
         for pending in batch:
             pending.sent, pending.sent_at = True, now
+            if may_be_dropped:
+                pending.until = min(pending.until, max(now + SLOW_CALL_S, (now + pending.until) / 2))
         self._dispatch(batch)
 
     def _take(self, queue: deque[PendingRequest]) -> list[PendingRequest]:

@@ -25,6 +25,7 @@ with extra("dynamodb"):
         ConnectTimeoutError,
         EndpointConnectionError,
         NoCredentialsError,
+        ReadTimeoutError,
     )
 
 # boto3 only supports a fixed timeout per client. Calls to tenure still return within their own timeout, even if the
@@ -67,6 +68,10 @@ class DynamodbStore(Store):
             return getattr(self._client, operation)(TableName=self._table, **arguments)
         except (EndpointConnectionError, ConnectTimeoutError) as error:
             raise Unavailable(str(error)) from None
+        except ReadTimeoutError:
+            # The other idle connections may be dead too.
+            self.trim()
+            raise
         except NoCredentialsError as error:
             raise AuthenticationError(str(error), "assign an IAM role to the process, or set AWS_PROFILE") from None
         except ClientError as error:
