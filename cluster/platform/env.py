@@ -10,7 +10,6 @@ import contextlib
 import ipaddress
 import queue
 import socket
-import threading
 from collections.abc import Callable, Coroutine
 from typing import Any
 from weakref import WeakSet
@@ -23,6 +22,7 @@ from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import LoopEnv
 from tenure.core.runtime.forks import release_connection_after_fork
+from tenure.core.runtime.threads import DaemonThread
 
 
 def is_numeric(host: str) -> bool:
@@ -45,7 +45,7 @@ class _SyncThread(SyncedWrites):
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._thread = threading.Thread(target=self.run, name="tenure-sync", daemon=True)
+        self._thread = DaemonThread("tenure-sync", self.run)
         self._thread.start()
         loop.add_reader(self.finished, self.report)
 
@@ -151,7 +151,7 @@ class RealEnv(LoopEnv):
         if jobs is None:
             jobs = queue.SimpleQueue()
             try:
-                threading.Thread(target=self._run_jobs, args=(jobs,), name=name, daemon=True).start()
+                DaemonThread(name, self._run_jobs, jobs).start()
             except RuntimeError as error:
                 # The system could not start a thread. The next job will try again.
                 self._loop.call_soon_threadsafe(done, error)

@@ -8,7 +8,6 @@ import contextlib
 import functools
 import os
 import re
-import threading
 from collections.abc import Callable, Coroutine, Iterable
 from typing import TYPE_CHECKING, ParamSpec, cast
 
@@ -16,6 +15,7 @@ from tenure._coordinator import AsyncCoordinator, Coordinator
 from tenure.core import arguments
 from tenure.core.backend import TIMEOUT_S
 from tenure.core.errors import UsageError
+from tenure.core.runtime.threads import DaemonThread
 from tenure.stores import lookup
 
 if TYPE_CHECKING:
@@ -153,7 +153,7 @@ def awaitable(start: Callable[P, Coordinator]) -> Callable[P, Coroutine[None, No
             except concurrent.futures.InvalidStateError:
                 coordinator.close(limit=0)
 
-        threading.Thread(target=run, name="tenure-start", daemon=True).start()
+        DaemonThread("tenure-start", run).start()
         try:
             return (await asyncio.wrap_future(future)).aio
         except (asyncio.CancelledError, GeneratorExit):

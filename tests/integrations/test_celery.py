@@ -320,3 +320,29 @@ def test_documented_task_is_retried_and_finishes_during_warm_shutdown(
             (tmp_path / "may-end").touch()
             assert getattr(next(changes_of_name), "reason", "") == "completed"
         assert worker.process.wait(30) == 0
+
+
+EXCEEDS_TIME_LIMIT = """
+import threading, celery, tenure.recipes, tenure.stores.connect
+
+# With this broker, the pool's processes share a lock, and block SIGTERM while they hold it.
+app = celery.Celery("app", broker="filesystem://")
+app.conf.broker_transport_options = {"data_folder_in": "messages", "data_folder_out": "messages"}
+
+
+@app.task(time_limit=0.5)
+def stuck():
+    with tenure.recipes.Limit(tenure.connect("memory://"), "api", at_most=1):
+        threading.Event().wait()
+"""
+
+
+@pytest.mark.shows("L26")
+def test_worker_survives_hard_time_limits_of_tasks_that_hold_a_limit(tmp_path: Path) -> None:
+    with Reader(tmp_path, PYTHONUNBUFFERED="1") as reader:
+        reader.save("app.py", EXCEEDS_TIME_LIMIT)
+        (tmp_path / "messages").mkdir()
+        reader.run("python -c 'import app; [app.stuck.delay() for _ in range(20)]'")
+        worker = reader.start("exec celery -A app worker -c 2 --prefetch-multiplier 0 -l info")
+        eventually(lambda: worker.printed().count("exceeded for app.stuck") == 20, 60.0, "all tasks have been killed")
+        assert "lease.granted" in worker.printed()

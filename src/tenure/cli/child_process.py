@@ -10,10 +10,11 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 from collections.abc import Sequence
 from pathlib import Path
 from socket import socket
+
+from tenure.core.runtime.threads import DaemonThread
 
 COMMAND_LINE = "tenure.cli.child_process"
 EXIT_PARENT_GONE = 99
@@ -119,7 +120,7 @@ class ChildProcess:
 
 def exit_with_parent() -> None:
     """Start a thread that exits this process as soon as its standard input is closed."""
-    threading.Thread(target=_exit_on_eof, name="tenure-parent", daemon=True).start()
+    DaemonThread("tenure-parent", _exit_on_eof).start()
 
 
 def _exit_on_eof() -> None:

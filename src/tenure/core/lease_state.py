@@ -16,6 +16,7 @@ from tenure.core.errors import LossReason
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.core.runtime.env import Timer
 from tenure.core.runtime.forks import this_process
+from tenure.core.runtime.threads import call_user_code
 
 Confidence = Literal["held", "uncertain", "lost"]
 
@@ -309,7 +310,7 @@ class LostEvent:
 
         def call() -> None:
             if self._lease.was_lost:
-                callback()
+                call_user_code(callback)
 
         return self._add(call)
 

@@ -14,6 +14,7 @@ from tenure.core.errors import CoordinationError, VersionConflictError
 from tenure.core.lease import Lease
 from tenure.core.runtime import logs
 from tenure.core.runtime.steps import without_loop
+from tenure.core.runtime.threads import DaemonThread
 from tenure.jobs.records import (
     SKIPS_KEPT,
     Control,
@@ -108,7 +109,7 @@ class SchedulerListing:
         """Start maintaining the list for as long as ``lease`` is held. Idempotent."""
         if lease is not self._lease:
             self._lease = lease
-            threading.Thread(target=self._maintain, args=(lease,), name="tenure-listing", daemon=True).start()
+            DaemonThread("tenure-listing", self._maintain, lease).start()
 
     def finish(self, ending: Lease | None = None) -> None:
         """Write the queued runs and stop the thread. If ``ending`` is given, do so only if it is the current lease."""

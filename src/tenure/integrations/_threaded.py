@@ -16,6 +16,7 @@ from tenure.core.errors import UsageError
 from tenure.core.runtime.forks import PerProcess
 from tenure.core.runtime.main_thread import when_main_thread_ends
 from tenure.core.runtime.thread_pool import DaemonExecutor
+from tenure.core.runtime.threads import DaemonThread, call_user_code
 from tenure.integrations._application import Application
 from tenure.integrations._environment import check, excluded_names, run_command
 from tenure.integrations._workers import in_each_worker
@@ -47,9 +48,7 @@ class _Runner:
                 return
             began: concurrent.futures.Future[None] = concurrent.futures.Future()
             self._stop, self._stopped = concurrent.futures.Future(), threading.Event()
-            thread = threading.Thread(
-                target=lambda: asyncio.run(self._run(began)), name="tenure application", daemon=True
-            )
+            thread = DaemonThread("tenure application", call_user_code, lambda: asyncio.run(self._run(began)))
             thread.start()
             began.result()
             self._thread = thread

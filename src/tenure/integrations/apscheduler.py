@@ -22,6 +22,8 @@ from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.lease import Lease
 from tenure.core.runtime import logs
 from tenure.core.runtime.extras import extra
+from tenure.core.runtime.thread_pool import DaemonExecutor
+from tenure.core.runtime.threads import DaemonThread
 from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions, require_one_leader
 from tenure.integrations._environment import connect_as_configured
@@ -297,9 +299,7 @@ class _LeaderMixin(BaseScheduler):
         if abs(now - self._swept) > SWEEP_S and self._lease() is lease:
             self._swept = now
             with suppress(RuntimeError):
-                threading.Thread(
-                    target=self._claims.sweep, args=(now - SWEEP_S, lease), name="tenure-sweep", daemon=True
-                ).start()
+                DaemonThread("tenure-sweep", self._claims.sweep, now - SWEEP_S, lease).start()
 
 
 class _View:
@@ -466,9 +466,9 @@ class AsyncIOScheduler(_LeaderMixin, _AsyncIOScheduler):
         return self._round(lease, claim)
 
     @cached_property
-    def _claim_thread(self) -> futures.ThreadPoolExecutor:
+    def _claim_thread(self) -> DaemonExecutor:
         # Use a dedicated thread, because jobs may occupy all threads of the loop's default executor.
-        return futures.ThreadPoolExecutor(1, "tenure-apscheduler")
+        return DaemonExecutor("tenure-apscheduler", 1)
 
     def _forget(self, claim: DueClaim, lease: Lease) -> None:
         self._claim_thread.submit(super()._forget, claim, lease)

@@ -21,6 +21,7 @@ from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.records import Records
 from tenure.core.runtime import logs
 from tenure.core.runtime.extras import extra
+from tenure.core.runtime.threads import DaemonThread
 from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions
 from tenure.integrations._environment import checked, connect_as_configured
@@ -77,7 +78,7 @@ class Scheduler(beat.Scheduler):
         self._ticking = False
         # Whether the last tick sent a task, in which case the broker check can be skipped.
         self._just_sent = False
-        self._watchdog: threading.Timer | None = None
+        self._tick_ended = threading.Event()
         super().__init__(*args, **kwargs)
 
     @property
@@ -100,8 +101,11 @@ class Scheduler(beat.Scheduler):
             return POLL_S
         finally:
             self._ticking = False
-            if self._watchdog is not None:
-                self._watchdog.cancel()
+            self._tick_ended.set()
+
+    def _step_down_if_stuck(self, tick_ended: threading.Event) -> None:
+        if not tick_ended.wait(STUCK_S):
+            self._step_down(f"no task was sent within {STUCK_S:g} s")
 
     def _tick(self, latch: LeaderLatch, args: tuple[Any, ...], kwargs: dict[str, Any]) -> float:
         try:
@@ -214,9 +218,8 @@ class Scheduler(beat.Scheduler):
         if lease is None:
             raise LeaseLostError(f"this beat is no longer the leader for {self._name!r}")
         if self._ticking:
-            self._watchdog = threading.Timer(STUCK_S, self._step_down, [f"no task was sent within {STUCK_S:g} s"])
-            self._watchdog.daemon = True
-            self._watchdog.start()
+            self._tick_ended = threading.Event()
+            DaemonThread("tenure-watchdog", self._step_down_if_stuck, self._tick_ended).start()
         if not self._just_sent:
             self._reach_broker()
             _ = self.producer

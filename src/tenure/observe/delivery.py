@@ -17,6 +17,7 @@ from tenure.core.runtime import logs
 from tenure.core.runtime.env import boot_clock
 from tenure.core.runtime.forks import PerProcess
 from tenure.core.runtime.io_thread import threads_stopped
+from tenure.core.runtime.threads import DaemonThread, call_user_code
 
 log = logs.Logger(__name__)
 
@@ -99,9 +100,7 @@ class _Feed:
     def __init__(self, log_prefix: str, deliver: Callable[[list[Any]], object], on_close: Callable[[], object]) -> None:
         self.entries: queue.SimpleQueue[tuple[object, Any] | threading.Event | _Stop] = queue.SimpleQueue()
         self.done = threading.Event()
-        self.thread = threading.Thread(
-            target=_serve, args=(self.entries, deliver, on_close, self.done), name=f"tenure-{log_prefix}", daemon=True
-        )
+        self.thread = DaemonThread(f"tenure-{log_prefix}", _serve, self.entries, deliver, on_close, self.done)
         self.thread.start()
         weakref.finalize(self, self.entries.put, _Stop()).atexit = False
 
@@ -127,12 +126,12 @@ def _serve(
                 break
             batch.append(entry)
             entry = None
-        deliver([item for _, item in batch])
+        call_user_code(deliver, [item for _, item in batch])
         # Drop the references to the delivered entries before blocking, so that they can be garbage collected.
         del batch
         if entry is None:
             entry = queue_.get()
-    on_close()
+    call_user_code(on_close)
     done.set()
 
 

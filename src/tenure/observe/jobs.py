@@ -20,6 +20,7 @@ from typing import Any, Final, Literal
 from tenure.core.errors import UsageError
 from tenure.core.runtime import logs
 from tenure.core.runtime.forks import PerProcess
+from tenure.core.runtime.threads import call_user_code
 
 __all__ = [
     "JobCall",
@@ -149,7 +150,7 @@ class GuardedObserver:
 
     def _guarded(self, method: str, function: Callable[[], object]) -> Any:
         try:
-            return function()
+            return call_user_code(function)
         except KeyboardInterrupt:
             raise
         except BaseException:

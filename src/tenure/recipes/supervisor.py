@@ -20,6 +20,7 @@ from tenure.core.runtime import logs
 from tenure.core.runtime.forks import exit_forked_child, this_process
 from tenure.core.runtime.io_thread import threads_stopped
 from tenure.core.runtime.steps import settled, without_loop
+from tenure.core.runtime.threads import DaemonThread, call_user_code
 from tenure.core.values import Record
 from tenure.electors import context
 from tenure.electors.aio_latch import AsyncLeaderLatch
@@ -326,7 +327,7 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
         if self._thread is not None:
             raise UsageError("this supervisor has already been started", "create a new supervisor")
         self._closed, self._started_in = threading.Event(), this_process()
-        self._thread = threading.Thread(target=self._run, name=f"tenure-{self._name}", daemon=True)
+        self._thread = DaemonThread(f"tenure-{self._name}", call_user_code, self._run)
         self._thread.start()
 
     def close(self) -> None:
@@ -364,11 +365,11 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
             self._work(key)
 
 
-class _Thread(threading.Thread):
+class _Thread(DaemonThread):
     """Serves one key until it is stopped."""
 
     def __init__(self, supervisor: Supervisor, key: str) -> None:
-        super().__init__(name=f"tenure-{supervisor._name}/{key}", daemon=True)
+        super().__init__(f"tenure-{supervisor._name}/{key}", call_user_code, self._serve)
         self._supervisor = supervisor
         self._key = key
         self._stopped = threading.Event()
@@ -381,7 +382,7 @@ class _Thread(threading.Thread):
     def done(self) -> bool:
         return not self.is_alive()
 
-    def run(self) -> None:
+    def _serve(self) -> None:
         without_loop(self._supervisor._serve(self._lead, self._key))
 
     def _lead(self, name: str) -> None:

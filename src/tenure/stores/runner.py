@@ -25,6 +25,7 @@ from tenure.core.runtime import logs
 from tenure.core.runtime.call_loop import CallLoop
 from tenure.core.runtime.env import Timers
 from tenure.core.runtime.thread_pool import ThreadPool
+from tenure.core.runtime.threads import DaemonThread
 from tenure.stores.lookup import Target
 from tenure.stores.rules.documents import WAKE_ALL, refused
 from tenure.stores.rules.requests import DescribeEpoch, EndTransactions, OutboxCall, Scan, StoreRequest
@@ -91,7 +92,7 @@ class StoreLoop(CallLoop):
         self.active: Callable[[], object] = lambda: None
         self._answered_at = self._failed_at = float("-inf")
         self._accepted = accepted
-        self._threads = ThreadPool("tenure-store", target.max_connections)
+        self._threads = ThreadPool("tenure-store", target.max_connections, user_code=False)
         self._closed = threading.Event()
         self._listener: threading.Thread | None = None
         self._error = ""
@@ -145,7 +146,7 @@ class StoreLoop(CallLoop):
     def listen(self) -> None:
         """Start listening for notifications if the store supports them. This uses an additional connection."""
         if self._listener is None and self.promises is not None and self.promises.wakes == "push" and not self.closing:
-            self._listener = threading.Thread(target=self._listen, name="tenure-store-listener", daemon=True)
+            self._listener = DaemonThread("tenure-store-listener", self._listen)
             self._listener.start()
 
     def receives_remote_messages(self) -> bool:

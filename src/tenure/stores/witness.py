@@ -52,7 +52,7 @@ class StoreWitness(LoopListener):
         self._holding = holding
         self._loop = loop = holding.loop
         self._id = loop.entropy(16)
-        self._threads = ThreadPool("tenure-witness", 1)
+        self._threads = ThreadPool("tenure-witness", 1, user_code=False)
         self._process_monitor: ProcessMonitor | None = None
         holding.client, holding.on_first_use = self._id.hex(), self._register
         loop.post(self._start_monitoring)

@@ -6,13 +6,13 @@ import contextlib
 import importlib
 import os
 import queue
-import threading
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 from tenure.core.errors import Unavailable
+from tenure.core.runtime.threads import DaemonThread
 from tenure.stores import lookup
 from tenure.stores.store import BATCH_MAX_REQUESTS, DOCUMENT_MAX_BYTES, KEY_MAX_BYTES, Document, Read, Seen, Store, Swap
 
@@ -197,8 +197,8 @@ class StoreContract:
         with self.opened(store_url) as store, self.opened(store_url, store.namespace) as other:
             if store.open(TIMEOUT_S).wakes != "push":
                 return
-            listener = threading.Thread(
-                target=store.listen, args=(lambda key, wake: notifications.put((key, wake)),), daemon=True
+            listener = DaemonThread(
+                "tenure-store-listener", store.listen, lambda key, wake: notifications.put((key, wake))
             )
             listener.start()
             assert notifications.get(timeout=TIMEOUT_S) == ("", "")

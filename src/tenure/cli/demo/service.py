@@ -10,6 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple
 
 from tenure.core.runtime.env import boot_clock
+from tenure.core.runtime.threads import DaemonThread
 
 CHARGE_S = 0.025
 
@@ -57,7 +58,7 @@ class PaymentService(ThreadingHTTPServer):
         self.withheld_call: ChargeRequest | None = None
         self._withheld = withheld
         self._closed = threading.Event()
-        threading.Thread(target=self.serve_forever, args=(0.05,), name="tenure-demo-service", daemon=True).start()
+        DaemonThread("tenure-demo-service", self.serve_forever, 0.05).start()
 
     def charge(self, call: ChargeRequest) -> None:
         self.calls.append(call)

@@ -14,6 +14,7 @@ from weakref import WeakSet
 from tenure.core.runtime import logs
 from tenure.core.runtime.env import LoopEnv, new_loop
 from tenure.core.runtime.forks import PerProcess, this_process
+from tenure.core.runtime.threads import DaemonThread
 
 logger = logs.Logger(__name__)
 
@@ -52,7 +53,7 @@ class IoThread(Generic[E_co]):
         self.at_end: Callable[[], Coroutine[Any, Any, None]] | None = None
         self._stopping = False
         self._inactive = threading.Event()
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._thread = DaemonThread(name, self._run)
         try:
             self._thread.start()
         except BaseException:

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Final
 
 from tenure.core.runtime.forks import PerProcess
+from tenure.core.runtime.threads import DaemonThread
 
 QUEUED_MAX: Final = 10_000
 EXIT_S: Final = 1.5
@@ -89,7 +90,7 @@ class BackgroundThread:
             self._report(dropped)
         with self._starting:
             if self._thread is None:
-                self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
+                self._thread = DaemonThread(self._name, self._run)
                 try:
                     self._thread.start()
                 except RuntimeError:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from tenure.core.runtime import logs
+from tenure.core.runtime.threads import DaemonThread, call_user_code
 
 log = logs.Logger(__name__)
 
@@ -31,11 +32,13 @@ class ThreadPool:
     Args:
         name: the name of the threads.
         limit: the maximum number of threads.
+        user_code: whether the jobs run the application's code, and therefore need its signal mask.
     """
 
-    def __init__(self, name: str, limit: int = WORKERS_MAX) -> None:
+    def __init__(self, name: str, limit: int = WORKERS_MAX, *, user_code: bool = True) -> None:
         self._name = name
         self._limit = limit
+        self._user_code = user_code
         self._condition = threading.Condition()
         self._jobs: deque[Job] = deque()
         self._threads: set[threading.Thread] = set()
@@ -58,7 +61,7 @@ class ThreadPool:
                 self._add_thread(job)
 
     def _add_thread(self, job: Job) -> None:
-        thread = threading.Thread(target=self._run, name=self._name, daemon=True)
+        thread = DaemonThread(self._name, self._run)
         self._threads.add(thread)
         try:
             thread.start()
@@ -71,7 +74,10 @@ class ThreadPool:
     def _run(self) -> None:
         while (job := self._next()) is not None:
             try:
-                job()
+                if self._user_code:
+                    call_user_code(job)
+                else:
+                    job()
             except BaseException:
                 log.exception("worker.task_failed pool=%s", self._name)
             # Drop the reference, so that the job's objects are not kept alive while the thread is idle.
@@ -115,9 +121,9 @@ class DaemonExecutor(concurrent.futures.ThreadPoolExecutor):
     It subclasses ``ThreadPoolExecutor`` only because asyncio requires that.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, limit: int = EXECUTOR_THREADS) -> None:
         super().__init__()
-        self._pool = ThreadPool(name, EXECUTOR_THREADS)
+        self._pool = ThreadPool(name, limit)
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> concurrent.futures.Future[Any]:
         future: concurrent.futures.Future[Any] = concurrent.futures.Future()

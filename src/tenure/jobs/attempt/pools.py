@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import queue
 import sys
-import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from types import FrameType
@@ -14,6 +13,7 @@ from typing import Any, Final, Protocol
 
 from tenure.core.runtime.env import boot_clock
 from tenure.core.runtime.steps import without_loop
+from tenure.core.runtime.threads import DaemonThread, call_user_code
 from tenure.jobs.attempt.invocation import Invocation
 
 # How long to wait for a cancelled task to run its ``finally`` blocks, or for a thread to close its connections.
@@ -47,7 +47,7 @@ class CallPool(Protocol):
 class _PoolThread:
     def __init__(self, name: str, around: Around, finished: Callable[[], object]) -> None:
         self.mailbox: queue.SimpleQueue[Invocation | None] = queue.SimpleQueue()
-        self.thread = threading.Thread(target=self._serve, args=(around, finished), name=name, daemon=True)
+        self.thread = DaemonThread(name, self._serve, around, finished)
         self.thread.start()
 
     def _serve(self, around: Around, finished: Callable[[], object]) -> None:
@@ -57,7 +57,7 @@ class _PoolThread:
             with contextlib.suppress(Exception):
                 stack.enter_context(around())
             while (invocation := self.mailbox.get()) is not None:
-                invocation.context.run(without_loop, invocation.perform())
+                call_user_code(invocation.context.run, without_loop, invocation.perform())
                 finished()
 
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.promises import Promises
 from tenure.core.runtime.extras import extra
+from tenure.core.runtime.threads import call_user_code
 from tenure.stores.providers._urls import parts
 from tenure.stores.store import Document, Seen, Store
 
@@ -61,10 +62,14 @@ class DynamodbStore(Store):
             )
         self._table, self._options = found.hosts, found.options
         self._client: Any = None
+        self._credentials: Any = None
 
     def _request(self, operation: str, *expected: str, **arguments: object) -> Any:
         """Call a DynamoDB operation. Errors listed in ``expected`` are returned instead of raised."""
         try:
+            if self._credentials is not None:
+                # Refresh the credentials first, because that may run the profile's ``credential_process``.
+                call_user_code(self._credentials.get_frozen_credentials)
             return getattr(self._client, operation)(TableName=self._table, **arguments)
         except (EndpointConnectionError, ConnectTimeoutError) as error:
             raise Unavailable(str(error)) from None
@@ -96,6 +101,7 @@ class DynamodbStore(Store):
                 session = boto3.Session(
                     region_name=self._options.get("region"), profile_name=self._options.get("profile")
                 )
+                self._credentials = call_user_code(session.get_credentials)
                 self._client = session.client("dynamodb", endpoint_url=self._options.get("endpoint_url"), config=config)
             except (BotoCoreError, ValueError) as error:
                 raise UsageError(str(error), "check region, profile and endpoint_url in the URL") from None

@@ -17,6 +17,7 @@ from urllib.parse import urlencode
 from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.promises import Promises
 from tenure.core.runtime.extras import extra
+from tenure.core.runtime.threads import call_user_code
 from tenure.stores.providers._urls import parts
 from tenure.stores.store import Document, Seen, Store
 
@@ -116,7 +117,7 @@ class KubernetesStore(Store):
         if self._server is None:
             configuration = self._configuration = Configuration()
             try:
-                default = self._configure(configuration)
+                default = call_user_code(self._configure, configuration)
             except Exception as error:
                 # A parser error may quote the file, including its token, so report only the error's type.
                 reason = error if isinstance(error, (ConfigException, OSError)) else type(error).__name__
@@ -147,8 +148,9 @@ class KubernetesStore(Store):
     def _request(self, method: str, path: str, body: object, timeout: float) -> Reply:
         """Send a request, and raise unless the response is a success, a conflict or a missing Lease."""
         assert self._server is not None
-        # ``auth_settings`` also reloads the token if it has been rotated.
-        headers = {each["key"]: each["value"] for each in self._configuration.auth_settings().values() if each["value"]}
+        # ``auth_settings`` also reloads the token if it has been rotated, which may run a credential plugin.
+        settings = call_user_code(self._configuration.auth_settings)
+        headers = {each["key"]: each["value"] for each in settings.values() if each["value"]}
         operation, until = method + path[:1], time.monotonic() + timeout
         reply = self._server.request(method, self._leases + path, body, headers, timeout)
         if reply.status in (401, 403) and operation not in self._allowed:

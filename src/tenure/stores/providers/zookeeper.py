@@ -12,13 +12,13 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import threading
 from collections.abc import Iterator
 from typing import Any, Final
 
 from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.promises import Promises
 from tenure.core.runtime.extras import extra
+from tenure.core.runtime.threads import DaemonThread
 from tenure.stores.connections import Connections
 from tenure.stores.providers._urls import parts
 from tenure.stores.store import Document, Seen, Store
@@ -41,7 +41,7 @@ def _disconnect(client: Any) -> None:
         client.stop()
         client.close()
 
-    thread = threading.Thread(target=stop, name="tenure-store-closer", daemon=True)
+    thread = DaemonThread("tenure-store-closer", stop)
     thread.start()
     thread.join(0.1)
 

@@ -16,6 +16,7 @@ from urllib.parse import quote, unquote
 
 from tenure.core.errors import AuthenticationError, Unavailable, UsageError
 from tenure.core.runtime.extras import extra
+from tenure.core.runtime.threads import DaemonThread
 
 with extra("postgresql"):
     import psycopg
@@ -186,7 +187,7 @@ class PostgresConnection:
         elif psycopg.pq.__impl__ == "python":
             # Before libpq 17, a cancel request blocks without a timeout, so it runs on a thread. Only psycopg's pure
             # Python implementation releases the GIL during the call.
-            thread = threading.Thread(target=_send, args=(self._pq.get_cancel(),), name="tenure-cancel", daemon=True)
+            thread = DaemonThread("tenure-cancel", _send, self._pq.get_cancel())
             thread.start()
             thread.join(CANCEL_TIMEOUT_S)
             if thread.is_alive():
