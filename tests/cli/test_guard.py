@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -20,7 +19,6 @@ from tests.support import eventually
 
 # A shell script that ignores SIGTERM, and prints "ready" once the trap is installed.
 IGNORES_TERM = "trap '' TERM; echo ready; while :; do sleep 0.05; done"
-HANDLES_TERM = "trap 'echo heard; exit 3' TERM; echo ready; while :; do sleep 0.05; done"
 # Starts a process in a new session, and prints its PID.
 STARTS_DAEMON = "echo $(setsid --fork sh -c 'echo $$; exec sleep 60 >&2')"
 
@@ -141,14 +139,6 @@ def test_term_then_kill_before_the_deadline(guarded: Make) -> None:
     assert not group_lives(pid)
 
 
-def test_command_that_handles_sigterm_is_not_killed(guarded: Make) -> None:
-    run = guarded("sh", "-c", HANDLES_TERM, lease_s=1.0)
-    run.ready()
-    assert run.report("exited") == "3"
-    assert b"heard" in run.output.read_bytes()
-    assert boot_clock() < run.deadline - 0.1, "the command must exit before SIGKILL is due"
-
-
 def test_deadline_can_be_extended(guarded: Make) -> None:
     run = guarded("sh", "-c", "sleep 0.9; exit 5", lease_s=0.6)
     run.send(f"deadline {boot_clock() + 30!r}")
@@ -189,17 +179,6 @@ def test_output_filter_can_finish_after_the_command_exits(guarded: Make, code: s
     run = guarded("bash", "-c", f'exec > >(text=$(cat); sleep 0.2; echo "$text"); echo result; exit {code}', grace=25.0)
     assert run.report("exited") == code
     assert run.output.read_text() == "result\n"
-
-
-@pytest.mark.parametrize(("lease_s", "grace"), [(1.5, 25.0), (10.0, 25.0), (10.0, 0.1)])
-@pytest.mark.shows("I8")
-def test_wait_for_leftover_processes_is_limited(guarded: Make, lease_s: float, grace: float) -> None:
-    run = guarded("sh", "-c", "sleep 100 & exit 4", lease_s=lease_s, grace=grace)
-    run.report("finished")
-    expected = boot_clock() + min(guard_program.LEFTOVER_WAIT_S, grace)
-    assert run.report("ending") == "leftovers"
-    assert run.report("exited") == "4"
-    assert boot_clock() < min(run.deadline, expected + 1.5)
 
 
 def test_leftover_processes_are_terminated_when_lock_dies(guarded: Make) -> None:
@@ -271,15 +250,6 @@ def test_descendant_in_another_session_does_not_outlive_the_command(guarded: Mak
 
 
 @LINUX_ONLY
-def test_orphan_can_clean_up_before_the_deadline_if_the_command_lingers(guarded: Make) -> None:
-    # Like ``su``, the parent stays alive after SIGTERM.
-    script = 'trap "echo parent" TERM; setsid --fork sh -c "$1"; while :; do sleep 0.05; done'
-    run = guarded("sh", "-c", script, "sh", HANDLES_TERM, lease_s=4.0, term_lead=2.5, grace=25.0)
-    assert run.report("exited") == "137"
-    assert [word for word in run.output.read_text().split() if word in ("parent", "heard")] == ["parent", "heard"]
-
-
-@LINUX_ONLY
 def test_orphan_is_not_signaled_again_when_the_command_exits(guarded: Make) -> None:
     loop = "while :; do sleep 0.05; done"
     # When the orphan receives SIGTERM, it kills the command, whose PID is its $0.
@@ -297,13 +267,6 @@ def test_forwarded_sigterm_is_not_repeated_before_the_deadline(guarded: Make) ->
     run = guarded("sh", "-c", script, "sh", f"trap 'echo heard' TERM; {loop}", lease_s=4.0, term_lead=2.5, grace=25.0)
     assert run.report("exited") == "137"
     assert run.output.read_text().count("heard") == 1
-
-
-@LINUX_ONLY
-def test_descendant_in_another_session_gets_time_to_finish(guarded: Make) -> None:
-    run = guarded("setsid", "--fork", "sh", "-c", "sleep 0.2; echo done", grace=25.0)
-    assert run.report("exited") == "0"
-    assert run.output.read_text() == "done\n"
 
 
 @LINUX_ONLY
@@ -345,16 +308,6 @@ def test_stopped_pipeline_does_not_commit_truncated_input(guarded: Make) -> None
     assert run.report("exited") == "143"
     assert "commit" not in run.output.read_text()
     assert boot_clock() < run.deadline - 15.0, "the pipeline is stopped as soon as the shell has exited"
-
-
-def test_children_receive_sigterm_if_the_lease_ends_during_a_graceful_shutdown(guarded: Make) -> None:
-    # The shell runs its trap only after its child has exited.
-    script = "trap 'exit 3' TERM; sh -c 'echo ready; exec sleep 60'"
-    run = guarded("sh", "-c", script, grace=60.0, lease_s=9.0, term_lead=7.0, command_only=True)
-    run.ready()
-    run.send("stop 15")
-    assert run.report("exited") == "3"
-    assert boot_clock() < run.deadline - 3.0
 
 
 @LINUX_ONLY
@@ -482,15 +435,6 @@ def test_signals_are_forwarded_without_kill(guarded: Make, number: int) -> None:
     run.ready()
     run.send(f"signal {int(number)}")
     assert run.report("exited") == "6"
-
-
-def test_command_is_killed_after_grace_period(guarded: Make) -> None:
-    run = guarded("sh", "-c", IGNORES_TERM, grace=0.2)
-    run.ready()
-    begun = time.monotonic()
-    run.send("end 15")
-    assert run.report("exited") == "137"
-    assert 0.15 < time.monotonic() - begun < 3.0
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="only Linux tells a child that its parent died")

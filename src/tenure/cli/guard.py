@@ -36,6 +36,7 @@ The guard never blocks on stderr, because the process that reads it may have sta
 from __future__ import annotations
 
 import contextlib
+import enum
 import functools
 import os
 import select
@@ -56,6 +57,7 @@ _MAX_SLEEP_S = 0.5
 _REAP_TIMEOUT_S = 2.0
 _SHORT_WAIT_S = 0.5
 _LATE = -1
+_NEVER = float("inf")
 
 
 def clock() -> float:
@@ -173,61 +175,134 @@ def session_is_alive(session: int) -> bool:
     return bool(members or running(session))
 
 
-class Guard:
-    """Runs one command, and makes sure that it does not outlive a deadline.
+class GuardPhase(enum.IntEnum):
+    """How far the guard has got with stopping the command. It may skip phases, but never goes back."""
+
+    RUNNING = enum.auto()
+    LEFTOVERS = enum.auto()  # The command has exited on its own, and its children get a moment to finish.
+    GRACEFUL = enum.auto()  # The grace period has begun, but only the command has been signaled.
+    TERMINATING = enum.auto()  # The whole session has been signaled.
+    KILLING = enum.auto()
+
+
+class Recipient(enum.Enum):
+    """The processes that a signal is sent to."""
+
+    SESSION = enum.auto()
+    ORPHANS = enum.auto()  # Processes in other sessions whose parents have exited.
+    DESCENDANTS = enum.auto()  # Processes in other sessions, except the orphans that were already signaled.
+    ALL = enum.auto()
+
+
+class State:
+    """Everything that determines which signals are due. Times are according to ``clock``.
 
     Args:
-        control: the read end of the pipe from the parent process, ``tenure lock``.
-        status: the write end of the pipe to the parent process.
-        deadline: the time, according to ``clock``, by which all of the command's processes must have exited.
+        deadline: the time by which all of the command's processes must have exited.
         term_lead: how many seconds before the deadline SIGTERM is sent.
         kill_lead: how many seconds before the deadline SIGKILL is sent.
         grace: the seconds between a termination request and SIGKILL. SIGKILL comes sooner if the deadline is near.
         keep_daemons: whether to leave daemons running, as described above.
-        command_only: whether forwarded signals go only to the command, so that it can let its children finish.
 
     Attributes:
         code: the command's exit status as a shell would report it, or None while it is running.
-        outlived: whether a process could not be killed and may still be running.
+        ending_at: when the grace period began.
+        stop_signal: the signal that the guard itself has received, or 0.
+        signaled: the recipients of the earlier decisions.
     """
 
-    def __init__(
-        self,
-        control: int,
-        status: int,
-        deadline: float,
-        term_lead: float,
-        kill_lead: float,
-        grace: float,
-        keep_daemons: bool,
-        command_only: bool,
-    ) -> None:
-        self.control: int | None = control
-        self.status = status
+    phase = GuardPhase.RUNNING
+    code: int | None = None
+    exited_at = ending_at = killed_at = _NEVER
+    stop_signal = 0
+    session_ended = False
+    signaled: frozenset[Recipient] = frozenset()
+
+    def __init__(self, deadline: float, term_lead: float, kill_lead: float, grace: float, keep_daemons: bool) -> None:
         self.deadline = deadline
         self.term_lead = term_lead
         self.kill_lead = kill_lead
         self.grace = grace
         self.keep_daemons = keep_daemons
+
+    @property
+    def ending(self) -> bool:
+        return self.phase >= GuardPhase.GRACEFUL
+
+    @property
+    def terminate_at(self) -> float:
+        return self.deadline - self.term_lead
+
+    @property
+    def orphans_at(self) -> float:
+        """When the deadline is too close to keep waiting for a command such as ``su`` to exit."""
+        return self.deadline - (self.term_lead + self.kill_lead) / 2
+
+    @property
+    def kill_at(self) -> float:
+        return min(self.ending_at + self.grace, self.deadline - self.kill_lead)
+
+
+def decide(state: State, now: float) -> dict[Recipient, int]:
+    """Return the signals that are due, in the order in which to send them. This function has no side effects."""
+    due: dict[Recipient, int] = {}
+    if number := _session_signal(state, now):
+        due[Recipient.SESSION] = number
+    elif not state.ending:
+        return due
+    # Send SIGTERM to processes whose parents can no longer forward it. Many programs abort on a second one.
+    if not state.keep_daemons and Recipient.DESCENDANTS not in state.signaled:
+        if state.session_ended:
+            due[Recipient.DESCENDANTS] = signal.SIGTERM
+        elif Recipient.ORPHANS not in state.signaled and state.orphans_at <= now < state.kill_at:
+            due[Recipient.ORPHANS] = signal.SIGTERM
+    # SIGKILL is repeated, because a process may have created a new process group since the last one.
+    if now >= state.kill_at:
+        due[Recipient.ALL] = signal.SIGKILL
+    return due
+
+
+def _session_signal(state: State, now: float) -> int:
+    """Return the signal that is due for the whole session, or 0."""
+    expiring = now >= state.terminate_at
+    if state.phase is GuardPhase.RUNNING:
+        return signal.SIGTERM if expiring else state.stop_signal
+    if state.phase is GuardPhase.LEFTOVERS:
+        # The remaining children would otherwise run without a lease.
+        waited = now >= state.exited_at + min(LEFTOVER_WAIT_S, state.grace)
+        return signal.SIGTERM if expiring or waited or state.stop_signal else 0
+    if state.phase is GuardPhase.GRACEFUL:
+        # Signal whole process groups. If the members of a pipeline were stopped one by one, the consumer could take
+        # the producer's exit for the end of its input, and commit truncated data.
+        return signal.SIGTERM if expiring or state.code is not None else 0
+    return 0
+
+
+class Guard:
+    """Runs one command, keeps its ``State`` up to date, and sends the signals that ``decide`` returns.
+
+    Args:
+        control: the read end of the pipe from the parent process, ``tenure lock``.
+        status: the write end of the pipe to the parent process.
+        command_only: whether forwarded signals go only to the command, so that it can let its children finish.
+
+    Attributes:
+        outlived: whether a process could not be killed and may still be running.
+    """
+
+    def __init__(self, control: int, status: int, state: State, command_only: bool) -> None:
+        self.control: int | None = control
+        self.status = status
+        self.state = state
         self.command_only = command_only
         self.pid = 0
-        self.code: int | None = None
-        self.ending_at: float | None = None
-        self.killed_at: float | None = None
         self.outlived = False
-        self.stop_signal = 0
         self._pending = b""
         self._queued_signals: list[int] = []
         self._is_subreaper = False
         self._childless = False
-        self._descendants_signalled = False
-        self._signalled_orphans: set[int] | None = None
-        # Whether a shutdown has begun in which only the command has been signalled so far.
-        self._graceful = False
+        self._signaled_orphans: set[int] = set()
         self._keyboard_interrupt = False
-        self._exited_at = 0.0
-        self._session_ended = False
-        self._scan_s = 0.0
         self._survivor = 0
         self._stderr_thread: threading.Thread | None = None
         self._wake_read, self._wake_write = os.pipe()
@@ -291,10 +366,10 @@ class Guard:
         return int(problem) if problem else 0
 
     def _is_time_to_terminate(self) -> bool:
-        return clock() >= self.deadline - self.term_lead
+        return clock() >= self.state.terminate_at
 
     def _on_stop_signal(self, number: int, _frame: object) -> None:
-        self.stop_signal = number
+        self.state.stop_signal = number
 
     def _exec_command(self, command: list[str], guard: int, error_write: int) -> None:
         """Replace this child process with the command. Never returns."""
@@ -324,11 +399,11 @@ class Guard:
             self._kill_all()
             self._reap()
             now = clock()
-            if self.code is not None:
+            if self.state.code is not None:
                 until = now + _REAP_TIMEOUT_S if until is None else until
                 self.outlived = self._session_is_alive() or self._has_descendants_to_stop()
                 if now >= until or not self.outlived:
-                    return self.code
+                    return self.state.code
             time.sleep(0.005)
 
     def watch(self) -> int:
@@ -336,73 +411,54 @@ class Guard:
 
         Returns the command's exit status, which is 128 + n if it was killed by signal n.
         """
+        state = self.state
         while True:
             begun = clock()
             self._reap()
-            interrupted = self.ending_at is not None or self.stop_signal or self._keyboard_interrupt
-            if self.keep_daemons and self.code == 0 and not interrupted:
-                return self.code
-            if self.code is not None and not self._session_is_alive():
+            interrupted = state.ending or state.stop_signal or self._keyboard_interrupt
+            if state.keep_daemons and state.code == 0 and not interrupted:
+                return state.code
+            if state.code is not None and not self._session_is_alive():
                 if not self._has_descendants_to_stop():
-                    return self.code
-                self._session_ended = True
+                    return state.code
+                state.session_ended = True
             now = clock()
-            self._request_termination(now)
-            if self.ending_at is not None and now >= self._kill_at():
-                self.killed_at = now if self.killed_at is None else self.killed_at
-                if self.code is None:
-                    # Kill the main process group first, because scanning /proc is slow when there are thousands of
-                    # processes.
-                    self._send(signal.SIGKILL)
-                # Repeat this on every pass, because a process may have created a new process group since the last one.
-                self._kill_all()
-                if now >= self.killed_at + _REAP_TIMEOUT_S and self._should_give_up(now) and self.code is not None:
-                    self.outlived = True
-                    return self.code
-            self._scan_s = clock() - begun
-            self._sleep(clock())
+            due = decide(state, now)
+            for recipient, number in due.items():
+                self._signal(recipient, number, now)
+            overdue = Recipient.ALL in due and now >= state.killed_at + _REAP_TIMEOUT_S
+            if overdue and self._should_give_up(now) and state.code is not None:
+                self.outlived = True
+                return state.code
+            self._sleep(clock() - begun)
 
-    def _request_termination(self, now: float) -> None:
-        """Send the signals that are due before SIGKILL."""
-        if self.ending_at is None:
-            if self.code is not None:
-                # The command has exited. Stop its remaining children, which would otherwise run without a lease.
-                waited = now >= self._exited_at + min(LEFTOVER_WAIT_S, self.grace)
-                if waited or self.stop_signal or self._is_time_to_terminate():
-                    self._end(signal.SIGTERM, "leftovers")
-            elif self._is_time_to_terminate():
-                self._end(signal.SIGTERM, "lease")
-            elif self.stop_signal:
-                self._end(self.stop_signal, "signal")
-        elif self._graceful and (self.code is not None or self._is_time_to_terminate()):
-            # Signal whole process groups. If the members of a pipeline were stopped one by one, the consumer could take
-            # the producer's exit for the end of its input, and commit truncated data.
-            self._end(signal.SIGTERM, "signal")
-        if self.ending_at is not None and not self.keep_daemons and not self._descendants_signalled:
-            self._terminate_other_sessions(now)
-
-    def _terminate_other_sessions(self, now: float) -> None:
-        """Send SIGTERM to processes whose parents can no longer forward it. Many programs abort on a second one."""
-        groups: set[int] = set()
-        if self._session_ended:
-            self._descendants_signalled = True
-            groups = descendant_groups() - (self._signalled_orphans or set())
-        elif self._signalled_orphans is None and self._orphans_at() <= now < self._kill_at():
-            groups = self._signalled_orphans = descendant_groups(recursive=False, skip_session=self.pid)
-        _signal_groups(groups, (signal.SIGTERM, signal.SIGCONT))
-
-    def _orphans_at(self) -> float:
-        """Return when the deadline is too close to keep waiting for a command such as ``su`` to exit."""
-        return self.deadline - (self.term_lead + self.kill_lead) / 2
+    def _signal(self, recipient: Recipient, number: int, now: float) -> None:
+        state = self.state
+        state.signaled |= {recipient}
+        if recipient is Recipient.SESSION:
+            why = "lease" if now >= state.terminate_at else "signal"
+            self._end(number, "leftovers" if state.phase is GuardPhase.LEFTOVERS else why)
+        elif recipient is Recipient.ORPHANS:
+            self._signaled_orphans = descendant_groups(recursive=False, skip_session=self.pid)
+            _signal_groups(self._signaled_orphans, (number, signal.SIGCONT))
+        elif recipient is Recipient.DESCENDANTS:
+            _signal_groups(descendant_groups() - self._signaled_orphans, (number, signal.SIGCONT))
+        else:
+            state.phase = GuardPhase.KILLING
+            state.killed_at = min(state.killed_at, now)
+            if state.code is None:
+                # Kill the main process group first, because scanning /proc is slow with thousands of processes.
+                self._send(number)
+            self._kill_all()
 
     def _kill_all(self) -> None:
         self._signal_session(signal.SIGKILL)
-        if not self.keep_daemons:
+        if not self.state.keep_daemons:
             _signal_groups(descendant_groups(), (signal.SIGKILL,))
 
     def _signal_session(self, *numbers: int) -> None:
         # The id of a session that has ended may be reused by an unrelated process.
-        if not self._session_ended:
+        if not self.state.session_ended:
             signal_all(self.pid, *numbers)
 
     def _should_give_up(self, now: float) -> bool:
@@ -410,30 +466,28 @@ class Guard:
 
         The guard keeps trying for as long as the parent process can renew the lease.
         """
-        if self._session_ended:
+        if self.state.session_ended:
             return True  # What remains may be another user's daemon, which would never exit.
         members = running(self.pid)
         if members and not self._survivor:
             self._survivor = min(members)
             self.report(f"survived {self._survivor}")
         # Without a usable /proc, the remaining process may be a zombie that never goes away, so give up.
-        return members is None or (not members and proc_hides_processes()) or now >= self.deadline
+        return members is None or (not members and proc_hides_processes()) or now >= self.state.deadline
 
-    def _kill_at(self) -> float:
-        assert self.ending_at is not None
-        return min(self.ending_at + self.grace, self.deadline - self.kill_lead)
-
-    def _sleep(self, now: float) -> None:
+    def _sleep(self, scan_s: float) -> None:
+        state = self.state
+        now = clock()
         sleep_s = _MAX_SLEEP_S
-        if self.killed_at is not None or self.code is not None:
+        if state.phase is GuardPhase.KILLING or state.code is not None:
             # There is no notification when a session becomes empty, so poll, using at most 10% of the time.
-            sleep_s = min(max(0.02, 10 * self._scan_s), sleep_s)
-        if self.killed_at is None:
-            next_step = self.deadline - self.term_lead if self.ending_at is None else self._kill_at()
-            if self._graceful:
-                next_step = min(next_step, self.deadline - self.term_lead)
-            if now < self._orphans_at():
-                next_step = min(next_step, self._orphans_at())
+            sleep_s = min(max(0.02, 10 * scan_s), sleep_s)
+        if state.phase is not GuardPhase.KILLING:
+            next_step = min(
+                state.terminate_at if state.phase < GuardPhase.TERMINATING else _NEVER,
+                state.orphans_at if now < state.orphans_at else _NEVER,
+                state.kill_at if state.ending else _NEVER,
+            )
             sleep_s = min(max(next_step - now, 0.001), sleep_s)
         self._listen(sleep_s)
 
@@ -449,18 +503,18 @@ class Guard:
         data = os.read(control, 4096)
         if not data:
             self.control = None
-            if self.ending_at is None:
+            if not self.state.ending:
                 self._end(signal.SIGTERM, "orphaned")
                 self.warn("the process that held the lease was killed; terminating its command")
             else:
                 # The parent was killed while the command was shutting down, so skip the rest of the grace period.
-                self.grace = 0.0
+                self.state.grace = 0.0
             return
         *lines, self._pending = (self._pending + data).split(b"\n")
         for line in lines:
             word, _, value = line.partition(b" ")
             if word == b"deadline":
-                self.deadline = float(value)
+                self.state.deadline = float(value)
             elif word == b"signal":
                 self._keyboard_interrupt |= int(value) in (signal.SIGINT, signal.SIGQUIT)
                 self._send(int(value))
@@ -473,36 +527,36 @@ class Guard:
         """Begin a graceful shutdown, or repeat its signal."""
         self._send(number)
         self._send(signal.SIGCONT)
-        if self.ending_at is None:
-            self.ending_at = clock()
-            self._graceful = True
-            self.report("ending signal")
+        self._advance(GuardPhase.GRACEFUL, "signal")
 
     def _end(self, number: int, why: str) -> None:
         """Signal the whole session, and start the grace period unless it has already started."""
-        self._graceful = False
         if not self.pid:
             self._queued_signals.append(number)
         else:
             # A stopped process handles no signal except SIGKILL until it is resumed, so also send SIGCONT.
             self._signal_session(number, signal.SIGCONT)
-        if self.ending_at is None:
-            self.ending_at = clock()
+        self._advance(GuardPhase.TERMINATING, why)
+
+    def _advance(self, phase: GuardPhase, why: str) -> None:
+        if not self.state.ending:
+            self.state.ending_at = clock()
             self.report(f"ending {why}")
+        self.state.phase = max(self.state.phase, phase)
 
     def _send(self, number: int) -> None:
         """Send a signal to the command's process group as a terminal does, unless ``command_only`` applies."""
         if not self.pid:
             self._queued_signals.append(number)
         elif self.command_only and number not in (signal.SIGKILL, signal.SIGCONT):
-            if self.code is None:
+            if self.state.code is None:
                 with contextlib.suppress(PermissionError):
                     os.kill(self.pid, number)
-        elif not self._session_ended:
+        elif not self.state.session_ended:
             _signal_groups({self.pid}, (number,))
 
     def _session_is_alive(self) -> bool:
-        if self._childless or self._session_ended:
+        if self._childless or self.state.session_ended:
             return False
         found = session_is_alive(self.pid)
         if not found:
@@ -511,7 +565,7 @@ class Guard:
         return found
 
     def _has_descendants_to_stop(self) -> bool:
-        return self._is_subreaper and not self._childless and not self.keep_daemons
+        return self._is_subreaper and not self._childless and not self.state.keep_daemons
 
     def _reap(self) -> None:
         while True:
@@ -526,12 +580,13 @@ class Guard:
                 return
             if pid == self.pid:
                 code = os.waitstatus_to_exitcode(status)
-                self.code = 128 - code if code < 0 else code
-                self._exited_at = clock()
-                if self.stop_signal:
-                    self.report(f"interrupted {self.stop_signal}")
-                elif self.ending_at is None:
-                    self.report(f"finished {self.code}")
+                self.state.code = 128 - code if code < 0 else code
+                self.state.exited_at = clock()
+                self.state.phase = max(self.state.phase, GuardPhase.LEFTOVERS)
+                if self.state.stop_signal:
+                    self.report(f"interrupted {self.state.stop_signal}")
+                elif not self.state.ending:
+                    self.report(f"finished {self.state.code}")
 
 
 def _write_to_stderr(line: bytes) -> None:
@@ -543,7 +598,7 @@ def main(argv: list[str]) -> int:
     control, status = int(argv[0]), int(argv[1])
     deadline, term_lead, kill_lead, grace = map(float, argv[2:6])
     keep_daemons, command_only = (flag == "True" for flag in argv[6:8])
-    guard = Guard(control, status, deadline, term_lead, kill_lead, grace, keep_daemons, command_only)
+    guard = Guard(control, status, State(deadline, term_lead, kill_lead, grace, keep_daemons), command_only)
     try:
         problem = guard.start(argv[8:])
         if problem:
