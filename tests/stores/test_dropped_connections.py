@@ -35,14 +35,18 @@ pytestmark = pytest.mark.shows("L27")
 def test_call_on_an_idle_connection_leaves_time_for_a_retry(
     answer: object, took_s: float, idle_s: float, timeout_s: float, expected_s: float
 ) -> None:
-    now, owner = 1.0, Mock()
+    now, owner = 1.0, Mock(stuck_after_s=1.0)
     sender = Sender(Mock(clock=lambda: now), Mock(), Mock(), batches=True)
+    # Another connection hangs throughout.
+    sender.limit = 5
+    sender.add(PendingRequest(owner, Read("a"), now + 5))
+    now += 1
     first = PendingRequest(owner, Read("a"), now + 5)
     second = PendingRequest(owner, Read("a"), now + took_s + idle_s + timeout_s)
     sender.add(first)
     assert first.until == now + 5, "the first call has to open a connection"
     if not idle_s:
-        sender.add(second)
+        owner.delivered = lambda *_: sender.add(second)
     now += took_s
     sender.finished([first], [answer])
     if idle_s:

@@ -138,9 +138,10 @@ class Sender:
                     pending.owner.delivered(pending, answer)
         finally:
             self._paused = False
-        self._pump()
+        self._pump(idle=False)
 
-    def _pump(self) -> None:
+    def _pump(self, *, idle: bool = True) -> None:
+        """Start the calls that may start. Unless ``idle``, the first one gets a connection that was just in use."""
         if self._paused:
             return
         for queue in (self._urgent, self._ordinary):
@@ -148,7 +149,8 @@ class Sender:
                 if queue[0].dropped:
                     queue.popleft()
                 elif self._may_start(queue[0].owner):
-                    self._start(queue)
+                    self._start(queue, idle)
+                    idle = True
                 else:
                     break
 
@@ -176,7 +178,7 @@ class Sender:
         self._timer = None
         self._pump()
 
-    def _start(self, queue: deque[PendingRequest]) -> None:
+    def _start(self, queue: deque[PendingRequest], idle: bool) -> None:
         batch, now = self._take(queue), self._loop.clock()
         if self._in_flight:
             if self._parallel_at is None:
@@ -185,7 +187,7 @@ class Sender:
         self._in_flight.add(batch[0])
         # A firewall may have silently dropped the idle connections. A timeout makes the adapter close them all, so keep
         # half of the time for the task's retry. A slow store needs all of the time instead.
-        may_be_dropped = self._answered_at < self._busy_since and self._slow_until <= now
+        may_be_dropped = idle and self._slow_until <= now
         for pending in batch:
             pending.sent, pending.sent_at = True, now
             if may_be_dropped:
