@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from unittest.mock import patch
 
+from tenure.cluster.protocol.limits import EVENTS_KEPT_MAX_BYTES
 from tenure.cluster.server import events
 from tenure.cluster.storage import Durability
 from tests.simulation.cluster.faults import Faults
@@ -53,7 +54,7 @@ def play(profile: str, seed: int) -> Counter[str]:
         return run(seed, 12.0, history=history, injector=partial(PowerCuts, written_back=False)).counts
     if profile == "watchers":
         # In about half of the runs, the nodes keep so few events that watchers fall behind.
-        with patch.object(events, "EVENTS_KEPT_MAX_BYTES", 4_000 if seed % 2 else events.EVENTS_KEPT_MAX_BYTES):
+        with patch.object(events, "EVENTS_KEPT_MAX_BYTES", 4_000 if seed % 2 else EVENTS_KEPT_MAX_BYTES):
             return run(seed, 8.0, history=history, injector=Watched).counts
     return run(seed, history=history, work=profile).counts
 

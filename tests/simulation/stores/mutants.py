@@ -82,7 +82,7 @@ MUTANTS = {
     ),
     "no grace period": Mutant(patched(Grace, "left", _no_grace), partial(play, "lost-writes"), SAFETY, seed=5),
     "deadline not limited by grace": Mutant(
-        patched(Grace, "trust_s", lambda _, epoch: 1000000.0), partial(play, "lost-writes"), SAFETY, seed=9
+        patched(Grace, "trust_s", lambda _, epoch: 1e6), partial(play, "lost-writes"), SAFETY, seed=9
     ),
     "tokens from a plain counter": Mutant(
         patched(Documents, "number_after", lambda _, last: last + 1), partial(play, "lost-writes"), SAFETY
@@ -118,7 +118,7 @@ MUTANTS = {
         patched(GrantRules, "_end_transactions", _wait_for_transactions), partial(play, "store-clock"), LIVENESS
     ),
     "a dead waiter keeps its turn": Mutant(
-        patched(waiters, "TURN_S", 1000000.0), partial(play, "store-clock"), LIVENESS, seed=6
+        patched(waiters, "TURN_S", 1e6), partial(play, "store-clock"), LIVENESS, seed=6
     ),
     "a killed writer blocks its lease": Mutant(
         _unlimited_writes, partial(play, "killed-writer"), LIVENESS + "'one' was not granted again", seed=7

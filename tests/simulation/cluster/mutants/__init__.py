@@ -80,7 +80,7 @@ FOUND_AT: dict[str, tuple[int, str]] = {
     "vote right after the start": (0, _MEMORY),
     "without leader_stickiness": (0, f"{_MEMORY}|Violation: .* \\(E3\\)"),
     "without keep_matching_entries": (17, r"Violation: .* was removed from its Raft group"),
-    "without no_rewind": (13, _DISAGREE),
+    "without no_rewind": (38, _DISAGREE),
     "without keep_matching_entries and no_rewind": (
         1,
         _DISAGREE + r"|Violation: .* stopped itself: .*cannot delete entry \d+ because it is committed",
@@ -91,7 +91,7 @@ FOUND_AT: dict[str, tuple[int, str]] = {
     "without members_from_log": (12, f"{_DISAGREE}|Violation: .* was removed from its Raft group"),
     "consistent read from memory": (2, _READ),
     "leader counts itself before its sync": (59, f"{_DIVERGED}|{_READ}"),
-    "without startup_recovery": (10, f"{_DIVERGED}|{_DISAGREE}"),
+    "without startup_recovery": (14, f"{_DIVERGED}|{_DISAGREE}"),
     "without step_down": (0, r"Violation: .* started an election that no other node noticed"),
     "queue kept after the reign": (12, f"{_ENDED}|{_TAKEN}|Violation: .* requests of an earlier epoch are queued"),
     "retry answered without remaining": (2, _COUNTS),
