@@ -544,14 +544,23 @@ def test_mistake_in_the_function_fails_the_run_immediately(
     assert (state.state, error in str(state.error)) == ("failed", True)
 
 
+@pytest.mark.quick
 def test_function_cannot_swallow_the_end_of_an_attempt(tenure_local: tenure.Coordinator) -> None:
-    @tenure.job(tenure_local, "job")
-    def job(run: Run) -> None:
-        for name, do in (("charge", lambda key: 1 / 0), ("receipt", kill)):
-            with contextlib.suppress(BaseException):
-                run.step(name, do)
+    receipts = Charges()
 
-    assert job.run("a").error == "ZeroDivisionError: division by zero"
+    def refused(key: str) -> None:
+        raise tenure.NotDone("no funds")
+
+    @tenure.job(tenure_local, "job")
+    def job(run: Run, name: str) -> None:
+        with contextlib.suppress(BaseException):
+            run.step(name, refused)
+        with contextlib.suppress(BaseException):
+            run.step("receipt", receipts)
+
+    assert "no funds" in str(job.run("a", "charge").error)
+    assert "the name of a step" in str(job.run("b", "").error)
+    assert not receipts.effects
 
 
 # Schedules.

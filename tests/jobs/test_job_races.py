@@ -41,6 +41,16 @@ def test_merged_intent_stays_unknown_when_later_calls_are_rejected(tenure_fake: 
     assert attempt(kill) == "in_doubt"
 
 
+@pytest.mark.quick
+def test_late_result_is_used_after_older_intents_were_merged(tenure_fake: FakeCoordinator) -> None:
+    """The third call's worker is frozen while a fourth call is made, and then reports that it succeeded."""
+    failing = stepping(tenure_fake, lambda key: 1 / 0, key_ttl=100)
+    for _ in range(2):
+        failing.run("a")
+    stepping(tenure_fake, frozen(tenure_fake, lambda: failing.run("a"), str), key_ttl=100).run("a")
+    assert failing.run("a").state == "done"
+
+
 def test_key_ttl_counts_from_a_call_that_is_no_longer_stored(tenure_fake: FakeCoordinator) -> None:
     job = stepping(tenure_fake, lambda key: 1 / 0, key_ttl=100)
     for _ in range(5):

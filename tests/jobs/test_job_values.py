@@ -181,6 +181,31 @@ def test_operator_supplies_a_result_that_cannot_be_fetched_again(tenure_fake: Fa
     assert (shop.job.run("a").state, len(shop.keys), shop.receipts) == ("done", 1, ["charged ch_1"])
 
 
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("event", "calls", "duplicates"), [("key expired", 1, 0), ("lease lost", 1, 0), ("key expires during call", 2, 1)]
+)
+def test_fetching_a_result_again_never_hides_a_duplicate(
+    tenure_fake: FakeCoordinator, event: str, calls: int, duplicates: int
+) -> None:
+    shop = Shop(tenure_fake, key_ttl=10)
+
+    def charge(key: str) -> None:
+        shop.keys.append(key)
+        tenure_fake.clock.advance(11)
+
+    @tenure.job(tenure_fake, "job", **QUICK)
+    def later_release(run: Run) -> None:
+        if event == "key expired":
+            tenure_fake.clock.advance(11)
+        elif event == "lease lost":
+            tenure_fake.lose("job/job/a")
+        run.step("charge", charge, key_ttl=DAY)
+
+    later_release.run("a")
+    assert (len(shop.keys), len(tenure_fake.jobs.duplicates())) == (calls, duplicates)
+
+
 def test_run_that_does_not_use_a_missing_result_finishes(tenure_local: tenure.Coordinator) -> None:
     @tenure.job(tenure_local, "job", **QUICK)
     def job(run: Run) -> object:

@@ -60,6 +60,7 @@ def test_keyed_step_continues_while_its_key_is_valid(tenure_fake: FakeCoordinato
     assert (tenure_fake.jobs.run("job", "a").state, keys) == (state, keys[:1] * (2 if state == "done" else 1))
 
 
+@pytest.mark.quick
 def test_key_counts_from_an_intent_that_is_older_than_the_backup(tenure_fake: FakeCoordinator) -> None:
     def times_out(key: str) -> None:
         calls.append(key)
@@ -72,7 +73,8 @@ def test_key_counts_from_an_intent_that_is_older_than_the_backup(tenure_fake: Fa
     backup = Backup(tenure_fake)
     tenure_fake.clock.advance(0.6 * DAY)
     backup.restore()
-    work(job)
+    # A longer key_ttl in a later release does not apply to a key that was already sent.
+    work(stepping(tenure_fake, times_out, key_ttl=7 * DAY))
     assert (only(tenure_fake).state, len(calls)) == ("in_doubt", 1)
 
 

@@ -38,6 +38,19 @@ def test_grant_after_cancellation_is_abandoned() -> None:
     simulate(scenario)
 
 
+@pytest.mark.quick
+def test_grant_is_abandoned_if_cancelled_during_its_confirmation() -> None:
+    async def scenario(world: World) -> None:
+        for code in (Op.ACQUIRE, Op.CHECK):
+            world.cluster.once(code, Fate(late_s=0.7))
+        task = asyncio.ensure_future(world.aio.acquire("job", lease_time=3))
+        await world.until(lambda: world.cluster.of(Op.CHECK))
+        await cancelled(task)
+        await world.until(lambda: world.cluster.table.lease_count == 0, within_s=1)
+
+    simulate(scenario)
+
+
 @pytest.mark.shows("A1")
 def test_cancelled_wait_leaves_queue() -> None:
     async def scenario(world: World) -> None:

@@ -246,10 +246,12 @@ def test_lost_lease_is_freed_although_session_continues() -> None:
 
 
 @pytest.mark.shows("A11")
-def test_renewal_is_retried_soon_after_lost_reply() -> None:
+@pytest.mark.quick
+@pytest.mark.parametrize("fate", [SEVERED_AFTER, Fate(answer=[int(Status.BAD_REQUEST)])], ids=["lost", "refused"])
+def test_failed_renewal_is_retried_soon(fate: Fate) -> None:
     async def scenario(world: World) -> None:
         lease = await held(world, "job", 3)
-        world.cluster.once(Op.SESSION_RENEW, SEVERED_AFTER)
+        world.cluster.once(Op.SESSION_RENEW, fate)
         await world.until(lambda: len(world.cluster.of(Op.SESSION_RENEW)) >= 2)
         first, second = world.cluster.of(Op.SESSION_RENEW)[:2]
         assert second.at - first.at < 0.3

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tenure._connect_raft import raft_of
-from tenure.cluster.protocol.codes import Op
+from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.errors import Indeterminate
 from tests.cluster.client.fake_cluster import LOST_REPLY, Fate, Request
 from tests.cluster.client.support import World, simulate
@@ -55,23 +55,34 @@ def test_a_revocation_is_pushed() -> None:
     simulate(scenario)
 
 
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    "fate", [Fate(late_s=1.0), LOST_REPLY, Fate(answer=[int(Status.BAD_REQUEST)])], ids=["late", "lost", "refused"]
+)
+@pytest.mark.parametrize("others_late_s", [0.0, 1.2])
 @pytest.mark.shows("I8")
-def test_a_renewal_does_not_extend_a_revoked_lease() -> None:
+def test_a_renewal_does_not_extend_a_revoked_lease(fate: Fate, others_late_s: float) -> None:
+    """The check of the revoked lease meets ``fate``, while the check of the session's other lease succeeds."""
+
     async def scenario(world: World) -> None:
-        lease = await held(world, "job", 3)
-        local_end: list[float] = []
+        lease, other = await held(world, "job", 3), await held(world, "other", 3)
         revoked_by(world, "job")
         end = world.now + world.cluster.table.rows(b"job", world.cluster.stamp())[0][4] / 1000
+        others = iter([Fate(late_s=others_late_s)])
 
-        def slow_checks(request: Request) -> Fate | None:
-            local_end.append(world.now + lease.remaining())
-            return Fate(late_s=1.0) if request.code == Op.CHECK else None
+        def checks(request: Request) -> Fate | None:
+            if request.code != Op.CHECK:
+                return None
+            return fate if request.op[2] == b"job" else next(others, None)
 
-        world.cluster.rules.append(slow_checks)
-        await world.until(lease.lost.is_set, within_s=5)
-        assert local_end
-        assert max(local_end) <= end
+        world.cluster.rules.append(checks)
+        while not lease.lost.is_set():
+            assert world.now + lease.remaining() <= end
+            await world.advance(0.05)
+        await world.advance(0.2)
+        assert not other.lost.is_set()
         await lease.release()
+        await other.release()
 
     simulate(scenario)
 
@@ -139,24 +150,6 @@ def test_a_lease_that_may_be_revoked_is_not_handed_over_unchecked() -> None:
         world.cluster.always(Op.CHECK, LOST_REPLY)
         with pytest.raises(Indeterminate):
             await asked
-        await other.release()
-
-    simulate(scenario)
-
-
-@pytest.mark.shows("I8")
-def test_an_unanswered_check_keeps_the_old_deadline() -> None:
-    async def scenario(world: World) -> None:
-        lease = await held(world, "job", 3)
-        other = await held(world, "other", 3)
-        revoked_by(world, "job")
-        world.cluster.always(Op.CHECK, LOST_REPLY)
-        end = world.now + world.cluster.table.rows(b"job", world.cluster.stamp())[0][4] / 1000
-        while not lease.lost.is_set():
-            assert world.now < end
-            await world.advance(0.01)
-        assert other.lost.is_set() or other.remaining() > 0
-        await lease.release()
         await other.release()
 
     simulate(scenario)
