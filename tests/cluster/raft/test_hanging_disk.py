@@ -82,3 +82,15 @@ def test_failed_transfer_is_retried_with_backoff(w: World) -> None:
     assert leaders(w) == "A"
     assert len(asked) == 4, "after 1, 2, 4 and 8 times the stall timeout"
     assert not w.checker.violations
+
+
+@pytest.mark.quick
+def test_entry_that_is_proposed_during_a_sync_commits_with_one_follower(w: World) -> None:
+    World.work(w, "A")
+    w.propose("A", "x0")
+    w.propose("A", "x1")
+    w.deliver_all("A", "B")
+    w.work("B")
+    w.deliver_all("B", "A")
+    World.work(w, "A")
+    assert set(w.checker.acked) == {b"x0", b"x1"}
