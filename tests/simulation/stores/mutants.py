@@ -88,10 +88,10 @@ MUTANTS = {
         patched(Documents, "number_after", lambda _, last: last + 1), partial(play, "lost-writes"), SAFETY
     ),
     "pending writes not invalidated": Mutant(
-        patched(Names, "invalidate", _never), partial(play, "store-clock"), SAFETY, seed=35
+        patched(Names, "invalidate", _never), partial(play, "store-clock"), SAFETY, seed=38
     ),
     "lease measured from the reply": Mutant(
-        patched(LeaseRules, "deadline", _from_the_reply), partial(play, "store-clock"), SAFETY, seed=33
+        patched(LeaseRules, "deadline", _from_the_reply), partial(play, "store-clock"), SAFETY, seed=42
     ),
     "stale clock reading treated as fresh": Mutant(
         patched(Documents, "_observe", lambda own, seen, sent: _observe(own, seen, own.clock())),
@@ -103,7 +103,7 @@ MUTANTS = {
         patched(LeaseRules, "_drop_older_conflicting_holders", lambda *_: None),
         partial(play, "lost-writes"),
         SAFETY,
-        seed=12,
+        seed=15,
     ),
     "a grant ignores fenced transactions": Mutant(
         patched(Names, "drop", _drop_and_forget_transactions), partial(play, "store-clock"), SAFETY

@@ -76,7 +76,7 @@ FOUND_AT: dict[str, tuple[int, str]] = {
         7,
         f"{_TAKEN}|Violation: .*( diverges from the log at index \\d+ \\(I6\\)|, which is not in the log \\(I9\\))",
     ),
-    "wiped node's earlier acknowledgements counted": (82, _DISAGREE),
+    "wiped node's earlier acknowledgements counted": (150, _DISAGREE),
     "vote right after the start": (0, _MEMORY),
     "without leader_stickiness": (0, f"{_MEMORY}|Violation: .* \\(E3\\)"),
     "without keep_matching_entries": (17, r"Violation: .* was removed from its Raft group"),
