@@ -76,6 +76,15 @@ def test_repeated_call_that_outlasts_key_ttl_is_reported_as_duplicate(
     assert len(tenure_fake.jobs.duplicates()) == repeated
 
 
+@pytest.mark.quick
+def test_repeat_after_applies_to_each_call(tenure_fake: FakeCoordinator) -> None:
+    job = stepping(tenure_fake, kill, lookup=lambda key: None, repeat_after=60)
+    for _ in range(2):
+        crash(job)
+        assert job.run("a").state == "waiting"
+        tenure_fake.clock.advance(61)
+
+
 def test_resolution_during_a_lookup_waits_for_the_attempt_and_then_wakes_the_run(tenure_fake: FakeCoordinator) -> None:
     owners: list[object] = []
 

@@ -307,6 +307,16 @@ def test_frozen_worker_neither_blocks_nor_overlaps_its_successor(
     assert (shop.credits, continued) == (["ada"], [2])
 
 
+@pytest.mark.quick
+@kinds("sqlite")
+def test_step_does_not_begin_while_its_run_is_being_cancelled(shop: Shop, fake: FakeCoordinator) -> None:
+    async def function(run: Any, db: Any) -> None:
+        await JobStorage(fake).change_control("job", lambda control: control.cancelling.append("a"))
+        await shop.step(run, kill, connection=db)
+
+    assert shop.job(fake, function).run("a").state == "cancelled"
+
+
 def test_step_that_times_out_is_not_in_doubt_and_does_not_block_the_next_attempt(
     shop: Shop, fake: FakeCoordinator
 ) -> None:

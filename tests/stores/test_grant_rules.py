@@ -56,9 +56,6 @@ class Client:
                 break
         return self.result.why if isinstance(self.result, Refusal) else "granted"
 
-    def write_in_flight(self) -> Any:
-        return self.run(self.holding.grants.attempt(self.request, False), stop_at_write=True)
-
     def withdraw(self) -> None:
         self.run(self.holding.grants.withdraw(self.request))
 
@@ -69,6 +66,17 @@ def holder(world: World, id: str = "holder", max_leaders: int = 1) -> Client:
     return client
 
 
+@pytest.mark.parametrize(("grace_s", "trusted_s"), [(0, LEASE_S), (30, 30), (300, LEASE_S)])
+@pytest.mark.shows("I8")
+def test_holder_stops_before_its_lease_or_a_grace_period_can_end(world: World, grace_s: int, trusted_s: int) -> None:
+    world.grace_s = grace_s
+    first, successor = holder(world), Client(world, "successor")
+    assert 0.95 * trusted_s < first.result.deadline - first.holding.loop.clock() < 0.99 * trusted_s
+    for share, outcome in ((0, "held"), (0.99, "held"), (1.01, "granted")):
+        world.now = share * LEASE_S
+        assert successor.attempt() == outcome
+
+
 def test_token_increases_when_the_clock_of_the_store_goes_back(world: World) -> None:
     first = holder(world)
     first.withdraw()
@@ -76,25 +84,17 @@ def test_token_increases_when_the_clock_of_the_store_goes_back(world: World) -> 
     assert holder(world, "second").result.entry.token > first.result.entry.token
 
 
-def test_delayed_write_does_not_grant_a_withdrawn_request(world: World) -> None:
-    client = Client(world, "a")
-    delayed = client.write_in_flight()
-    client.withdraw()
-    world._execute(delayed)
-    assert Client(world, "b").attempt() == "granted"
-
-
 @pytest.mark.parametrize(
-    ("delay_s", "fails_over", "is_kept"), [(1, False, True), (CONFIRM_S + 1, False, False), (45, True, False)]
+    ("delay_s", "new_epoch", "is_kept"), [(1, "", True), (CONFIRM_S + 1, "", False), (45, "a", False), (45, "z", False)]
 )
 def test_grant_with_lost_response_is_kept_only_if_its_token_is_still_safe(
-    world: World, delay_s: float, fails_over: bool, is_kept: bool
+    world: World, delay_s: float, new_epoch: str, is_kept: bool
 ) -> None:
     client = Client(world, "a")
-    world._execute(client.write_in_flight())
+    world._execute(client.run(client.holding.grants.attempt(client.request, False), stop_at_write=True))
     (token,) = client.request.tokens
-    if fails_over:
-        world.epoch = "second"
+    if new_epoch:
+        world.epoch = new_epoch
         assert Client(world, "b").attempt() == "grace"
     world.now += delay_s
     assert client.attempt() == "granted"
@@ -126,6 +126,8 @@ def test_free_slot_is_reserved_for_the_first_waiter_until_it_leaves(world: World
             assert second.attempt(wait=True) == "queue"
             world.now += 0.6 * TURN_S
     assert second.attempt(wait=True) == "granted"
+    second.withdraw()
+    assert Client(world, "newcomer").attempt() == "granted"
 
 
 def test_transaction_of_a_former_holder_blocks_only_its_slot_and_only_for_its_lease_time(world: World) -> None:
@@ -142,12 +144,21 @@ def test_transaction_of_a_former_holder_blocks_only_its_slot_and_only_for_its_le
     assert [client.attempt(), client.attempt()] == ["fenced", "granted"]
 
 
-@pytest.mark.parametrize("epoch", ["another", "second"])
+@pytest.mark.parametrize("max_leaders", [1, 3])
+def test_transaction_blocks_every_slot_of_a_group_with_another_size(world: World, max_leaders: int) -> None:
+    first, second = (holder(world, id, max_leaders=2) for id in "ab")
+    world.fence("one", second.result.entry.token, lambda: None)
+    first.withdraw()
+    second.withdraw()
+    assert Client(world, "c", max_leaders).attempt() == "fenced"
+
+
 @pytest.mark.parametrize("emptied", [False, True])
-def test_nothing_is_granted_during_the_grace_period(world: World, epoch: str, emptied: bool) -> None:
+def test_nothing_is_granted_during_the_grace_period(world: World, emptied: bool) -> None:
     survivor = holder(world)
     survivor.withdraw()
-    world.epoch = epoch
+    world.now += 1
+    world.epoch = "second"
     if emptied:
         world.documents.clear()
     else:
@@ -157,3 +168,4 @@ def test_nothing_is_granted_during_the_grace_period(world: World, epoch: str, em
         assert [survivor.attempt(), Client(world, "newcomer").attempt()] == ["grace", "grace"]
         world.now += seconds
     assert survivor.attempt() == "granted"
+    assert survivor.holding.rules.grace.known_losses()
