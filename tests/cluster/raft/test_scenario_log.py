@@ -253,6 +253,7 @@ class CommitsOldTerms(Replication):
 
 
 @pytest.mark.shows("I9")
+@pytest.mark.quick
 def test_old_term_entry_is_not_committed_by_counting_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader, "APPEND_MAX_ENTRIES", 1)
     monkeypatch.setattr(leader, "APPENDS_IN_FLIGHT_MAX", 1)
