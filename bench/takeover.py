@@ -85,7 +85,8 @@ def main() -> None:
         return
     if options.kills < 1:
         parser.error(f"--kills must be at least 1, got {options.kills}")
-    about, rows = surroundings(), []
+    about = surroundings()
+    rows: list[list[str]] = []
     with tempfile.TemporaryDirectory() as home, NodeGroup(Path(home)) as group, DurablePostgres().running() as server:
         for kind, address in (("latch", group.endpoints), ("job", server.new_database())):
             for placement, prefix in PLACEMENTS.items():

@@ -14,7 +14,7 @@ def test_simulated_requests_and_notifications_match_the_formulas() -> None:
     assert load.notifications == pytest.approx(expected.notifications, rel=TOLERANCE)
 
 
-@pytest.mark.long
+@pytest.mark.campaign
 @pytest.mark.parametrize("backend", model.BACKENDS)
 def test_requests_on_real_servers_match_the_formulas(backend: str) -> None:
     measured, _ = costs.measure(backend, print)

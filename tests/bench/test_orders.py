@@ -12,7 +12,6 @@ from tests.support.postgres import find_programs
 from tests.support.required import library
 
 
-@pytest.mark.long
 @pytest.mark.timeout(400)
 @pytest.mark.shows("K32")
 def test_no_order_is_lost_or_repeated_under_kills() -> None:

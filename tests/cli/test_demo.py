@@ -87,9 +87,7 @@ def test_demo_on_store_serves_dashboard_and_removes_its_namespace(tmp_path: Path
         assert database.execute("SELECT DISTINCT namespace FROM tenure_documents").fetchall() == [("shop",)]
 
 
-@pytest.mark.parametrize(
-    "number", [signal.SIGINT, signal.SIGTERM, pytest.param(signal.SIGHUP, marks=pytest.mark.long), signal.SIGKILL]
-)
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL])
 def test_interrupted_demo_cleans_up(tmp_path: Path, scratch: dict[str, str], number: int) -> None:
     demo = start(["demo"], tmp_path, env=scratch)
     try:

@@ -36,6 +36,7 @@ def found(changes: dict[str, Any], members: list[str] = ADDRESSES) -> list[tuple
     return [(finding.severity, finding.text) for check in CHECKS for finding in check(GroupState(members, nodes, []))]
 
 
+@pytest.mark.quick
 def test_a_healthy_group_has_no_findings() -> None:
     assert found({}) == []
 

@@ -61,6 +61,7 @@ def test_schedule_is_paused_run_and_resumed(tenure_coordinator: tenure.Coordinat
     assert "cli-report" not in tenure_coordinator.jobs.names()
 
 
+@pytest.mark.quick
 def test_operator_lists_and_resolves_in_doubt_runs(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
     results: list[object] = []
     job = tenure.job(tenure_coordinator, "cli-bill", each=pages([1, 2, 3]), max_attempts=1)(

@@ -80,6 +80,7 @@ def lines(path: Path) -> list[str]:
     return path.read_text().splitlines() if path.exists() else []
 
 
+@pytest.mark.quick
 def test_command_gets_lease_variables_and_exit_status_is_returned(locks: Locks) -> None:
     first = locks.run("env", "--", "sh", "-c", "echo $TENURE_NAME $TENURE_TOKEN $TENURE_SLOT; exit 7")
     second = locks.run("env", "--", "sh", "-c", "echo $TENURE_NAME $TENURE_TOKEN $TENURE_SLOT")

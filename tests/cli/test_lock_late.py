@@ -15,6 +15,8 @@ from tenure.core.errors import LeaseLostError
 from tenure.core.lease import AsyncLease
 from tenure.core.values import Outcome
 
+pytestmark = pytest.mark.quick
+
 
 class ExpiredLease:
     """A fake lease that expired while ``tenure lock`` was paused, before the command was started."""

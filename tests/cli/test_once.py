@@ -55,6 +55,7 @@ def test_concurrent_calls_run_command_once_and_all_succeed(machine: Machine) -> 
     assert len(machine.ran()) == 1
 
 
+@pytest.mark.quick
 def test_failed_command_is_run_again_by_next_call(machine: Machine) -> None:
     assert machine.run("fails-first", then="exit 3").returncode == 3
     assert machine.run("fails-first").returncode == 0

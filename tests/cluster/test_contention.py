@@ -29,7 +29,7 @@ def _longest_pause(runs: list[Run], begin: float, end: float) -> float:
 @pytest.mark.timeout(180)
 @pytest.mark.shows("I1", "I2")
 @pytest.mark.parametrize(
-    "kill_times", [pytest.param([1.0], id="once"), pytest.param([5.0, 12.0], id="twice", marks=pytest.mark.long)]
+    "kill_times", [pytest.param([1.0], id="once"), pytest.param([5.0, 12.0], id="twice", marks=pytest.mark.campaign)]
 )
 def test_eight_workers_while_the_raft_leader_is_killed(tmp_path: Path, kill_times: list[float]) -> None:
     with NodeGroup(tmp_path) as group:

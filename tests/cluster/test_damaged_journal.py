@@ -37,7 +37,7 @@ def _stop(node: NodeProcess) -> None:
 
 @pytest.mark.parametrize(
     ("leads", "end", "damage"),
-    [(False, _kill, _flip), pytest.param(True, _stop, _cut, marks=pytest.mark.long)],
+    [(False, _kill, _flip), (True, _stop, _cut)],
     ids=["follower with a flipped bit", "leader with a truncated file"],
 )
 @pytest.mark.shows("I2", "I9")

@@ -35,7 +35,6 @@ def test_local_coordinator_has_no_losses_and_no_other_clock() -> None:
         assert (decided_losses(coordinator), coordinator._backend.server_wall()) == ((), None)
 
 
-@pytest.mark.long
 def test_only_a_restored_backup_is_a_loss(tmp_path: Path) -> None:
     with NodeGroup(tmp_path) as group, tenure.connect(group.endpoints, timeout=PATIENCE_S) as coordinator:
         assert decided_losses(coordinator) == ()
@@ -58,7 +57,6 @@ def test_only_a_restored_backup_is_a_loss(tmp_path: Path) -> None:
         assert loss.since >= saving
 
 
-@pytest.mark.long
 def test_each_recovery_is_a_loss_since_the_last_write_of_the_survivor(tmp_path: Path) -> None:
     started = time.time()
     with NodeGroup(tmp_path) as group:

@@ -89,7 +89,7 @@ def test_two_thousand_leases_share_one_renewal(tmp_path: Path, monkeypatch: pyte
     hold(tmp_path, monkeypatch, 2_000, 6.0, 7.0)
 
 
-@pytest.mark.long
+@pytest.mark.campaign
 @pytest.mark.timeout(600)
 def test_ten_thousand_leases_for_five_minutes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hold(tmp_path, monkeypatch, 10_000, 60.0, 300.0)

@@ -157,6 +157,6 @@ def test_workers_share_a_node_that_is_killed_once(gunicorn: Gunicorn) -> None:
     share_a_node(gunicorn, 6.0, BACK_WITHIN_BUSY_S)
 
 
-@pytest.mark.long
+@pytest.mark.campaign
 def test_workers_share_a_node_for_a_minute(gunicorn: Gunicorn) -> None:
     share_a_node(gunicorn, 60.0, BACK_WITHIN_S)

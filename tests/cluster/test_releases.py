@@ -91,7 +91,6 @@ class Update:
         return coordinator.status().format_level
 
 
-@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_group_is_updated_node_by_node(tmp_path: Path) -> None:
     newer = build_next_release(tmp_path / "next")

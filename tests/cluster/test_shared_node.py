@@ -151,6 +151,7 @@ def _all_connected(coordinator: tenure.Coordinator) -> bool:
     return len(status.members) == 3 and all(member["connected"] for member in status.members)
 
 
+@pytest.mark.quick
 def test_closed_node_hands_over_to_a_sibling(site: Site) -> None:
     with site.joined():
         assert site.node() == os.getpid()

@@ -81,6 +81,7 @@ def test_assert_leader_with_verify_fails_without_majority(group: NodeGroup, name
 
 
 @pytest.mark.shows("A4")
+@pytest.mark.quick
 def test_lease_survives_raft_leader_crash(group: NodeGroup, form: Form, name: str) -> None:
     group.start()
     work = Work()

@@ -164,7 +164,7 @@ def left_held(coordinator: tenure.Coordinator) -> bool:
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-@pytest.mark.parametrize("form", [pytest.param(each, marks=[pytest.mark.long] * (each is not lease)) for each in FORMS])
+@pytest.mark.parametrize("form", FORMS)
 def test_interrupt_releases_the_lease_except_at_the_known_points(
     coordinator: tenure.Coordinator, form: Form, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -21,7 +21,10 @@ from tests.stores.support_servers import Postgres, Redis
 from tests.support import eventually
 from tests.support.nodes import NodeGroup, free_ports
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems wait for the lease to expire")
+pytestmark = [
+    pytest.mark.alone,
+    pytest.mark.skipif(sys.platform != "linux", reason="other systems wait for the lease to expire"),
+]
 
 HOLDER = "tests.core.program_killed_holder"
 LEFT = {
@@ -47,7 +50,7 @@ class Backend(NamedTuple):
     endpoints: str
 
 
-@pytest.fixture(scope="module", params=["raft", "postgresql", pytest.param("redis", marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=["raft", "postgresql", "redis"])
 def group(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Backend]:
     if request.param == "raft":
         with NodeGroup(tmp_path_factory.mktemp("group")) as group:
@@ -335,7 +338,7 @@ def test_lease_of_a_killed_worker_with_a_node_is_freed(tmp_path: Path, opened: s
             worker.communicate()
 
 
-@pytest.mark.long
+@pytest.mark.campaign
 @pytest.mark.timeout(3600)
 @pytest.mark.shows("I8")
 def test_two_hundred_kills(group: Backend, coordinator: tenure.Coordinator) -> None:

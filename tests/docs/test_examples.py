@@ -31,6 +31,7 @@ def test_every_example_is_run_here() -> None:
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGINT], ids=["kill", "ctrl-c"])
+@pytest.mark.quick
 def test_second_process_takes_over_with_a_higher_token(tmp_path: Path, how: signal.Signals) -> None:
     with Reader(tmp_path) as reader:
         reader.save("leader.py", EXAMPLES["election"])
@@ -56,7 +57,6 @@ def test_job_bills_everybody_through_a_kill(tmp_path: Path) -> None:
         assert sorted(shop.stripe.requests) == sorted([*shop.customers, "cus_012"])
 
 
-@pytest.mark.long
 @pytest.mark.timeout(240)
 def test_timeout_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
     program = EXAMPLES["billing"].replace("each=customers", "each=customers, timeout=3")
@@ -70,7 +70,6 @@ def test_timeout_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
         assert worker.process.returncode == 0
 
 
-@pytest.mark.long
 @pytest.mark.timeout(240)
 def test_cancel_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
     with open_shop(tmp_path, EXAMPLES["billing"], customers=3) as shop:

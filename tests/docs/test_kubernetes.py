@@ -13,8 +13,6 @@ from tests.docs.markdown import typed
 from tests.docs.support_terminals import Reader, needs, the_one_of
 from tests.support.project_files import ROOT
 
-pytestmark = pytest.mark.long
-
 ETCD = (
     "etcd --listen-client-urls http://127.0.0.1:7102 --advertise-client-urls http://127.0.0.1:7102 "
     "--listen-peer-urls http://127.0.0.1:7103"

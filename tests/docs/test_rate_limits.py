@@ -18,7 +18,6 @@ ONE_ATTEMPT = """python -c 'from billing import bill; bill.run("january")'"""
 ITEM_CONCURRENCY = 16
 
 
-@pytest.mark.long
 @pytest.mark.timeout(240)
 def test_whole_loop_waits_for_retry_after(tmp_path: Path) -> None:
     with open_shop(tmp_path, PROGRAM, customers=30) as shop:
@@ -37,7 +36,6 @@ def test_whole_loop_waits_for_retry_after(tmp_path: Path) -> None:
         shop.wait_until_billed(shop.customers[:-1])
 
 
-@pytest.mark.long
 @pytest.mark.timeout(240)
 def test_loop_pauses_after_429_without_retry_after(tmp_path: Path) -> None:
     with open_shop(tmp_path, PROGRAM, customers=100) as shop:

@@ -45,7 +45,6 @@ PRINTED = {
         "the heartbeat continues",
     ],
 }
-LONG = {"welcome_mail", "customer_schedules", "nightly_command", "chat_notification"}
 PROGRAMS = [
     line.removeprefix("python ") for line in typed("docs/situations.md", "docs/examples/billing.py").splitlines()
 ]
@@ -58,9 +57,7 @@ def test_page_lists_every_example() -> None:
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(
-    "program", [pytest.param(each, marks=[pytest.mark.long] if Path(each).stem in LONG else []) for each in PROGRAMS]
-)
+@pytest.mark.parametrize("program", PROGRAMS)
 def test_example_prints_expected_output(program: str) -> None:
     done = subprocess.run(
         [sys.executable, program], cwd=ROOT, env=environ(), capture_output=True, text=True, check=False

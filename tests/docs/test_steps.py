@@ -24,7 +24,7 @@ WHOLE_OBJECT = PROGRAMS["billing"].replace("=key).id", "=key)").replace("{paymen
 @pytest.mark.parametrize(
     ("program", "repeated"),
     [
-        pytest.param(PROGRAMS["billing"], [], id="id", marks=pytest.mark.long),
+        pytest.param(PROGRAMS["billing"], [], id="id"),
         # The result cannot be stored, so the next worker repeats the Stripe request to get it.
         pytest.param(WHOLE_OBJECT, ["cus_012"], id="whole-object"),
     ],
@@ -46,7 +46,7 @@ def test_receipt_has_payment_id_after_kill_between_steps(program: str, repeated:
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize(("customers", "refused"), [(1, 1), pytest.param(300, 20, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("customers", "refused"), [(1, 1), pytest.param(300, 20, marks=pytest.mark.campaign)])
 def test_receipts_are_sent_after_mail_server_outage(customers: int, refused: int, tmp_path: Path) -> None:
     with open_shop(tmp_path, PROGRAMS["billing"], customers) as shop:
         jobs = shop.coordinator.jobs
@@ -74,7 +74,6 @@ with JobDriver(bill, raise_errors=False) as driver:
 """
 
 
-@pytest.mark.long
 def test_receipt_is_retried_until_the_server_may_have_accepted_it(tmp_path: Path) -> None:
     with open_shop(tmp_path, PROGRAMS["billing"].replace('cron="0 2 * * *", ', ""), customers=1) as shop:
         shop.mail.start()

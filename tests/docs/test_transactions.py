@@ -65,7 +65,6 @@ def test_step_example(tmp_path: Path) -> None:
     assert output_of(EXAMPLES["step"], tmp_path) == "credit 1\ndone\n"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("name", "printed"), [("submit", "confirming order 2\n"), ("sqlalchemy", "invoice 17\n")])
 def test_example_on_postgresql(tmp_path: Path, url: str, name: str, printed: str) -> None:
     pytest.importorskip("sqlalchemy")
@@ -73,7 +72,6 @@ def test_example_on_postgresql(tmp_path: Path, url: str, name: str, printed: str
     assert output_of(EXAMPLES[name], tmp_path, DATABASE_URL=url) == printed
 
 
-@pytest.mark.long
 def test_django_example(tmp_path: Path) -> None:
     pytest.importorskip("django")
     assert output_of(DJANGO.replace("EXAMPLE", EXAMPLES["django"]), tmp_path) == "team-1\n"

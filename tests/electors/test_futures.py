@@ -25,6 +25,8 @@ from tenure.electors.thread_future import ThreadFuture
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 
+pytestmark = pytest.mark.quick
+
 WITHIN_S = 10.0
 
 

@@ -24,6 +24,8 @@ from tenure.testing import FakeCoordinator
 from tests.electors.support_tasks import spin_loop, waiting
 from tests.support import eventually
 
+pytestmark = pytest.mark.quick
+
 WITHIN_S = 10.0
 
 

@@ -14,6 +14,8 @@ from tenure import LeaderLatch
 from tenure.electors import AsyncLeaderLatch
 from tests.support import eventually
 
+pytestmark = pytest.mark.quick
+
 WITHIN_S = 10.0
 
 

@@ -74,7 +74,7 @@ def processes(tenure_group: NodeGroup, tmp_path: Path, request: pytest.FixtureRe
     made.close()
 
 
-@pytest.mark.parametrize("kills", [1, pytest.param(3, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kills", [1, pytest.param(3, marks=pytest.mark.campaign)])
 def test_each_run_executes_in_one_process_even_if_leader_is_killed(processes: Processes, kills: int) -> None:
     # Measure from here, because on a busy machine the first leader starts late and catches up on several runs.
     began = time.time()

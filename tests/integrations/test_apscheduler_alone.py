@@ -21,7 +21,7 @@ import tenure
 from tests.support import eventually
 
 # Older APScheduler releases import modules that newer setuptools releases deprecate.
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+pytestmark = [pytest.mark.quick, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 pytest.importorskip("apscheduler")
 pytest.importorskip("sqlalchemy")
 time_machine = pytest.importorskip("time_machine")

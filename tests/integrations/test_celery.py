@@ -289,9 +289,7 @@ WITH_MINIMUM = {
 
 
 @pytest.mark.shows("J18", "J21")
-@pytest.mark.parametrize(
-    "changes", [{}, pytest.param(WITH_MINIMUM, marks=pytest.mark.long)], ids=["page", "min_lease_time"]
-)
+@pytest.mark.parametrize("changes", [{}, WITH_MINIMUM], ids=["page", "min_lease_time"])
 def test_documented_task_is_retried_and_finishes_during_warm_shutdown(
     changes: dict[str, str], tenure_group: NodeGroup, tmp_path: Path
 ) -> None:

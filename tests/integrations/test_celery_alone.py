@@ -207,6 +207,7 @@ def test_beat_sends_same_messages_as_default_scheduler(
 
 @pytest.mark.shows("J12", "J15")
 @pytest.mark.parametrize("first", [SPRING, AUTUMN], ids=["spring", "autumn"])
+@pytest.mark.quick
 def test_failovers_do_not_change_sent_messages(first: datetime, beats: Beats) -> None:
     ends = [first + timedelta(hours=end) for _, end in UPTIMES]
     beats.clock.move_to(first)

@@ -196,7 +196,7 @@ def test_schedules_run_in_web_workers_and_finish_before_worker_exits(
     program, *arguments = shlex.split(SERVERS[name].replace("PORT", str(port)))
     found = shutil.which(program, path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
     if program == "uwsgi" and found is None:
-        pytest.skip("needs uwsgi, of the dependency group servers")
+        pytest.skip("needs uwsgi, of the dependency group full")
     uwsgi = [str(found), "--virtualenv", sys.prefix, "--hook-accepting", "print:ready"]
     command = uwsgi if program == "uwsgi" else [sys.executable, "-m", program]
     tenure_group.start()
@@ -427,7 +427,6 @@ class Without(SimpleTestCase):
 """
 
 
-@pytest.mark.long
 def test_tests_use_the_test_database_and_let_django_drop_it(project: Path) -> None:
     psycopg = pytest.importorskip("psycopg")
     (project / "shop" / "tests.py").write_text(ON_POSTGRESQL)

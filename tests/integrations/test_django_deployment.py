@@ -17,26 +17,24 @@ from tests.support.nodes import free_ports
 
 __all__ = ["project"]
 
-long = pytest.mark.long
-
 
 @pytest.mark.parametrize(
     "line",
     [
         "gunicorn wsgi --check-config",
-        pytest.param("gunicorn wsgi --print-config", marks=long),
-        pytest.param("gunicorn wsgi --check-config --preload", marks=long),
-        pytest.param(f"uwsgi --virtualenv {sys.prefix} --module wsgi --need-app --no-server", marks=long),
+        "gunicorn wsgi --print-config",
+        "gunicorn wsgi --check-config --preload",
+        f"uwsgi --virtualenv {sys.prefix} --module wsgi --need-app --no-server",
         "python manage.py check",
-        pytest.param("python manage.py check --deploy", marks=long),
-        pytest.param("python manage.py migrate", marks=long),
-        pytest.param("python manage.py shell -c 'import wsgi'", marks=long),
+        "python manage.py check --deploy",
+        "python manage.py migrate",
+        "python manage.py shell -c 'import wsgi'",
     ],
     ids=lambda line: line.replace(sys.prefix, "venv"),
 )
 def test_command_that_only_loads_the_application_starts_no_work(line: str, project: Path) -> None:
     if line.startswith("uwsgi") and not shutil.which("uwsgi"):
-        pytest.skip("needs uwsgi, of the dependency group servers")
+        pytest.skip("needs uwsgi, of the dependency group full")
     (project / "wsgi.py").write_text(FILES["wsgi"] + PRINT_IF_WORKING)
     # Management commands do not import wsgi.py by themselves, so import it from the URLconf.
     (project / "urls.py").write_text("urlpatterns = []\nimport wsgi\n")
@@ -56,7 +54,6 @@ class Command(BaseCommand):
 """
 
 
-@long
 @pytest.mark.parametrize("command", ["runserver PORT", "runserver PORT --noreload", "own_server"])
 def test_command_that_serves_the_application_starts_the_work(command: str, project: Path) -> None:
     (port,) = free_ports(1)
@@ -92,7 +89,6 @@ def test_deployment_check_names_the_jobs_that_do_not_accept_lost_writes(project:
     assert "Check these jobs: mail." in printed
 
 
-@long
 def test_deployment_check_follows_the_settings_of_postgresql(project: Path) -> None:
     with DurablePostgres().running() as server:
         assert "no issues" in check_deployment(project, server.url)
@@ -100,7 +96,6 @@ def test_deployment_check_follows_the_settings_of_postgresql(project: Path) -> N
             assert "tenure.W003" in check_deployment(project, server.url)
 
 
-@long
 def test_deployment_check_needs_the_store_only_for_jobs_that_do_not_accept_lost_writes(project: Path) -> None:
     url = f"redis://127.0.0.1:{free_ports(1)[0]}"
     assert "tenure.I001" in check_deployment(project, url)

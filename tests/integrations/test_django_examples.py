@@ -86,7 +86,7 @@ def test_customers_are_billed_and_a_reminder_follows_the_welcome_mail_after_thre
         assert stripe.charged() == [f"cus_{number:04}" for number in range(5)]
 
 
-@pytest.mark.long
+@pytest.mark.campaign
 @pytest.mark.timeout(900)
 def test_5000_customers_are_billed_once_despite_kill_and_rate_limit(project: Path) -> None:
     psycopg = pytest.importorskip("psycopg")

@@ -36,7 +36,6 @@ def test_transactions_on_sqlite(tmp_path: Path) -> None:
     run_program({"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "shop.db")}, "local")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("store", ["database", "its URL"])
 def test_transactions_on_postgresql(store: str) -> None:
     with running_postgres() as url:
@@ -47,7 +46,6 @@ def test_transactions_on_postgresql(store: str) -> None:
         run_program(database, "database?grace=0" if store == "database" else f"{url}&grace=0")
 
 
-@pytest.mark.long
 def test_transactions_on_mariadb() -> None:
     with Mysql("mariadb").running() as server:
         server.execute("CREATE DATABASE shop")

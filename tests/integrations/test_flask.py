@@ -52,7 +52,6 @@ def test_leader_runs_in_one_gunicorn_worker_and_fails_over_after_kill(tmp_path: 
         assert "Traceback" not in servers.log()
 
 
-@pytest.mark.long
 def test_only_run_and_work_commands_start_jobs(tmp_path: Path) -> None:
     port = free_ports(1)[0]
     with Servers(tmp_path, QUICK, TENURE_CONNECT="sqlite:///tenure.db") as servers:
@@ -71,8 +70,8 @@ def test_only_run_and_work_commands_start_jobs(tmp_path: Path) -> None:
     "line",
     [
         "flask routes",
-        pytest.param("flask shell </dev/null", marks=pytest.mark.long),
-        pytest.param("gunicorn wsgi:app --check-config", marks=pytest.mark.long),
+        "flask shell </dev/null",
+        "gunicorn wsgi:app --check-config",
     ],
 )
 def test_command_that_only_loads_the_application_starts_no_work(line: str, tmp_path: Path) -> None:
@@ -82,6 +81,7 @@ def test_command_that_only_loads_the_application_starts_no_work(line: str, tmp_p
     assert not (tmp_path / "tenure.db").exists()
 
 
+@pytest.mark.quick
 def test_work_that_is_declared_after_the_start_is_refused(tmp_path: Path) -> None:
     late = (
         "import flask, tenure.integrations.flask as f\njobs = f.Tenure(flask.Flask('a'))\n"

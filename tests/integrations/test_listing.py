@@ -12,6 +12,8 @@ from tenure.integrations import _listing
 from tenure.integrations._listing import SchedulerEntry, SchedulerListing
 from tests.support import eventually
 
+pytestmark = pytest.mark.quick
+
 
 class Beat:
     def __init__(self, coordinator: tenure.Coordinator) -> None:

@@ -13,10 +13,9 @@ from tests.docs.support_terminals import Reader, needs, the_one_of
 from tests.support import eventually
 from tests.support.nodes import NodeGroup, free_ports
 
-redis = pytest.importorskip("redis", reason="needs the dependency group schedulers")
-pytest.importorskip("periodiq", reason="needs the dependency group schedulers")
+redis = pytest.importorskip("redis", reason="needs the dependency group full")
+pytest.importorskip("periodiq", reason="needs the dependency group full")
 
-pytestmark = pytest.mark.long
 
 LINES = [
     *typed("docs/integrations/others.md", "tenure lock").splitlines(),

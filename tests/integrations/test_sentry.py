@@ -162,6 +162,6 @@ def test_without_the_integration_the_error_log_has_the_final_failure(
     assert (kind, frames[-1], events[0]["extra"]["tenure_run_id"]) == ("OSError", "job", "a")
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_example_runs() -> None:
     assert "failed" in run_example("docs/integrations/sentry.md", "sentry")

@@ -19,7 +19,7 @@ from starlette.routing import Mount, Route, Router  # noqa: E402
 from tenure.integrations.starlette import Tenure  # noqa: E402 - after the check for Starlette
 
 # FastAPI has deprecated ``on_event``, but applications still use it.
-pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+pytestmark = [pytest.mark.quick, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 
 class Parts:

@@ -14,6 +14,8 @@ import flask
 
 from tenure.integrations.flask import Tenure
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.fixture
 def app() -> Any:

@@ -10,7 +10,7 @@ import tenure
 from tests.contract.support_backend import plain
 
 
-@pytest.fixture(params=["local", "plain", "memory", pytest.param("sqlite", marks=pytest.mark.long)])
+@pytest.fixture(params=["local", "plain", "memory", pytest.param("sqlite", marks=pytest.mark.full)])
 def coordinator(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tenure.Coordinator]:
     """Provide each kind of backend: the Raft client, a minimal backend without optional features, and two stores."""
     targets = {"local": "local", "memory": f"memory://{uuid4().hex}", "sqlite": f"sqlite:///{tmp_path}/leases.db"}

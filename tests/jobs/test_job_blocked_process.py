@@ -12,7 +12,7 @@ import tenure
 from tests.cli.support_cli import environ
 from tests.support import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.shows("K40")]
+pytestmark = pytest.mark.shows("K40")
 
 # Functions called through PyDLL hold the GIL. This one blocks until the test writes to the worker's standard input.
 WORKER = """

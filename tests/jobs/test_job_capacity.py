@@ -160,7 +160,7 @@ def test_busy_worker_archives_without_waiting_for_the_next_sweep(
         assert not any(job.submit(str(number)) for number in range(10))
 
 
-@pytest.mark.parametrize("filled", [capacity.FULL_THRESHOLD - 0.005, pytest.param(0.0, marks=pytest.mark.long)])
+@pytest.mark.parametrize("filled", [capacity.FULL_THRESHOLD - 0.005, pytest.param(0.0, marks=pytest.mark.campaign)])
 @pytest.mark.full
 def test_submit_is_refused_while_open_runs_can_still_finish_and_be_cancelled(
     tenure_local: tenure.Coordinator, filled: float

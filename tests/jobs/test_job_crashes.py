@@ -32,7 +32,7 @@ KINDS = ("idempotent", "has a lookup", "neither")
 LOOP = [1, 2, 3]
 # This timeout is only ever reached by advancing the fake clock.
 TIMEOUT_S = 1000
-LONG = [pytest.mark.long, pytest.mark.timeout(1200)]
+CAMPAIGN = [pytest.mark.campaign, pytest.mark.timeout(1200)]
 
 
 def lost_response() -> BaseException:
@@ -330,7 +330,7 @@ def count_cases(
 
 
 @pytest.mark.parametrize("error", [Killed, lost_response])
-@pytest.mark.parametrize("backend", [plain, *(pytest.param(each, marks=LONG) for each in (memory, tenure.local))])
+@pytest.mark.parametrize("backend", [plain, *(pytest.param(each, marks=CAMPAIGN) for each in (memory, tenure.local))])
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.shows("K1")
 def test_fault_anywhere_in_a_loop_charges_each_customer_once(
@@ -341,8 +341,10 @@ def test_fault_anywhere_in_a_loop_charges_each_customer_once(
 
 
 @pytest.mark.parametrize("error", [Killed, lost_response])
-@pytest.mark.parametrize("way", [by_submit_and_fresh_workers, pytest.param(by_run_and_then_fresh_workers, marks=LONG)])
-@pytest.mark.parametrize("kind", [*(pytest.param(kind, marks=LONG) for kind in KINDS[:2]), "neither"])
+@pytest.mark.parametrize(
+    "way", [by_submit_and_fresh_workers, pytest.param(by_run_and_then_fresh_workers, marks=CAMPAIGN)]
+)
+@pytest.mark.parametrize("kind", [*(pytest.param(kind, marks=CAMPAIGN) for kind in KINDS[:2]), "neither"])
 @pytest.mark.shows("K1")
 def test_fresh_worker_finishes_a_loop_through_the_queue_after_a_fault_anywhere(
     faults: Faults, error: Any, way: Any, kind: str
@@ -353,16 +355,15 @@ def test_fresh_worker_finishes_a_loop_through_the_queue_after_a_fault_anywhere(
 
 @pytest.mark.parametrize(
     ("backend", "people"),
-    [(memory, [1]), *(pytest.param(each, LOOP, marks=LONG) for each in (memory, plain, tenure.local))],
+    [(memory, [1]), *(pytest.param(each, LOOP, marks=CAMPAIGN) for each in (memory, plain, tenure.local))],
 )
 @pytest.mark.shows("K1")
 def test_started_worker_finishes_after_a_crash_anywhere(faults: Faults, backend: Any, people: list[int]) -> None:
     assert count_cases(backend, faults, by_a_started_worker_after_the_crash, "neither", people) > 20
 
 
-@pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("backend", [memory, tenure.local])
+@pytest.mark.parametrize("backend", [memory, pytest.param(tenure.local, marks=CAMPAIGN)])
 @pytest.mark.parametrize("kind", KINDS)
 def test_started_worker_survives_lost_response_anywhere(
     faults: Faults, monkeypatch: pytest.MonkeyPatch, backend: Any, kind: str
@@ -377,7 +378,7 @@ def test_second_crash_anywhere_in_the_recovery_charges_once(faults: Faults) -> N
     assert count_cases(plain, faults, by_calls_of_run, "neither", [1], 2) > 150
 
 
-@pytest.mark.long
+@pytest.mark.campaign
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(("backend", "way"), [(plain, by_calls_of_run), (FakeCoordinator, by_submit_and_fresh_workers)])
 @pytest.mark.parametrize("kind", KINDS)
@@ -387,15 +388,15 @@ def test_every_pair_of_crashes_in_a_loop_charges_each_customer_once(
     assert count_cases(backend, faults, way, kind, LOOP, 2) > 1000
 
 
-QUICK_AND_LONG = [
+FAULTS_AND_KINDS = [
     (Killed, "neither"),
-    pytest.param(lost_response, "neither", marks=LONG),
-    *(pytest.param(error, kind, marks=LONG) for error in (Killed, lost_response) for kind in KINDS[:2]),
+    pytest.param(lost_response, "neither", marks=CAMPAIGN),
+    *(pytest.param(error, kind, marks=CAMPAIGN) for error in (Killed, lost_response) for kind in KINDS[:2]),
 ]
 
 
-@pytest.mark.parametrize(("error", "kind"), QUICK_AND_LONG)
-@pytest.mark.parametrize("retry_after", [None, pytest.param(0.0, marks=LONG)])
+@pytest.mark.parametrize(("error", "kind"), FAULTS_AND_KINDS)
+@pytest.mark.parametrize("retry_after", [None, pytest.param(0.0, marks=CAMPAIGN)])
 @pytest.mark.shows("K35")
 def test_fault_anywhere_among_concurrent_items_charges_each_customer_once(
     faults: Faults, error: Any, kind: str, retry_after: float | None
@@ -405,14 +406,16 @@ def test_fault_anywhere_among_concurrent_items_charges_each_customer_once(
     assert count_cases(FakeCoordinator, faults, by_calls_of_run_with_threads, kind, people, **options) > 30
 
 
-@pytest.mark.long
+@pytest.mark.campaign
 @pytest.mark.timeout(1200)
 def test_every_pair_of_crashes_among_concurrent_items_charges_each_customer_once(faults: Faults) -> None:
     assert count_cases(plain, faults, by_calls_of_run_with_threads, "neither", LOOP, 2, item_concurrency=3) > 400
 
 
-@pytest.mark.parametrize(("error", "kind"), QUICK_AND_LONG)
-@pytest.mark.parametrize(("people", "width"), [([1], 1), *(pytest.param(LOOP, width, marks=LONG) for width in (1, 3))])
+@pytest.mark.parametrize(("error", "kind"), FAULTS_AND_KINDS)
+@pytest.mark.parametrize(
+    ("people", "width"), [([1], 1), *(pytest.param(LOOP, width, marks=CAMPAIGN) for width in (1, 3))]
+)
 @pytest.mark.shows("K34")
 def test_fault_anywhere_around_a_timeout_charges_each_customer_once(
     faults: Faults, monkeypatch: pytest.MonkeyPatch, error: Any, kind: str, people: list[int], width: int
@@ -423,7 +426,7 @@ def test_fault_anywhere_around_a_timeout_charges_each_customer_once(
     assert count_cases(FakeCoordinator, faults, by_calls_of_run_with_threads, kind, people, **options) > 20
 
 
-@pytest.mark.parametrize(("error", "kind"), QUICK_AND_LONG)
+@pytest.mark.parametrize(("error", "kind"), FAULTS_AND_KINDS)
 def test_fault_anywhere_neither_loses_a_delayed_run_nor_starts_it_early(faults: Faults, error: Any, kind: str) -> None:
     faults.error = error
     assert count_cases(FakeCoordinator, faults, by_fresh_workers_after_a_delay, kind, [1]) > 20

@@ -73,9 +73,7 @@ def workers(place: str, tmp_path: Path) -> Iterator[Workers]:
 
 
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize(
-    "place", [None, *(pytest.param(each, marks=pytest.mark.long) for each in (Postgres, Redis))], indirect=True
-)
+@pytest.mark.parametrize("place", [None, Postgres, Redis], indirect=True)
 @pytest.mark.shows("K17")
 def test_kills_freeze_and_changing_items_neither_repeat_nor_lose_work(
     operator: tenure.Coordinator, workers: Workers

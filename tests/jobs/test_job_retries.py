@@ -75,7 +75,7 @@ def test_run_that_keeps_killing_its_worker_backs_off_and_then_fails(tenure_fake:
     assert (state.state, state.attempts, state.error) == ("failed", 4, WORKER_LOST)
 
 
-@pytest.mark.parametrize(("bad", "pauses"), [(50, 3), pytest.param(300, 6, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("bad", "pauses"), [(50, 3), pytest.param(300, 6, marks=pytest.mark.full)])
 @pytest.mark.full
 def test_bad_items_in_a_row_delay_the_good_ones_by_minutes(tenure_fake: FakeCoordinator, bad: int, pauses: int) -> None:
     done: list[int] = []

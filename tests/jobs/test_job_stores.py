@@ -55,7 +55,7 @@ def test_full_backend_delays_step_without_putting_it_in_doubt(when: str, monkeyp
         assert (job.run("a").state, len(calls), len(filled) > 0) == ("done", 1, True)
 
 
-@pytest.mark.parametrize("refused_s", [0, pytest.param(3, marks=pytest.mark.long)])
+@pytest.mark.parametrize("refused_s", [0, 3])
 def test_schedule_resumes_after_postgresql_has_refused_its_role(
     refused_s: float, caplog: pytest.LogCaptureFixture
 ) -> None:

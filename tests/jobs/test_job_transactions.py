@@ -25,11 +25,10 @@ from tests.jobs.support_transactions import POSTGRESQL, SQLITE, Shop, awaited
 from tests.support.postgres import running_postgres
 
 PATIENCE_S = 60.0
-QUICK_KINDS = ("psycopg", "sqlite", "session+sqlite")
 
 
 def kinds(*names: str) -> pytest.MarkDecorator:
-    marked = [pytest.param(name, marks=[] if name in QUICK_KINDS else [pytest.mark.long]) for name in names]
+    marked = [pytest.param(name, marks=[pytest.mark.quick] if name == "sqlite" else []) for name in names]
     return pytest.mark.parametrize("kind", marked)
 
 
@@ -104,7 +103,7 @@ def test_step_writes_once_wherever_its_worker_crashes(shop: Shop) -> None:
     assert places == ["before credit", "after credit", "end", None]
 
 
-@pytest.mark.parametrize("kind", [pytest.param("psycopg", marks=pytest.mark.long), "sqlite"])
+@pytest.mark.parametrize("kind", ["psycopg", "sqlite"])
 @pytest.mark.parametrize("error", [Killed, ConnectionError])
 def test_step_writes_once_when_interrupted_after_any_statement(
     shop: Shop, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, error: type[BaseException]

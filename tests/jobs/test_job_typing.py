@@ -12,7 +12,6 @@ import pytest
 import tenure
 
 
-@pytest.mark.long
 def test_pyright_reports_exactly_the_marked_lines(tmp_path: Path) -> None:
     pytest.importorskip("basedpyright")
     source = Path(__file__).with_name("program_typed.py").read_text()

@@ -76,7 +76,9 @@ def test_item_with_one_step_takes_two_writes_of_one_small_record(
     assert max(size for _, size in written) < 800
 
 
-@pytest.mark.parametrize("items", [1100, pytest.param(1_000_100, marks=[pytest.mark.long, pytest.mark.timeout(3600)])])
+@pytest.mark.parametrize(
+    "items", [1100, pytest.param(1_000_100, marks=[pytest.mark.campaign, pytest.mark.timeout(3600)])]
+)
 def test_loop_keeps_one_record_and_constant_memory(items: int) -> None:
     blocks: list[int] = []
     keys: set[str] = set()

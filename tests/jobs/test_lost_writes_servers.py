@@ -25,7 +25,6 @@ from tests.support.nodes import NodeGroup
 
 pytestmark = [pytest.mark.shows("K13"), pytest.mark.timeout(240)]
 
-long = pytest.mark.long
 # The grace period equals the lease time, because a shorter one would also shorten the leases.
 GRACE = "grace=2"
 EXPIRED_KEY_S = 0.001
@@ -108,7 +107,6 @@ def check_unkeyed_step_is_refused(url: str) -> None:
 # PostgreSQL.
 
 
-@long
 @pytest.mark.parametrize("survivor", [True, False])
 def test_clean_restart_of_postgresql(server: DurablePostgres, survivor: bool) -> None:
     def restart() -> None:
@@ -118,7 +116,6 @@ def test_clean_restart_of_postgresql(server: DurablePostgres, survivor: bool) ->
     check_all_continue(Shop(), f"{server.url}?{GRACE}", restart, survivor)
 
 
-@long
 def test_backups_and_maintenance_of_postgresql(server: DurablePostgres) -> None:
     def maintain() -> None:
         base_backup(server)
@@ -128,13 +125,12 @@ def test_backups_and_maintenance_of_postgresql(server: DurablePostgres) -> None:
     check_all_continue(Shop(), f"{server.url}?{GRACE}", maintain)
 
 
-@pytest.mark.parametrize("survivor", [True, pytest.param(False, marks=long)])
+@pytest.mark.parametrize("survivor", [True, False])
 def test_crash_of_postgresql(server: DurablePostgres, survivor: bool) -> None:
     event = server.crash_one_backend if survivor else server.restart
     check_all_continue(Shop(), f"{server.url}?{GRACE}", event, survivor)
 
 
-@long
 def test_crash_of_postgresql_while_nothing_is_open_does_not_affect_later_work(server: DurablePostgres) -> None:
     """No client contacts the server between the crash and the next few scheduled times."""
     shop, url = Shop(), f"{server.url}?{GRACE}"
@@ -167,7 +163,6 @@ def url_of_both(primary: DurablePostgres, standby: DurablePostgres) -> str:
     return f"postgresql://shop@{hosts}/postgres?target_session_attrs=read-write&{GRACE}"
 
 
-@long
 @pytest.mark.parametrize("survivor", [True, False])
 def test_switchover_to_a_synchronous_standby_is_trusted_if_a_worker_survives(
     server: DurablePostgres, survivor: bool
@@ -192,7 +187,6 @@ def test_switchover_to_a_synchronous_standby_is_trusted_if_a_worker_survives(
                 settle_doubts(shop)
 
 
-@long
 @pytest.mark.parametrize("survivor", [True, False])
 def test_failover_to_an_asynchronous_standby(server: DurablePostgres, survivor: bool) -> None:
     with DurablePostgres(server).running() as standby:
@@ -206,7 +200,7 @@ def test_failover_to_an_asynchronous_standby(server: DurablePostgres, survivor: 
         check_keyed_steps_continue(Shop(EXPIRED_KEY_S), url, lambda: disconnect(server, standby), fail_over, survivor)
 
 
-@pytest.mark.parametrize("standby_is_visible", [False, pytest.param(True, marks=long)])
+@pytest.mark.parametrize("standby_is_visible", [False, True])
 def test_step_is_repeated_if_a_failover_loses_only_its_transaction(
     server: DurablePostgres, monkeypatch: pytest.MonkeyPatch, standby_is_visible: bool
 ) -> None:
@@ -324,7 +318,7 @@ def restore_base_backup(server: DurablePostgres, new_timeline: bool = False) -> 
 
 @pytest.mark.parametrize(
     "noticed_by",
-    ["its timeline", *(pytest.param(each, marks=long) for each in ("its age", "a survivor", "an operator"))],
+    ["its timeline", "its age", "a survivor", "an operator"],
 )
 def test_physical_restore_of_postgresql(
     server: DurablePostgres, noticed_by: str, monkeypatch: pytest.MonkeyPatch
@@ -371,7 +365,6 @@ def test_outbox_rows_survive_the_loss_of_their_new_runs(
         assert server.execute("SELECT id FROM tenure_outbox") == []
 
 
-@long
 def test_open_runs_in_a_restored_dump_wait_for_an_operator(server: DurablePostgres) -> None:
     shop, staging = Shop(), server.new_database()
 
@@ -399,7 +392,6 @@ def test_open_runs_in_a_restored_dump_wait_for_an_operator(server: DurablePostgr
 # Redis.
 
 
-@long
 def test_first_runs_on_a_new_redis_and_its_backups_need_no_operator() -> None:
     with Redis().running() as redis, Redis().running() as replica:
 
@@ -412,7 +404,6 @@ def test_first_runs_on_a_new_redis_and_its_backups_need_no_operator() -> None:
         check_unkeyed_step_is_refused(f"{redis.url}?{GRACE}")
 
 
-@long
 @pytest.mark.parametrize("survivor", [True, False])
 def test_restart_of_redis_from_a_snapshot(survivor: bool) -> None:
     with Redis().running() as redis:
@@ -420,7 +411,6 @@ def test_restart_of_redis_from_a_snapshot(survivor: bool) -> None:
         check_keyed_steps_continue(Shop(EXPIRED_KEY_S), url, lambda: redis.execute("SAVE"), redis.restart, survivor)
 
 
-@long
 def test_failover_of_redis_to_a_replica_that_is_behind() -> None:
     with Redis().running() as redis, Redis().running() as replica:
 
@@ -437,7 +427,6 @@ def test_failover_of_redis_to_a_replica_that_is_behind() -> None:
         check_keyed_steps_continue(Shop(EXPIRED_KEY_S), f"{redis.url}?{GRACE}", fall_behind, fail_over)
 
 
-@long
 @pytest.mark.parametrize("event", ["restart", "failover"])
 def test_keyed_steps_continue_when_redis_keeps_its_data(event: str) -> None:
     shop = Shop(EXPIRED_KEY_S)
@@ -462,7 +451,6 @@ def test_keyed_steps_continue_when_redis_keeps_its_data(event: str) -> None:
 # Raft.
 
 
-@long
 @pytest.mark.parametrize("restored", [False, True], ids=["backup and restart", "restore"])
 def test_backup_of_a_raft_group(tmp_path: Path, restored: bool) -> None:
     with NodeGroup(tmp_path, 1) as group:

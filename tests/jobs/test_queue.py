@@ -20,6 +20,7 @@ from tests.jobs.support_queue import Counts, add_idle_runs, backend, kinds, work
 
 # This covers all of a worker's poll intervals, and each long run is polled for cancellation twice.
 WINDOW_S = 60.0
+STORES_IN_CAMPAIGN = [*(pytest.param(each, marks=pytest.mark.campaign) for each in ("postgresql", "redis")), "raft"]
 
 
 @pytest.fixture(scope="module", params=["postgresql", "redis", "raft"])
@@ -55,7 +56,7 @@ def one_step(coordinator: tenure.Coordinator, name: str, do: Callable[[str], obj
     return tenure.job(coordinator, name, **options)(lambda run: run.step("call", lambda key: do(run.id), key_ttl=3600))
 
 
-@pytest.mark.parametrize(("count", "limit"), [(1, 10), pytest.param(50, 25, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("count", "limit"), [(1, 10), pytest.param(50, 25, marks=pytest.mark.campaign)])
 @pytest.mark.shows("K18")
 def test_requests_for_one_submitted_run(target: str, name: str, counts: Counts, count: int, limit: int) -> None:
     called: queue.SimpleQueue[str] = queue.SimpleQueue()
@@ -81,22 +82,23 @@ def is_idle_traffic(request: str) -> bool:
     )
 
 
-@pytest.mark.long
 @pytest.mark.shows("K18")
+@pytest.mark.parametrize("targets", STORES_IN_CAMPAIGN, indirect=True)
 def test_idle_process_with_a_hundred_jobs_sends_two_requests_per_second(target: str, name: str, counts: Counts) -> None:
     def hundred(coordinator: tenure.Coordinator) -> list[Any]:
         return [one_step(coordinator, f"{name}{n}", print, cron="0 2 1 1 *" if n % 2 else None) for n in range(100)]
 
+    of_other_tests = set(threading.enumerate()) - {threading.current_thread()}
     with workers(target, 2, hundred):
         counts.during(8.0)
         sent = counts.during(WINDOW_S)
-        threads = threading.active_count()
+        threads = len(set(threading.enumerate()) - of_other_tests)
     assert 0 < len(sent) / 2 / WINDOW_S <= 2, kinds(sent)
     assert threads < 30
 
 
-@pytest.mark.long
 @pytest.mark.shows("K18")
+@pytest.mark.parametrize("targets", STORES_IN_CAMPAIGN, indirect=True)
 def test_long_runs_cost_each_worker_two_requests_per_second(target: str, name: str, counts: Counts) -> None:
     may_end, begun = threading.Event(), []
 
@@ -116,7 +118,7 @@ def test_long_runs_cost_each_worker_two_requests_per_second(target: str, name: s
     assert 0 < len(sent) / 10 / WINDOW_S <= 2, kinds(sent)
 
 
-@pytest.mark.parametrize("count", [300, pytest.param(100_000, marks=[pytest.mark.long, pytest.mark.timeout(7200)])])
+@pytest.mark.parametrize("count", [300, pytest.param(100_000, marks=[pytest.mark.campaign, pytest.mark.timeout(7200)])])
 @pytest.mark.shows("K18")
 def test_rows_read_for_a_new_run_do_not_grow_with_failed_delayed_and_finished_runs(
     target: str, name: str, counts: Counts, count: int, monkeypatch: pytest.MonkeyPatch

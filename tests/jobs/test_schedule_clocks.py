@@ -24,7 +24,7 @@ from tests.support import eventually
 from tests.support.nodes import NodeGroup
 
 
-@pytest.fixture(scope="module", params=["memory", "raft", pytest.param("postgresql", marks=pytest.mark.long)])
+@pytest.fixture(scope="module", params=["memory", "raft", "postgresql"])
 def target(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     if request.param == "memory":
         yield f"memory://{uuid4().hex}"
@@ -43,7 +43,7 @@ def wrong_clock(coordinator: tenure.Coordinator, ahead_s: float) -> Iterator[Non
         yield
 
 
-@pytest.mark.parametrize("lasts_s", [0, pytest.param(10, marks=pytest.mark.long)])
+@pytest.mark.parametrize("lasts_s", [0, pytest.param(10, marks=pytest.mark.campaign)])
 @pytest.mark.parametrize("wrong_from", ["the start", "later"])
 @pytest.mark.parametrize("days", [30, -30], ids=["ahead", "behind"])
 def test_wrong_clock_causes_no_duplicate_or_mistimed_runs(

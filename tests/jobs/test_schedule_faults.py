@@ -105,7 +105,7 @@ with tenure.connect(sys.argv[1]) as coordinator:
 """
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_run_of_a_killed_process_is_unknown_until_another_worker_records_its_failure(tmp_path: Path) -> None:
     url, ran = f"sqlite:///{tmp_path}/leases.db", list[datetime]()
     with subprocess.Popen([sys.executable, "-c", KILLED_IN_ITS_RUN, url]) as victim:

@@ -154,7 +154,6 @@ def prometheus(
         process.wait()
 
 
-@pytest.mark.long
 def test_alerts_for_frequent_elections_and_lost_leases(tmp_path: Path) -> None:
     needs("prometheus")
     (port,) = free_ports(1)
@@ -194,7 +193,6 @@ def test_alerts_for_frequent_elections_and_lost_leases(tmp_path: Path) -> None:
         thread.join()
 
 
-@pytest.mark.long
 def test_dashboard_has_data_and_alerts_fire_for_dead_nodes_and_free_leases(tmp_path: Path) -> None:
     needs("prometheus")
     with (
@@ -218,7 +216,6 @@ def test_dashboard_has_data_and_alerts_fire_for_dead_nodes_and_free_leases(tmp_p
         eventually(lambda: ("TenureNoQuorum", "") in server.alerts(), 30.0, "no majority")
 
 
-@pytest.mark.long
 def test_alerts_for_full_disk_slow_disk_and_hung_run(tmp_path: Path) -> None:
     needs("prometheus")
     library = tmp_path / "slow_sync.so"
@@ -250,7 +247,6 @@ def test_alerts_for_full_disk_slow_disk_and_hung_run(tmp_path: Path) -> None:
                 over.set()
 
 
-@pytest.mark.long
 def test_job_alerts_and_panels_work_on_a_store(tmp_path: Path) -> None:
     needs("prometheus")
     from tests.web.support import serving

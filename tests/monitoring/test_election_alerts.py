@@ -48,7 +48,6 @@ def check_metrics_are_exported(server: Prometheus) -> None:
             assert server.query(re.sub(r"\$names|\$page", "tenure-jobs", query).replace("$app", "app")), query
 
 
-@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_election_alerts_on_postgresql(tmp_path: Path) -> None:
     needs("prometheus")

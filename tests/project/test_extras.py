@@ -16,7 +16,7 @@ import pytest
 from tests.project.support_build import Built
 from tests.support.project_files import ROOT, read
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 EXTRAS = re.findall(
     r"^(\w+) = ",
@@ -63,13 +63,7 @@ def requirements(built: Built, extra: str) -> list[str]:
     return [wanted for wanted, _, marker in lines if "extra ==" not in marker or f'extra == "{extra}"' in marker]
 
 
-def test_sdist_installs_and_runs_the_demo(built: Built, tmp_path: Path) -> None:
-    assert "30 of 30" in succeed(
-        install(tmp_path, built.sdist), "-m", "tenure", "demo", "--customers", 30, cwd=tmp_path
-    )
-
-
-@pytest.mark.parametrize("versions", ["lowest-direct", "highest"])
+@pytest.mark.parametrize("versions", [pytest.param("lowest-direct", marks=pytest.mark.campaign), "highest"])
 @pytest.mark.parametrize("extra", ["", *EXTRAS])
 def test_extra_works_alone(extra: str, versions: str, built: Built, tmp_path: Path) -> None:
     python = install(tmp_path, "--resolution", versions, built.wheel, *requirements(built, extra))

@@ -145,7 +145,6 @@ with tenure.connect(sys.argv[1]) as coordinator:
 """
 
 
-@pytest.mark.long
 def test_processes_share_one_rate(tmp_path: Path) -> None:
     command, pipe = [sys.executable, "-c", PROGRAM, f"sqlite:///{tmp_path}/tenure.db"], subprocess.PIPE
     processes = [subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environ({})) for _ in range(3)]

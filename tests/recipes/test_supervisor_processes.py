@@ -22,9 +22,9 @@ from tests.support.nodes import NodeGroup
     ("tenants", "kills", "pause_s", "spread"),
     [
         pytest.param(6, 2, 0.0, ["spread"], id="spread"),
-        pytest.param(20, 24, 5.0, [], marks=[pytest.mark.long, pytest.mark.timeout(1200)], id="two-minutes"),
+        pytest.param(20, 24, 5.0, [], marks=[pytest.mark.campaign, pytest.mark.timeout(1200)], id="two-minutes"),
         pytest.param(
-            20, 24, 5.0, ["spread"], marks=[pytest.mark.long, pytest.mark.timeout(1200)], id="two-minutes-spread"
+            20, 24, 5.0, ["spread"], marks=[pytest.mark.campaign, pytest.mark.timeout(1200)], id="two-minutes-spread"
         ),
     ],
 )

@@ -233,9 +233,11 @@ def test_late_grant_is_renewed_immediately(url: str, monkeypatch: pytest.MonkeyP
         assert not lease.lost.wait(0.8)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("options", ["", "&max_connections=1"], ids=["notified", "polling"])
-@pytest.mark.parametrize("killed_after_s", [1.1, 1.6, 2.2, 2.9])
+@pytest.mark.parametrize(
+    "killed_after_s", [1.6, *(pytest.param(each, marks=pytest.mark.campaign) for each in (1.1, 2.2, 2.9))]
+)
+@pytest.mark.alone
 def test_waiter_takes_over_when_the_lease_ends(url: str, options: str, killed_after_s: float) -> None:
     with tenure.connect(url + options) as coordinator, ThreadPoolExecutor(1) as thread:
         with writer(url, "items", 3.0):

@@ -31,6 +31,8 @@ from tests.stores.support_memory import lose_writes as lose_writes
 from tests.stores.support_memory import url as url
 from tests.support import eventually
 
+pytestmark = pytest.mark.quick
+
 
 def test_acquire_survives_lost_response(coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
     lose_next_response(monkeypatch, "n/")

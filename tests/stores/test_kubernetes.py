@@ -132,7 +132,6 @@ def test_rejection_by_starting_server_is_retryable(
         store.open(10.0)
 
 
-@pytest.mark.long
 def test_connecting_during_restart_is_not_a_usage_error(server: ApiServer) -> None:
     def opens() -> bool:
         with contextlib.closing(lookup.find(server.url).store()) as store:

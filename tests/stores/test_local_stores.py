@@ -12,6 +12,8 @@ import tenure
 from tenure.testing import StoreContract
 from tests.stores.support_kills import check_mutual_exclusion
 
+pytestmark = pytest.mark.quick
+
 
 class TestMemory(StoreContract):
     @pytest.fixture
@@ -25,7 +27,7 @@ class TestSqlite(StoreContract):
         return f"sqlite:///{tmp_path}/leases.db"
 
 
-@pytest.mark.long
+@pytest.mark.full
 def test_one_holder_under_kills_on_sqlite(tmp_path: Path) -> None:
     check_mutual_exclusion(f"sqlite:///{tmp_path}/leases.db", tmp_path, None)
 

@@ -146,7 +146,7 @@ def test_commands_explain_the_grace_period(
 @pytest.mark.parametrize("survives", [True, False])
 @pytest.mark.parametrize(
     "event",
-    ["crash_one_backend", *(pytest.param(each, marks=pytest.mark.long) for each in ("restart", "clean restart"))],
+    ["crash_one_backend", "restart", "clean restart"],
 )
 def test_restart_and_crash_recovery_are_not_losses(
     server: DurablePostgres, url: str, connect: Connect, event: str, survives: bool
@@ -278,7 +278,6 @@ def test_restored_dump_is_a_copy(server: DurablePostgres, url: str, connect: Con
     assert_covers(loss, reader, version, before, copy=True)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(("synchronous", "survives"), [(True, True), (True, False), (False, True)])
 def test_promoted_standby_is_trusted_only_if_synchronous_and_with_a_survivor(
     primary: DurablePostgres, monkeypatch: pytest.MonkeyPatch, synchronous: bool, survives: bool
@@ -311,7 +310,6 @@ def test_promoted_standby_is_trusted_only_if_synchronous_and_with_a_survivor(
             assert_covers(loss, coordinator, version, before)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("event", ["point-in-time recovery", "old snapshot", "recent snapshot and a survivor"])
 def test_physical_restore_is_a_loss(primary: DurablePostgres, connect: Connect, event: str) -> None:
     coordinator = survivor(connect, primary.url)

@@ -49,6 +49,7 @@ def held(coordinator: tenure.Coordinator, name: str = "job", **options: Any) -> 
     return lease
 
 
+@pytest.mark.quick
 class TestDirect(StoreContract):
     @pytest.fixture
     def store_url(self, server: Postgres) -> str:
@@ -197,7 +198,6 @@ def test_parameters_of_other_drivers_pools_are_ignored(url: str, query: str) -> 
     tenure.connect(f"{url}?{query}").close()
 
 
-@pytest.mark.long
 def test_first_host_that_hangs_leaves_time_for_the_second(server: Postgres) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         tenure.connect(server.url.replace("@", f"@127.0.0.1:{silent.getsockname()[1]},"), timeout=5).close()
@@ -231,7 +231,6 @@ def tls(tmp_path: Path) -> Iterator[tuple[Postgres, str]]:
         yield own, own.url.replace("shop@", "app:right%2Fhorse@")
 
 
-@pytest.mark.long
 def test_tls_checks_the_certificate_and_the_password(tls: tuple[Postgres, str], tmp_path: Path) -> None:
     own, url = tls
     checked = f"{url}?sslmode=verify-full&sslrootcert={tmp_path}/ca.pem&channel_binding=require"
@@ -248,7 +247,6 @@ def test_tls_checks_the_certificate_and_the_password(tls: tuple[Postgres, str], 
         tenure.connect(checked, timeout=1)
 
 
-@pytest.mark.long
 def test_full_tls_records_do_not_hang_system_libpq(url: str) -> None:
     program = Path(__file__).with_name("program_large_records.py")
     subprocess.run([sys.executable, program, url], env={**os.environ, "PSYCOPG_IMPL": "python"}, check=True)
@@ -263,7 +261,6 @@ def test_deleted_row_is_a_free_name(url: str) -> None:
             assert second.token > first.token
 
 
-@pytest.mark.long
 def test_renewals_do_not_bloat_the_table(url: str) -> None:
     with (
         tenure.connect(url) as coordinator,
@@ -291,7 +288,6 @@ def test_holder_keeps_its_name_through_truncate(url: str) -> None:
         lease.verify()
 
 
-@pytest.mark.long
 def test_server_that_hangs_is_unavailable_and_a_new_connection_recovers(server: Postgres, url: str) -> None:
     with tenure.connect(url, timeout=3) as coordinator, held(coordinator, lease_time=2, auto_extend=True) as lease:
         query = "SELECT pid FROM pg_stat_activity WHERE datname = %s AND query NOT LIKE 'LISTEN%%' AND query <> ''"
@@ -304,7 +300,6 @@ def test_server_that_hangs_is_unavailable_and_a_new_connection_recovers(server: 
             assert not lease.lost.wait(2.5)
 
 
-@pytest.mark.long
 def test_lagging_promoted_replica_does_not_grant_held_lease(server: Postgres) -> None:
     with Postgres().running() as primary:
         connect.examine(lookup.find(f"{primary.url}?grace=2"), 5.0)

@@ -254,7 +254,6 @@ def test_calls_that_time_out_without_the_standby_leave_no_backends(server: Durab
         put(store, "n/a")
 
 
-@pytest.mark.long
 def test_calls_are_cancelled_with_the_systems_libpq(server: DurablePostgres, store: Store) -> None:
     program = """
 import sys, pytest
@@ -299,7 +298,6 @@ def test_write_whose_commit_was_cancelled_is_hidden_until_it_is_replicated(serve
             assert store.read("n/a", TIMEOUT_S).version == new.id
 
 
-@pytest.mark.long
 def test_cancellation_does_not_hang_with_the_server(server: DurablePostgres, store: Store) -> None:
     assert server.process is not None
     eventually(lambda: len(server.backends()) == 1, TIMEOUT_S, "the sessions of earlier tests have ended")
@@ -361,7 +359,6 @@ def test_failed_listener_leaves_the_other_connections_open(server: DurablePostgr
         assert set(server.backends()) <= before | {pid}, "the read needed no new connection"
 
 
-@pytest.mark.long
 def test_lock_command_survives_a_connection_that_died_silently(server: DurablePostgres) -> None:
     url = f"{server.url}?namespace=silent&grace=12&max_connections=2"
     # The command runs for longer than the default lease.
@@ -382,7 +379,6 @@ def test_connection_is_dropped_after_standby_wait_times_out(server: DurablePostg
     eventually(lambda: before - set(server.backends()), TIMEOUT_S, "the connection is closed")
 
 
-@pytest.mark.long
 def test_stalled_disk_does_not_use_up_the_servers_connections(
     server: DurablePostgres, store: Store, session: Any
 ) -> None:

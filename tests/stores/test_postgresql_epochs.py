@@ -84,7 +84,6 @@ def test_maintenance_keeps_the_first_epoch(server: DurablePostgres, url: str) ->
     assert described(url) == before
 
 
-@pytest.mark.long
 def test_base_backup_and_clean_restart_keep_the_epoch(server: DurablePostgres, url: str) -> None:
     before = described(url)
     server.tool("pg_basebackup", "-d", server.url, "-D", "backup", "--no-sync", "--checkpoint=fast")
@@ -154,7 +153,7 @@ def test_nothing_is_written_until_a_restore_has_created_the_indexes(server: Dura
         put(store, "n/a")
 
 
-@pytest.mark.parametrize("crash", ["crash_one_backend", pytest.param("restart", marks=pytest.mark.long)])
+@pytest.mark.parametrize("crash", ["crash_one_backend", "restart"])
 def test_crash_time_is_accurate(server: DurablePostgres, url: str, crash: str) -> None:
     before, writing = described(url), server.now()
     with opened(url) as store, opened(url, "other") as other:
@@ -199,7 +198,6 @@ def test_epochs_work_without_access_to_system_functions(server: DurablePostgres)
     assert (after.epoch != before.epoch, after.began > since, after.timeline) == (True, True, "")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("event", ["promotion", "point-in-time recovery"])
 def test_new_timeline_is_dated_after_the_last_lost_write(primary: DurablePostgres, event: str) -> None:
     url = used(primary, primary.url)
@@ -298,7 +296,6 @@ def test_backups_and_logical_replication_are_not_standbys(
         assert (records(ordinary), records(superuser)) == ("durable", "durable")
 
 
-@pytest.mark.long
 def test_promises_follow_a_standby_that_becomes_synchronous(primary: DurablePostgres) -> None:
     with opened(primary.new_role(primary.url)) as ordinary, opened(primary.url) as superuser:
 

@@ -81,7 +81,6 @@ with psycopg.connect(url) as connection, connection.cursor() as cursor:
 """
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("revoked", [False, True], ids=["expired", "revoked"])
 @pytest.mark.parametrize("statement", ["executemany", "COPY"])
 def test_successor_terminates_transaction_frozen_mid_statement(
@@ -122,7 +121,6 @@ def test_free_slot_is_granted_while_the_other_holders_are_in_fenced_transactions
 # Crashes, settings and refused logins
 
 
-@pytest.mark.long
 def test_work_that_is_due_after_a_crash_runs(server: DurablePostgres, url: str) -> None:
     ran: list[str] = []
     times: list[datetime] = []
@@ -153,7 +151,6 @@ def test_work_that_is_due_after_a_crash_runs(server: DurablePostgres, url: str) 
         assert "lost_writes" not in [each.reason for each in coordinator.jobs.state("schedule").skipped]
 
 
-@pytest.mark.long
 def test_promises_ignore_a_backup_and_follow_the_settings(server: DurablePostgres, url: str) -> None:
     with server.tool_running("pg_basebackup", "-d", server.url, "-D", "slow", "--checkpoint=fast", "--max-rate=32k"):
         eventually(lambda: len(server.execute("SELECT pid FROM pg_stat_replication")) == 2, 30.0, "the backup runs")
@@ -184,7 +181,6 @@ def _login_refused(server: DurablePostgres, name: str, how: str) -> Iterator[Non
         server.execute(f"ALTER ROLE {name} LOGIN; SELECT pg_reload_conf()")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("how", ["NOLOGIN", "scram-sha-256", "reject"])
 def test_schedule_and_job_resume_after_the_role_was_refused(server: DurablePostgres, url: str, how: str) -> None:
     times: list[datetime] = []
@@ -236,7 +232,6 @@ django.core.management.execute_from_command_line(["manage.py", "tenure", "work"]
 """
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("max_age", ["0", "600"])
 def test_idle_django_worker_holds_at_most_two_connections(server: DurablePostgres, url: str, max_age: str) -> None:
     pytest.importorskip("django")
@@ -300,7 +295,6 @@ def test_max_connections_is_never_exceeded(url: str, limit: int, monkeypatch: py
     assert max(counts) <= limit
 
 
-@pytest.mark.long
 def test_calls_that_time_out_without_the_standby_do_not_pile_up(server: DurablePostgres, url: str) -> None:
     numbers = itertools.count()
 

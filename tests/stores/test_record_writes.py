@@ -192,7 +192,7 @@ def test_own_messages_are_delivered_without_listener(url: str) -> None:
         assert messages.empty()
 
 
-@pytest.mark.parametrize("kind", [Redis, pytest.param(Postgres, marks=pytest.mark.long)])
+@pytest.mark.parametrize("kind", [Redis, Postgres])
 def test_messages_reach_other_processes_and_a_reconnection_is_reported(kind: type[Redis | Postgres]) -> None:
     with (
         kind().running() as server,

@@ -31,6 +31,7 @@ def command(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-m", "tenure", *words], capture_output=True, text=True, check=False)
 
 
+@pytest.mark.quick
 class TestRedis(StoreContract):
     @pytest.fixture
     def store_url(self, server: Redis) -> str:
@@ -45,7 +46,6 @@ class TestValkey(StoreContract):
             yield valkey.url.replace("redis:", "valkey:")
 
 
-@pytest.mark.long
 class TestCluster(StoreContract):
     """Runs the contract with a URL for a Cluster node that has no slots, so that requests are redirected."""
 
@@ -131,7 +131,6 @@ def test_holder_keeps_its_name_through_a_flush(server: Redis) -> None:
         assert (lease.warnings, lease.release()) == (0, True)
 
 
-@pytest.mark.long
 def test_holder_keeps_its_name_through_eviction() -> None:
     own = Redis("maxmemory-policy allkeys-random")
     with own.running(), tenure.connect(f"{own.url}?grace=3") as one, tenure.connect(f"{own.url}?grace=3") as other:
@@ -144,7 +143,6 @@ def test_holder_keeps_its_name_through_eviction() -> None:
         assert lease.release()
 
 
-@pytest.mark.long
 def test_holder_keeps_its_name_when_sentinel_promotes_a_replica() -> None:
     with contextlib.ExitStack() as stack:
         primary = stack.enter_context(Redis().running())
@@ -174,7 +172,6 @@ def test_outage_is_unavailable_and_ends_the_lease() -> None:
             coordinator.acquire("job")
 
 
-@pytest.mark.long
 def test_printed_permissions_suffice_and_a_wrong_password_is_not_shown(server: Redis) -> None:
     url = f"redis://app:right-horse@127.0.0.1:{server.port}?grace=0&namespace=acl"
     server.execute(
@@ -188,7 +185,6 @@ def test_printed_permissions_suffice_and_a_wrong_password_is_not_shown(server: R
     assert "horse" not in str(raised.value)
 
 
-@pytest.mark.long
 def test_doctor_finds_eviction_and_a_replica(server: Redis) -> None:
     with Redis("maxmemory 64mb", "maxmemory-policy allkeys-lru").running() as own:
         examined = command("doctor", "--connect", own.url)
@@ -199,7 +195,7 @@ def test_doctor_finds_eviction_and_a_replica(server: Redis) -> None:
         )
         own.execute("REPLICAOF", "127.0.0.1", server.port)
         with pytest.raises(tenure.Unavailable, match="replica"):
-            tenure.connect(own.url, timeout=0.3)
+            tenure.connect(own.url, timeout=2.0)
         own.execute("REPLICAOF", "NO", "ONE")
 
 

@@ -14,7 +14,7 @@ from tests.stores.support_servers import Redis
 from tests.support import eventually
 
 
-@pytest.fixture(params=["redis-server", pytest.param("valkey-server", marks=pytest.mark.long)])
+@pytest.fixture(params=["redis-server", "valkey-server"])
 def server(request: pytest.FixtureRequest) -> Iterator[Redis]:
     with Redis(name=request.param).running() as started:
         yield started
@@ -63,7 +63,6 @@ def test_attaching_and_detaching_a_replica_keep_the_epoch(server: Redis, other: 
     assert current(server.url) == before
 
 
-@pytest.mark.long
 def test_promoted_server_keeps_its_epoch_when_its_backlog_expires(server: Redis, other: Redis) -> None:
     follow(server, other)
     server.execute("REPLICAOF", "NO", "ONE")
@@ -116,7 +115,7 @@ def fail_over_and_back_long_ago(server: Redis, other: Redis) -> Redis:
         restore,
         fail_over,
         fail_over_and_back,
-        pytest.param(fail_over_and_back_long_ago, marks=pytest.mark.long),
+        fail_over_and_back_long_ago,
     ],
 )
 def test_possible_loss_starts_new_epoch(server: Redis, other: Redis, event: Callable[[Redis, Redis], Redis]) -> None:
@@ -138,7 +137,6 @@ def test_restoring_one_backup_twice_starts_two_epochs(server: Redis) -> None:
     assert len(epochs) == 3
 
 
-@pytest.mark.long
 def test_restart_time_is_accurate(server: Redis) -> None:
     current(server.url)
     server.execute("SAVE")
@@ -149,7 +147,6 @@ def test_restart_time_is_accurate(server: Redis) -> None:
     assert before <= current(server.url)[1] <= after + 2
 
 
-@pytest.mark.long
 def test_failover_is_not_dated_by_the_uptime_of_the_replica(server: Redis, other: Redis) -> None:
     current(server.url)
     follow(other, server)

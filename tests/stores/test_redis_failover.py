@@ -123,7 +123,6 @@ def test_listener_survives_silence_and_notices_a_dead_server(monkeypatch: pytest
             assert isinstance(listener.exception(PATIENCE_S), TimeoutError)
 
 
-@pytest.mark.long
 def test_every_call_succeeds_at_each_stage_of_a_slot_migration() -> None:
     with cluster() as (target, source), opened(source.url) as store:
         slot = source.execute("CLUSTER", "KEYSLOT", KEY)
@@ -155,7 +154,6 @@ def _replicate(replica: Redis, primary: Redis) -> None:
     )
 
 
-@pytest.mark.long
 def test_cluster_failover_is_followed_and_starts_an_epoch() -> None:
     with cluster() as (replica, primary), opened(primary.url) as store:
         before = put(store, "n/a")
@@ -166,7 +164,6 @@ def test_cluster_failover_is_followed_and_starts_an_epoch() -> None:
         assert (after.version, after.epoch != before.epoch) == (before.version, True)
 
 
-@pytest.mark.long
 def test_cluster_is_found_again_after_the_only_host_of_the_url_has_died() -> None:
     with cluster() as (replica, primary):
         _replicate(replica, primary)

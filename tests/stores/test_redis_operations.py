@@ -69,7 +69,6 @@ def test_idle_process_holds_at_most_two_connections(server: Redis) -> None:
         eventually(lambda: server.execute("CLIENT", "LIST").count("name=shop") <= 2, PATIENCE_S, "the rest are closed")
 
 
-@pytest.mark.long
 def test_no_scheduled_time_runs_twice_during_a_planned_failover() -> None:
     ran: list[datetime] = []
 

@@ -44,6 +44,7 @@ def test_everything_but_health_needs_a_password(url: str) -> None:
     assert httpx.get(url, auth=VIEWER).headers["content-security-policy"].startswith("default-src 'self'")
 
 
+@pytest.mark.quick
 def test_viewer_has_read_only_access(url: str, admin: tenure.Coordinator) -> None:
     lease = admin.acquire("web/looked-at", node_id="web-1", lease_time=30)
     assert lease is not None

@@ -198,7 +198,6 @@ def serves(url: str) -> bool:
         return False
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "server",
     [
@@ -230,7 +229,6 @@ def test_staff_user_logs_in_to_django_and_presses_a_button(browser: Browser, tmp
         assert "Traceback" not in servers.log()
 
 
-@pytest.mark.long
 def test_admin_logs_in_to_the_first_fastapi_example(browser: Browser, tmp_path: Path) -> None:
     pytest.importorskip("fastapi")
     port, files = free_ports(1)[0], {"shop.py": examples("docs/integrations/fastapi.md")["shop"]}

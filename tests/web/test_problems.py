@@ -25,6 +25,8 @@ from tenure.jobs.storage import JobStorage
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
 
+pytestmark = pytest.mark.quick
+
 testclient = pytest.importorskip("starlette.testclient")
 parser = pytest.importorskip("prometheus_client.parser")
 

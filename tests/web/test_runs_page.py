@@ -20,8 +20,6 @@ from tests.web.support import ADMIN, VIEWER, serving
 from tests.web.support_browser import Browser
 from tests.web.support_shop import DAY_S, past, timed
 
-pytestmark = pytest.mark.long
-
 Site = tuple[tenure.Coordinator, str]
 FRAMES = '  File "/srv/shop/jobs.py", line 41, in sync_inventory\n  File "/srv/shop/{}.py", line {}, in {}\n'
 

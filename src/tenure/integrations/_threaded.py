@@ -36,7 +36,7 @@ class _Runner:
     def __init__(self, application: Application) -> None:
         self._application = application
         self._lock = threading.Lock()
-        self._thread: threading.Thread | None = None
+        self._thread: DaemonThread | None = None
         self._stop: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._stopped = threading.Event()
         self.has_stuck_call = False

@@ -85,7 +85,7 @@ class LoggingSink:
     """
 
     def __init__(self, logger: str = "tenure.runs", level: int = logging.INFO) -> None:
-        self._log = logging.getLogger(logger)
+        self._log = logging.getLogger(logger)  # noqa: TID251 (sinks have their own thread)
         self._level = level
 
     def write(self, records: Sequence[RunRecord]) -> None:

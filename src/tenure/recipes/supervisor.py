@@ -308,7 +308,7 @@ class Supervisor(_SupervisorBase[Callable[[str], object]]):
     True
     """
 
-    _thread: threading.Thread | None = None
+    _thread: threading.Thread | None = None  # noqa: TID251 (only a type)
     _started_in: object = None
 
     @property

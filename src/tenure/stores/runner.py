@@ -94,7 +94,7 @@ class StoreLoop(CallLoop):
         self._accepted = accepted
         self._threads = ThreadPool("tenure-store", target.max_connections, user_code=False)
         self._closed = threading.Event()
-        self._listener: threading.Thread | None = None
+        self._listener: DaemonThread | None = None
         self._error = ""
         self._failures = 0
         self._catch_up_scheduled = False

@@ -12,6 +12,8 @@ import tenure
 from tests.support.certificates import HOST, Authority
 from tests.support.nodes import free_ports
 
+pytestmark = pytest.mark.quick
+
 SECRETS = {"peer": "the secret of the nodes", "client": "the secret of clients", "admin": "the secret of operators"}
 
 

@@ -27,7 +27,6 @@ MORE_MEMORY_BYTES = 200 << 20
 SERVED_WITHIN_S = 5.0
 
 pytestmark = [
-    pytest.mark.long,
     pytest.mark.timeout(600),
     pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads the memory of a process in /proc"),
 ]

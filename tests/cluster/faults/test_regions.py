@@ -21,8 +21,8 @@ SHORTEST_S, LONGEST_S, _ = ELECTIONS["region"]
 FAILOVER_S = LONGEST_S + 6 * ONE_WAY_S + 5.0
 
 
-@pytest.mark.long
 @pytest.mark.shows("E16", "A4")
+@pytest.mark.alone
 def test_a_group_in_three_regions(tmp_path: Path) -> None:
     options = ("--durability", "process", "--election-timeout", str(SHORTEST_S))
     with (

@@ -28,7 +28,7 @@ from tests.stores.support_servers import Postgres
 from tests.support import eventually
 from tests.support.project_files import ROOT
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.shows("I1", "I2", "I8", "A2")]
+pytestmark = [pytest.mark.timeout(600), pytest.mark.shows("I1", "I2", "I8", "A2")]
 
 ROUND_TRIP_S = 0.08
 WITHIN_S = 6 * LEASE_S

@@ -82,7 +82,7 @@ def test_malicious_first_messages_are_rejected(tmp_path: Path) -> None:
     assert not bomb.exists()
 
 
-@pytest.mark.long
+@pytest.mark.alone
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="requires /proc")
 @pytest.mark.timeout(600)
 @pytest.mark.shows("G5")

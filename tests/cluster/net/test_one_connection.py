@@ -157,7 +157,7 @@ def test_one_connection_per_pair_after_random_faults_oneconn(seed: int) -> None:
     World(seed).play()
 
 
-@pytest.mark.long
+@pytest.mark.campaign
 @pytest.mark.parametrize("seed", LONG_SEEDS)
 def test_one_connection_per_pair_for_many_seeds_oneconn(seed: int) -> None:
     World(1_000 + seed).play()

@@ -15,6 +15,8 @@ from tests.simulation.raft.lab import World
 from tests.simulation.raft.variants import commands
 from tests.simulation.virtual.stepped import START_S
 
+pytestmark = pytest.mark.quick
+
 # Adding and removing.
 
 

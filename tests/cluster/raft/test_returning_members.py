@@ -10,6 +10,8 @@ from tenure.core.errors import UsageError
 from tests.cluster.raft.member_requests import change, exchange, formed_group, members, start_adding
 from tests.simulation.raft.lab import LabNode, World
 
+pytestmark = pytest.mark.quick
+
 
 def test_node_removed_while_down_stops_on_reconnect() -> None:
     w = formed_group("ABCD")

@@ -26,6 +26,8 @@ from tenure.core.limits import METADATA_MAX_BYTES
 from tenure.core.runtime.io_thread import IoThread
 from tests.support import eventually
 
+pytestmark = pytest.mark.quick
+
 NODE_STATUS = {
     "has_quorum": True,
     "node_id": "n1",

@@ -148,7 +148,7 @@ def test_corrupted_snapshot_is_loaded_completely_or_rejected() -> None:
     assert sum(restore_damaged_states(seed, 150) for seed in range(8)) > 100
 
 
-@pytest.mark.long
+@pytest.mark.campaign
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", range(100, 110))
 @pytest.mark.shows("I6", "I7")

@@ -60,7 +60,7 @@ def test_invariant_checker_alone_detects_mutant(mutant: type[Model]) -> None:
     assert mutants.BREAKS_AN_INVARIANT[mutant] in violation
 
 
-@pytest.mark.parametrize("scripts", [10, pytest.param(60, marks=pytest.mark.long)])
+@pytest.mark.parametrize("scripts", [10, pytest.param(60, marks=pytest.mark.campaign)])
 @pytest.mark.parametrize("compare_with_table", [True, False])
 def test_correct_model_has_no_violations(compare_with_table: bool, scripts: int) -> None:
     assert first_violation(Model, compare_with_table=compare_with_table, scripts=scripts) == ""

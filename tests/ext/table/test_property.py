@@ -55,14 +55,14 @@ def test_table_and_model_agree(seed: int) -> None:
         play(random.Random(seed * 1_000 + script), 60)
 
 
-@pytest.mark.parametrize("seed", [10, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(11, 14))])
+@pytest.mark.parametrize("seed", [10, *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(11, 14))])
 @pytest.mark.shows("I1", "I2", "I3", "I4", "I5", "I6", "I7", "I10")
 def test_table_and_model_agree_on_long_scripts(seed: int) -> None:
     for script in range(10):
         play(random.Random(seed * 1_000 + script), 400)
 
 
-@pytest.mark.long
+@pytest.mark.campaign
 @pytest.mark.timeout(900)
 @given(st.randoms(use_true_random=False))
 @settings(max_examples=2_000, derandomize=True, database=None, deadline=None, suppress_health_check=QUIET)
@@ -71,7 +71,7 @@ def test_table_and_model_agree_on_many_short_scripts(rng: random.Random) -> None
     play(rng, 20)
 
 
-@pytest.mark.long
+@pytest.mark.campaign
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("seed", range(100, 110))
 @pytest.mark.shows("I1", "I2", "I3", "I4", "I5", "I6", "I7", "I10")

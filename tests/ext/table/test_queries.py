@@ -99,7 +99,7 @@ def test_pages_list_every_occupant_once(table: LeaseTable, client: TableClient) 
     assert len(table.scan(b"", b"b" * 300, 0, 100, 0)[0]) == 6, "any name is a valid cursor"
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 8))])
+@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.campaign) for seed in range(3, 8))])
 @pytest.mark.full
 def test_stable_leases_are_listed_once_despite_concurrent_changes(seed: int) -> None:
     """This must hold while the table sorts its names, while the index grows, and when the cursor's lease is gone."""

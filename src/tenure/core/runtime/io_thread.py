@@ -72,7 +72,7 @@ class IoThread(Generic[E_co]):
         self._loop.set_exception_handler(lambda loop, error: logs.emit(lambda: loop.default_exception_handler(error)))
         self._loop.set_debug(False)
         asyncio.set_event_loop(self._loop)
-        resolvers: list[threading.Thread] = []
+        resolvers: list[threading.Thread] = []  # noqa: TID251 (only a type)
         self._loop.set_default_executor(
             concurrent.futures.ThreadPoolExecutor(
                 None, "tenure-resolver", lambda: resolvers.append(threading.current_thread())

@@ -41,7 +41,7 @@ class ThreadPool:
         self._user_code = user_code
         self._condition = threading.Condition()
         self._jobs: deque[Job] = deque()
-        self._threads: set[threading.Thread] = set()
+        self._threads: set[DaemonThread] = set()
         self._idle = 0
         self._closed = False
 
