@@ -86,7 +86,7 @@ def test_sdist_contains_sources_and_no_generated_files(built: Built) -> None:
         "LICENSE",
         "tox.ini",
         "docs/protocol.md",
-        "tests/support.py",
+        "tests/support/__init__.py",
         "setup.py",
         "pyproject.toml",
     } <= names
