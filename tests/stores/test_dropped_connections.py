@@ -32,10 +32,11 @@ pytestmark = pytest.mark.shows("L27")
         pytest.param(OSError(), 3, 600, 5, 2.5, id="old failure"),
     ],
 )
+@pytest.mark.parametrize("is_renewal", [False, True])
 def test_call_on_an_idle_connection_leaves_time_for_a_retry(
-    answer: object, took_s: float, idle_s: float, timeout_s: float, expected_s: float
+    answer: object, took_s: float, idle_s: float, timeout_s: float, expected_s: float, is_renewal: bool
 ) -> None:
-    now, owner = 1.0, Mock(stuck_after_s=1.0)
+    now, owner = 1.0, Mock(stuck_after_s=1.0, background=is_renewal)
     sender = Sender(Mock(clock=lambda: now), Mock(), Mock(), batches=True)
     # Another connection hangs throughout.
     sender.limit = 5
@@ -52,7 +53,7 @@ def test_call_on_an_idle_connection_leaves_time_for_a_retry(
     if idle_s:
         now += idle_s
         sender.add(second)
-    assert second.until - second.sent_at == expected_s
+    assert second.until - second.sent_at == (timeout_s if is_renewal else expected_s)
 
 
 class Firewall(Links):

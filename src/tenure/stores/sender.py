@@ -38,6 +38,7 @@ class RequestOwner(Protocol):
     """The task that a request belongs to. See ``Task`` for the attributes."""
 
     urgent: bool
+    background: bool
     retrying: bool
     stuck_after_s: float
 
@@ -186,11 +187,12 @@ class Sender:
             self._parallel_at = now
         self._in_flight.add(batch[0])
         # A firewall may have silently dropped the idle connections. A timeout makes the adapter close them all, so keep
-        # half of the time for the task's retry. A slow store needs all of the time instead.
+        # half of the time for the task's retry. A slow store needs all of the time instead, and the timeout of a
+        # background task, such as a renewal, already leaves room for retries.
         may_be_dropped = idle and self._slow_until <= now
         for pending in batch:
             pending.sent, pending.sent_at = True, now
-            if may_be_dropped:
+            if may_be_dropped and not pending.owner.background:
                 pending.until = min(pending.until, max(now + SLOW_CALL_S, (now + pending.until) / 2))
         self._dispatch(batch)
 
