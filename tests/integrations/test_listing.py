@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Iterator
 from datetime import datetime, timedelta, timezone
 
@@ -59,6 +60,16 @@ def test_run_request_from_before_lost_writes_is_skipped_but_later_one_runs(beat:
     beat.jobs.run_now("report")
     beat.settle()
     assert beat.sent == [1]
+
+
+@pytest.mark.shows("L26")
+def test_requested_run_has_the_signal_mask_of_the_application(beat: Beat) -> None:
+    masks = []
+    beat.entries[0] = beat.entries[0]._replace(run=lambda: masks.append(signal.pthread_sigmask(signal.SIG_BLOCK, ())))
+    beat.settle()
+    beat.jobs.run_now("report")
+    beat.settle()
+    assert masks == [signal.pthread_sigmask(signal.SIG_BLOCK, ())]
 
 
 def test_readded_entry_stays_paused_and_does_not_repeat_request(beat: Beat) -> None:

@@ -14,7 +14,7 @@ from tenure.core.errors import CoordinationError, VersionConflictError
 from tenure.core.lease import Lease
 from tenure.core.runtime import logs
 from tenure.core.runtime.steps import without_loop
-from tenure.core.runtime.threads import DaemonThread
+from tenure.core.runtime.threads import DaemonThread, call_user_code
 from tenure.jobs.records import (
     SKIPS_KEPT,
     Control,
@@ -183,7 +183,7 @@ class SchedulerListing:
             id = run_id(requested_ms)
             log.warning("job.skipped name=%s first=%s last=%s reason=%s", name, id, id, "lost_writes")
         else:
-            run()
+            call_user_code(run)
 
     async def _write_cursor(self, name: str, cursor: Cursor) -> None:
         del self._cursors[name]
