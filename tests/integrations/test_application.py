@@ -197,7 +197,11 @@ def test_leader_restart_backoff_grows(caplog: pytest.LogCaptureFixture) -> None:
         ended.set()
 
     during_lifespan(jobs, ended.is_set)
-    assert [line.rpartition("=")[2] for line in caplog.messages if "work_raised" in line] == ["0.01", "0.02", "0.04"]
+    assert [line.rpartition("=")[2] for line in caplog.messages if "leader.work_failed" in line] == [
+        "0.01",
+        "0.02",
+        "0.04",
+    ]
 
 
 @pytest.mark.parametrize("kind", ["job", "scheduled", "leader"])

@@ -235,7 +235,7 @@ def test_supervisor_survives_thread_start_failure(
 ) -> None:
     start, failures = supervisor._Thread.start, ["acme"]
 
-    def start_later(thread: threading.Thread) -> None:
+    def start_later(thread: supervisor._Thread) -> None:
         if failures:
             failures.pop()
             raise RuntimeError("can't start new thread")

@@ -56,7 +56,10 @@ def main() -> int:
     else:
         logging.basicConfig(handlers=[logging.NullHandler()])
     if args.mutant is not None:
-        for name, mutant in import_module(f"tests.simulation.{args.name}.mutants").MUTANTS.items():
+        mutants = import_module(f"tests.simulation.{args.name}.mutants").MUTANTS
+        if not any(args.mutant in name for name in mutants):
+            parser.error(f"no mutant matches {args.mutant!r}; choose from {', '.join(mutants)}")
+        for name, mutant in mutants.items():
             if args.mutant in name:
                 sys.stdout.write(f"{name}: listed at seed {mutant.seed}, detected at {mutant.detect()}\n")
         return 0

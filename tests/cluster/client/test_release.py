@@ -238,7 +238,7 @@ def test_a_dropped_lease_is_logged_and_stays_held(caplog: pytest.LogCaptureFixtu
 
     with caplog.at_level(logging.WARNING, "tenure"):
         simulate(scenario, leaks=False)
-    dropped = [record.getMessage() for record in caplog.records if "handle_dropped" in record.getMessage()]
+    dropped = [record.getMessage() for record in caplog.records if "garbage_collected" in record.getMessage()]
     assert len(dropped) == 1
     assert "name=dropped" in dropped[0]
 
