@@ -10,6 +10,7 @@ import os
 import signal
 import subprocess
 import sys
+from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 from socket import socket
@@ -129,6 +130,10 @@ def _exit_on_eof() -> None:
     os._exit(EXIT_PARENT_GONE)
 
 
+# A port that was just returned still looks free until its server has started.
+_recent_ports: deque[int] = deque(maxlen=32)
+
+
 def free_ports(count: int) -> list[int]:
     """Return distinct loopback ports that were unused at the time of the call.
 
@@ -145,8 +150,9 @@ def free_ports(count: int) -> list[int]:
             probe.bind(("127.0.0.1", 0))
             port = int(probe.getsockname()[1])
         # Ignore the lowest bit, because Linux prefers odd ports here.
-        if port // 2 % workers == worker % workers and port not in ports:
+        if port // 2 % workers == worker % workers and port not in (*ports, *_recent_ports):
             ports.append(port)
+    _recent_ports.extend(ports)
     return ports
 
 
