@@ -82,7 +82,7 @@ def test_malicious_first_messages_are_rejected(tmp_path: Path) -> None:
     assert not bomb.exists()
 
 
-@pytest.mark.alone
+@pytest.mark.campaign
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="requires /proc")
 @pytest.mark.timeout(600)
 @pytest.mark.shows("G5")
@@ -132,8 +132,9 @@ def _run_attack(legitimate: LegitimateClient, group: NodeGroup, attack: Connecti
         _start_attacks(attack, node.address, number, bomb)
     took += legitimate.grants("all")
     attack.wait()
-    leader = group.leader(TIMEOUT_S)
-    eventually(lambda: "net.memory_exceeded what=unread replies" in leader.log(), TIMEOUT_S, "slow readers are closed")
+    # The node that served the slow readers may no longer be the leader.
+    event = "net.memory_exceeded what=unread replies"
+    eventually(lambda: any(event in node.log() for node in group.nodes), TIMEOUT_S, "slow readers are closed")
     took += legitimate.grants("afterwards")
     assert max(grant.own_s for grant in took) < GRANT_MAX_S, sorted(took, key=lambda grant: -grant.own_s)[:5]
     assert not attack.faults
