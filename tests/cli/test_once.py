@@ -124,11 +124,13 @@ def test_history_records_outcome_of_each_command(machine: Machine) -> None:
         ]
 
 
-def test_lease_is_kept_after_the_command_times_out(machine: Machine) -> None:
-    assert machine.run("timed-out", "--lease-time", "2", then="timeout 0.01 sleep 60").returncode == 124
-    assert machine.run("timed-out").returncode == 0
+@pytest.mark.parametrize(("script", "status"), [("timeout 0.01 sleep 60", 124), ("kill -9 $$", 137)])
+def test_lease_is_kept_after_the_command_times_out_or_is_killed(machine: Machine, script: str, status: int) -> None:
+    name = f"status-{status}"
+    assert machine.run(name, "--lease-time", "2", then=script).returncode == status
+    assert machine.run(name).returncode == 0
     with api.connect(machine.env["TENURE_CONNECT"]) as coordinator:
-        history = coordinator.lease_history("timed-out")
+        history = coordinator.lease_history(name)
     assert [period.reason or period.end for period in history] == ["completed", "expired"]
 
 

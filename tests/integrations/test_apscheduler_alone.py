@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.integrations._run_claims import RunClaims
 from tests.support import eventually
 
 # Older APScheduler releases import modules that newer setuptools releases deprecate.
@@ -292,3 +293,14 @@ def test_run_delayed_by_failover_misfires_only_with_explicit_grace_time(
             dead_leader.release()
             history.run(scheduler, SPRING + timedelta(seconds=4))
     assert len(ran) == runs
+
+
+def test_runs_that_were_caught_up_together_are_not_claimed_again(tenure_local: tenure.Coordinator) -> None:
+    scheduler = import_module("apscheduler.schedulers.background").BackgroundScheduler(timezone="UTC")
+    job = scheduler.add_job(
+        work, "interval", hours=1, next_run_time=SPRING, coalesce=False, misfire_grace_time=None, max_instances=1
+    )
+    for expected in (3, 0):
+        with tenure_local.acquire("scheduler") or pytest.fail("not granted") as lease:
+            claims = RunClaims(tenure_local.records, "scheduler")
+            assert len(claims.claim(job, "default", SPRING + timedelta(hours=2), lease, None).times) == expected

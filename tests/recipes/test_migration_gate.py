@@ -144,3 +144,10 @@ def test_is_applied_returning_coroutine_is_rejected(coordinator: tenure.Coordina
 
     with pytest.raises(tenure.UsageError, match="returned a coroutine"):
         MigrationGate(coordinator).run("schema-v3", lambda: None, lambda: asks("main"))  # type: ignore[arg-type, return-value]
+
+
+def test_migration_that_finishes_during_the_wait_counts_as_applied(run: Run, coordinator: tenure.Coordinator) -> None:
+    answers = iter([False, True])
+    with coordinator.acquire("schema-v3") or pytest.fail("not granted"):
+        outcome = run(coordinator, "schema-v3", pytest.fail, lambda: next(answers), options=BRIEF)
+    assert isinstance(outcome, AlreadyApplied)

@@ -169,3 +169,9 @@ def test_nothing_is_granted_during_the_grace_period(world: World, emptied: bool)
         world.now += seconds
     assert survivor.attempt() == "granted"
     assert survivor.holding.rules.grace.known_losses()
+
+
+def test_smaller_limit_of_a_later_holder_applies(world: World) -> None:
+    holder(world, "a", max_leaders=3)
+    holder(world, "b", max_leaders=2)
+    assert Client(world, "c", max_leaders=3).attempt() == "held"

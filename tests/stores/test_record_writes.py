@@ -212,3 +212,18 @@ def test_messages_reach_other_processes_and_a_reconnection_is_reported(kind: typ
         server.start()
         assert messages.get(timeout=30) == ""
         assert listener._backend.receives_remote_messages()
+
+
+@pytest.mark.quick
+def test_lost_write_to_a_deleted_record_is_retried(
+    coordinator: tenure.Coordinator, other: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lose_request(*_: object) -> None:
+        monkeypatch.undo()
+        write(other, b"first")
+        raise ConnectionResetError
+
+    for value in [b"old"] * 20 + [None]:
+        write(coordinator, value)
+    monkeypatch.setattr(MemoryStore, "swap", lose_request)
+    assert write(coordinator, b"second") == other.records.get("key")

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from tenure.cluster.client.record_watch import RecordListing, RecordPage
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core.errors import FencedError, Indeterminate, ProtocolError, Unavailable, VersionConflictError
 from tests.cluster.client.fake_cluster import LOST_REPLY, LOST_REQUEST, SEVERED_AFTER, SEVERED_BEFORE, Fate
@@ -202,3 +203,10 @@ def test_a_cancelled_write_leaves_nothing_behind() -> None:
             await writing
 
     simulate(scenario)
+
+
+def test_restarted_listing_forgets_records_that_were_deleted_meanwhile() -> None:
+    listing = RecordListing(b"")
+    for key, cursor, epoch in ((b"deleted", b"deleted", 1), (b"kept", None, 2), (b"kept", None, 2)):
+        listing.take(RecordPage([Status.OK, 9, [[key, b"", 1, 0, b""]], cursor, epoch]))
+    assert (listing.done, listing.keys) == (True, {"kept"})

@@ -337,3 +337,16 @@ def test_heartbeats_stay_aligned_after_follower_reconnects() -> None:
         assert len(w.pending("A", "B")) == len(w.pending("A", "C"))
         w.tick("A", 0.005)
     assert w.pending("A", "B")
+
+
+def test_grants_of_different_pre_votes_are_not_added_up() -> None:
+    w = World("ABCDE")
+    w.form("A")
+    w.kill("A")
+    w.now += 0.7
+    for voters, term in (("C", 1), ("D", 1), ("CD", 2)):
+        start_campaign(w, "B")
+        for voter in voters:
+            w.deliver_all("B", voter)
+            w.deliver_all(voter, "B")
+        assert w["B"].raft.term == term
