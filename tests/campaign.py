@@ -83,7 +83,9 @@ class TimedTests:
         """Run the campaign tier, and return the commands that reproduce its failures."""
         os.environ["TEST_SEED"] = str(self._seed)
         first_seed.cache_clear()
-        if pytest.main(["--tier", "campaign", "-q"], plugins=[self]) == pytest.ExitCode.OK:
+        # An editable installation makes pytest take the package ``tests``, which is already imported, for a plugin.
+        arguments = ["--tier", "campaign", "-q", "-W", "ignore::pytest.PytestAssertRewriteWarning"]
+        if pytest.main(arguments, plugins=[self]) == pytest.ExitCode.OK:
             return []
         command = f"TEST_SEED={self._seed} python -m pytest --tier campaign"
         return [f"{command} {shlex.quote(test)}" for test in sorted(self._failed)] or [command]
