@@ -81,12 +81,12 @@ def status_of(node: NodeProcess) -> Any:
     return status
 
 
-def caught_up(group: NodeGroup, node: NodeProcess, all_but: int = 0) -> bool:
+def caught_up(group: NodeGroup, node: NodeProcess) -> bool:
     """Return whether a node is in contact with the Raft leader and has applied what the leader has committed."""
     mine, leaders = own_status(node), own_status(group.leader())
     if mine is None or leaders is None:
         return False
-    return bool(mine.has_quorum and mine.applied_index >= leaders.commit_index - all_but)
+    return bool(mine.has_quorum and mine.applied_index >= leaders.commit_index)
 
 
 def leads(node: NodeProcess) -> bool:

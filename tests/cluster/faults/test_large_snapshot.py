@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import re
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 import tenure
 from tenure.core.runtime.env import boot_clock
-from tests.cluster.faults.support_group import LinkedGroup, caught_up, status_of
+from tests.cluster.faults.support_group import LinkedGroup, status_of
 from tests.support import eventually
 
 VALUE = bytes(60_000)
@@ -63,7 +64,7 @@ def test_large_snapshot_resumes_after_the_link_breaks(tmp_path: Path) -> None:
 
         memory, slowest_s = 0, 0.0
 
-        def is_done() -> bool:
+        def grant_and_check(done: Callable[[], bool]) -> bool:
             nonlocal memory, slowest_s
             memory = max(memory, memory_bytes(leader.pid))
             asked = boot_clock()
@@ -71,19 +72,23 @@ def test_large_snapshot_resumes_after_the_link_breaks(tmp_path: Path) -> None:
             slowest_s = max(slowest_s, boot_clock() - asked)
             assert lease is not None
             assert lease.release()
-            return caught_up(group, away, all_but=100)
+            return done()
 
-        eventually(lambda: is_done() or carried() > STATE_BYTES / 2, TRANSFER_WITHIN_S, "half is transferred")
-        half = carried()
+        def serve_until(done: Callable[[], bool], what: str) -> None:
+            eventually(lambda: grant_and_check(done), TRANSFER_WITHIN_S, f"{what}\n{group.logs()}")
+
+        def installed() -> bool:
+            return "raft.snapshot_installed" in away.log()
+
+        # The writes are batched into so few entries that the follower's lag cannot tell whether it has the snapshot.
+        serve_until(lambda: carried() > STATE_BYTES / 2, "half is transferred")
+        assert not installed()
         assert group.links.cut(leader.address, away.address) > 0
-        installed = "raft.snapshot_installed"
-        eventually(
-            lambda: is_done() or installed in away.log(), TRANSFER_WITHIN_S, f"all is transferred\n{group.logs()}"
-        )
+        serve_until(installed, "all is transferred")
         # Measure now, before the log entries after the snapshot are sent, because they can add another 50 %.
         sent = carried()
-        eventually(is_done, TRANSFER_WITHIN_S, f"the follower has caught up\n{group.logs()}")
-        assert half > STATE_BYTES / 2
+        written = status_of(leader).commit_index
+        serve_until(lambda: status_of(away).applied_index >= written, "the follower has caught up")
         assert sent < 1.4 * STATE_BYTES, f"{sent} bytes were sent, so the transfer restarted instead of resuming"
         assert slowest_s < SERVED_WITHIN_S, f"others waited for {slowest_s:.2f} s"
         assert memory - memory_before < STATE_BYTES + MORE_MEMORY_BYTES, f"{memory - memory_before} bytes more"
