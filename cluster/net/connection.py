@@ -282,9 +282,18 @@ def memory_pair(env: Env, hello: Hello) -> tuple[Connection, Connection]:
 
 
 async def open_client(
-    env: Env, address: Address, hello: Hello, secret: bytes | None, timeout_s: float, tls: Credentials | None = None
+    env: Env,
+    address: Address,
+    hello: Hello,
+    secret: bytes | None,
+    timeout_s: float,
+    tls: Credentials | None = None,
+    *,
+    server_name: str | None = None,
 ) -> tuple[Connection, Welcome]:
     """Connect to a node and complete the handshake within ``timeout_s`` seconds. Unix sockets ignore ``tls``.
+
+    The node's certificate must be valid for ``server_name``, which defaults to the host in ``address``.
 
     Raises:
         OSError: the address cannot be resolved or reached, the connection broke, or the node is at its connection
@@ -312,7 +321,7 @@ async def open_client(
         if not outcome.done():
             outcome.set_exception(_failure(address, pending, refused))
 
-    pending = HandshakeStream(env, handshake, done, failed, tls=session_to(address, tls))
+    pending = HandshakeStream(env, handshake, done, failed, tls=session_to(address, tls, server_name))
     deadline = env.clock() + timeout_s
     timeout_message = f"the handshake with {address} did not complete within {timeout_s:g} s"
 

@@ -104,7 +104,11 @@ def _readable(what: str, path: str) -> None:
 
 
 class Credentials:
-    """The loaded certificates of a node or client, shared by all its connections."""
+    """The loaded certificates of a node or client, shared by all its connections.
+
+    Attributes:
+        shared_names: a certificate that is valid for one of these DNS names is accepted for any node.
+    """
 
     def __init__(self, files: Tls) -> None:
         """Load the files. Raises UsageError, whose message names the file but never includes key material."""
@@ -115,15 +119,19 @@ class Credentials:
             )
         self._dialing = _context(files, ssl.PROTOCOL_TLS_CLIENT)
         self._dialing.hostname_checks_common_name = False
+        # OpenSSL can check only one name, so with shared names the session does the check.
+        self._dialing_any_name = _context(files, ssl.PROTOCOL_TLS_CLIENT)
+        self._dialing_any_name.check_hostname = False
         self._accepting = _context(files, ssl.PROTOCOL_TLS_SERVER)
         self._accepting.num_tickets = 0
+        self.shared_names: frozenset[str] = frozenset()
 
     def dialing(self, host: str) -> TlsSession:
         """Return a session for connecting to ``host``. The other side's certificate must be valid for that host."""
-        return TlsSession(self._dialing, host)
+        return TlsSession(self._dialing_any_name if self.shared_names else self._dialing, host, self.shared_names)
 
     def accepting(self) -> TlsSession:
-        return TlsSession(self._accepting, None)
+        return TlsSession(self._accepting, None, self.shared_names)
 
 
 class TlsSession:
@@ -134,7 +142,8 @@ class TlsSession:
             that its certificate was rejected, and ``receive`` raises at that point.
     """
 
-    def __init__(self, context: ssl.SSLContext, host: str | None) -> None:
+    def __init__(self, context: ssl.SSLContext, host: str | None, shared_names: frozenset[str]) -> None:
+        self._shared_names = shared_names
         self._context = context
         self._host = host
         self._incoming = ssl.MemoryBIO()
@@ -211,6 +220,9 @@ class TlsSession:
             return False
         except ssl.SSLError as error:
             raise TlsFailure(_describe_reason(error)) from None
+        if self._host is not None and not self._context.check_hostname and not self.names(self._host):
+            wanted = " or ".join(map(repr, dict.fromkeys([self._host, *sorted(self._shared_names)])))
+            raise TlsFailure(f"the other side's certificate was rejected: it is not valid for {wanted}")
         self.done = True
         return True
 
@@ -239,9 +251,13 @@ class TlsSession:
         return self._open().get_channel_binding(BINDING) or b""
 
     def names(self, host: str) -> bool:
-        """Return whether the other side's certificate is valid for ``host``, a DNS name or an IP address."""
+        """Return whether the other side's certificate is valid for ``host`` (a name or address) or a shared name."""
         certificate: Any = self._open().getpeercert() or {}
-        return any(_matches(kind, value, host) for kind, value in certificate.get("subjectAltName", ()))
+        return any(
+            _matches(kind, value, name)
+            for kind, value in certificate.get("subjectAltName", ())
+            for name in (host, *self._shared_names)
+        )
 
 
 def _pieces(data: bytes) -> Iterator[memoryview]:

@@ -7,31 +7,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import queue
 import socket
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakSet
 
 from tenure.cluster._file import SyncedWrites
 from tenure.cluster.platform.files import RealDisk
 from tenure.cluster.platform.ports import Disk, Listener, SyncThread
-from tenure.cluster.platform.sockets import SocketListener, open_sockets, set_options
+from tenure.cluster.platform.resolver import Resolver, is_numeric
+from tenure.cluster.platform.sockets import SocketListener, is_local, open_sockets, set_options, source_address
 from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import LoopEnv
-from tenure.core.runtime.forks import release_connection_after_fork
-from tenure.core.runtime.threads import DaemonThread
+from tenure.core.runtime.forks import exit_forked_child, release_connection_after_fork
+from tenure.core.runtime.threads import DaemonThread, call_user_code
 
-
-def is_numeric(host: str) -> bool:
-    """Return whether the host is an IP address, which needs no DNS lookup."""
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
+T = TypeVar("T")
 
 
 def _close_late_connection(task: asyncio.Task[Any]) -> None:
@@ -63,6 +56,7 @@ class RealEnv(LoopEnv):
         super().__init__(loop)
         self._jobs: dict[str, queue.SimpleQueue[Callable[[], None] | None]] = {}
         self._sync_threads: WeakSet[_SyncThread] = WeakSet()
+        self._resolver = Resolver(loop)
 
     async def listen(
         self,
@@ -127,6 +121,39 @@ class RealEnv(LoopEnv):
         if not completed:
             raise TimeoutError("no response")
         return task.result()
+
+    async def resolve(self, host: str, timeout_s: float) -> list[str]:
+        return await self._resolver.resolve(host, timeout_s)
+
+    def is_local(self, host: str) -> bool:
+        return is_local(host)
+
+    def source_address(self, host: str) -> str:
+        return source_address(host)
+
+    async def call_blocking(self, work: Callable[[], T]) -> T:
+        finished = asyncio.Event()
+        results: list[T] = []
+        errors: list[BaseException] = []
+
+        def run() -> None:
+            try:
+                with exit_forked_child():
+                    results.append(call_user_code(work))
+            except BaseException as error:
+                errors.append(error)
+            # The loop may be closed by now.
+            with contextlib.suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(finished.set)
+
+        DaemonThread("tenure-call", run).start()
+        await finished.wait()
+        if results:
+            return results[0]
+        if isinstance(errors[0], Exception):
+            raise errors[0]
+        # SystemExit and KeyboardInterrupt would stop the event loop.
+        raise RuntimeError(f"the function raised {errors[0]!r}") from errors[0]
 
     def disk(self, directory: str) -> Disk:
         return RealDisk(directory)

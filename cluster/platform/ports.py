@@ -10,12 +10,14 @@ import asyncio
 import hashlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, Protocol, TypeVar
 
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
 from tenure.core.errors import CoordinationError
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.env import Timers
+
+T = TypeVar("T")
 
 
 class Listener(Protocol):
@@ -86,6 +88,24 @@ class Env(Timers, Protocol):
         self, address: Address, factory: Callable[[], asyncio.Protocol], timeout_s: float
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
         """Open a connection without blocking the loop. Raises OSError or TimeoutError."""
+
+    async def resolve(self, host: str, timeout_s: float) -> list[str]:
+        """Look up all IPv4 and IPv6 addresses of a host, in canonical form and without duplicates.
+
+        An IP address resolves to itself. Raises OSError if the lookup fails or takes longer than ``timeout_s``.
+        """
+
+    def is_local(self, host: str) -> bool:
+        """Return whether this IP address belongs to this machine, in this network namespace."""
+
+    def source_address(self, host: str) -> str:
+        """Return the local IP address that reaches this IP address, or "" if there is no route. Nothing is sent."""
+
+    async def call_blocking(self, work: Callable[[], T]) -> T:
+        """Call the application's function on a new daemon thread. Cancelling the call leaves the function running.
+
+        Raises what the function raises, or RuntimeError if no thread can be started.
+        """
 
     def disk(self, directory: str) -> Disk:
         """Create and lock a data directory. Raises OSError, or BlockingIOError if another process holds the lock."""

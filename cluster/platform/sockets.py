@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import ipaddress
 import logging
 import os
 import resource
@@ -36,6 +37,7 @@ KEEPALIVE_PROBES: Final = 3
 # Time out unacknowledged data as quickly as an idle connection, because TCP sends no keepalive probes while data is
 # unacknowledged. Linux only.
 UNACKNOWLEDGED_MAX_MS: Final = 1000 * (KEEPALIVE_IDLE_S + KEEPALIVE_INTERVAL_S * KEEPALIVE_PROBES)
+_DISCARD_PORT: Final = 9
 
 logger = logs.Logger(__name__)
 
@@ -58,6 +60,33 @@ def set_options(sock: Any) -> None:
         # Some systems reject options once the other end has closed. The event loop reports that close separately.
         with contextlib.suppress(OSError):
             sock.setsockopt(level, option, value)
+
+
+def source_address(host: str, *, bind: bool = False) -> str:
+    """See ``ports.Env.source_address``. With ``bind``, the only acceptable source is ``host`` itself."""
+    try:
+        family = socket.AF_INET if ipaddress.ip_address(host).version == 4 else socket.AF_INET6
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            if bind:
+                probe.bind((host, 0))
+            # Connecting a datagram socket only selects a route.
+            probe.connect((host, _DISCARD_PORT))
+            return str(ipaddress.ip_address(probe.getsockname()[0]))
+    except (OSError, ValueError):
+        return ""
+
+
+def is_local(host: str) -> bool:
+    """See ``ports.Env.is_local``.
+
+    With ``ip_nonlocal_bind``, any address can be bound, but IPv4 still has no route from a foreign one. IPv6 needs no
+    binding, because it always reaches a local address from that same address.
+    """
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return source_address(host, bind=address.version == 4) == str(address)
 
 
 def allow_descriptors(wanted: int) -> None:

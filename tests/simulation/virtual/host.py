@@ -7,7 +7,7 @@ import collections
 import random
 from collections.abc import Callable, Coroutine
 from math import inf
-from typing import Any
+from typing import Any, TypeVar
 
 from tenure.cluster.platform.ports import Disk
 from tenure.core.runtime.address import Address
@@ -18,6 +18,7 @@ DISK_DELAY_MEAN_S = 0.0005
 WORK_DELAY_MEAN_S = 0.005
 STALL_POLL_S = 0.05
 
+T = TypeVar("T")
 Job = tuple[Callable[[], Any], Callable[["BaseException | None"], None]]
 
 
@@ -200,6 +201,20 @@ class SimEnv:
         if self._life != self._host.life:
             raise OSError("the process has crashed (simulated)")
         return await self._host.network.dial(self._host, address, factory, timeout_s)
+
+    async def resolve(self, host: str, timeout_s: float) -> list[str]:
+        del timeout_s
+        return [host]
+
+    def is_local(self, host: str) -> bool:
+        return host == self._host.name
+
+    def source_address(self, host: str) -> str:
+        del host
+        return self._host.name
+
+    async def call_blocking(self, work: Callable[[], T]) -> T:
+        return work()
 
     def die(self) -> None:
         for task in list(self._tasks):
