@@ -10,11 +10,9 @@ __all__ = [
     "ClusterStatus",
     "MemberInfo",
     "Tls",
-    "join_or_connect",
 ]
 
 if TYPE_CHECKING:
-    from tenure._connect_raft import join_or_connect
     from tenure.cluster.net.tls import Tls
     from tenure.core.values import ClusterStatus, MemberInfo
 else:
@@ -22,7 +20,6 @@ else:
         __name__,
         {
             "cluster.net.tls": "Tls",
-            "_connect_raft": "join_or_connect",
             "core.values": "ClusterStatus MemberInfo",
         },
     )

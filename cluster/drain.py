@@ -1,12 +1,12 @@
-"""Keeps an embedded node running during shutdown while other processes still need it for a quorum.
+"""Keeps a node running during shutdown, until its vote is handed over or other processes no longer need it.
 
 When all processes of an embedded group are stopped together, the idle ones finish first. If they stopped their nodes
 and broke the quorum, the busy ones could neither save the results of their work nor release their leases.
 
-A node announces that it is closing by opening a client connection to each peer, with a client id that the peer
-recognizes. It counts a peer toward the remaining quorum only after that peer has accepted the connection. If two nodes
-close at the same moment, at least one of them therefore knows about the other, so they cannot both assume that the
-other will keep running.
+A node announces that it is closing by opening a connection to each peer, with a client id that the peer recognizes. It
+counts a peer toward the remaining quorum only after that peer has accepted the connection and reported that it votes.
+If two nodes close at the same moment, at least one of them therefore knows about the other, so they cannot both assume
+that the other will keep running.
 
 Workers must not start new work during a drain, because they may lose the quorum before they can save the result. The
 draining node therefore notifies its own clients repeatedly, and pings its peers so that they notify theirs. The
@@ -16,15 +16,17 @@ notifications expire, so that workers resume by themselves however the drain end
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
-from tenure.cluster.client.link.connector import TcpConnector
+from tenure.cluster.client.link.direct import LINK_ERRORS, DirectLink
+from tenure.cluster.group.messages import GroupView, Report, read_message
+from tenure.cluster.group.replica import Replica
+from tenure.cluster.group.tracker import ReplicaConnector
+from tenure.cluster.group.wakeup import sleep
 from tenure.cluster.node import Node
-from tenure.cluster.platform.ports import Connection, Env, Hello
-from tenure.cluster.protocol.codec import frame, pack
+from tenure.cluster.platform.ports import Hello
 from tenure.cluster.protocol.codes import CLOSING_NODE_PREFIX, Op
-from tenure.core.errors import CoordinationError
 from tenure.core.runtime import logs
 
 logger = logs.Logger(__name__)
@@ -33,10 +35,10 @@ DRAIN_TIMEOUT_S: Final = 20.0
 # How long to keep running after the last lease is released, because its worker may still be writing history.
 IDLE_S: Final = 0.5
 RETRY_S: Final = 0.2
+CONNECT_S: Final = 2.0
+RESPONSE_TIMEOUT_S: Final = 2.0
 # This is also the delay before the first notification, so that a rolling restart does not pause the workers.
 NOTIFY_EVERY_S: Final = 0.25
-
-_PING: Final = frame(pack((1, 0, (int(Op.PING),))))
 
 
 def _announcement_id(hello: Hello) -> bytes:
@@ -44,40 +46,43 @@ def _announcement_id(hello: Hello) -> bytes:
     return CLOSING_NODE_PREFIX + bytes(hello.boot or b"")
 
 
+@dataclass(frozen=True, slots=True)
+class _Announced:
+    """A peer that knows of this node's shutdown, and what it last said about itself."""
+
+    link: DirectLink
+    votes: bool
+    replica_closing: bool
+
+
 class NodeDrain:
-    """Decides when a closing embedded node may stop (see ``shutdown.Drain``). Use it on the node's event loop.
+    """Decides when the node of a closing process may stop. Use it on the node's event loop."""
 
-    Args:
-        node: a function that returns the node running in this process, if any.
-        stop: a function that stops the node.
-        has_successor: for a node that several processes share, a function that returns whether another process is
-            waiting to take over the node. In that case, the workers need not pause.
-    """
-
-    def __init__(
-        self,
-        env: Env,
-        sockets: TcpConnector,
-        timeout_s: float,
-        node: Callable[[], Node | None],
-        stop: Callable[[], object],
-        *,
-        has_successor: Callable[[], bool] | None = None,
-    ) -> None:
-        self.timeout_s = timeout_s
-        self._env = env
-        self._sockets = sockets
-        self._node = node
-        self._stop = stop
-        self._has_successor = has_successor
+    def __init__(self, replica: Replica, timeout_s: float) -> None:
+        self._replica = replica
+        self._env = replica.env
+        self._timeout_s = timeout_s
+        self._created_at = self._env.clock()
         self._began: float | None = None
         self._leases_seen_at = self._notified_at = 0.0
+        self._view: GroupView | None = None
         self._announcing: dict[str, asyncio.Task[None]] = {}
-        self._announced: dict[str, Connection] = {}
+        self._announced: dict[str, _Announced] = {}
+
+    def begin(self) -> None:
+        """Tell the leader if this process is the replica's last, so that the vote moves while the work finishes."""
+        replica = self._replica
+        closing = not replica.processes.has_successor()
+        if closing != (replica.closing_since is not None):
+            replica.closing_since = self._env.clock() if closing else None
+            replica.on_change()
 
     def finished(self) -> bool:
-        node, now = self._node(), self._env.clock()
-        if node is None or node.failure is not None or not self.timeout_s:
+        """Return whether the node may stop. Poll this once the process has finished its own work."""
+        self.begin()
+        replica, now = self._replica, self._env.clock()
+        node = replica.node
+        if node is None or replica.failure is not None or not self._timeout_s:
             return True
         if self._began is None or node.server.table.lease_count:
             self._leases_seen_at = now
@@ -86,60 +91,80 @@ class NodeDrain:
         for peer in peers.keys() - self._announcing.keys():
             self._announcing[peer] = self._env.spawn(self._announce(node, peer), "tenure-drain")
         working = [peer for peer in peers if not node.server.connections.has_client(_announcement_id(peers[peer]))]
-        reason = self._reason_to_stop(node, len(voters) // 2 + 1, len(peers), working, now)
+        self._view = replica.view or self._view
+        reason = self._reason_to_stop(node, len(voters) // 2 + 1, list(peers), working, now)
         if self._began is None:
             self._began = self._notified_at = now
             if reason:
                 return True
-            logger.info("node.draining node=%s timeout_s=%g", node.address, self.timeout_s)
+            logger.info("node.draining node=%s timeout_s=%g", node.address, self._timeout_s)
         if reason:
             logger.info("node.drained node=%s after_ms=%d reason=%s", node.address, (now - self._began) * 1000, reason)
             return True
-        if now - self._began >= self.timeout_s:
+        if now - self._began >= self._timeout_s:
             logger.warning(
                 "node.drain_timeout node=%s timeout_s=%g still_running=%s leases=%d",
                 node.address,
-                self.timeout_s,
+                self._timeout_s,
                 ",".join(sorted(working)) or "-",
                 node.server.table.lease_count,
             )
             return True
-        if now - self._notified_at >= NOTIFY_EVERY_S and not (self._has_successor and self._has_successor()):
+        if now - self._notified_at >= NOTIFY_EVERY_S and replica.closing_since is not None and not self._hands_over():
             self._notified_at = now
             node.server.notify_draining()
-            for connection in self._announced.values():
-                connection.write(_PING)
+            for announced in self._announced.values():
+                announced.link.send(Op.PING)
         return False
 
-    def _reason_to_stop(self, node: Node, quorum: int, connected: int, working: list[str], now: float) -> str:
-        """Return why the node may stop now, or an empty string. ``working`` lists connected peers not yet closing."""
-        staying = sum(peer in self._announced and self._announced[peer].reason is None for peer in working)
-        if staying >= quorum:
+    def _hands_over(self) -> bool:
+        """Return whether the leader is moving this replica's vote, or has yet to say that it cannot."""
+        replica = self._replica
+        managed = replica.closing_since is not None and replica.meta.voters > 0
+        return managed and (self._view is None or self._view.handing_over)
+
+    def _reason_to_stop(self, node: Node, quorum: int, peers: list[str], working: list[str], now: float) -> str:
+        """Return why the node may stop now, or an empty string. ``working`` lists the peers that are not closing."""
+        replica = self._replica
+        if replica.is_passive or not replica.meta.joined:
+            return "not_voting"
+        if not peers or len(peers) + 1 < quorum:
+            # A process that took over the node in order to hand its vote over must first reach the peers.
+            return "" if self._hands_over() and now - self._created_at < CONNECT_S else "no_quorum"
+        if self._hands_over():
+            return ""
+        announced = {peer: each for peer, each in self._announced.items() if each.link.is_open}
+        if sum(peer in announced and announced[peer].votes for peer in working) >= quorum:
             return "quorum_remains"
-        if not connected or connected + 1 < quorum:
-            return "no_quorum"
+        closing = replica.closing_since is not None
+        if closing and replica.meta.voters and self._view is not None and self._view.staying:
+            # The other replicas would be left without a quorum, so wait for a spare.
+            return ""
         # Processes without a node of their own may still be working. A worker renews its leases through a session.
         table = node.server.table
-        if not working and self._has_successor is None and not (table.lease_count and table.session_count):
+        others_closing = not working and all(peer in announced and announced[peer].replica_closing for peer in peers)
+        if closing and others_closing and not (table.lease_count and table.session_count):
             return "all_closing"
-        if now - self._leases_seen_at >= IDLE_S:
-            return "no_leases"
-        return ""
+        return "no_leases" if now - self._leases_seen_at >= IDLE_S else ""
 
     async def _announce(self, node: Node, peer: str) -> None:
         """Keep a connection open to the peer, reconnecting if it restarts."""
-        hello = Hello("client", node.address, _announcement_id(node.net.own_hello()))
-        while True:
-            if peer not in self._announced or self._announced[peer].reason is not None:
+        hello = Hello("replica", node.address, _announcement_id(node.net.own_hello()))
+        connector, link = ReplicaConnector(self._replica), None
+        try:
+            while True:
                 try:
-                    connection, _ = await self._sockets.open(self._env, peer, hello)
-                except (OSError, asyncio.TimeoutError, CoordinationError) as error:
+                    if link is None or not link.is_open:
+                        link = await DirectLink.open(self._env, connector, peer, hello)
+                    _, status = await link.call(RESPONSE_TIMEOUT_S, Op.STATUS)
+                    report = read_message(Report, status["replica"])
+                    self._announced[peer] = _Announced(link, status["member"], report.closing)
+                except (*LINK_ERRORS, ValueError) as error:
                     logger.debug("node.announce_failed node=%s peer=%s reason=%s", node.address, peer, error)
-                else:
-                    connection.on_closed = lambda reason: None
-                    connection.on_data = lambda data: None
-                    self._announced[peer] = connection
-            await asyncio.sleep(RETRY_S)
+                await sleep(self._env, RETRY_S)
+        finally:
+            if link is not None:
+                link.close("this node is stopping")
 
     def close(self) -> None:
         """Stop the node before closing the connections that announce its shutdown.
@@ -147,9 +172,9 @@ class NodeDrain:
         Otherwise a peer could count on this node for its quorum again.
         """
         try:
-            self._stop()
+            self._replica.close()
         finally:
             for task in self._announcing.values():
                 task.cancel()
-            for connection in self._announced.values():
-                connection.close("this node is stopping")
+            for announced in self._announced.values():
+                announced.link.close("this node is stopping")

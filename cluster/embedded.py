@@ -1,36 +1,45 @@
-"""Runs a node and its client in one process: ``join`` for a Raft group, and ``local`` for a standalone process."""
+"""Reads the arguments of ``join``, runs a standalone node, and implements ``local``, which needs no Raft group."""
 
 from __future__ import annotations
 
 import asyncio
-import functools
+import os
+import re
 from collections.abc import Callable, Iterable
-from typing import Any, Final, TypeVar
+from dataclasses import replace
+from typing import Any, Final
 
 from tenure.cluster.client.backend import RaftBackend
-from tenure.cluster.client.connect import open_client
-from tenure.cluster.client.link.connector import TcpConnector
+from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.dispatcher import Dispatcher
+from tenure.cluster.client.operations import voter_count
 from tenure.cluster.client.witness import Witness
 from tenure.cluster.drain import NodeDrain
+from tenure.cluster.group.replica import Processes, Replica
+from tenure.cluster.group.tracker import ReplicaConnector, start_replica
+from tenure.cluster.group.wakeup import sleep
 from tenure.cluster.net import memory_pair
+from tenure.cluster.net.discovery import Discover, parse_discover
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.net.tls import Tls
-from tenure.cluster.node import Node, NodeConfig
+from tenure.cluster.node import NodeConfig
 from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import ChangeOutcome, Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
+from tenure.cluster.server.handlers import NO_GROUP
 from tenure.cluster.server.server import Server
 from tenure.cluster.storage import Durability
-from tenure.core.arguments import flag
+from tenure.core.arguments import Seconds, flag, timeout_s
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.runtime.address import Address
-from tenure.core.runtime.io_thread import IoService, IoThread
+from tenure.core.runtime.io_thread import IoThread
 from tenure.core.runtime.processes import can_monitor
-from tenure.core.runtime.waiters import report_blocked_loop
 
 READY_TIMEOUT_S: Final = 30.0
+REPLACE_AFTER_MIN_S: Final = 1.0
+ZONE_MAX_CHARS: Final = 255
+POLL_S: Final = 0.01
 
 ELECTIONS: Final = {
     "low": (0.15, 0.3, 0.04),
@@ -42,23 +51,6 @@ ELECTIONS: Final = {
 ``low`` suits a quiet local network, and ``region`` suits round trips of about 100 ms.
 """
 
-R = TypeVar("R")
-
-
-class NodeConnector:
-    """Connects a client to this process's node in memory, and to the other nodes over sockets."""
-
-    def __init__(self, node: Node, config: NodeConfig) -> None:
-        self._node = node
-        addresses = [node.address, *(peer for peer in config.peers if peer != node.address)]
-        self.sockets = TcpConnector(addresses, config.secrets, tls=node.tls)
-        self.endpoints = self.sockets.endpoints
-
-    async def open(self, env: Env, address: str, hello: Hello) -> tuple[Connection, Welcome]:
-        if address == self._node.address:
-            return await self._node.open_client(hello)
-        return await self.sockets.open(env, address, hello)
-
 
 def election(name: str) -> tuple[float, float, float]:
     """Return the timing preset with this name from ``ELECTIONS``. Raises UsageError for an unknown name."""
@@ -67,9 +59,49 @@ def election(name: str) -> tuple[float, float, float]:
     return ELECTIONS[name]
 
 
+def _path(data_dir: object) -> str | None:
+    if data_dir is None:
+        return None
+    if not (isinstance(data_dir, str) or hasattr(data_dir, "__fspath__")) or "\0" in str(data_dir):
+        raise UsageError(f"data_dir={data_dir!r} is not a path", "pass a string or a pathlib.Path, or omit data_dir")
+    return str(data_dir)
+
+
+def _peers(peers: object) -> tuple[str, ...]:
+    if not isinstance(peers, Iterable):
+        raise UsageError(
+            f"peers must be a string or a list, not {type(peers).__name__}",
+            "pass the addresses of all nodes, as a comma-separated string or as a list",
+        )
+    texts = peers.split(",") if isinstance(peers, str) else list(peers)
+    return tuple(str(Address.parse(text, what="peer")) for text in texts if not isinstance(text, str) or text.strip())
+
+
+def parse_zone(zone: object) -> str:
+    """Validate the name of a zone. None becomes an empty string, which stands for this host."""
+    if zone is not None and not (isinstance(zone, str) and zone.isprintable() and 0 < len(zone) <= ZONE_MAX_CHARS):
+        raise UsageError(f"zone must have 1 to {ZONE_MAX_CHARS} characters, got {zone!r:.80}", 'pass "eu-west-1a"')
+    return zone or ""
+
+
+def parse_cluster_id(cluster_id: object) -> bytes:
+    """Convert a cluster id from its hexadecimal form. None becomes empty bytes."""
+    if cluster_id is not None and not (isinstance(cluster_id, str) and re.fullmatch("[0-9a-fA-F]{32}", cluster_id)):
+        raise UsageError(
+            f"cluster_id must be 32 hexadecimal digits, got {cluster_id!r:.80}", "copy it from 'tenure status'"
+        )
+    return bytes.fromhex(cluster_id or "")
+
+
 def node_config(
     listen: str,
     peers: str | Iterable[str],
+    *,
+    discover: Discover,
+    voters: int,
+    replace_after: Seconds,
+    zone: str | None,
+    cluster_id: str | None,
     single: bool,
     data_dir: str | None,
     ephemeral: bool,
@@ -83,24 +115,12 @@ def node_config(
     metrics_names: Iterable[str],
 ) -> NodeConfig:
     """Build a ``NodeConfig`` from the arguments of ``join``. Raises UsageError if they are invalid."""
-    if not isinstance(peers, Iterable):
-        raise UsageError(
-            f"peers must be a string or a list, not {type(peers).__name__}",
-            "pass the addresses of all nodes, as a comma-separated string or as a list",
-        )
-    texts = peers.split(",") if isinstance(peers, str) else list(peers)
-    if data_dir is not None and (
-        not (isinstance(data_dir, str) or hasattr(data_dir, "__fspath__")) or "\0" in str(data_dir)
-    ):
-        raise UsageError(f"data_dir={data_dir!r} is not a path", "pass a string or a pathlib.Path, or omit data_dir")
     shortest_s, longest_s, heartbeat_s = election(election_preset)
     config = NodeConfig(
         listen=Address.parse(listen, what="listen"),
-        peers=tuple(
-            str(Address.parse(text, what="peer")) for text in texts if not isinstance(text, str) or text.strip()
-        ),
+        peers=_peers(peers),
         advertise=None if advertise is None else Address.parse(advertise, what="advertise"),
-        data_dir=None if data_dir is None else str(data_dir),
+        data_dir=_path(data_dir),
         ephemeral=flag(ephemeral, "ephemeral"),
         durability=durability,
         single=flag(single, "single"),
@@ -112,83 +132,65 @@ def node_config(
         heartbeat_s=heartbeat_s,
         metrics=None if metrics is None else Address.parse(metrics, what="metrics"),
         metrics_names=(metrics_names,) if isinstance(metrics_names, str) else tuple(metrics_names),
+        discover=None if discover is None else parse_discover(discover),
+        voters=voter_count(voters),
+        replace_after_s=timeout_s(replace_after, "replace_after", least=REPLACE_AFTER_MIN_S),
+        zone=parse_zone(zone),
+        cluster_id=parse_cluster_id(cluster_id),
     )
     config.check()
     # This process also connects to the Raft leader as a client, so it needs the client secret too.
     config.secrets.of_role("client")
-    return config
+    # The node may start much later, in a process that has changed its working directory.
+    return config if config.ephemeral else replace(config, data_dir=os.path.abspath(config.directory))
 
 
-def open_embedded(
-    config: NodeConfig, node_id: str | None, ready_timeout_s: float, drain_s: float
-) -> tuple[RaftBackend, Callable[[], RaftBackend]]:
-    """Start a node. Return its client, and a function that opens another client in a forked child."""
-    report_blocked_loop()
-    io = IoThread("tenure-node", RealEnv)
-    node: Node | None = None
+async def run_node(config: NodeConfig, drain_s: float, stops: asyncio.Queue[None], ready: Callable[[], None]) -> None:
+    """Run a standalone node on the current event loop. ``ready`` is called once the replica is ready.
 
-    def fatal(why: str) -> None:
-        # If the node fails before ``node`` is assigned, ``ready`` raises the error instead.
-        if node is not None:
-            io.env.call_soon(node.close)
-
-    try:
-        node = io.run(IoService(io, lambda: Node.start(io.env, config, fatal), _stop_node).begin())
-        if ready_timeout_s:
-            io.run(node.ready(ready_timeout_s))
-        connector = NodeConnector(node, config)
-        drain = NodeDrain(io.env, connector.sockets, drain_s, lambda: node, node.on_exit)
-        client = RaftBackend(connector, node_id=node_id, io=io, at_close=drain.close)
-        client.shutdown.drain = drain
-        client.enable_death_detection(node.server.table.cluster_id, node.net.boot_key)
-        return client, functools.partial(open_client, connector.sockets, node_id=node_id)
-    except BaseException:
-        io.stop()
-        raise
-
-
-async def run_node(config: NodeConfig, stop: asyncio.Event, ready: Callable[[], None]) -> None:
-    """Run a node on the current event loop until ``stop`` is set. ``ready`` is called once a Raft leader is known.
+    An item in ``stops`` stops the node. In a managed group it first drains for at most ``drain_s`` seconds, or until a
+    second item arrives.
 
     Raises:
         UsageError, CoordinationError: the node could not start, or had to stop.
     """
+    config.check()
     monitors_processes = can_monitor()
     env = RealEnv(asyncio.get_running_loop())
-    node = await Node.start(env, config, lambda why: stop.set())
+    replica = Replica(env, config, Processes(env.wall()))
+    replica.on_failure = lambda: stops.put_nowait(None)
     # This client only reports dead processes on this machine, and does not connect until it has one to report.
-    client = Dispatcher(env, NodeConnector(node, config), Hello("client", node.address, env.entropy(16)))
+    connector = ReplicaConnector(replica)
+    connector.endpoints = list(dict.fromkeys([config.address, *config.peers]))
+    client = Dispatcher(env, connector, Hello("replica", config.address, env.entropy(16)))
     witness = Witness(env, client)
-    witness.register(node.net.boot_key)
     client.listeners = (witness,)
+    replica.on_node.append(lambda node: witness.register(node.net.boot_key))
+
+    async def announce() -> None:
+        while not replica.processes.state.ready:
+            await sleep(env, POLL_S)
+        if monitors_processes:
+            witness.linked(replica.processes.state.cluster_id)
+        ready()
+
+    drain = NodeDrain(replica, drain_s)
+    await start_replica(replica)
     try:
-        waiting = asyncio.ensure_future(node.ready(float("inf")))
-        stopping = asyncio.ensure_future(stop.wait())
-        await asyncio.wait({waiting, stopping}, return_when=asyncio.FIRST_COMPLETED)
-        if waiting.done() and not waiting.cancelled() and waiting.exception() is None and not stop.is_set():
-            if monitors_processes:
-                witness.linked(node.server.table.cluster_id)
-            ready()
-        await stopping
-        waiting.cancel()
+        replica.spawn(announce(), "tenure-announce")
+        await stops.get()
+        while replica.is_managed and stops.empty() and not drain.finished():
+            await sleep(env, POLL_S)
     finally:
         client.stop()
-        node.close()
-        await node.net.wait_closed()
+        drain.close()
+        await replica.wait_closed()
         env.close()
-    if node.failure is not None:
-        raise node.failure
-
-
-async def _stop_node(node: Node) -> None:
-    node.close()
-    await node.net.wait_closed()
+    if replica.failure is not None:
+        raise replica.failure
 
 
 LOCAL_ADDRESS = "local"
-_NO_GROUP = ChangeOutcome(
-    "refused", "a local coordinator has no Raft group", "use tenure.join() or tenure.connect() to work with one"
-)
 
 
 class LocalLog:
@@ -239,10 +241,10 @@ class LocalLog:
         """Do nothing, because there are no other nodes."""
 
     def change_members(self, add: bool, node_id: str, request: bytes, settled: Callable[[ChangeOutcome], None]) -> None:
-        settled(_NO_GROUP)
+        settled(NO_GROUP)
 
     def transfer_leadership(self, to: str | None, settled: Callable[[ChangeOutcome], None]) -> None:
-        settled(_NO_GROUP)
+        settled(NO_GROUP)
 
     def close(self) -> None:
         self.is_leader = False
@@ -274,7 +276,7 @@ class LocalNode:
         self.log.close()
 
 
-class LocalConnector:
+class LocalConnector(Connector):
     """Connects clients to a ``LocalNode`` on the same event loop."""
 
     def __init__(self, node: LocalNode) -> None:

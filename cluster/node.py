@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tenure.cluster import metrics
 from tenure.cluster._wire import is_valid_name
 from tenure.cluster.net import NodeNetwork, check_exposure, memory_pair
-from tenure.cluster.net.metrics_page import MetricsPage
+from tenure.cluster.net.discovery import DiscoverySource
 from tenure.cluster.net.secrets import NO_SECRETS, Secrets
 from tenure.cluster.net.tls import Credentials, Tls
 from tenure.cluster.platform import machine
@@ -30,25 +29,25 @@ from tenure.core.runtime.address import Address
 logger = logs.Logger(__name__)
 
 DURABILITIES: tuple[Durability, ...] = ("fsync", "process")
-READY_POLL_S = 0.01
+REPLACE_AFTER_S = 30.0
 ANY_HOSTS = ("0.0.0.0", "::", "*")
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """The configuration of a node. See ``embedded.join`` for the attributes that are not described here.
+    """The configuration of a node. See ``tenure.join`` for the attributes that are not described here.
 
     Attributes:
-        also_listen: additional addresses, for clients on this machine.
         election_min_s, election_max_s: a follower starts an election when it has had no contact with a leader for a
             random time in this range.
         metrics: the address on which to serve metrics over HTTP, or None to disable them.
         metrics_names: the lease names whose holders are included in the metrics.
+        forms: whether the node may form a new group with ``peers``. Its replica decides this.
+        passive: the node accepts no peers, and only answers requests. Its replica decides this.
     """
 
     listen: Address
     peers: tuple[str, ...] = ()
-    also_listen: tuple[Address, ...] = ()
     advertise: Address | None = None
     data_dir: str | None = None
     ephemeral: bool = False
@@ -62,19 +61,40 @@ class NodeConfig:
     heartbeat_s: float = HEARTBEAT_S
     metrics: Address | None = None
     metrics_names: tuple[str, ...] = ()
+    discover: DiscoverySource | None = None
+    voters: int = 3
+    replace_after_s: float = REPLACE_AFTER_S
+    zone: str = ""
+    cluster_id: bytes = b""
+    forms: bool = True
+    passive: bool = False
 
     @property
     def address(self) -> str:
         """The node id, which is the address that the other nodes use to reach this node."""
         return str(self.advertise or self.listen)
 
-    def check(self) -> None:
-        """Raise UsageError if the settings are invalid or contradict each other."""
+    @property
+    def directory(self) -> str:
+        return self.data_dir or f"tenure-data/{self.address}".replace("unix:", "")
+
+    def open_storage(self, env: Env) -> Storage:
+        """Open the data directory. Raises the errors of ``storage.open_storage``."""
+        return open_storage(env, None if self.ephemeral else self.directory, self.durability)
+
+    def _check_group(self) -> None:
         others = [peer for peer in self.peers if peer != self.address]
-        if not others and not self.single:
+        if self.discover is not None:
+            if self.peers or self.single:
+                other = "single" if self.single else "peers"
+                raise UsageError(f"the options 'discover' and '{other}' cannot be used together", "remove one of them")
+            if self.listen.is_unix:
+                raise UsageError(f"'discover' needs a TCP port, but listen is {self.listen}", "listen on host:port")
+        elif not others and not self.single:
             raise UsageError(
                 f"node {self.listen} has no peers",
-                "pass the addresses of the other nodes, or run a single-node group (--single, or single=True)",
+                "pass a DNS name for all replicas (discover), the addresses of the other nodes (peers), "
+                "or run a single-node group (--single, or single=True)",
             )
         written: dict[str, str] = {}
         for address in (self.address, *self.peers):
@@ -90,10 +110,14 @@ class NodeConfig:
             raise UsageError(
                 f"got {len(self.peers)} peers, but the limit is {PEERS_MAX}", "a Raft group of 3 or 5 nodes is enough"
             )
+
+    def check(self) -> None:
+        """Raise UsageError if the settings are invalid or contradict each other."""
+        self._check_group()
         shown = self.advertise or self.listen
         if not shown.is_unix and shown.port == 0:
             raise UsageError(f"{shown}: port 0 cannot be advertised to other nodes", "choose a fixed port")
-        if shown.host in ANY_HOSTS:
+        if shown.host in ANY_HOSTS and (self.discover is None or self.advertise is not None):
             raise UsageError(
                 f"{shown} is a wildcard address, which other nodes cannot connect to",
                 "pass the address at which they can reach this node (advertise= or --advertise)",
@@ -117,7 +141,7 @@ class NodeConfig:
                     "pass the same lease names that you pass to acquire",
                 )
         self.secrets.of_role("peer")
-        check_exposure((self.listen, *self.also_listen), self.secrets, self.tls, self.insecure)
+        check_exposure((self.listen,), self.secrets, self.tls, self.insecure)
 
 
 class Node:
@@ -144,7 +168,7 @@ class Node:
         self.failure: CoordinationError | None = None
         self.address = config.address
         self.tls = tls
-        self.others = tuple(peer for peer in config.peers if peer != self.address)
+        self.others = () if config.passive else tuple(peer for peer in config.peers if peer != self.address)
         self.server = Server(
             env, new_cluster_id=lambda: storage.meta.cluster_id or env.entropy(16), peers_wall_s=self._peers_wall_s
         )
@@ -153,11 +177,11 @@ class Node:
         self.net = NodeNetwork(
             env,
             node_id=self.address,
-            listen=(config.listen, *config.also_listen),
+            listen=(config.listen,),
             secrets=config.secrets,
             hello=self._hello,
             welcome=self.server.welcome,
-            accept=lambda other: self.raft.rejection_reason(other) if other.role == "peer" else None,
+            accept=self._rejection_reason,
             tls=tls,
         )
         self.raft = RaftNode(
@@ -170,6 +194,7 @@ class Node:
                 election_max_s=config.election_max_s,
                 heartbeat_s=config.heartbeat_s,
                 ephemeral=config.ephemeral,
+                forms=config.forms and not config.passive,
             ),
             storage,
             self.server,
@@ -182,35 +207,33 @@ class Node:
         self.net.on_client = self.server.client_connected
         self._disk_free: int | None = None
         self._holders = Holders(self.server, config.metrics_names)
-        self._metrics_page = MetricsPage(env, self.metrics, self.has_caught_up)
 
     @classmethod
-    async def start(cls, env: Env, config: NodeConfig, fatal: Callable[[str], None]) -> Node:
-        """Open the data directory and the sockets, and join the Raft group.
+    async def start(
+        cls,
+        env: Env,
+        config: NodeConfig,
+        storage: Storage,
+        fatal: Callable[[str], None],
+        tls: Credentials | None = None,
+    ) -> Node:
+        """Open the sockets, and take part in the Raft group. The node closes ``storage``, even if it fails to start.
 
         ``fatal`` is called with the reason if the node has to stop later: because its disk is damaged or full, because
-        the group uses a newer format, or because it was removed from the group.
+        the group uses a newer format, or because it was removed from a static group.
 
         Raises:
-            UsageError: the configuration is invalid, or an address, directory or TLS file cannot be used.
+            UsageError: an address cannot be used, or the data belongs to another node.
             CoordinationError: the data is damaged. The message names the file.
         """
-        config.check()
-        tls = None if config.tls is None else Credentials(config.tls)
-        directory = config.data_dir or f"tenure-data/{config.advertise or config.listen}".replace("unix:", "")
-        storage = (
-            open_storage(env, None, "memory") if config.ephemeral else open_storage(env, directory, config.durability)
-        )
         try:
             node = cls(env, config, storage, fatal, tls)
             await node.net.start()
-            if config.metrics is not None:
-                await node._metrics_page.listen(config.metrics)
         except BaseException:
             storage.close()
             raise
         node.raft.start()
-        if not storage.meta.joined and not config.single:
+        if not storage.meta.joined and node.others:
             logger.info(
                 "node.waiting node=%s for=%s hint=a node without data must reach its peers first",
                 node.address,
@@ -218,44 +241,39 @@ class Node:
             )
         return node
 
-    async def ready(self, timeout_s: float) -> None:
-        """Wait until a Raft leader is known.
+    def problem(self) -> CoordinationError | None:
+        """Return None if this node votes and knows a leader that serves clients. Otherwise return the reason."""
+        status = self.raft.status()
+        if status["leader"] is None or (self.raft.is_leader and not self.server.batcher.serving):
+            return self._no_leader()
+        if status["member"] and status["caught_up"] and self.server.table.cluster_id:
+            return None
+        return Unavailable("the node is catching up with the Raft leader", "it votes once it has all the data")
 
-        Raises:
-            Unavailable: there was no leader within ``timeout_s``. The message lists the unreachable peers.
-            AuthenticationError, ProtocolError: there was no leader within ``timeout_s``, and the handshake with a peer
-                was rejected.
-            CoordinationError: the node had to stop.
-        """
-        until = self._env.clock() + timeout_s
-        while (
-            self.raft.leader is None
-            or (self.raft.is_leader and not self.server.batcher.serving)
-            or not self.server.table.cluster_id
-        ):
-            if self.failure is not None:
-                raise self.failure
-            if self._env.clock() >= until:
-                raise self._no_leader(timeout_s)
-            await asyncio.sleep(READY_POLL_S)
-
-    def _no_leader(self, timeout_s: float) -> CoordinationError:
-        text = f"node {self.address} found no Raft leader within {timeout_s:g} s"
-        refusals = self.net.refusals()
-        missing = [peer for peer in self.others if peer not in refusals and peer not in self.net.connected()]
+    def _no_leader(self) -> CoordinationError:
+        text, refusals, config = "found no Raft leader", self.net.refusals(), self._config
+        joined = self._storage.meta.joined
+        known = self.voters() if joined else self.others
+        missing = [peer for peer in known if peer not in (self.address, *refusals, *self.net.connected())]
         if missing:
             text += f"; unreachable: {', '.join(missing)}"
         if refusals:
             reasons = dict.fromkeys(refused.detail for refused in refusals.values())
             first = next(iter(refusals.values()))
             return type(first)(f"{text}; {'; '.join(reasons)}", first.hint)
+        if not joined and not config.forms:
+            why = "cluster_id is set" if config.cluster_id else "its replica has already used one"
+            return Unavailable(
+                f"{text}, and this node has no data and forms no new Raft group, because {why}",
+                "start the nodes that have the data; if there are none, see 'tenure recover --help'",
+            )
         # A majority is enough only once the group has formed. Forming it requires every node.
         enough = (
             "a majority of the nodes"
-            if self._storage.meta.joined
+            if joined
             else "all nodes, because a new Raft group forms only when all of them are running"
         )
-        return Unavailable(text, f"start {enough}, and check the addresses in peers")
+        return Unavailable(text, f"start {enough}, and check their addresses")
 
     async def open_client(self, hello: Hello) -> tuple[Connection, Welcome]:
         """Open an in-memory connection for a client in this process.
@@ -266,7 +284,7 @@ class Node:
             raise ConnectionRefusedError(self.failure.detail)
         ours, theirs = memory_pair(self._env, hello)
         self.server.client_connected(theirs)
-        return ours, self.server.welcome(hello)
+        return ours, replace(self.server.welcome(hello), cluster_id=self._storage.meta.cluster_id)
 
     def voters(self) -> dict[str, bool]:
         """Return the voting members, including this node, and whether each is connected."""
@@ -276,27 +294,24 @@ class Node:
             if member["role"] in ("leader", "follower", "candidate")
         }
 
-    def on_exit(self) -> None:
-        """Close the node when its program exits, and log a warning if the group loses its majority as a result."""
-        if not self._closed:
-            members = self.voters()
-            left = sum(members.values()) - 1
-            if 0 < left == len(members) // 2:
-                hint = (
-                    "no leases can be granted until a node comes back; "
-                    "unless you are stopping the whole group, use connect instead of join in programs that exit"
-                )
-                logger.warning(
-                    "node.majority_lost node=%s left=%d members=%d hint=%s", self.address, left, len(members), hint
-                )
-        self.close()
+    def warn_if_needed_for_majority(self) -> None:
+        """Log a warning if the group loses its majority when this node stops."""
+        members = self.voters()
+        left = sum(members.values()) - 1
+        if 0 < left == len(members) // 2:
+            hint = (
+                "no leases can be granted until a node comes back; "
+                "unless you are stopping the whole group, use connect instead of join in programs that exit"
+            )
+            logger.warning(
+                "node.majority_lost node=%s left=%d members=%d hint=%s", self.address, left, len(members), hint
+            )
 
     def close(self) -> None:
         """Stop the node and notify its clients. Existing leases remain valid."""
         if self._closed:
             return
         self._closed = True
-        self._metrics_page.close()
         self.server.close()
         self.raft.close()
         self.net.close()
@@ -309,10 +324,14 @@ class Node:
         status = {**self.server.status(), "disk_free_bytes": self._disk_free}
         return metrics.text(status, self._holders.read(), self._env.wall())
 
-    def has_caught_up(self) -> bool:
-        """Return whether this node is a member of its group and has caught up with the log since it started."""
-        status = self.raft.status()
-        return bool(status["member"] and status["caught_up"])
+    def _rejection_reason(self, other: Hello) -> tuple[str, str] | None:
+        if other.role != "peer":
+            return None
+        return (
+            ("spare", f"node {self.address} does not vote")
+            if self._config.passive
+            else self.raft.rejection_reason(other)
+        )
 
     def _measure_disk(self) -> None:
         self._disk_free = self._storage.snapshots.free_bytes()
@@ -325,7 +344,7 @@ class Node:
     def _hello(self) -> Hello:
         meta = self._storage.meta
         info = {**self.raft.hello_info(), "group_level": self.server.table.level}
-        return Hello("peer", self.address, meta.incarnation, meta.cluster_id, info)
+        return Hello("peer", self.address, meta.incarnation, meta.cluster_id or self._config.cluster_id, info)
 
     def _learn_cluster_id(self, cluster_id: bytes) -> None:
         if self._storage.meta.cluster_id != cluster_id:

@@ -67,7 +67,11 @@ def survey(env: Env, disk: Disk, directory: str, node_id: str) -> Survivor:
         StorageDamaged: a file is damaged.
         CoordinationError: the disk failed, or the log was written by a newer release.
     """
-    node_data = read_directory(disk, directory)
+    return survivor_of(env, read_directory(disk, directory), directory, node_id)
+
+
+def survivor_of(env: Env, node_data: StoppedNodeData, directory: str, node_id: str) -> Survivor:
+    """Apply a node's whole log to its snapshot. Raises the same errors as ``survey``."""
     table, members, covered = _initial_state(node_data, directory)
     last, last_term = covered, node_data.snapshot[1] if node_data.snapshot else 0
     for command, index, term in node_data.entries:

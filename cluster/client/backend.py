@@ -21,6 +21,7 @@ from tenure.cluster.client.operations import Operation, nothing
 from tenure.cluster.client.record_watch import RecordFeed, RecordListing
 from tenure.cluster.client.renewal import Sessions
 from tenure.cluster.client.replies import Reply
+from tenure.cluster.client.rows import cluster_status
 from tenure.cluster.client.watch_requests import lease_events
 from tenure.cluster.client.witness import Witness
 from tenure.cluster.platform.env import RealEnv
@@ -91,6 +92,9 @@ class RaftBackend(Backend):
         at_close: called on the event loop once the client has stopped sending requests.
         role: ``"client"``, or ``"admin"`` to allow administrative operations.
 
+    Attributes:
+        is_settled: returns whether the replica that this process belongs to has taken its place in the group.
+
     Raises:
         UsageError: ``timeout`` or ``node_id`` is invalid.
     """
@@ -119,6 +123,7 @@ class RaftBackend(Backend):
             env = io.env
         shown = node_id if node_id is not None else default_node_id()
         self.promises = replace(PROMISES, store=store)
+        self.is_settled: Callable[[], bool] = lambda: True
         self._id = env.entropy(16)
         dispatcher = self.dispatcher = Dispatcher(env, connector, Hello(role, shown[:NODE_ID_MAX_BYTES], self._id))
         held = _RaftLeases(dispatcher)
@@ -131,25 +136,17 @@ class RaftBackend(Backend):
             dispatcher, held, timeout_s=timeout_s, node_id=shown, io=io, at_close=at_close, shutdown=shutdown
         )
 
-    def enable_death_detection(self, cluster_id: bytes = b"", boot_key: bytes = b"") -> None:
+    def enable_death_detection(self) -> None:
         """Let other processes on this machine detect immediately when this process dies.
 
-        Call this before the first request.
-
-        Args:
-            cluster_id: the cluster id, if it is already known. Otherwise detection starts with the first connection.
-            boot_key: if a node runs in this process, the key that identifies this start of the node.
+        Call this before the first request. Detection starts once the cluster id is known.
         """
-        if boot_key:
-            self.witness.register(boot_key)
         if can_monitor():
             # Create the marker that lets other processes detect this process's exit. Do so even if none is watching
             # yet, because child processes that are started in the meantime must inherit it.
             own_mark()
             self.witness.register(self._id)
             self.dispatcher.listeners = (*self.dispatcher.listeners, self.witness)
-            if cluster_id:
-                self.dispatcher.post(self.witness.linked, cluster_id)
 
     def request(self, operation: Operation[T], timeout_s: float) -> Call[T]:
         """Return a call that executes ``operation``."""
@@ -266,7 +263,12 @@ class RaftBackend(Backend):
     # Raft group administration.
 
     def ready(self, timeout_s: float) -> Call[bool]:
-        return self.request(operations.READY, timeout_s)
+        settled = self.is_settled
+
+        def read(reply: Reply) -> bool:
+            return cluster_status(reply).has_quorum and settled()
+
+        return self.request(Operation("ready", operations.STATUS.frame, read, anywhere=True), timeout_s)
 
     def status(self, timeout_s: float) -> Call[ClusterStatus]:
         return self.request(operations.STATUS, timeout_s)
@@ -276,6 +278,9 @@ class RaftBackend(Backend):
 
     def change_members(self, node_id: object, add: bool, timeout_s: float) -> Call[None]:
         return self.request(operations.change_members(node_id, add, self.dispatcher.new_id()), timeout_s)
+
+    def resize(self, voters: object, timeout_s: float) -> Call[None]:
+        return self.request(operations.resize(voters), timeout_s)
 
     def transfer_leadership(self, to: object, timeout_s: float) -> Call[None]:
         return self.request(operations.transfer(to), timeout_s)

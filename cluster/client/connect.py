@@ -12,6 +12,7 @@ from tenure.cluster.client.link.connector import TcpConnector, parse_endpoints
 from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.operations import Operation, OperationRequest, nothing
 from tenure.cluster.client.replies import Reply
+from tenure.cluster.net.discovery import Discover, Discovery, parse_discover
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.net.tls import Credentials, Tls
 from tenure.cluster.protocol.codes import Op
@@ -68,19 +69,27 @@ def _contact(client: RaftBackend, addresses: list[str]) -> None:
 
 
 def opener(
-    endpoints: str | Iterable[str], secret: Secret, tls: Tls | None, timeout: arguments.Seconds, role: str, wait: bool
+    endpoints: str | Iterable[str],
+    secret: Secret,
+    tls: Tls | None,
+    timeout: arguments.Seconds,
+    role: str,
+    wait: bool,
+    discover: Discover = None,
 ) -> Callable[[], RaftBackend]:
     """Check the arguments, and return a function that opens a client of these nodes. See ``tenure.connect``."""
-    addresses = parse_endpoints(endpoints)
+    addresses = parse_endpoints(endpoints) if discover is None else []
     if role not in ("client", "admin"):
         raise UsageError(f"unknown role {role!r}", 'pass "client", or "admin" for administrative operations')
     secrets = Secrets.of(secret)
     secrets.of_role(role)
     timeout_s = arguments.timeout_s(timeout)
-    connector = TcpConnector(addresses, secrets, timeout_s, None if tls is None else Credentials(tls))
+    credentials = None if tls is None else Credentials(tls)
+    discovery = None if discover is None else Discovery(parse_discover(discover), credentials)
+    connector = TcpConnector(addresses, secrets, timeout_s, credentials, discovery)
     check_threads()
     if wait:
-        _contact(RaftBackend(connector, timeout=timeout_s, role=role), addresses)
+        _contact(RaftBackend(connector, timeout=timeout_s, role=role), addresses or [str(discovery)])
     if can_monitor():
         # Create the marker that lets other processes detect this process's exit. Do it now, so that child processes
         # inherit it even if they are started before the first request.

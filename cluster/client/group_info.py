@@ -6,9 +6,9 @@ import functools
 from typing import Any, Final
 
 from tenure.cluster.client.link.dispatcher import Dispatcher, LinkListener
-from tenure.cluster.client.operations import MEMBERS, Operation, OperationRequest
+from tenure.cluster.client.operations import Operation, OperationRequest
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.protocol.codes import Push
+from tenure.cluster.protocol.codes import Op, Push
 from tenure.core.backend import NO_DRAIN, TIMEOUT_S, Loss
 from tenure.core.errors import Unavailable
 from tenure.core.runtime.call_loop import Call
@@ -56,7 +56,7 @@ class GroupInfoCache(LinkListener):
     def fetch(self, timeout_s: float) -> Call[tuple[Loss, ...]]:
         """Return a call that asks the Raft leader for the periods whose writes may have been lost."""
         read = functools.partial(self._read, self._dispatcher.clock())
-        return _GroupInfoRequest(self._dispatcher, Operation("losses", MEMBERS.frame, read), timeout_s)
+        return _GroupInfoRequest(self._dispatcher, Operation("losses", (int(Op.MEMBERS),), read), timeout_s)
 
     def _read(self, sent: float, reply: Reply) -> tuple[Loss, ...]:
         status, now = dict(reply[1]), self._dispatcher.clock()

@@ -13,7 +13,7 @@ from tenure.cluster.client.replies import Reply
 from tenure.cluster.client.rows import cluster_status, group_state, lease_page, member_infos, records_share
 from tenure.cluster.client.watch_events import position
 from tenure.cluster.protocol.codes import Op, Status
-from tenure.cluster.protocol.limits import LEASES_PAGE_MAX
+from tenure.cluster.protocol.limits import LEASES_PAGE_MAX, VOTER_COUNTS
 from tenure.core.backend import Page
 from tenure.core.errors import UsageError, closing_error
 from tenure.core.runtime.address import Address
@@ -105,9 +105,8 @@ def nothing(reply: Reply) -> None:
 
 
 STATUS: Final = Operation("status", (int(Op.STATUS),), cluster_status, anywhere=True)
-READY: Final = Operation("ready", STATUS.frame, lambda reply: cluster_status(reply).has_quorum, anywhere=True)
 RECORDS_USED: Final = Operation("records_used", STATUS.frame, lambda reply: records_share(dict(reply[1])))
-MEMBERS: Final = Operation("members", (int(Op.MEMBERS),), member_infos)
+MEMBERS: Final = Operation("members", (int(Op.REPLICAS),), member_infos)
 
 
 def state(name: bytes, consistent: bool, wall: Callable[[], float]) -> Operation[LeaderGroupState]:
@@ -141,6 +140,18 @@ def change_members(node_id: object, add: bool, change_id: bytes) -> Operation[No
     action, code = ("add", Op.MEMBER_ADD) if add else ("remove", Op.MEMBER_REMOVE)
     address = member(node_id)
     return Operation(f"members {action} {address}", (int(code), address, change_id), nothing, changes=True)
+
+
+def resize(voters: object) -> Operation[None]:
+    return Operation(f"members resize {voters}", (int(Op.RESIZE), voter_count(voters)), nothing, changes=True)
+
+
+def voter_count(voters: object) -> int:
+    if type(voters) is not int or voters not in VOTER_COUNTS:
+        raise UsageError(
+            f"voters must be 3, 5 or 7, got {voters!r}", "3 voters tolerate one failure, and 5 tolerate two"
+        )
+    return voters
 
 
 def transfer(to: object) -> Operation[None]:

@@ -134,6 +134,7 @@ def cluster_status(reply: list[Any]) -> ClusterStatus:
         grants_in=int(fields.get("grants_in_ms", 0)) / 1000,
         ephemeral=bool(fields.get("ephemeral", False)),
         format_level=int(fields.get("format_level", FIRST_FORMAT_LEVEL)),
+        voters=int(fields.get("voters", 0)),
     )
 
 
@@ -149,7 +150,7 @@ def member_infos(reply: list[Any]) -> tuple[MemberInfo, ...]:
     return tuple(
         MemberInfo(
             str(member["node_id"]), str(member["role"]), bool(member["voter"]), bool(member["connected"]),
-            int(member["match_index"] or 0), int(member["lag"] or 0),
+            int(member["match_index"] or 0), int(member["lag"] or 0), str(member.get("zone", "")),
         )
         for member in fields["members"]
     )  # fmt: skip

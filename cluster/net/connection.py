@@ -319,7 +319,7 @@ async def open_client(
 
     def failed(pending: HandshakeStream, refused: Refused | None) -> None:
         if not outcome.done():
-            outcome.set_exception(_failure(address, pending, refused))
+            outcome.set_exception(_failure(address, hello, pending, refused))
 
     pending = HandshakeStream(env, handshake, done, failed, tls=session_to(address, tls, server_name))
     deadline = env.clock() + timeout_s
@@ -347,14 +347,18 @@ async def open_client(
     return shared(env, hello, connection), handshake.welcome
 
 
-def _failure(address: Address, pending: HandshakeStream, refused: Refused | None) -> CoordinationError | OSError:
+def _failure(
+    address: Address, hello: Hello, pending: HandshakeStream, refused: Refused | None
+) -> CoordinationError | OSError:
     if refused is None:
         return ConnectionResetError(f"{address}, during the handshake: {pending.reason}")
     if refused.code == "busy":
         return ConnectionRefusedError(f"{address}: {refused.text}")
-    logger.warning(
-        "handshake.refused address=%s code=%s reason=%s hint=%s", address, refused.code, refused.text, refused.hint
-    )
+    # A replica keeps trying, and reports the reason itself.
+    if hello.role != "replica":
+        logger.warning(
+            "handshake.refused address=%s code=%s reason=%s hint=%s", address, refused.code, refused.text, refused.hint
+        )
     return refused.error()
 
 

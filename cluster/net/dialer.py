@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from tenure.cluster.net.handshake import Refused
+from tenure.cluster.net.handshake import ROUTINE_CODES, Refused
 from tenure.cluster.net.handshake_stream import HandshakeStream
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.limits import HANDSHAKE_TIMEOUT_S
@@ -78,7 +78,7 @@ class Dialer:
         self.refused = None
         if refused is None:
             self._attempt_failed("peer.unreachable", f"during the handshake: {pending.reason}")
-        elif refused.code == "redundant":
+        elif refused.code in ROUTINE_CODES:
             self._attempt_failed("", "")
         else:
             self.refused = refused

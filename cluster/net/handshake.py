@@ -42,6 +42,10 @@ MAGIC: Final = "tenure"
 NONCE_BYTES: Final = 32
 ID_BYTES: Final = 16
 ERROR_TEXT_MAX: Final = 300
+# The role of each kind of connection, and the role whose secret it uses.
+SECRET_ROLES: Final = {**{role: role for role in ROLES}, "replica": "peer"}
+# These rejections are part of normal operation, and are not logged.
+ROUTINE_CODES: Final = ("redundant", "spare")
 # Leave room for the later handshake messages, which count toward the same limit.
 _HELLO_MAX_BYTES: Final = HANDSHAKE_MAX_BYTES - 640
 
@@ -74,13 +78,14 @@ _CODES: Final[Mapping[str, tuple[type[CoordinationError], str]]] = {
     "identity": (AuthenticationError, "list each node under the address that it advertises"),
     "member": (
         AuthenticationError,
-        "add a new node with 'tenure members add', or use the same list of advertised addresses on all nodes",
+        "use the same list of advertised addresses on all nodes; a node that is not in it works as a client",
     ),
     "removed": (
         AuthenticationError,
         "this node was removed from its Raft group; to add it again, start it with an empty data directory",
     ),
     "redundant": (ProtocolError, "no action is needed; the two nodes use their other connection"),
+    "spare": (ProtocolError, "no action is needed; the Raft leader connects to a replica when it is to vote"),
     "busy": (ProtocolError, "try again later, or raise the limit"),
 }
 
@@ -180,8 +185,8 @@ def challenge_fields(own: Hello, nonce: bytes) -> list[Any]:
 
 def _check_own(own: Hello, fields: list[Any], nonce: bytes) -> None:
     fault = _invalid_field(own.node_id, own.cluster_id, own.incarnation, nonce, dict(own.info), own.level, own.role)
-    if own.role not in ROLES:
-        fault = f"role (one of {', '.join(ROLES)})"
+    if own.role not in SECRET_ROLES:
+        fault = f"role (one of {', '.join(SECRET_ROLES)})"
     if fault is not None:
         raise UsageError(f"the local hello message has no valid {fault}", "correct this value before connecting")
     if len(pack(fields)) > _HELLO_MAX_BYTES:
@@ -191,7 +196,7 @@ def _check_own(own: Hello, fields: list[Any], nonce: bytes) -> None:
 
 
 def _secret_mismatch_message(dialer: Hello, acceptor_id: str) -> str:
-    return f"{dialer.node_id} and node {acceptor_id} have different secrets for the role {dialer.role}"
+    return f"{dialer.node_id} and node {acceptor_id} have different secrets for the role {SECRET_ROLES[dialer.role]}"
 
 
 def _check_cluster(own: bytes, other: bytes) -> None:
@@ -363,18 +368,18 @@ class AcceptorHandshake:
         if len(message) != 9:
             raise Refused("protocol", "the hello message is malformed")
         _, _, role, cluster_id, node_id, incarnation, nonce, info, level = message
-        if role not in ROLES:
-            raise Refused("role", f"the role {str(role)[:20]!r} is not one of {', '.join(ROLES)}")
+        if type(role) is not str or role not in SECRET_ROLES:
+            raise Refused("role", f"the role {str(role)[:20]!r} is not one of {', '.join(SECRET_ROLES)}")
         fault = _invalid_field(node_id, cluster_id, incarnation, nonce, info, level, role)
         if fault is not None:
             raise Refused("protocol", f"the hello has no valid {fault}")
         if role == "peer" and node_id == self._own.node_id:
             raise Refused("duplicate", f"the connecting peer uses this node's own id, {node_id}")
-        if not self._secrets.named(role):
+        if not self._secrets.named(SECRET_ROLES[role]):
             raise Refused(
                 "role-closed", f"node {self._own.node_id} has no secret for the role {role}, so that role is disabled"
             )
-        self._secret = self._secrets.of_role(role)
+        self._secret = self._secrets.of_role(SECRET_ROLES[role])
         self.other = Hello(role, node_id, incarnation, cluster_id, level=level)
         # Keep ``info`` encoded until the peer has authenticated, because the decoded form can use sixty times as much
         # memory. A client's ``info`` is not used.
@@ -413,7 +418,7 @@ class AcceptorHandshake:
 
         A valid signature is not enough, because clients have certificates from the same authority.
         """
-        if other.role != "peer" or self.channel is None:
+        if SECRET_ROLES[other.role] != "peer" or self.channel is None:
             return
         try:
             host = Address.parse(other.node_id).host

@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Iterable
 
 from tenure.cluster.net.connection import SocketConnection
-from tenure.cluster.net.handshake import NONCE_BYTES, AcceptorHandshake, Refused
+from tenure.cluster.net.handshake import NONCE_BYTES, ROUTINE_CODES, AcceptorHandshake, Refused
 from tenure.cluster.net.handshake_stream import HandshakeStream
 from tenure.cluster.net.listener import open_listener
 from tenure.cluster.net.memory_budget import MemoryBudget
@@ -178,8 +178,8 @@ class NodeNetwork(Mesh):
         name = "-" if who is None else f"{who.role}:{who.node_id}"
         if refused is None:
             logger.debug("handshake.ended who=%s reason=%s", name, pending.reason)
-        elif refused.code == "redundant":
-            logger.debug("handshake.redundant who=%s", name)
+        elif refused.code in ROUTINE_CODES:
+            logger.debug("handshake.redundant who=%s code=%s", name, refused.code)
         else:
             level = logging.WARNING if self._log_throttle.should_log((refused.code, name)) else logging.DEBUG
             logger.log(

@@ -6,10 +6,10 @@ that swap was interrupted.
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import fcntl
 import os
+import shutil
 from typing import Final
 
 from tenure.cluster._file import WritableFile
@@ -23,14 +23,17 @@ META: Final = "meta"
 
 
 class LockedFile:
-    """An exclusive lock on a file, held until ``close`` is called or the process exits."""
+    """A lock on a file, held until ``close`` is called or the process exits."""
 
-    def __init__(self, path: str) -> None:
-        """Lock the file. Raises BlockingIOError if another process holds the lock, and OSError for other failures."""
+    def __init__(self, path: str, *, shared: bool = False) -> None:
+        """Lock the file. A shared lock waits for the holder of an exclusive one.
+
+        Raises BlockingIOError if an exclusive lock is not available, and OSError for other failures.
+        """
         self._path = path
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(self._fd, fcntl.LOCK_SH if shared else fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             os.close(self._fd)
             raise
@@ -47,26 +50,15 @@ class LockedFile:
         except OSError:
             return False
 
-    def modified_ns(self) -> int:
-        return os.fstat(self._fd).st_mtime_ns
-
-    def write_note(self, text: str) -> None:
-        """Replace the file's contents with a note for operators. Errors such as a full disk are ignored."""
-        with contextlib.suppress(OSError):
-            os.ftruncate(self._fd, 0)
-            os.pwrite(self._fd, text.encode(), 0)
+    def share(self) -> None:
+        """Turn an exclusive lock into a shared one."""
+        fcntl.flock(self._fd, fcntl.LOCK_SH)
 
     def close(self) -> None:
         """Release the lock. Calling this again does nothing."""
         if self._fd >= 0:
             fd, self._fd = self._fd, -1
             os.close(fd)
-
-
-def touch(path: str) -> None:
-    """Update a file's modification time, ignoring errors."""
-    with contextlib.suppress(OSError):
-        os.utime(path)
 
 
 # A node's data files.
@@ -109,6 +101,17 @@ def sync_directory(path: str) -> None:
         os.close(fd)
 
 
+def create_directory(directory: str) -> None:
+    """Create a directory and any missing parents, and sync them so that they survive a power failure."""
+    path, missing = os.path.abspath(directory), []
+    while not os.path.exists(path):
+        missing.append(path)
+        path = os.path.dirname(path)
+    os.makedirs(directory, mode=0o700, exist_ok=True)
+    for made in missing:
+        sync_directory(os.path.dirname(made))
+
+
 def read_file(path: str, limit: int) -> bytes:
     """Return at most the first ``limit`` bytes of a file."""
     with open(path, "rb") as file:
@@ -144,7 +147,7 @@ class RealDisk:
     def __init__(self, directory: str) -> None:
         self._directory = directory
         refuse_interrupted_recovery(directory)
-        self._create()
+        create_directory(directory)
         self._lock = LockedFile(self._path(self.LOCK_NAME))
         try:
             # Check again, because a recovery may have replaced the directory since the first check. Recovery needs this
@@ -155,16 +158,6 @@ class RealDisk:
         except BaseException:
             self._lock.close()
             raise
-
-    def _create(self) -> None:
-        """Create the directory and any missing parents, and sync them so that they survive a power failure."""
-        path, missing = os.path.abspath(self._directory), []
-        while not os.path.exists(path):
-            missing.append(path)
-            path = os.path.dirname(path)
-        os.makedirs(self._directory, mode=0o700, exist_ok=True)
-        for made in missing:
-            sync_directory(os.path.dirname(made))
 
     def _path(self, name: str) -> str:
         return os.path.join(self._directory, name)
@@ -177,7 +170,7 @@ class RealDisk:
         return os.path.exists(self._path(name))
 
     def listdir(self) -> list[str]:
-        return sorted(name for name in os.listdir(self._directory) if name != self.LOCK_NAME)
+        return sorted(name for name in os.listdir(self._directory) if not name.startswith(self.LOCK_NAME))
 
     def read(self, name: str) -> bytes:
         with open(self._path(name), "rb") as file:
@@ -188,6 +181,10 @@ class RealDisk:
 
     def remove(self, name: str) -> None:
         os.unlink(self._path(name))
+
+    def empty_subdirectory(self, name: str) -> None:
+        shutil.rmtree(self._path(name), ignore_errors=True)
+        os.makedirs(self._path(name), mode=0o700, exist_ok=True)
 
     def sync_directory(self) -> None:
         sync_directory(self._directory)

@@ -25,6 +25,18 @@ def describe() -> dict[str, Any]:
     }
 
 
+def host_name() -> str:
+    return os.uname().nodename
+
+
+def network_namespace() -> str:
+    """Return a name for this process's network namespace, or an empty string if the system has none."""
+    try:
+        return os.readlink("/proc/self/ns/net")
+    except OSError:
+        return ""
+
+
 def _memory_bytes() -> int:
     physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     group = _read(_CGROUP).rpartition("::")[2]

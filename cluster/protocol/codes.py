@@ -50,6 +50,11 @@ class Op(IntEnum):
     RECORDS = 86
     RECORD_WATCH = 87
     NODE_ENDED = 88
+    OFFER = 89
+    REPLICAS = 90
+    RESIZE = 91
+    LEAVE = 92
+    RECOVER = 93
 
 
 class Status(IntEnum):

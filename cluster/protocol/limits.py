@@ -6,7 +6,7 @@ The limits of the replicated format are compiled into the lease table, so rebuil
 from typing import Final
 
 # The version of the handshake and framing. Two sides with different versions cannot connect.
-PROTOCOL_VERSION: Final = 3
+PROTOCOL_VERSION: Final = 4
 # The format level is the version of the stored and replicated data. A release can read every level up to its own, and a
 # new Raft group starts at the first level.
 FIRST_FORMAT_LEVEL: Final = 1
@@ -88,6 +88,9 @@ WATCHERS_MAX: Final = 10_000
 WAITER_SILENCE_MAX_S: Final = 2.0
 PEERS_MAX: Final = 15
 MEMBERS_MAX: Final = 15
+VOTER_COUNTS: Final = (3, 5, 7)
+# How many earlier cluster ids a recovered group remembers.
+PREDECESSORS_MAX: Final = 32
 
 # Raft timing, in seconds.
 ELECTION_TIMEOUT_MIN_S: Final = 0.3

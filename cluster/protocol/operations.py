@@ -14,6 +14,8 @@ from tenure.cluster.protocol.limits import (
     CANDIDATES_PER_NAME_MAX,
     FIRST_FORMAT_LEVEL,
     FORMAT_LEVEL_MAX,
+    HANDSHAKE_MAX_BYTES,
+    PREDECESSORS_MAX,
     WALL_MAX_MS,
 )
 from tenure.core.limits import (
@@ -113,6 +115,10 @@ FIELDS: Final[dict[str, Field]] = {
     "offset": _UINT,
     "member": Field("text", 0, NODE_ID_MAX_BYTES),
     "request": _ID,
+    "offer": Field("bytes", 1, HANDSHAKE_MAX_BYTES),
+    "voters": _UINT,
+    "empty": _FLAG,
+    "predecessors": Field("bytes", 0, PREDECESSORS_MAX * ID_BYTES),
 }
 
 _GRANT: Final = "lease_ms max_leaders min_ms session node_id metadata"
@@ -162,6 +168,11 @@ ARGUMENTS: Final[dict[Op, tuple[str, ...]]] = {
         Op.RECORDS: "prefix after_key limit",
         Op.RECORD_WATCH: "watch_id prefix after_event",
         Op.NODE_ENDED: "boot_key",
+        Op.OFFER: "offer",
+        Op.REPLICAS: "",
+        Op.RESIZE: "voters",
+        Op.LEAVE: "",
+        Op.RECOVER: "longest_ms empty predecessors",
     }.items()
 }
 """The argument names of each operation. An operation is sent as an array of its code and these arguments."""

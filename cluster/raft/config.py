@@ -48,6 +48,7 @@ class RaftConfig:
         compact_bytes: the log is compacted after it has grown by this many bytes.
         tail_bytes: how much of the log to keep after compaction, for followers that are slightly behind.
         ephemeral: keep nothing on disk, so that the node starts without data every time.
+        forms: whether this node may form a new group. If not, it needs no peers, and waits for a leader to dial it.
     """
 
     node_id: str
@@ -59,9 +60,10 @@ class RaftConfig:
     compact_bytes: int = COMPACT_BYTES
     tail_bytes: int = TAIL_BYTES
     ephemeral: bool = False
+    forms: bool = True
 
     def __post_init__(self) -> None:
-        if not self.peers and not self.single:
+        if self.forms and not self.peers and not self.single:
             raise UsageError(
                 f"Raft node {self.node_id} has no peers",
                 "list the other members as peers, or set single to run a single-node Raft group",

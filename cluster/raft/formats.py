@@ -1,7 +1,7 @@
 """Binary formats of membership entries and snapshots, used both on disk and on the wire.
 
 A membership entry is the byte 255, which never starts a command, followed by the msgpack array ``[1, [member, …],
-request id]``.
+request id]``. In a managed group, this array and the snapshot header end with the number of voters.
 
 A snapshot is ``TNRSNAP1``, a little-endian u32 header length, the msgpack header ``[index, term, [member, …]]``, and
 the serialized state machine. Identical logs produce identical snapshots, so a new leader can resume a transfer that its
@@ -32,15 +32,28 @@ _START: Final = len(MAGIC) + _LENGTH.size
 
 @dataclass(frozen=True, slots=True)
 class MemberList:
-    """A sorted list of members, the index of its log entry, and the id of the request that caused it, if any."""
+    """A sorted list of members, the index of its log entry, and the id of the request that caused it, if any.
+
+    ``voters`` is the number of members that a managed group tries to keep, or 0 for a static group.
+    """
 
     index: int
     names: tuple[str, ...]
     change: bytes = b""
+    voters: int = 0
 
 
-def encode_member_list(names: Iterable[str], change: bytes = b"") -> bytes:
-    return MEMBERS_PREFIX + pack((_KIND, sorted(names), change))
+def encode_member_list(names: Iterable[str], change: bytes = b"", voters: int = 0) -> bytes:
+    return MEMBERS_PREFIX + _pack_with_voters(voters, _KIND, sorted(names), change)
+
+
+def _pack_with_voters(voters: int, *fields: object) -> bytes:
+    return pack((*fields, voters) if voters else fields)
+
+
+def _has_types(fields: object, *types: type) -> bool:
+    """Return whether ``fields`` is a list of these types, optionally followed by the number of voters."""
+    return type(fields) is list and tuple(map(type, fields)) in (types, (*types, int))
 
 
 def is_member_list(command: bytes) -> bool:
@@ -50,12 +63,12 @@ def is_member_list(command: bytes) -> bool:
 def decode_member_list(index: int, command: bytes) -> MemberList:
     """Decode a membership entry. Raises ValueError if it is not in the format of ``encode_member_list``."""
     fields = unpack(command[1:])
-    if type(fields) is not list or len(fields) != 3 or fields[0] != _KIND or type(fields[2]) is not bytes:
+    if not _has_types(fields, int, list, bytes) or fields[0] != _KIND:
         raise ValueError(f"membership entry {index} has an unknown format; it may be from another version of tenure")
     names = fields[1]
-    if type(names) is not list or not names or any(type(name) is not str for name in names):
+    if not names or any(type(name) is not str for name in names):
         raise ValueError(f"membership entry {index} has an empty or invalid list of members")
-    return MemberList(index, tuple(names), fields[2])
+    return MemberList(index, tuple(names), *fields[2:])
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +79,7 @@ class SnapshotContent:
     term: int
     members: list[str]
     state: bytes
+    voters: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,8 +96,8 @@ class _PrefixedContent:
         return join_large([prefix, state]) if prefix else state
 
 
-def encode_snapshot(index: int, term: int, members: Sequence[str], state: Content) -> Content:
-    head = pack((index, term, list(members)))
+def encode_snapshot(index: int, term: int, members: Sequence[str], state: Content, voters: int = 0) -> Content:
+    head = _pack_with_voters(voters, index, term, list(members))
     return _PrefixedContent(MAGIC + _LENGTH.pack(len(head)) + head, state)
 
 
@@ -93,6 +107,6 @@ def decode_snapshot(data: bytes) -> SnapshotContent:
         raise ValueError("the data is not a snapshot in a format that this version of tenure can read")
     (length,) = _LENGTH.unpack_from(data, len(MAGIC))
     head = unpack(data[_START : _START + length])
-    if type(head) is not list or tuple(map(type, head)) != (int, int, list):
+    if not _has_types(head, int, int, list):
         raise ValueError("the snapshot header is invalid")
-    return SnapshotContent(head[0], head[1], [str(member) for member in head[2]], data[_START + length :])
+    return SnapshotContent(head[0], head[1], [str(member) for member in head[2]], data[_START + length :], *head[3:])

@@ -41,6 +41,7 @@ class Change:
     """A membership change in progress.
 
     Attributes:
+        replaces: a member that is removed once the new node has caught up, just before that node is added.
         index: the index of its log entry, or 0 until the entry is appended.
         hello: the new node's most recent handshake that has been checked for data from an earlier membership.
         sampled_at: when ``sampled_index`` was last updated, which happens about once per election timeout.
@@ -51,6 +52,7 @@ class Change:
     node_id: str
     request: bytes
     settled: Settled
+    replaces: str = ""
     index: int = 0
     hello: Hello | None = None
     sampled_at: float = -inf
@@ -88,8 +90,8 @@ class MemberChanges(MemberChangesFields):
 
     # Accepting and validating requests to add or remove a member.
 
-    def request(self, add: bool, node_id: str, request: bytes, settled: Settled) -> None:
-        """See ``ports.ReplicatedLog.change_members``."""
+    def request(self, add: bool, node_id: str, request: bytes, settled: Settled, replaces: str = "") -> None:
+        """See ``ports.ReplicatedLog.change_members`` and ``Change``."""
         if not self._leader.leads:
             settled(UNSURE)
             return
@@ -107,12 +109,29 @@ class MemberChanges(MemberChangesFields):
         if existing is not None and existing.index <= self._log.commit_index:
             settled(DONE)
             return
-        change = Change(add, node_id, request, settled, 0 if existing is None else existing.index)
+        change = Change(add, node_id, request, settled, replaces, 0 if existing is None else existing.index)
         rejection_reason = None if change.index else self._rejection_reason(change)
         if rejection_reason is not None:
             settled(rejection_reason)
             return
         self._begin(change)
+
+    def cancel(self, why: str) -> None:
+        """Give up the current change, unless its entry is already in the log."""
+        if self.current is not None and not self.current.index:
+            self._end(refused(why, "", again=True))
+
+    def resize(self, voters: int) -> bool:
+        """Append the number of members that a managed group should have. Returns False if that is not possible now."""
+        if not self._leader.leads or self._leader.paused:
+            return False
+        self._leader.append(encode_member_list(self._members.names, b"", voters))
+        return True
+
+    def involves(self, name: str) -> bool:
+        """Return whether a node is a member, is being added, or has a removal that is not committed yet."""
+        adding = self.current is not None and self.current.node_id == name
+        return adding or any(name in each.names for each in self._members.lists)
 
     def _begin(self, change: Change) -> None:
         self.current = change
@@ -193,6 +212,9 @@ class MemberChanges(MemberChangesFields):
                 return
             if not (peer.connected and peer.voter and self._has_caught_up(change, peer)):
                 return
+            if change.replaces in members.names:
+                self._remove_replaced(change)
+                return
             names = [*members.names, name]
         elif name == self._me:
             return
@@ -203,7 +225,13 @@ class MemberChanges(MemberChangesFields):
         if not change.add:
             members.others[name] = LEAVING
         change.index = self._log.journal.last_index + 1
-        self._leader.append(encode_member_list(names, change.request))
+        self._leader.append(members.encode(names, change.request))
+
+    def _remove_replaced(self, change: Change) -> None:
+        """Remove a dead member first, because adding to it would raise the majority and tolerate no more failures."""
+        names = [each for each in self._members.names if each != change.replaces]
+        if self._lacks_majority(names) is None:
+            self._leader.append(self._members.encode(names, b"before " + change.request))
 
     def _must_wait(self) -> bool:
         return self._leader.paused or self._is_uncommitted() or self._is_new_leader()

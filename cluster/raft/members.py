@@ -7,11 +7,11 @@ lists can safely be in use at the same time, because their majorities always ove
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from tenure.cluster._peer import MembersFields
-from tenure.cluster.raft.formats import MemberList, decode_member_list, is_member_list
+from tenure.cluster.raft.formats import MemberList, decode_member_list, encode_member_list, is_member_list
 from tenure.cluster.raft.progress import Peer
 from tenure.cluster.raft.runtime import Runtime
 from tenure.core.errors import UsageError
@@ -79,7 +79,7 @@ class Members(MembersFields):
         if self.from_snapshot is not None:
             return self.from_snapshot
         known = tuple(sorted(self._meta.formed)) if self._meta.joined else ()
-        return MemberList(0, known or self._configured)
+        return MemberList(0, known or self._configured, voters=self._meta.voters)
 
     def lists_in_log(self, after: int) -> list[MemberList]:
         return [
@@ -90,6 +90,8 @@ class Members(MembersFields):
 
     def _warn_about_member_mismatch(self) -> None:
         listed = self.lists[-1].names
+        if self.target:
+            return
         if self.joined and listed != self._configured:
             logger.warning(
                 "raft.peers_ignored node=%s kept=%s told=%s the configured members differ from those in the log and "
@@ -128,6 +130,15 @@ class Members(MembersFields):
                 f"start {me} with its own directory, or with an empty one if that was lost; if nodes have swapped "
                 "addresses, swap the addresses or the directories back, and do not start any of them with an empty one",
             )
+
+    @property
+    def target(self) -> int:
+        """The number of members that a managed group tries to keep, or 0 if the group is static."""
+        return self.lists[-1].voters
+
+    def encode(self, names: Iterable[str], change: bytes = b"") -> bytes:
+        """Return the log entry for a new member list."""
+        return encode_member_list(names, change, self.target)
 
     # Whether this node may take part in elections and count toward a majority.
 
@@ -208,6 +219,9 @@ class Members(MembersFields):
             self.removed(f"the members are now {', '.join(self.names)}")
 
     def removed(self, detail: str) -> None:
+        if self.target:
+            # In a managed group, the node keeps running until its replica has heard from the leader.
+            return
         self._runtime.stop(
             f"node {self._me} was removed from its Raft group ({detail}); "
             "to add it again, start it with an empty data directory"
@@ -250,6 +264,7 @@ class Members(MembersFields):
 
     def _new_peer(self, name: str) -> Peer:
         peer = Peer(name)
+        peer.lost_at = self._runtime.clock()
         journal = self._runtime.journal
         peer.begin(journal.last_index if len(journal) else 1)
         self._runtime.net.add_peer(name)

@@ -20,7 +20,7 @@ from tenure.cluster.platform.ports import Hello
 from tenure.cluster.raft import messages as m
 from tenure.cluster.raft.config import RaftConfig
 from tenure.cluster.raft.elections import Elections
-from tenure.cluster.raft.formats import MemberList, encode_member_list
+from tenure.cluster.raft.formats import MemberList
 from tenure.cluster.raft.leader import Replication
 from tenure.cluster.raft.members import GUEST, Members
 from tenure.cluster.raft.progress import Peer
@@ -49,17 +49,13 @@ def check_directory(meta: Meta, config: RaftConfig) -> None:
     """Raise UsageError if the data directory was abandoned, or was restored for a different set of members."""
     if meta.cluster_id == ABANDONED_CLUSTER_ID:
         raise UsageError(_SECOND_GROUP_ERROR.format(config.node_id), _SECOND_GROUP_HINT)
-    if _is_restored(meta) and sorted(meta.formed) != list(config.members):
+    if meta.is_restored and sorted(meta.formed) != list(config.members):
         raise UsageError(
             f"the data directory of node {config.node_id} was restored for a Raft group of "
             f"{', '.join(sorted(meta.formed))}, but this node is configured with {', '.join(config.members)}",
             "configure the members that the directory was restored for, "
             "or restore the backup into a new directory for the configured members",
         )
-
-
-def _is_restored(meta: Meta) -> bool:
-    return bool(meta.formed) and not meta.joined
 
 
 class Membership:
@@ -115,7 +111,7 @@ class Membership:
         meta, log = self._meta, self._log.journal
         if meta.term == 0 and log[-1][TERM] == 0:
             return True
-        return _is_restored(meta) and len(log) == 1 and meta.term == log[0][TERM] and meta.voted_for is None
+        return meta.is_restored and len(log) == 1 and meta.term == log[0][TERM] and meta.voted_for is None
 
     def _member_since(self) -> tuple[int, int]:
         me, lists, begin, since = self._me, self._lists_since_joined(), -1, self._meta.member_since
@@ -195,7 +191,7 @@ class Membership:
     def try_to_form(self) -> None:
         """Form the group if all configured nodes are connected and none of them has existing Raft state."""
         config, members = self._runtime.config, self._members
-        if members.joined or self._listed_in_other_group:
+        if members.joined or self._listed_in_other_group or not config.forms:
             return
         if not config.peers and not self._is_blank():
             # This node used to have peers, and holds part of another group's log.
@@ -266,6 +262,9 @@ class Membership:
         me, meta, theirs = self._me, self._meta, _names(other.info.get("peers"))
         if other.info.get("joined") is not True or me not in theirs or self._formed_with_this_node(other):
             return
+        if meta.voters:
+            # A managed group has its own rules for forming, in ``group.forming``.
+            return
         joined = self._members.joined
         if not joined and other.node_id not in self._runtime.config.peers and not self._listed_in_other_group:
             self._listed_in_other_group = True
@@ -302,7 +301,7 @@ class Membership:
         node has no other way to learn it.
         """
         if not newcomer.admission and newcomer.match and newcomer in self._members.followers:
-            newcomer.admission = self._leader.append(encode_member_list(self._members.names))
+            newcomer.admission = self._leader.append(self._members.encode(self._members.names))
             logger.info("raft.admit node=%s peer=%s index=%d", self._me, newcomer.id, newcomer.admission)
             self._runtime.send(newcomer.id, m.encode(m.ADMIT, self._engine.term, newcomer.admission))
 
@@ -368,7 +367,11 @@ class Membership:
             return "cluster", "the two sides belong to different clusters"
         joined = other.info.get("joined") is True
         theirs = _names(other.info.get("peers"))
+        if not (members.joined or config.forms or config.peers or meta.cluster_id):
+            return "spare", f"node {me} has not found its Raft group yet"
         if not members.joined and not joined:
+            if meta.voters and theirs != list(config.members):
+                return "spare", f"neither {other.node_id} nor {me} votes"
             if theirs == list(config.members):
                 return None
             mine = ", ".join(config.members)
@@ -388,22 +391,37 @@ class Membership:
                 "restart the node that received the copy with an empty directory"
             )
             return "duplicate", text
-        if other.node_id in members.peers:
-            return None
+        return None if other.node_id in members.peers else self._check_stranger(other, theirs)
+
+    def _check_stranger(self, other: Hello, theirs: list[str]) -> tuple[str, str] | None:
+        """Reject a peer that this node does not connect to, or register it as a guest."""
+        me, members = self._me, self._members
         if me in theirs and self.was_removed(other):
+            if members.target:
+                return "spare", f"node {other.node_id} no longer votes"
             names = ", ".join(members.names)
             text = f"node {other.node_id} was removed from its Raft group, whose members are {names:.500}"
             return "removed", text
-        shares_members = joined and other.node_id in theirs and bool({me, *config.peers} & set(theirs))
-        same = other.cluster_id == meta.cluster_id or not meta.cluster_id
-        if shares_members and same and (me in theirs or not members.joined):
+        if self._is_guest(other, theirs):
             # The peer is probably a member that is missing because this node's log is behind. It may even be the new
             # leader.
             members.set_other(other.node_id, GUEST)
             self._runtime.later(GUEST_TIMEOUT_S, self._drop_guest, other.node_id)
             return None
-        hint = f"add it with 'members add {other.node_id}'"
-        return "member", f"node {other.node_id} is not a member of the Raft group of {me}; {hint}"
+        code = "spare" if members.target else "member"
+        return code, f"node {other.node_id} is not a member of the Raft group of {me}"
+
+    def _is_guest(self, other: Hello, theirs: list[str]) -> bool:
+        """Return whether a peer that is not in this node's log appears to be a member of the same group."""
+        me, own_id = self._me, self._meta.cluster_id
+        if other.info.get("joined") is not True or other.node_id not in theirs:
+            return False
+        if own_id and other.cluster_id != own_id:
+            return False
+        if me in theirs:
+            return True
+        # A node that is about to be added knows its group by the cluster id, or else by its configured peers.
+        return not self._members.joined and bool(own_id or set(self._runtime.config.peers) & set(theirs))
 
     # Detecting nodes that were removed from the group but never received the log entry that removed them.
 

@@ -99,6 +99,11 @@ class RaftNode:
         self.has_fresh_majority = self._leader.has_fresh_majority
         self.transfer_leadership = self._transfer.request
         self.change_members = self._changes.request
+        self.cancel_change, self.resize, self.involves = (
+            self._changes.cancel,
+            self._changes.resize,
+            self._changes.involves,
+        )
         self.rejection_reason = self._membership.rejection_reason
         self.removal_reported = self._membership.removal_reported
         self.hello_info = self._membership.hello_info
@@ -236,7 +241,7 @@ class RaftNode:
             self._runtime.guard(self._disconnected, peer)
 
     def _disconnected(self, peer: Peer) -> None:
-        peer.connected = False
+        peer.connected, peer.lost_at = False, self._runtime.clock()
         peer.reconnect()
         self._engine.disconnected(peer.node)
         self._membership.disconnected(peer)
@@ -353,6 +358,12 @@ class RaftNode:
 
     # Status reporting.
 
+    def silent_s(self, name: str) -> float:
+        """On the leader, return how long a member has not responded. A dead one may predate this leader's term."""
+        peer = self._members.peers[name]
+        since = self._leader.leading_since if peer.connected else peer.lost_at
+        return self._runtime.clock() - (peer.answered if peer.answered > -inf else since)
+
     def status(self) -> dict[str, Any]:
         """Return this node's term, role, leader, members, log indexes and quorum state.
 
@@ -421,6 +432,7 @@ class RaftNode:
             "pause_s": self._pause_s,
             "election_min_ms": int(config.election_min_s * 1000),
             "member": counts,
+            "voters": members.target,
             "ephemeral": config.ephemeral,
         }
 

@@ -44,6 +44,7 @@ class Peer(PeerFields):
     Attributes:
         hello: the peer's last handshake, or None if it has never connected.
         connected_at: when the current connection was opened, on this node's clock.
+        lost_at: when the last connection closed, or when this node first heard of the peer.
         next: the index of the next entry to send (nextIndex in the Raft paper).
         match: the index up to which the peer's log is known to match and be durable (matchIndex).
         had: the match index on an earlier connection. Replication resumes from there.
@@ -58,13 +59,13 @@ class Peer(PeerFields):
         admission: the index that the peer must reach to join, or 0 if none was set for this connection and term.
     """
 
-    __slots__ = ("admission", "had", "hello", "loading", "restarted")
+    __slots__ = ("admission", "had", "hello", "loading", "lost_at", "restarted")
 
     def __init__(self, peer_id: str) -> None:
         self.id = peer_id
         self.node = Member(peer_id)
         self.connected = False
-        self.connected_at = -inf
+        self.connected_at = self.lost_at = -inf
         self.hello: Hello | None = None
         self.in_flight: deque[int] = deque()
         self.sent_at = -inf

@@ -71,7 +71,7 @@ def restore(runtime: Runtime) -> tuple[int, MemberList | None]:
     except ValueError as error:
         raise StorageDamaged(f"snapshot of index {index}", 0, str(error)) from None
     _align_log(journal, index, term)
-    return index, MemberList(index, tuple(content.members))
+    return index, MemberList(index, tuple(content.members), voters=content.voters)
 
 
 def _align_log(journal: Journal, index: int, term: int) -> None:
@@ -281,11 +281,11 @@ class Compaction(CompactionFields):
         term = self._log.term_at(index)
         self._saving = True
         self._started = self._runtime.clock()
-        frozen, names = self._runtime.machine.freeze(), self._members.lists[0].names
+        frozen, listed = self._runtime.machine.freeze(), self._members.lists[0]
         encoded: list[Content] = []
 
         def encode() -> None:
-            data = encode_snapshot(index, term, names, frozen())
+            data = encode_snapshot(index, term, listed.names, frozen(), listed.voters)
             # On disk, the snapshot is written block by block, which avoids a second copy in memory.
             encoded.append(data if self._journal.on_disk else data[:])
 
@@ -464,7 +464,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
         except ValueError as error:
             self._runtime.stop(f"cannot load the Raft leader's snapshot at index {identity.index}: {error}")
             return False
-        self._members.from_snapshot = MemberList(content.index, tuple(content.members))
+        self._members.from_snapshot = MemberList(content.index, tuple(content.members), voters=content.voters)
         return True
 
     def _saved(

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tenure.cluster._table import LeaseTable
-from tenure.cluster.platform.ports import Env, ReplicatedLog
+from tenure.cluster.platform.ports import Connection, Env, ReplicatedLog
 from tenure.cluster.protocol.codec import pack, unpack
 from tenure.cluster.protocol.codes import Op, Push
 from tenure.cluster.server import replies
@@ -18,6 +18,9 @@ from tenure.cluster.server.events import EventHistory
 from tenure.cluster.server.record_changes import RecordChanges
 
 TICK = pack([int(Op.TICK)])
+
+Responder = Callable[[bytes], None]
+"""Sends the reply to one request."""
 
 
 class ServerContext(ABC):
@@ -32,6 +35,8 @@ class ServerContext(ABC):
         batcher: proposes operations and dispatches their replies.
         connections: the client connections.
         refused: the number of requests rejected as overloaded, by the name of the limit.
+        handlers: additional request handlers by operation code, with which a replica manages its group.
+        redirect: on a node that does not vote, the leader to which clients are sent.
     """
 
     log: ReplicatedLog
@@ -45,6 +50,8 @@ class ServerContext(ABC):
         self.record_changes = RecordChanges(self.table)
         self.cluster_clock = ClusterClock(env.clock)
         self.refused: dict[str, int] = {}
+        self.handlers: dict[int, Callable[[Connection, list[Any], Responder], None]] = {}
+        self.redirect = ""
 
     @abstractmethod
     def status(self) -> dict[str, Any]:
@@ -56,7 +63,7 @@ class ServerContext(ABC):
         return None if owner is None else owner == client_id
 
     def not_leader(self) -> bytes:
-        return replies.not_leader(self.log.leader, self.batcher.queue.epoch)
+        return replies.not_leader(self.redirect or self.log.leader, self.batcher.queue.epoch)
 
     def reply(self, number: int, rid: int, reply: bytes) -> None:
         """Send a reply on the connection with this number, if it is still open."""

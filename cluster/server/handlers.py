@@ -28,6 +28,9 @@ from tenure.core.values import Outcome
 logger = logs.Logger(__name__)
 
 GROUP_OPS = frozenset((Op.TRANSFER, Op.MEMBER_ADD, Op.MEMBER_REMOVE))
+NO_GROUP = ChangeOutcome(
+    "refused", "a local coordinator has no Raft group", "use tenure.join() or tenure.connect() to work with one"
+)
 
 
 class RecordHandler:

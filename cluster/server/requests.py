@@ -24,7 +24,14 @@ from tenure.cluster.server import replies
 from tenure.cluster.server.backups import Backups
 from tenure.cluster.server.connections import ClientConnection
 from tenure.cluster.server.context import TICK, ServerContext
-from tenure.cluster.server.handlers import GROUP_OPS, CandidateHandler, EndedClientHandler, RecordHandler, change_group
+from tenure.cluster.server.handlers import (
+    GROUP_OPS,
+    NO_GROUP,
+    CandidateHandler,
+    EndedClientHandler,
+    RecordHandler,
+    change_group,
+)
 from tenure.cluster.server.validation import fault, is_uint
 from tenure.cluster.server.wait_handler import WaitHandler
 from tenure.cluster.server.watch_handler import WatchHandler
@@ -109,6 +116,8 @@ class RequestHandler(RequestHandlerFields):
         if code == Op.NODE_ENDED:
             context.log.node_ended(*arguments)
             return replies.OK
+        if code == Op.LEAVE or code == Op.RECOVER:
+            return self._delegate(client, rid, operation)
         serving = context.batcher.queue.epoch
         if not serving:
             return context.not_leader()
@@ -116,7 +125,9 @@ class RequestHandler(RequestHandlerFields):
             return replies.encode(Status.STALE_EPOCH, serving)
         if context.owns_session(client.connection.hello.incarnation, _session_of(operation)) is False:
             return replies.bad_request("this session belongs to another client")
-        if code == Op.MEMBERS:
+        if code in context.handlers or code == Op.OFFER or code == Op.RESIZE:
+            return self._delegate(client, rid, operation)
+        if code == Op.MEMBERS or code == Op.REPLICAS:
             return replies.encode(Status.OK, context.status())
         if code == Op.STATE:
             name, consistent = arguments
@@ -159,6 +170,13 @@ class RequestHandler(RequestHandlerFields):
                 context.log, hello.role, hello.node_id, operation, lambda reply: context.reply(number, rid, reply)
             )
         return self._propose(client, rid, operation)
+
+    def _delegate(self, client: ClientConnection, rid: int, operation: list[Any]) -> bytes | None:
+        context, number = self._context, client.number
+        if (handler := context.handlers.get(operation[0])) is None:
+            return replies.refused(NO_GROUP.text, NO_GROUP.hint, again=False)
+        handler(client.connection, operation, lambda reply: context.reply(number, rid, reply))
+        return None
 
     def _propose(self, client: ClientConnection, rid: int, operation: list[Any]) -> bytes | None:
         """Handle an operation that must go through the log."""

@@ -58,6 +58,8 @@ class Server(ServerFields, ServerContext):
         self._closed = False
         self._members_push = b""
         self.host_info: dict[str, Any] = {}
+        self.predecessors: Sequence[bytes] = ()
+        self.complete_status: Callable[[dict[str, Any]], dict[str, Any]] = lambda status: status
         self._knows_cluster = False
         self.on_cluster_id: Callable[[bytes], None] = lambda cluster_id: None
 
@@ -312,23 +314,32 @@ class Server(ServerFields, ServerContext):
             connection.write(self._members_push)
 
     def members_changed(self, members: Sequence[str]) -> None:
-        """Send clients the current members, so that they can find the next Raft leader."""
-        self._members_push = replies.push(int(Push.MEMBERS), list(members))
-        self.connections.broadcast(self._members_push)
+        """Send clients the current members, so that they can find the next Raft leader, and the groups to avoid."""
+        push = replies.push(int(Push.MEMBERS), list(members), list(self.predecessors))
+        if push != self._members_push:
+            self._members_push = push
+            self.connections.broadcast(push)
+
+    def redirect_to(self, leader: str) -> None:
+        """Send clients to this leader, because this node does not vote and Raft does not tell it who leads."""
+        if leader != self.redirect:
+            self.redirect = leader
+            if leader:
+                self.connections.broadcast(replies.push(int(Push.LEADER), 0, leader))
 
     def welcome(self, hello: Hello) -> Welcome:
         return Welcome(
             node_id=self.log.node_id,
             cluster_id=self.table.cluster_id,
             epoch=self.batcher.queue.epoch,
-            leader=self.log.leader or "",
+            leader=self.redirect or self.log.leader or "",
         )
 
     def status(self) -> dict[str, Any]:
         """Return the status of the log and of this node's table. After a restart, the table may lag behind the log."""
         status = self.log.status()
         now_ms = self.cluster_clock.reached() if self.log.leader is not None else self.table.time_ms
-        return {
+        own = {
             **status,
             "cluster_id": self.table.cluster_id.hex() or status.get("cluster_id", ""),
             "cluster_time_ms": self.table.time_ms,
@@ -351,6 +362,7 @@ class Server(ServerFields, ServerContext):
             "wall_ms": int(self.env.wall() * 1000),
             **self.host_info,
         }
+        return self.complete_status(own)
 
     def close(self) -> None:
         """Stop serving and notify all clients. No leases are released."""

@@ -6,7 +6,7 @@ import struct
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields, replace
-from typing import Any, Final
+from typing import Any, Final, Literal, get_args
 
 from tenure.cluster.platform.ports import Disk
 from tenure.cluster.storage.damage import StorageDamaged
@@ -14,10 +14,14 @@ from tenure.cluster.storage.damage import StorageDamaged
 NAME: Final = "meta"
 NEW: Final = "meta.new"
 MAGIC: Final = b"TENUREM\n"
-VERSION: Final = 2
+VERSION: Final = 3
+CLUSTER_ID_BYTES: Final = 16
+
+Standing = Literal["active", "left", "discarded"]
+_STANDINGS: Final[tuple[Standing, ...]] = get_args(Standing)
 
 _FRONT = struct.Struct("<8sHHII")
-_NUMBERS = struct.Struct("<QQQBB")
+_NUMBERS = struct.Struct("<QQQBBBB")
 _LENGTH = struct.Struct("<I")
 
 
@@ -33,6 +37,14 @@ class PersistentState:
     joined: bool = False
     no_vote_through: int = 0
     member_since: int = 0
+    address: str = ""
+    voters: int = 0
+    predecessors: tuple[bytes, ...] = ()
+    standing: Standing = "active"
+
+    def without_data(self) -> PersistentState:
+        """Return what a node still knows about its group after it has discarded its log."""
+        return PersistentState(cluster_id=self.cluster_id, voters=self.voters, predecessors=self.predecessors)
 
 
 _NAMES: Final = frozenset(f.name for f in fields(PersistentState))
@@ -51,6 +63,11 @@ class Meta:
         joined: whether this node has formed a group or caught up with one.
         no_vote_through: the node must not vote in this term or any earlier one.
         member_since: the index of the applied log entry that made this node a member, or 0 if there is none.
+        address: in a managed group, the address under which this node took part. The data is valid for no other.
+        voters: the number of voters that the group had when this node first met it, or 0 for a static group.
+        predecessors: the cluster ids of the groups from which this one was recovered, oldest first.
+        standing: ``"left"`` if the node keeps its data only for a recovery, and must never vote with it again.
+            ``"discarded"`` if the data is to be set aside when the directory is next opened.
         on_error: called with the error when ``save`` fails, before ``save`` raises it.
     """
 
@@ -61,6 +78,10 @@ class Meta:
     joined: bool
     no_vote_through: int
     member_since: int
+    address: str
+    voters: int
+    predecessors: tuple[bytes, ...]
+    standing: Standing
 
     def __init__(self, disk: Disk | None, state: PersistentState) -> None:
         self._disk = disk
@@ -69,13 +90,18 @@ class Meta:
         self._take(state)
 
     def _take(self, state: PersistentState) -> None:
-        self._state = state
+        self.state = state
         for name in _NAMES - {"formed"}:
             setattr(self, name, getattr(state, name))
 
     @property
     def formed(self) -> dict[str, bytes]:
-        return dict(self._state.formed)
+        return dict(self.state.formed)
+
+    @property
+    def is_restored(self) -> bool:
+        """Whether the directory was restored from a backup, and its new group has not formed yet."""
+        return bool(self.state.formed) and not self.joined
 
     def save(self, **changes: Any) -> None:
         """Change the given attributes atomically and durably. Blocks for two syncs, unless nothing changes.
@@ -89,10 +115,10 @@ class Meta:
             raise TypeError(f"unknown meta attributes: {sorted(unknown)}")
         if "formed" in changes:
             changes["formed"] = dict(changes["formed"])
-        state = replace(self._state, **changes)
-        if state.term < self._state.term:
-            raise ValueError(f"the term cannot decrease from {self._state.term} to {state.term}")
-        if state == self._state:
+        state = replace(self.state, **changes)
+        if state.term < self.state.term:
+            raise ValueError(f"the term cannot decrease from {self.state.term} to {state.term}")
+        if state == self.state:
             return
         if self._failed is not None:
             raise self._failed
@@ -121,10 +147,10 @@ def write(disk: Disk, data: bytes) -> None:
 
 
 def encode(state: PersistentState) -> bytes:
-    parts = [
-        _NUMBERS.pack(state.term, state.no_vote_through, state.member_since, state.joined, state.voted_for is not None)
-    ]
+    flags = (state.joined, state.voted_for is not None, state.voters, _STANDINGS.index(state.standing))
+    parts = [_NUMBERS.pack(state.term, state.no_vote_through, state.member_since, *flags)]
     texts = [(state.voted_for or "").encode(), state.incarnation, state.cluster_id]
+    texts += [state.address.encode(), b"".join(state.predecessors)]
     for node_id, incarnation in sorted(state.formed.items()):
         texts += [node_id.encode(), incarnation]
     for text in texts:
@@ -153,13 +179,13 @@ def decode(data: bytes) -> PersistentState:
         raise StorageDamaged(NAME, start, "checksum mismatch")
     try:
         return _decode_body(body)
-    except (struct.error, ValueError) as error:
+    except (struct.error, ValueError, IndexError) as error:
         raise StorageDamaged(NAME, start, f"the body cannot be decoded: {error}") from None
 
 
 def _decode_body(body: bytes) -> PersistentState:
-    """Decode the fields. Raises struct.error or ValueError if they are malformed."""
-    term, no_vote_through, member_since, joined, voted = _NUMBERS.unpack_from(body)
+    """Decode the fields. Raises struct.error, ValueError or IndexError if they are malformed."""
+    term, no_vote_through, member_since, joined, voted, voters, standing = _NUMBERS.unpack_from(body)
     texts: list[bytes] = []
     offset = _NUMBERS.size
     while offset < len(body):
@@ -167,7 +193,15 @@ def _decode_body(body: bytes) -> PersistentState:
         offset += _LENGTH.size
         texts.append(body[offset : offset + length])
         offset += length
-    voted_for, incarnation, cluster_id, *formed = texts
+    voted_for, incarnation, cluster_id, address, earlier, *formed = texts
     members = {node_id.decode(): value for node_id, value in zip(formed[::2], formed[1::2], strict=True)}
     vote = voted_for.decode() if voted else None
-    return PersistentState(term, vote, incarnation, cluster_id, members, bool(joined), no_vote_through, member_since)
+    return PersistentState(
+        term, vote, incarnation, cluster_id, members, bool(joined), no_vote_through, member_since,
+        address.decode(), voters, split_ids(earlier), _STANDINGS[standing],
+    )  # fmt: skip
+
+
+def split_ids(joined: bytes) -> tuple[bytes, ...]:
+    """Split concatenated cluster ids."""
+    return tuple(joined[at : at + CLUSTER_ID_BYTES] for at in range(0, len(joined), CLUSTER_ID_BYTES))

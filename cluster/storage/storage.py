@@ -5,7 +5,8 @@ from __future__ import annotations
 import errno
 import posixpath
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from dataclasses import replace
 from typing import Final, Literal, NamedTuple
 
 from tenure.cluster.platform.ports import Disk, Env
@@ -26,6 +27,8 @@ from tenure.core.runtime import logs
 Durability = Literal["fsync", "process", "memory"]
 DURABILITIES: Final[tuple[Durability, ...]] = ("fsync", "process", "memory")
 INCARNATION_BYTES: Final = 16
+SET_ASIDE: Final = "set-aside"
+"""The subdirectory that holds the data which this node discarded most recently."""
 
 logger = logs.Logger(__name__)
 
@@ -86,8 +89,7 @@ def open_storage(
     if durability not in DURABILITIES:
         raise UsageError(f"durability {durability!r} is unknown", f"choose one of {', '.join(DURABILITIES)}")
     if directory is None or durability == "memory":
-        meta = Meta(None, PersistentState(incarnation=env.entropy(INCARNATION_BYTES)))
-        return Storage(meta, Journal(MemoryLog(), meta), MemorySnapshots(env), lambda: True)
+        return memory_storage(env, PersistentState())
     disk = open_disk(env, directory)
     try:
         with guarded(directory):
@@ -103,6 +105,12 @@ def open_storage(
     if durability == "process":
         logger.warning("storage.durability durability=process data survives a process crash, but not a power failure")
     return storage
+
+
+def memory_storage(env: Env, state: PersistentState) -> Storage:
+    """Return an empty storage that writes nothing. It remains usable after ``close``."""
+    meta = Meta(None, replace(state, incarnation=env.entropy(INCARNATION_BYTES)))
+    return Storage(meta, Journal(MemoryLog(), meta), MemorySnapshots(env), lambda: True)
 
 
 @contextmanager
@@ -145,8 +153,13 @@ def _explain(error: OSError, directory: str, file: str = "") -> CoordinationErro
 
 
 def _open_files(env: Env, disk: Disk, directory: str, synced: bool, segment_bytes: int) -> Storage:
-    found = read_files(disk)
-    check_files(found)
+    state = _read_state(disk)
+    if state is not None and state.standing == "discarded":
+        _set_aside(disk, state)
+        found = DirectoryFiles(state.without_data(), [], None, None, False)
+    else:
+        found = read_files(disk)
+        check_files(found)
     if found.log and found.log.cut:
         _log_truncation(directory, found.segments, found.log)
     # Sync the directory before removing old files. The previous process may have exited before syncing a rename, so a
@@ -189,6 +202,18 @@ def _open_files(env: Env, disk: Disk, directory: str, synced: bool, segment_byte
     meta.on_error = report_error
     snapshots = FileSnapshots(disk, work, directory, found.snapshot[0] if found.snapshot else 0, segment_bytes)
     return Storage(meta, journal, snapshots, shut)
+
+
+def _set_aside(disk: Disk, state: PersistentState) -> None:
+    """Move the log and the snapshots into ``SET_ASIDE``, replacing its contents.
+
+    The meta file stays marked as discarded until the new journal exists, so this is repeated after a crash.
+    """
+    disk.empty_subdirectory(SET_ASIDE)
+    for name in (*_names(disk, segment_files.PREFIX), *_names(disk, snapshot_files.PREFIX)):
+        disk.rename(name, f"{SET_ASIDE}/{name}")
+    with closing(disk.open(f"{SET_ASIDE}/{meta_file.NAME}", create=True)) as file:
+        file.pwrite(meta_file.encode(replace(state, standing="left")), 0)
 
 
 def _open_journal(found: DirectoryFiles, files: SegmentLog, meta: Meta) -> Journal:
@@ -234,9 +259,13 @@ def _names(disk: Disk, prefix: str) -> list[str]:
     return sorted(name for name in disk.listdir() if name.startswith(prefix) and not name.endswith(".new"))
 
 
+def _read_state(disk: Disk) -> PersistentState | None:
+    return meta_file.decode(disk.read(meta_file.NAME)) if disk.exists(meta_file.NAME) else None
+
+
 def read_files(disk: Disk) -> DirectoryFiles:
     """Read and verify every file, without changing any. May raise StorageDamaged or OSError."""
-    state = meta_file.decode(disk.read(meta_file.NAME)) if disk.exists(meta_file.NAME) else None
+    state = _read_state(disk)
     segments = without_unused([Segment(name, disk.read(name)) for name in _names(disk, segment_files.PREFIX)])
     snapshots = _names(disk, snapshot_files.PREFIX)
     snapshot = snapshot_files.read(disk, snapshots[-1]) if snapshots else None

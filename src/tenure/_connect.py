@@ -19,6 +19,7 @@ from tenure.core.runtime.threads import DaemonThread
 from tenure.stores import lookup
 
 if TYPE_CHECKING:
+    from tenure.cluster.net.discovery import Discover
     from tenure.cluster.net.secrets import Secret
     from tenure.cluster.net.tls import Tls
 
@@ -45,6 +46,7 @@ def is_raft_target(target: object) -> bool:
 def connect(
     target: str | Iterable[str] | object = None,
     *,
+    discover: Discover = None,
     namespace: str | None = None,
     secret: Secret = None,
     tls: Tls | None = None,
@@ -64,6 +66,8 @@ def connect(
             ``PostgresDsn`` or SQLAlchemy's ``engine.url``. Defaults to the environment variable ``TENURE_CONNECT``, in
             which case ``secret`` and ``tls`` default to ``TENURE_SECRET_FILE`` and ``TENURE_TLS_CERT``, ``_KEY`` and
             ``_CA``.
+        discover: instead of ``target``, where to find the replicas of a managed Raft group, as for ``join``. If neither
+            is given and ``TENURE_CONNECT`` is not set, it defaults to ``TENURE_DISCOVER``.
         namespace: separates applications that share a store. Defaults to the one in the URL, or ``"default"``.
         secret: Raft only. The group's shared secret, or a mapping from roles to secrets, from which the client picks
             the entry for ``role``.
@@ -86,11 +90,16 @@ def connect(
         ProtocolError: every address responded, but none of them is a compatible tenure node.
     """
     target = lookup.unwrap(target)
-    from_environment = target is None
-    if target is None and not (target := os.environ.get("TENURE_CONNECT", "").strip()):
-        raise UsageError(
-            "TENURE_CONNECT is not set", "set it, or pass a store URL or the addresses of Raft nodes to connect()"
-        )
+    if target is not None and discover is not None:
+        raise UsageError("a target and discover= cannot be used together", "pass only one of them")
+    from_environment = target is None and discover is None
+    if from_environment:
+        target = os.environ.get("TENURE_CONNECT", "").strip()
+        discover = None if target else os.environ.get("TENURE_DISCOVER", "").strip()
+        if not target and not discover:
+            raise UsageError(
+                "TENURE_CONNECT is not set", "set it, or pass a store URL or the addresses of Raft nodes to connect()"
+            )
     if isinstance(target, str) and lookup.is_url(target):
         from tenure.stores import connect as stores
 
@@ -111,7 +120,7 @@ def connect(
     if from_environment:
         secret, tls = _credentials(secret, tls)
     addresses = cast("Iterable[str]", target)
-    return Coordinator(None, opener(addresses, secret, tls, timeout, role, wait))
+    return Coordinator(None, opener(addresses, secret, tls, timeout, role, wait, discover))
 
 
 def _credentials(secret: Secret, tls: Tls | None) -> tuple[Secret, Tls | None]:

@@ -9,22 +9,27 @@ from tenure._connect import awaitable
 from tenure._coordinator import AsyncCoordinator, Coordinator
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.drain import DRAIN_TIMEOUT_S
-from tenure.cluster.embedded import READY_TIMEOUT_S, node_config, open_embedded, open_local
+from tenure.cluster.embedded import READY_TIMEOUT_S, node_config, open_local
+from tenure.cluster.net.discovery import Discover
 from tenure.cluster.net.secrets import Secret
 from tenure.cluster.net.secrets import Secrets as Secrets
 from tenure.cluster.net.secrets import read_secrets as read_secrets
 from tenure.cluster.net.tls import Tls as Tls
-from tenure.cluster.shared_node import open_shared, socket_address
+from tenure.cluster.node import REPLACE_AFTER_S
+from tenure.cluster.shared_node import open_shared
 from tenure.cluster.storage import Durability
 from tenure.core.arguments import Seconds, limit_s
-from tenure.core.backend import TIMEOUT_S
-from tenure.core.runtime.waiters import report_blocked_loop
 
 
 def join(
     listen: str,
     peers: str | Iterable[str] = (),
     *,
+    discover: Discover = None,
+    voters: int = 3,
+    replace_after: Seconds = REPLACE_AFTER_S,
+    zone: str | None = None,
+    cluster_id: str | None = None,
     single: bool = False,
     data_dir: str | None = None,
     ephemeral: bool = False,
@@ -37,20 +42,36 @@ def join(
     election: str = "default",
     metrics: str | None = None,
     metrics_names: Iterable[str] = (),
-    ready_timeout: Seconds = READY_TIMEOUT_S,
+    ready_timeout: Seconds | None = None,
     drain_timeout: Seconds = DRAIN_TIMEOUT_S,
 ) -> Coordinator:
     """Run a node of a Raft group inside this process, and return a coordinator that uses the group.
 
-    Use this only in long-running processes. Short-lived programs should use ``connect``, because the group can lose its
-    majority when a node exits.
+    With ``discover``, the group is *managed*: every replica has the same settings, ``voters`` of them vote, and the
+    rest are spares that replace dead and closing voters. With ``peers``, the group is *static*, and its members change
+    only by command.
+
+    All processes that use the same data directory and settings are one replica, such as the workers of a prefork
+    server. One of them runs the node, and another takes over when it exits. A forked child joins on first use.
+
+    Use this only in long-running processes. Short-lived programs should use ``connect``.
 
     Args:
         listen: the address on which this node accepts connections from other nodes and from clients.
-        peers: the addresses of all members. Use the same list on every node; it may include this node's own address.
+        peers: the addresses of all members of a static group. Use the same list everywhere. A replica that is not in
+            the list works as a client.
+        discover: where to find the replicas of a managed group: a ``"name:port"`` whose A and AAAA records are the
+            replicas, a list or comma-separated string of such names or addresses, or a function that returns such a
+            list. The function runs in a background thread.
+        voters: how many replicas of a new managed group vote: 3, 5 or 7. Change it later with ``members.resize``.
+        replace_after: seconds (1 to 1 day) after which a spare replaces a voter that does not respond.
+        zone: the replica's failure domain, such as an availability zone. New voters are preferably taken from zones
+            that have none. Defaults to this host.
+        cluster_id: the id that ``tenure status`` shows. With it, the replica uses only that group or one that was
+            recovered from it, and never forms a new one. Set it after the first start.
         single: run a Raft group with only this node. There is no failover when the process exits, so you must opt in
             explicitly.
-        data_dir: the directory for this node's Raft log and snapshots, which no other node may use. Defaults to
+        data_dir: the directory for this node's Raft log and snapshots, which no other replica may use. Defaults to
             ``./tenure-data/<address>``.
         ephemeral: store nothing on disk. After each start, the node copies the state from the other nodes before it
             votes.
@@ -61,96 +82,40 @@ def join(
             ``"client"`` and ``"admin"``.
         tls: the certificate files for TLS. By default, TLS is off.
         insecure: allow other machines to connect although there is neither a secret nor TLS.
-        advertise: the address at which the other nodes reach this node, if it differs from ``listen``.
+        advertise: the address at which the other nodes reach this node, if it differs from ``listen``. With
+            ``discover`` and a wildcard in ``listen``, it defaults to the local address that discovery lists.
         election: how long the group waits for an unresponsive leader before it elects a new one: ``"low"`` (0.15 to 0.3
             s), ``"default"`` (0.3 to 0.6 s) or ``"region"`` (1 to 2 s).
         metrics: the address on which to serve Prometheus metrics.
         metrics_names: the lease names whose holders are included in the metrics.
-        ready_timeout: seconds to wait for a Raft leader, from 0 to 1 day. Pass 0 to return immediately, so that your
-            program can start before the other members. Until they are running, operations raise ``Unavailable``, and
-            latches and schedules wait.
-        drain_timeout: seconds, from 0 to 1 day. If the other nodes need this one for their quorum, ``close`` keeps it
-            running for up to this long, so that they can finish their work and release their leases.
+        ready_timeout: seconds to wait until the replica is ready (see ``Coordinator.ready``), from 0 to 1 day. The
+            default is 0 with ``discover``, and otherwise 30. With 0, your program can start before the other members.
+            Until they are running, operations raise ``Unavailable``, and latches and schedules wait.
+        drain_timeout: seconds, from 0 to 1 day. ``close`` keeps the node running for up to this long, to hand its vote
+            to a spare, or while the other nodes need it to finish their work.
 
     Returns:
-        A coordinator. Closing it also stops the node. In a forked child, it acts as a client of this node and its
-        peers.
+        A coordinator. Closing it also stops the node, if that runs in this process. If the node fails later, for
+        example because the disk is full, the coordinator goes on as a client and the node is restarted.
 
     Raises:
-        UsageError: an argument is invalid, or an address or directory cannot be used. Nothing was started.
-        Unavailable: no Raft leader was elected within ``ready_timeout``, because too few members are running.
+        UsageError: an argument is invalid, an address or directory cannot be used, or another process uses the
+            directory with different settings. Nothing was started.
+        Unavailable: the replica was not ready within ``ready_timeout``. The message says what it was waiting for.
         AuthenticationError, ProtocolError: no Raft leader was elected, and this node and a member rejected each other,
             for example because their secrets or peer lists differ.
         CoordinationError: the data directory is damaged, or the node had to stop, for example because the disk is full
             or the node was removed from the Raft group.
     """
     config = node_config(
-        listen, peers, single, data_dir, ephemeral, durability, secret, tls, insecure, advertise, election,
-        metrics, metrics_names,
+        listen, peers, discover=discover, voters=voters, replace_after=replace_after, zone=zone, cluster_id=cluster_id,
+        single=single, data_dir=data_dir, ephemeral=ephemeral, durability=durability, secret=secret, tls=tls,
+        insecure=insecure, advertise=advertise, election_preset=election, metrics=metrics, metrics_names=metrics_names,
     )  # fmt: skip
-    client, open_in_child = open_embedded(
-        config, node_id, limit_s(ready_timeout, "ready_timeout"), limit_s(drain_timeout, "drain_timeout")
-    )
-    return Coordinator(client, open_in_child, node_id)
-
-
-def join_or_connect(
-    socket_path: object,
-    listen: str,
-    peers: str | Iterable[str] = (),
-    *,
-    single: bool = False,
-    data_dir: str | None = None,
-    ephemeral: bool = False,
-    durability: Durability = "fsync",
-    node_id: str | None = None,
-    secret: Secret = None,
-    tls: Tls | None = None,
-    insecure: bool = False,
-    advertise: str | None = None,
-    election: str = "default",
-    metrics: str | None = None,
-    metrics_names: Iterable[str] = (),
-    timeout: Seconds = TIMEOUT_S,
-    ready_timeout: Seconds = READY_TIMEOUT_S,
-    drain_timeout: Seconds = DRAIN_TIMEOUT_S,
-) -> Coordinator:
-    """Share one Raft node among all processes on this machine, such as the workers of a prefork server.
-
-    Call this in each process with the same arguments. A forked child joins automatically when it first uses the
-    coordinator. One process runs the node, and the others connect to it over a Unix socket. When that process exits,
-    another one restarts the node with the same data directory within about a second. The coordinators, leases and
-    sessions of the other processes remain valid.
-
-    Args:
-        socket_path: the absolute path of the Unix socket, as a string or ``pathlib.Path``. Its directory must exist. A
-            lock file next to the socket contains the process id of the node. Without a ``secret``, any user with write
-            access to the directory can connect.
-        timeout: the coordinator's default timeout in seconds, from 0.001 to 1 day.
-        ready_timeout: seconds to wait for a Raft leader, from 0 to 1 day. As with ``join``, 0 returns immediately.
-
-    The other arguments are the same as for ``join``. Do not combine ``ephemeral`` with ``single``: all leases would be
-    lost when the node's process exits, and the next node would grant leases that other processes still hold.
-
-    Returns:
-        A coordinator. If the node runs in this process, closing the coordinator stops it, and another process takes
-        over.
-
-    Raises:
-        UsageError: an argument is invalid, or an address, directory or lock file cannot be used. Nothing was started.
-        Unavailable: there was no Raft leader within ``ready_timeout``.
-        CoordinationError: the data directory is damaged, or the node runs in this process and had to stop, for example
-            because the disk is full or the node was removed from the Raft group. The message gives the reason.
-    """
-    config = node_config(
-        listen, peers, single, data_dir, ephemeral, durability, secret, tls, insecure, advertise, election,
-        metrics, metrics_names,
-    )  # fmt: skip
-    socket = socket_address(socket_path)
+    if ready_timeout is None:
+        ready_timeout = READY_TIMEOUT_S if discover is None else 0.0
     ready_timeout_s = limit_s(ready_timeout, "ready_timeout")
-    drain_s = limit_s(drain_timeout, "drain_timeout")
-    report_blocked_loop()
-    open_backend = functools.partial(open_shared, config, socket, timeout, node_id, drain_s)
+    open_backend = functools.partial(open_shared, config, node_id, limit_s(drain_timeout, "drain_timeout"))
     return Coordinator(open_backend(ready_timeout_s), functools.partial(open_backend, 0.0), node_id)
 
 
@@ -164,7 +129,6 @@ def local(*, node_id: str | None = None) -> Coordinator:
 
 
 join_async = awaitable(join)
-join_or_connect_async = awaitable(join_or_connect)
 
 
 def local_async(*, node_id: str | None = None) -> AsyncCoordinator:

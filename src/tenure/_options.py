@@ -224,6 +224,12 @@ CONNECT = Option(
     required=True,
     metavar="URL|HOST:PORT[,HOST:PORT]",
 )
+DISCOVER = Option(
+    "--discover",
+    "DNS name and port of all replicas of a managed Raft group, or several, separated by commas",
+    addresses,
+    metavar="NAME:PORT",
+)
 TIMEOUT = Option("--timeout", "seconds to wait for a response from the backend", seconds(0.05, 3600), 5.0, metavar="S")
 
 

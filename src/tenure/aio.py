@@ -30,7 +30,6 @@ __all__ = [
     "extend_lease",
     "job",
     "join",
-    "join_or_connect",
     "local",
     "scheduled",
     "serve",
@@ -39,7 +38,6 @@ __all__ = [
 if TYPE_CHECKING:
     from tenure._connect import connect_async as connect
     from tenure._connect_raft import join_async as join
-    from tenure._connect_raft import join_or_connect_async as join_or_connect
     from tenure._connect_raft import local_async as local
     from tenure._coordinator import AsyncCoordinator as Coordinator
     from tenure._serve import serve_async as serve
@@ -60,7 +58,7 @@ else:
         __name__,
         {
             "_connect": "connect=connect_async",
-            "_connect_raft": "join=join_async local=local_async join_or_connect=join_or_connect_async",
+            "_connect_raft": "join=join_async local=local_async",
             "_serve": "serve=serve_async",
             "_coordinator": "Coordinator=AsyncCoordinator",
             "core.lease": "Lease=AsyncLease",

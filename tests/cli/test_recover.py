@@ -270,10 +270,6 @@ def test_join_and_restore_refuse_after_interrupted_recover(
     (port,) = free_ports(1)
     with pytest.raises(CoordinationError, match="was interrupted"):
         tenure.join(f"127.0.0.1:{port}", single=True, data_dir=f"{directory}{end}")
-    with pytest.raises(CoordinationError, match="was interrupted"):
-        tenure.cluster.join_or_connect(
-            tmp_path / "socket", f"127.0.0.1:{port}", single=True, data_dir=f"{directory}{end}"
-        )
     assert run(["snapshot", "restore", str(saved), *GROUP, "--data-dir", f"{directory}{end}"], prog="tenure") == 1
     assert "was interrupted" in capsys.readouterr().err
     assert is_untouched(directory)

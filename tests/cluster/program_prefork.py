@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import tenure
-import tenure.cluster
 
 TRY_EVERY_S = 0.25
 WORK_S = 0.2
@@ -45,9 +44,7 @@ def compete(coordinator: tenure.Coordinator) -> None:
 def start() -> None:
     """Join the shared node and start competing. This runs in each worker after the fork."""
     directory = os.environ["PREFORK_DIRECTORY"]
-    coordinator = tenure.cluster.join_or_connect(
-        f"{directory}/node.sock", os.environ["PREFORK_LISTEN"], single=True, data_dir=f"{directory}/data"
-    )
+    coordinator = tenure.join(os.environ["PREFORK_LISTEN"], single=True, data_dir=f"{directory}/data")
     threading.Thread(target=compete, args=(coordinator,), daemon=True).start()
 
 

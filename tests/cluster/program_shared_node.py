@@ -1,28 +1,34 @@
-"""Calls ``join_or_connect``, reports that and waits for the end of its input. In mode ``fork``, it also forks."""
+"""Calls ``join``, reports that and waits for the end of its input. In mode ``fork``, it also forks."""
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 import time
 import warnings
+from pathlib import Path
 
 import tenure
-import tenure.cluster
 
 CHILD_LIVES_S = 60
 
 
-def join_shared(socket_path: str, listen: str, data_dir: str, peers: str = "") -> tenure.Coordinator:
-    return tenure.cluster.join_or_connect(socket_path, listen, peers, single=not peers, data_dir=data_dir)
+def join_shared(listen: str, data_dir: str, peers: str = "") -> tenure.Coordinator:
+    return tenure.join(listen, peers, single=not peers, data_dir=data_dir)
+
+
+def node_pid(data_dir: Path) -> int:
+    """Return the id of the process that most recently ran the node."""
+    return int(json.loads((data_dir / "lock.replica").read_text())["pid"])
 
 
 def print_line(*words: object) -> None:
     os.write(1, (" ".join(map(str, words)) + "\n").encode())
 
 
-def main(socket_path: str, listen: str, data_dir: str, mode: str, peers: str = "") -> None:
-    coordinator = join_shared(socket_path, listen, data_dir, peers)
+def main(listen: str, data_dir: str, mode: str, peers: str = "") -> None:
+    coordinator = join_shared(listen, data_dir, peers)
     if mode == "fork":
         # Python 3.12 and later warn about forking a process with threads, which is what this test does.
         warnings.simplefilter("ignore", DeprecationWarning)

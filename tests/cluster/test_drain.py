@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 import tenure
-import tenure.cluster
 from tests.support import eventually
 from tests.support.nodes import free_ports
 
@@ -26,26 +25,16 @@ class Group:
         self._directory = directory
         self._caplog = caplog
 
-    def join(self, index: int, *, shared: bool = False, drain_timeout: float = 600) -> tenure.Coordinator:
+    def join(self, index: int, *, drain_timeout: float = 600) -> tenure.Coordinator:
         address, data_dir = self.addresses[index], str(self._directory / str(index))
-        if shared:
-            coordinator = tenure.cluster.join_or_connect(
-                f"{data_dir}.sock",
-                address,
-                self.addresses,
-                data_dir=data_dir,
-                ready_timeout=0,
-                drain_timeout=drain_timeout,
-            )
-        else:
-            coordinator = tenure.join(
-                address, self.addresses, data_dir=data_dir, ready_timeout=0, drain_timeout=drain_timeout
-            )
+        coordinator = tenure.join(
+            address, self.addresses, data_dir=data_dir, ready_timeout=0, drain_timeout=drain_timeout
+        )
         self.opened.append(coordinator)
         return coordinator
 
-    def start(self, *, shared: bool = False, drain_timeout: float = 600) -> list[tenure.Coordinator]:
-        nodes = [self.join(index, shared=shared, drain_timeout=drain_timeout) for index in range(3)]
+    def start(self, *, drain_timeout: float = 600) -> list[tenure.Coordinator]:
+        nodes = [self.join(index, drain_timeout=drain_timeout) for index in range(3)]
         for node in nodes:
             node.state("formed", consistent=True, timeout=30)
         eventually(lambda: all(each["connected"] for node in nodes for each in node.status().members), 30)
@@ -75,7 +64,7 @@ def is_draining(coordinator: tenure.Coordinator) -> bool:
 
 
 def leases_known_to(coordinator: Any) -> int:
-    return int(coordinator._backend.shutdown.drain._node().server.table.lease_count)
+    return int(coordinator._backend.shutdown.drain.replica.node.server.table.lease_count)
 
 
 def hold(coordinator: tenure.Coordinator) -> tenure.Lease:
@@ -144,8 +133,8 @@ def test_close_with_limit_zero_skips_the_drain(group: Group) -> None:
 
 
 def test_shared_nodes_wait_for_a_worker_that_does_not_run_a_node(group: Group) -> None:
-    nodes = group.start(shared=True)
-    busy = group.join(2, shared=True)
+    nodes = group.start()
+    busy = group.join(2)
     lease = hold(busy)
     closing = [group.close(node) for node in nodes]
     for index in range(3):
@@ -219,8 +208,8 @@ def test_nodes_that_all_close_wait_for_a_connected_worker(group: Group) -> None:
 
 
 def test_workers_are_not_paused_if_another_process_will_take_over_the_shared_node(group: Group) -> None:
-    first, second, busy = group.start(shared=True, drain_timeout=2)
-    successor = group.join(1, shared=True)
+    first, second, busy = group.start(drain_timeout=2)
+    successor = group.join(1)
     hold(busy)
     first.close(limit=0)
     group.close(second).result(30)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -12,7 +11,6 @@ from typing import Any
 import pytest
 
 import tenure
-import tenure.cluster
 from tenure import connect
 from tenure.cluster.storage.meta import Meta
 from tenure.core.runtime.env import boot_clock
@@ -22,32 +20,23 @@ from tests.support.nodes import free_ports
 # Far below READY_S, so that the error cannot come from that timeout.
 PROMPTLY_S = 15.0
 READY_S = 60.0
-Begin = Callable[..., tenure.Coordinator]
 
 
 def join(directory: Path, listen: str, **more: Any) -> tenure.Coordinator:
     return tenure.join(listen, data_dir=str(directory / listen), ready_timeout=READY_S, **more)
 
 
-def join_shared(directory: Path, listen: str, **more: Any) -> tenure.Coordinator:
-    data = str(directory / listen)
-    return tenure.cluster.join_or_connect(
-        directory / f"{listen}.sock", listen, data_dir=data, ready_timeout=READY_S, **more
-    )
-
-
-def startup_error(begin: Begin, directory: Path, listen: str, **more: Any) -> tenure.CoordinationError:
-    """Return the error that ``begin`` raises when its node stops during startup."""
+def startup_error(directory: Path, listen: str, **more: Any) -> tenure.CoordinationError:
+    """Return the error that ``join`` raises when its node stops during startup."""
     begun = boot_clock()
     with pytest.raises(tenure.CoordinationError) as caught:
-        begin(directory, listen, **more).close(limit=0)
+        join(directory, listen, **more).close(limit=0)
     assert boot_clock() - begun < PROMPTLY_S
     assert not isinstance(caught.value, tenure.Unavailable), caught.value
     return caught.value
 
 
-@pytest.mark.parametrize("begin", [join, join_shared])
-def test_full_disk_is_reported_at_startup(begin: Begin, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_is_reported_at_startup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     save = Meta.save
 
     def full(meta: Meta, **changed: Any) -> None:
@@ -58,26 +47,25 @@ def test_full_disk_is_reported_at_startup(begin: Begin, tmp_path: Path, monkeypa
     (port,) = free_ports(1)
     with monkeypatch.context() as patch:
         patch.setattr(Meta, "save", full)
-        assert "No space left on device" in startup_error(begin, tmp_path, f"127.0.0.1:{port}", single=True).detail
-    with begin(tmp_path, f"127.0.0.1:{port}", single=True) as coordinator:
+        assert "No space left on device" in startup_error(tmp_path, f"127.0.0.1:{port}", single=True).detail
+    with join(tmp_path, f"127.0.0.1:{port}", single=True) as coordinator:
         assert coordinator.acquire("job") is not None, "there is space again, and nothing is locked"
         coordinator.close(limit=0)
 
 
-@pytest.mark.parametrize("begin", [join, join_shared])
-def test_removed_member_is_reported_at_restart(begin: Begin, tmp_path: Path) -> None:
+def test_removed_member_is_reported_at_restart(tmp_path: Path) -> None:
     first, second = (f"127.0.0.1:{port}" for port in free_ports(2))
     with (
         join(tmp_path, first, single=True),
         connect(first, timeout=READY_S, role="admin") as operator,
         ThreadPoolExecutor(1) as other,
     ):
-        newcomer = other.submit(begin, tmp_path, second, peers=[first])
+        newcomer = other.submit(join, tmp_path, second, peers=[first])
         operator.members.add(second)
         with newcomer.result(READY_S) as member:
             operator.members.remove(second)
             member.close(limit=0)
-        assert "was removed from its Raft group" in startup_error(begin, tmp_path, second, peers=[first]).detail
+        assert "was removed from its Raft group" in startup_error(tmp_path, second, peers=[first]).detail
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")

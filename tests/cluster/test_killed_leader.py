@@ -21,7 +21,6 @@ SILENCE_S = 1.0
 PROGRAMS = {
     "node": "main(['node', '--listen', own, '--peers', peers, '--election-timeout', '1', '--durability', 'process'])",
     "join": "coordinator = tenure.join(own, peers, **options)",
-    "join_or_connect": "coordinator = tenure.cluster.join_or_connect(os.path.abspath(own[-5:]), own, peers, **options)",
 }
 PROGRAM = """
 import os, sys, tenure

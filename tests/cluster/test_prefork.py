@@ -1,4 +1,4 @@
-"""Four gunicorn workers share one node through ``join_or_connect``, and the worker that runs the node is killed."""
+"""Four gunicorn workers share one node through ``join``, and the worker that runs the node is killed."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import pytest
 
+from tests.cluster.program_shared_node import node_pid
 from tests.support import eventually
 from tests.support.nodes import free_ports
 from tests.support.project_files import ROOT
@@ -45,7 +46,7 @@ class Gunicorn:
 
     def __init__(self, directory: Path, *, preload: bool) -> None:
         self.event_log = directory / "diary"
-        self.lock = directory / "node.sock.lock"
+        self.data = directory / "data"
         self.log = directory / "log"
         self.http = directory / "http.sock"
         (directory / "hooks.py").write_text(HOOKS)
@@ -82,7 +83,7 @@ class Gunicorn:
         return {line.pid for line in self.lines() if line.word == "tried" and line.at >= since}
 
     def node(self) -> int:
-        return int(self.lock.read_text())
+        return node_pid(self.data)
 
     def ask(self) -> int:
         """Send an HTTP request and return the process id of the worker that handled it."""

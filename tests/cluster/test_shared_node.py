@@ -1,4 +1,4 @@
-"""With ``join_or_connect``, one process runs the node, another takes over when it exits, and leases survive.
+"""With ``join``, one process runs the node, another takes over when it exits, and leases survive.
 
 ``test_prefork.py`` tests the same with a real server.
 """
@@ -19,14 +19,13 @@ from typing import Any
 import pytest
 
 import tenure
-import tenure.cluster
 import tenure.types
-from tenure.cluster import shared_node
+from tenure.cluster import replica_files, shared_node
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import LockedFile
 from tenure.core.runtime.env import boot_clock
 from tenure.core.runtime.io_thread import IoThread
-from tests.cluster.program_shared_node import join_shared
+from tests.cluster.program_shared_node import join_shared, node_pid
 from tests.support import eventually
 from tests.support.nodes import free_ports
 from tests.support.project_files import ROOT
@@ -36,11 +35,11 @@ BACK_WITHIN_S = 8.0
 
 
 class Site:
-    """The socket, address and data directory that the processes on one machine share."""
+    """The address and data directory that the processes on one machine share."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.socket = directory / "node.sock"
+        self.data = directory / "data"
         (port,) = free_ports(1)
         self.listen = f"127.0.0.1:{port}"
         self.peers = ""
@@ -49,22 +48,22 @@ class Site:
 
     @contextlib.contextmanager
     def joined(self) -> Iterator[tenure.Coordinator]:
-        """Call ``join_or_connect`` in the test process."""
-        coordinator = join_shared(str(self.socket), self.listen, str(self.directory / "data"), self.peers)
+        """Call ``join`` in the test process."""
+        coordinator = join_shared(self.listen, str(self.directory / "data"), self.peers)
         yield coordinator
         coordinator.close(limit=0)
 
     def node(self) -> int:
-        return int(Path(f"{self.socket}.lock").read_text() or 0)
+        return node_pid(self.data)
 
     def start(self, mode: str = "plain") -> subprocess.Popen[str]:
-        """Start a process and wait until its ``join_or_connect`` call has returned."""
+        """Start a process and wait until its ``join`` call has returned."""
         process = self.begin(mode)
         self.wait_joined(process, mode)
         return process
 
     def begin(self, mode: str = "plain") -> subprocess.Popen[str]:
-        arguments = [str(self.socket), self.listen, str(self.directory / "data"), mode, self.peers]
+        arguments = [self.listen, str(self.directory / "data"), mode, self.peers]
         process = subprocess.Popen(
             [sys.executable, "-m", "tests.cluster.program_shared_node", *arguments],
             cwd=ROOT,
@@ -188,16 +187,15 @@ def test_forked_child_does_not_block_the_takeover(site: Site) -> None:
 
 
 @pytest.mark.shows("H1")
-def test_deleted_socket_and_lock_file_are_recreated(site: Site) -> None:
+def test_deleted_lock_files_are_recreated(site: Site) -> None:
     """tmpwatch or a deploy script may delete these files, which must not stop a new worker from starting."""
     first = site.start()
     with site.joined() as sibling:
-        lock = Path(f"{site.socket}.lock")
-        for path in (site.socket, lock):
+        locks = list(site.data.glob("lock.*"))
+        for path in locks:
             path.unlink()
         newcomer = site.start()
-        eventually(lambda: lock.exists() and site.node() == first.pid, 10, "the node's process has its lock file again")
-        eventually(site.socket.exists, 10, "the socket is there again")
+        eventually(lambda: all(map(Path.exists, locks)) and site.node() == first.pid, 10, "the lock files are back")
         with site.joined() as later:
             lease = later.acquire("job", lease_time=30)
             assert lease is not None
@@ -207,11 +205,10 @@ def test_deleted_socket_and_lock_file_are_recreated(site: Site) -> None:
             assert isinstance(lease.extend(60), tenure.types.Extended)
 
 
-def test_asyncio_join_or_connect(site: Site) -> None:
+def test_asyncio_join(site: Site) -> None:
     async def main() -> list[Any]:
         options: dict[str, Any] = {"single": True, "data_dir": str(site.directory / "data")}
-        one = await tenure.aio.join_or_connect(site.socket, site.listen, **options)
-        other = await tenure.aio.join_or_connect(f"unix:{site.socket}", site.listen, **options)
+        one, other = [await tenure.aio.join(site.listen, **options) for _ in range(2)]
         outcomes = [await coordinator.acquire("job") for coordinator in (one, other)]
         for coordinator in (one, other):
             await coordinator.close(limit=0)
@@ -227,28 +224,30 @@ def test_node_and_sibling_raise_unavailable_without_a_majority(site: Site) -> No
 
     async def main() -> list[Any]:
         joins = [
-            tenure.aio.join_or_connect(
-                site.socket, site.listen, f"127.0.0.1:{elsewhere}", ephemeral=True, ready_timeout=1.5
-            )
-            for _ in range(2)
+            tenure.aio.join(site.listen, f"127.0.0.1:{elsewhere}", ephemeral=True, ready_timeout=1.5) for _ in range(2)
         ]
         return list(await asyncio.gather(*joins, return_exceptions=True))
 
     assert [type(outcome) for outcome in asyncio.run(main())] == [tenure.Unavailable] * 2
-    assert not site.socket.exists()
 
 
-def test_invalid_socket_path_or_address_is_rejected(site: Site) -> None:
-    def refused(socket_path: str, listen: str = "127.0.0.1:1") -> str:
-        with pytest.raises(tenure.UsageError) as caught:
-            tenure.cluster.join_or_connect(socket_path, listen, single=True, data_dir=str(site.directory / "data"))
-        return str(caught.value)
+def test_address_or_directory_of_another_replica_is_rejected(site: Site) -> None:
+    with site.joined():
+        with pytest.raises(tenure.UsageError, match="the port is in use"):
+            tenure.join(site.listen, single=True, data_dir=str(site.directory / "other"))
+        with pytest.raises(tenure.UsageError, match="in use by another node, with different settings: listen"):
+            tenure.join("127.0.0.1:1", single=True, data_dir=str(site.data))
 
-    assert "pass an absolute path" in refused("node.sock")
-    assert "lock file /no/such/place/node.sock.lock" in refused("/no/such/place/node.sock")
-    assert "contains an invalid character" in refused(f"{site.socket}\0")
-    with tenure.join(site.listen, single=True, ephemeral=True):
-        assert "in use" in refused(str(site.socket), site.listen)
+
+def test_takeover_forms_no_new_group_from_an_ephemeral_node(site: Site) -> None:
+    first, second = (tenure.join(site.listen, single=True, ephemeral=True) for _ in range(2))
+    assert second.acquire("job") is not None
+    first.close(limit=0)
+    with pytest.raises(tenure.Unavailable):
+        second.acquire("job", timeout=2)
+    second.close(limit=0)
+    with tenure.join(site.listen, single=True, ephemeral=True) as again:
+        assert again.state("job").leader is None
 
 
 @pytest.mark.parametrize(
@@ -262,12 +261,19 @@ def test_invalid_socket_path_or_address_is_rejected(site: Site) -> None:
         {"peers": 5},
         {"peers": [5]},
         {"listen": None},
+        {"discover": "shop:7101"},
+        {"discover": "shop"},
+        {"discover": []},
+        {"discover": 7101},
+        {"voters": 4},
+        {"replace_after": 0.99},
+        {"zone": ""},
+        {"zone": "z" * 256},
+        {"cluster_id": "abc"},
     ],
 )
 def test_invalid_argument_is_rejected(site: Site, given: dict[str, Any]) -> None:
     arguments = {"listen": site.listen, "single": "peers" not in given, **given}
-    with pytest.raises(tenure.UsageError, match=next(iter(given)).removesuffix("s")):
-        tenure.cluster.join_or_connect(site.socket, **arguments)
     with pytest.raises(tenure.UsageError, match=next(iter(given)).removesuffix("s")):
         tenure.join(**arguments)
 
@@ -276,14 +282,14 @@ def test_invalid_argument_is_rejected(site: Site, given: dict[str, Any]) -> None
 def test_takeover_is_retried_after_an_error(site: Site, trouble: Exception, monkeypatch: pytest.MonkeyPatch) -> None:
     failed: list[str] = []
 
-    def failing(path: str) -> LockedFile:
+    def failing(path: str, shared: bool = False) -> LockedFile:
         if not failed:
             failed.append(path)
             raise trouble
-        return LockedFile(path)
+        return LockedFile(path, shared=shared)
 
     with site.joined() as node, site.joined() as other:
-        monkeypatch.setattr(shared_node, "LockedFile", failing)
+        monkeypatch.setattr(replica_files, "LockedFile", failing)
         eventually(lambda: failed, 5, "a failed attempt")
         node.close()
         assert other.acquire("job", timeout=20) is not None
@@ -293,23 +299,22 @@ def test_takeover_is_retried_after_an_error(site: Site, trouble: Exception, monk
 def test_backoff_grows_while_the_takeover_fails(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     tried: list[float] = []
 
-    def failing(path: str) -> LockedFile:
+    def failing(path: str, shared: bool = False) -> LockedFile:
         tried.append(boot_clock())
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(shared_node, "FAILURE_BACKOFF_S", 0.01)
     with site.joined(), site.joined():
-        monkeypatch.setattr(shared_node, "LockedFile", failing)
+        monkeypatch.setattr(replica_files, "LockedFile", failing)
         eventually(lambda: len(tried) >= 7, 10, "seven attempts")
     assert tried[6] - tried[0] > 0.6
 
 
-def test_node_starts_if_its_pid_cannot_be_written(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The socket's directory may be full, /tmp for instance, while the data directory's disk is not."""
+def test_node_starts_if_the_shared_state_cannot_be_written(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     write = os.pwrite
 
     def full(fd: int, data: bytes, offset: int) -> int:
-        if data == f"{os.getpid()}\n".encode():
+        if data.startswith(b'{"pid"'):
             raise OSError(errno.ENOSPC, "no space left on device")
         return write(fd, data, offset)
 
@@ -319,24 +324,19 @@ def test_node_starts_if_its_pid_cannot_be_written(site: Site, monkeypatch: pytes
 
 
 def test_unexpected_error_is_raised_instead_of_hanging(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    def failing(path: str) -> LockedFile:
+    def failing(path: str, shared: bool = False) -> LockedFile:
         raise ZeroDivisionError
 
-    monkeypatch.setattr(shared_node, "LockedFile", failing)
+    monkeypatch.setattr(replica_files, "LockedFile", failing)
     with pytest.raises(ZeroDivisionError), site.joined():
         pass
 
 
-@pytest.mark.parametrize("way", ["join", "join_or_connect"])
-def test_interrupt_during_startup_leaves_no_lock_behind(site: Site, way: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupt_during_startup_leaves_no_lock_behind(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     data = site.directory / "data"
-    place = [site.listen] if way == "join" else [site.socket, site.listen]
 
     def begin() -> tenure.Coordinator:
-        coordinator: tenure.Coordinator = getattr(tenure if way == "join" else tenure.cluster, way)(
-            *place, single=True, data_dir=data
-        )
-        return coordinator
+        return tenure.join(site.listen, single=True, data_dir=str(data))
 
     def interrupted(io: IoThread[RealEnv], work: Coroutine[Any, Any, Any]) -> None:
         io.start(work)

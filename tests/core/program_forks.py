@@ -16,7 +16,6 @@ from collections.abc import Callable
 from typing import Any
 
 import tenure
-import tenure.cluster
 import tenure.electors
 import tenure.observe
 from tenure.observe.history import History, MemorySink
@@ -25,9 +24,6 @@ ENDPOINTS, FORK, OPENER, STATE = os.environ.get("FORKS_ARGUMENTS", "").split() o
 OPENERS: dict[str, Callable[[], tenure.Coordinator]] = {
     "connect": lambda: tenure.connect(ENDPOINTS),
     "join": lambda: tenure.join(ENDPOINTS, single=True, data_dir="data"),
-    "join_or_connect": lambda: tenure.cluster.join_or_connect(
-        os.path.abspath("node.sock"), ENDPOINTS, single=True, data_dir="data"
-    ),
 }
 OPTIONS = tenure.ElectionOptions(wait_time=0, min_lease_time=50)
 

@@ -48,9 +48,8 @@ def test_each_child_is_a_separate_client(fork: str, state: str, tmp_path: Path) 
 
 
 @pytest.mark.shows("D2")
-@pytest.mark.parametrize("opener", ["join", "join_or_connect"])
-def test_child_of_an_embedded_node_is_its_client(opener: str, tmp_path: Path) -> None:
-    check(run(tmp_path, f"127.0.0.1:{free_ports(1)[0]}", "python", opener, "busy"), 2, "busy")
+def test_child_of_an_embedded_node_is_its_client(tmp_path: Path) -> None:
+    check(run(tmp_path, f"127.0.0.1:{free_ports(1)[0]}", "python", "join", "busy"), 2, "busy")
 
 
 @pytest.mark.shows("J1", "J2")

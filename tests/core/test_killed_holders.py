@@ -291,10 +291,7 @@ print(lease.token, flush=True)
 sys.stdin.readline()
 """
 OPENED = {
-    "one node for all": (
-        "tenure.cluster.join_or_connect("
-        "directory + '/socket', peers.split(',')[0], single=True, data_dir=directory + '/data')"
-    ),
+    "one node for all": ("tenure.join(peers.split(',')[0], single=True, data_dir=directory + '/data')"),
     "a node each": "tenure.join(own, peers)",
 }
 

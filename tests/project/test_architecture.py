@@ -38,7 +38,7 @@ LAYERS = {
     "core.watch",
     "features": "jobs electors strategic recipes observe fencing",
     "coordinator": "_coordinator _connect _connect_raft _serve",
-    "public names": "__init__ aio errors types cluster.__init__",
+    "public names": "__init__ aio errors types",
     "applications": "cli web integrations testing _options __main__ cluster.__main__",
 }
 LAYER_OF = {f"tenure.{name}.": layer for layer, names in LAYERS.items() for name in names.split()}

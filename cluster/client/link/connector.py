@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Iterable
-from typing import Final, Protocol
+from typing import Final
 
 from tenure.cluster.net import open_client
+from tenure.cluster.net.discovery import Discovery
+from tenure.cluster.net.handshake import SECRET_ROLES
 from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
+from tenure.cluster.platform.resolver import is_numeric
 from tenure.core.errors import UsageError
 from tenure.core.runtime.address import Address
 
@@ -16,30 +20,51 @@ DIAL_TIMEOUT_S: Final = 2.0
 ENDPOINTS_MAX: Final = 64
 
 
-class Connector(Protocol):
-    """Connects to nodes. It must be able to reach ``endpoints`` and any leader address that a node reports."""
+class Connector(ABC):
+    """Connects to nodes. It must be able to reach ``endpoints`` and any leader address that a node reports.
 
-    @property
-    def endpoints(self) -> list[str]: ...
+    Attributes:
+        discovery: finds further endpoints, whenever the client searches for the Raft leader.
+    """
 
+    endpoints: list[str]
+    discovery: Discovery | None = None
+
+    def problem(self) -> str:
+        """Return what is known about why no node can be used, for error messages. Safe to call from any thread."""
+        return "" if self.discovery is None else self.discovery.problem
+
+    @abstractmethod
     async def open(self, env: Env, address: str, hello: Hello) -> tuple[Connection, Welcome]:
         """Connect and perform the handshake. Raises OSError, TimeoutError or CoordinationError."""
 
 
-class TcpConnector:
+class TcpConnector(Connector):
     """Connects over TCP or Unix sockets."""
 
     def __init__(
-        self, endpoints: list[str], secrets: Secrets, timeout_s: float = DIAL_TIMEOUT_S, tls: Credentials | None = None
+        self,
+        endpoints: list[str],
+        secrets: Secrets,
+        timeout_s: float = DIAL_TIMEOUT_S,
+        tls: Credentials | None = None,
+        discovery: Discovery | None = None,
     ) -> None:
         self.endpoints = endpoints
+        self.discovery = discovery
+        if tls is not None and discovery is None and len(endpoints) == 1:
+            # The one name may stand for all replicas of a managed group, which then redirect to their IP addresses.
+            host = Address.parse(endpoints[0]).host
+            tls.shared_names |= {host} if host and not is_numeric(host) else set()
         self._secrets = secrets
         self._tls = tls
         self._timeout_s = min(timeout_s, DIAL_TIMEOUT_S)
 
-    async def open(self, env: Env, address: str, hello: Hello) -> tuple[Connection, Welcome]:
-        secret = self._secrets.of_role(hello.role)
-        return await open_client(env, Address.parse(address), hello, secret, self._timeout_s, self._tls)
+    async def open(
+        self, env: Env, address: str, hello: Hello, server_name: str | None = None
+    ) -> tuple[Connection, Welcome]:
+        secret, target = self._secrets.of_role(SECRET_ROLES[hello.role]), Address.parse(address)
+        return await open_client(env, target, hello, secret, self._timeout_s, self._tls, server_name=server_name)
 
 
 def parse_endpoints(endpoints: object) -> list[str]:

@@ -8,13 +8,15 @@ a while, unless another node has become the leader, because the old one may just
 from __future__ import annotations
 
 import asyncio
+import zlib
 from typing import Any, Final, Protocol
 
 from tenure.cluster.client.link.connection import NodeConnection
-from tenure.cluster.client.link.connector import Connector
+from tenure.cluster.client.link.connector import ENDPOINTS_MAX, Connector
 from tenure.cluster.client.link.leader_search import LeaderSearch
 from tenure.cluster.client.link.request import Request
 from tenure.cluster.client.replies import FailureInfo
+from tenure.cluster.net.discovery import Discovery
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.codes import Op, Push, Status
 from tenure.cluster.protocol.limits import MEMBERS_MAX
@@ -35,6 +37,7 @@ RESPONSE_TIMEOUT_S: Final = 3.0
 TIMER_LATE_S: Final = 0.5
 RECONNECT_JITTER_S: Final = 0.05
 ADOPT_AFTER_S: Final = 5.0
+DISCOVER_AGAIN_S: Final = 0.5
 # Log a warning after this long without a leader. No normal election takes that long.
 LEADERLESS_S: Final = 12.0
 # A no-op that checks whether a node is the leader. It cancels an acquisition that does not exist.
@@ -99,6 +102,10 @@ class LeaderLink:
         self._leaderless = False
         self.cluster_id = b""
         self._cluster_seen_at = 0.0
+        # The clusters that this client has left, or that a recovery has replaced.
+        self._former_clusters: set[bytes] = set()
+        self._discovering: asyncio.Task[None] | None = None
+        self._discover_at = float("-inf")
         self._closed = False
         self._probe = Request()
         self._probed: NodeConnection | None = None
@@ -134,7 +141,8 @@ class LeaderLink:
 
     def failure_info(self) -> FailureInfo:
         """Return why requests get no reply, for use in error messages."""
-        return self._search.failure_info(self.connection.address if self.connection is not None else "", self.leading)
+        connected = self.connection.address if self.connection is not None else ""
+        return self._search.failure_info(connected, self.leading, self._connector.problem())
 
     def error(self) -> str:
         """Describe the connection problem, or return an empty string. Safe to call from any thread."""
@@ -165,6 +173,8 @@ class LeaderLink:
     def close(self) -> list[Request]:
         """Close permanently, and return the requests that will get no reply."""
         self._closed = True
+        if self._discovering is not None:
+            self._discovering.cancel()
         for task in list(self._dials.values()):
             task.cancel()
         self._dials.clear()
@@ -200,6 +210,8 @@ class LeaderLink:
             return
         if push[0] == Push.MEMBERS and len(push) >= 2 and type(push[1]) is list:
             self._search.learn([address for address in push[1][:MEMBERS_MAX] if type(address) is str])
+            if len(push) >= 3 and type(push[2]) is list:
+                self._former_clusters.update(each for each in push[2] if type(each) is bytes)
             return
         if push[0] != Push.LEADER:
             self._owner.pushed(push)
@@ -270,11 +282,23 @@ class LeaderLink:
         if (self.leading and not self._silent) or not self._owner.needs_link() or self._closed:
             return
         now = self._env.clock()
+        discovery = self._connector.discovery
+        if discovery is not None and self._discovering is None and now >= self._discover_at:
+            self._discovering = self._env.spawn(self._discover(discovery), "tenure-discover")
         address = self._search.next(now, self.connection.address if self.connection is not None else "", self._dials)
         if address:
             self._dials[address] = self._env.spawn(self._dial(address), f"tenure-dial {address}")
         if self._search_timer is None:
             self._search_timer = self._env.call_later(self._search.wait_s(now), self._on_search_timer)
+
+    async def _discover(self, discovery: Discovery) -> None:
+        await discovery.refresh(self._env)
+        now, found = self._env.clock(), discovery.addresses
+        self._discovering, self._discover_at = None, now + DISCOVER_AGAIN_S
+        # Any replica redirects to the leader, so a sample is enough. The same answer gives the same sample.
+        sample = sorted(found, key=lambda address: zlib.crc32(self._hello.incarnation + address.encode()))
+        if self._search.discovered([*self._connector.endpoints, *sample[:ENDPOINTS_MAX]], now):
+            self._search_now()
 
     def _search_now(self) -> None:
         """Continue the search immediately instead of waiting for the timer."""
@@ -367,8 +391,10 @@ class LeaderLink:
 
         When an ephemeral Raft group loses all its nodes, a new cluster forms at the same addresses. The client switches
         to it once the old cluster has been unreachable for ``ADOPT_AFTER_S``, and all leases from the old cluster are
-        then lost.
+        then lost. The same happens after a recovery, and the client never switches back.
         """
+        if welcome.cluster_id in self._former_clusters:
+            return False
         if not welcome.cluster_id or welcome.cluster_id == self.cluster_id:
             self._cluster_seen_at = now if welcome.cluster_id else self._cluster_seen_at
             return True
@@ -376,6 +402,7 @@ class LeaderLink:
             if now - self._cluster_seen_at < ADOPT_AFTER_S:
                 return False
             logger.warning("link.cluster_changed old=%s new=%s", self.cluster_id.hex(), welcome.cluster_id.hex())
+            self._former_clusters.add(self.cluster_id)
             self._owner.cluster_changed()
         self.cluster_id = welcome.cluster_id
         self._cluster_seen_at = now

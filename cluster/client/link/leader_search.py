@@ -20,6 +20,7 @@ PAUSE_MAX_S: Final = 5.0
 BACKOFF_FRACTION: Final = 0.5
 # A new call makes the client try every address again, but no sooner than this after the last attempt.
 SEARCH_AGAIN_MIN_S: Final = 0.4
+FAILURES_SHOWN_MAX: Final = 8
 
 
 @dataclass(slots=True)
@@ -53,17 +54,34 @@ class LeaderSearch:
     def learn(self, addresses: Sequence[str]) -> None:
         """Update the list of members, which the client tries in addition to its configured endpoints."""
         self._members = list(addresses)
-        self._order = [address for address in self._order if address in self._endpoints or address in addresses]
-        self._order += [address for address in dict.fromkeys(addresses) if address not in self._order]
+        self._update_order()
+
+    def discovered(self, endpoints: list[str], now: float) -> bool:
+        """Replace the endpoints. Returns whether there is a new one, which is then due immediately."""
+        before, self._endpoints = set(self._order), endpoints
+        self._update_order()
+        new = [address for address in self._order if address not in before]
+        if new:
+            self._order = [*new, *(address for address in self._order if address in before)]
+            self._try_all(now)
+        return bool(new)
+
+    def _update_order(self) -> None:
+        """Add the new addresses, and forget those that are neither endpoints nor members any more."""
+        wanted = dict.fromkeys([*self._members, *self._endpoints])
+        self._order = list(dict.fromkeys([*(address for address in self._order if address in wanted), *wanted]))
+        self._failures = {address: failure for address, failure in self._failures.items() if address in wanted}
+        self._node_at = {address: node_id for address, node_id in self._node_at.items() if address in wanted}
 
     def begin(self, now: float, lost: str = "") -> None:
         """Start a new search. ``lost`` is the address of the leader that was just lost, if any.
 
-        That address is tried after the other known nodes, and addresses that have only ever failed are tried last.
+        That address is tried after the other members, and addresses that have only ever failed are tried last. Members
+        come before spares, because they are the first to learn of a new leader.
         """
         self._began = now
         self._leader = ""
-        self._order.sort(key=lambda address: (self._never_reached(address), address == lost))
+        self._order.sort(key=lambda address: (self._never_reached(address), address == lost, self._is_spare(address)))
         self._try_all(now)
 
     def shorten_backoff(self, now: float) -> bool:
@@ -80,6 +98,9 @@ class LeaderSearch:
     def _try_all(self, at: float) -> None:
         self._untried = len(self._order)
         self._next_at = at
+
+    def _is_spare(self, address: str) -> bool:
+        return self._node_at.get(address, address) not in self._members
 
     def _never_reached(self, address: str) -> bool:
         return address in self._failures and address not in self._node_at
@@ -161,8 +182,9 @@ class LeaderSearch:
         kinds = {failure.kind if (failure := self._failures.get(address)) else None for address in self._endpoints}
         return kinds.pop() if len(kinds) == 1 else None
 
-    def failure_info(self, connected: str, leading: bool) -> FailureInfo:
+    def failure_info(self, connected: str, leading: bool, problem: str = "") -> FailureInfo:
+        """Describe the failures. ``problem`` is a cause that the connector knows of."""
         if leading:
             return FailureInfo(f"{connected} did not respond")
         parts = [f"{address}: {failure.text}" for address, failure in sorted(dict(self._failures).items())]
-        return FailureInfo("; ".join(parts), self.all_failed_with())
+        return FailureInfo("; ".join(filter(None, [problem, *parts[:FAILURES_SHOWN_MAX]])), self.all_failed_with())

@@ -65,7 +65,7 @@ class Backends:
         if self._open_backend is None and self._per_process.peek() is None:
             raise UsageError(
                 f"{about}: a local coordinator keeps its leases in memory, so a forked child cannot use it",
-                "to share leases between processes, use tenure.connect or tenure.cluster.join_or_connect",
+                "to share leases between processes, use tenure.connect or tenure.join",
             )
 
     def close(self) -> Backend | None:
@@ -73,6 +73,11 @@ class Backends:
         with self._per_process.lock:
             self._closed = True
             return self._per_process.peek()
+
+    def announce_close(self) -> None:
+        """Tell this process's backend, if it has one, that the application has started to shut down."""
+        if (backend := self._per_process.peek()) is not None:
+            backend.shutdown.announce()
 
     def reopen(self) -> None:
         """Undo ``close``, so that the next call opens a new backend."""

@@ -359,6 +359,9 @@ class Backend(ABC):
     def members(self, timeout_s: float) -> Call[tuple[MemberInfo, ...]]:
         raise self._unsupported("members")
 
+    def resize(self, voters: object, timeout_s: float) -> Call[None]:
+        raise self._unsupported("members")
+
     def change_members(self, node_id: object, add: bool, timeout_s: float) -> Call[None]:
         raise self._unsupported("members")
 
@@ -464,6 +467,7 @@ class Backend(ABC):
         """
         waiter = ThreadWaiter()
         try:
+            self._announce_close(limit_s)
             limit_s = without_loop(self._finish_jobs(limit_s, blocking=True))
             if self.shutdown.begin(limit_s, lambda: waiter.finish(None)):
                 waiter.wait_for(self.shutdown.longest_s(limit_s) + CLOSE_GRACE_S)
@@ -475,6 +479,7 @@ class Backend(ABC):
     async def close_async(self, limit_s: float | None) -> None:
         """The asyncio version of ``close``."""
         try:
+            self._announce_close(limit_s)
             limit_s = await self._finish_jobs(limit_s, blocking=False)
             waiter = TaskWaiter()
             if self.shutdown.begin(limit_s, lambda: waiter.finish(None)):
@@ -483,6 +488,10 @@ class Backend(ABC):
             self.close_soon(limit_s)
             raise
         self.shutdown.end()
+
+    def _announce_close(self, limit_s: float | None) -> None:
+        if limit_s != 0:
+            self.shutdown.announce()
 
     def close_soon(self, limit_s: float | None) -> None:
         """Close the backend in the background, without letting its jobs finish first."""

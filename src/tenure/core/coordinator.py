@@ -197,7 +197,10 @@ class BaseCoordinator(CandidateApi):
     def ready(self, *, timeout: arguments.Seconds | None = None) -> bool:
         """Return whether the backend can currently grant leases, according to the server this client is connected to.
 
-        This is meant for readiness probes. Raises the same errors as ``state``.
+        This is meant for readiness probes. After ``join``, it also stays False until the replica has taken its place:
+        it votes if it is a member, and no replacement of a voter is pending. That paces a rollout.
+
+        Raises the same errors as ``state``.
         """
         backend, timeout_s = self._open("ready", timeout)
         return self._run(backend.ready(timeout_s))
@@ -274,7 +277,7 @@ class BaseCoordinator(CandidateApi):
 
     @property
     def members(self) -> GroupMembers:
-        """Lists, adds and removes members of the Raft group."""
+        """Lists and changes the members of the Raft group."""
         return GroupMembers(self._backends)
 
     def transfer_leadership(self, to: str | None = None, *, timeout: arguments.Seconds | None = None) -> None:
@@ -301,7 +304,8 @@ class BaseCoordinator(CandidateApi):
         the call is interrupted or cancelled, closing continues in the background without waiting for jobs.
 
         If this process runs a Raft node that the other nodes need for their quorum, the node keeps running until they
-        have finished their work, for at most the ``drain_timeout`` passed to ``join``. ``limit=0`` skips that wait.
+        have finished their work. A voter of a managed group hands its vote to a spare. Both take at most the
+        ``drain_timeout`` passed to ``join``, and ``limit=0`` skips them.
 
         Args:
             limit: the total time for runs and lease holders to finish, in seconds (0 to 1 day), instead of the 30 and 5
@@ -322,6 +326,10 @@ class BaseCoordinator(CandidateApi):
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.close()
+
+    def _stop_new_runs(self) -> None:
+        """Let an embedded node hand over its vote while ``serve`` is closing the other services."""
+        self._backends.announce_close()
 
     def _close_soon(self, limit_s: float) -> None:
         if backend := self._backends.close():
@@ -453,6 +461,9 @@ class AsyncBaseCoordinator(AsyncCandidateApi):
         limit_s = None if limit is None else arguments.limit_s(limit, "limit")
         if backend := self._backends.close():
             await backend.close_async(limit_s)
+
+    def _stop_new_runs(self) -> None:
+        self._blocking._stop_new_runs()
 
     async def __aenter__(self: AsyncSelf) -> AsyncSelf:
         self._backends.check_open("async with")

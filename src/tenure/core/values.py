@@ -168,6 +168,7 @@ class ClusterStatus:
         grants_in: seconds until the group starts granting leases again after a restore.
         ephemeral: whether this node keeps its data only in memory.
         format_level: the version of the data format that the group writes.
+        voters: the number of voters that a managed group keeps, or 0 for a static group.
     """
 
     cluster_id: str
@@ -183,6 +184,7 @@ class ClusterStatus:
     grants_in: float = 0.0
     ephemeral: bool = False
     format_level: int = 1
+    voters: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,12 +193,14 @@ class MemberInfo:
 
     Attributes:
         node_id: the member's advertised address.
-        role: ``"leader"``, ``"follower"``, ``"joining"`` or ``"leaving"``. The last two do not count toward the quorum.
+        role: ``"leader"``, ``"follower"``, ``"joining"``, ``"leaving"`` or ``"spare"``. The last three do not count
+            toward the quorum.
         voter: whether the member counts toward the quorum. A member that lost its data only counts again once it has
             caught up.
         connected: whether the Raft leader is connected to the member.
         match_index: the last index up to which the member's log is known to match the leader's.
         lag: how many log entries the member is behind.
+        zone: in a managed group, the member's zone.
     """
 
     node_id: str
@@ -205,6 +209,7 @@ class MemberInfo:
     connected: bool
     match_index: int
     lag: int
+    zone: str = ""
 
 
 EventKind = Literal["granted", "extended", "released", "expired", "revoked", "vacated"]

@@ -288,6 +288,7 @@ class Application(ABC):
                     leading.append(asyncio.create_task(leader.lead(self.coordinator.aio), name=f"tenure {name}"))
             yield
         finally:
+            self.coordinator._stop_new_runs()
             for job in jobs:
                 job._stop_new_runs()
             for task in leading:

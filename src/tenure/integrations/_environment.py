@@ -70,10 +70,7 @@ def connect_as_configured(settings: Settings, role: str = "client") -> Coordinat
         if not isinstance(opened, Coordinator):
             if inspect.iscoroutine(opened):
                 opened.close()
-            hint = (
-                "use a synchronous function that returns the result of tenure.connect, tenure.join or "
-                "tenure.cluster.join_or_connect"
-            )
+            hint = "use a synchronous function that returns the result of tenure.connect or tenure.join"
             raise UsageError(f"the connect function must return a Coordinator, got {type(opened).__name__}", hint)
         return opened
     parser = Parser(prog="tenure")

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tenure.cluster._table import LeaseTable
+from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.codec import frame, pack, unpack, unpack_stream
 from tenure.cluster.protocol.codes import Op, Push, Status
@@ -158,7 +159,7 @@ class ServerEnd:
             self.cluster.conns.remove(self)
 
 
-class FakeConnector:
+class FakeConnector(Connector):
     """A ``Connector`` that connects to a ``FakeCluster``."""
 
     def __init__(self, cluster: FakeCluster, endpoints: list[str]) -> None:
@@ -334,7 +335,7 @@ class FakeCluster:
             answer = [int(Status.NOT_LEADER), self.leader, 0]
         elif request.epoch != self.epoch:
             answer = [int(Status.STALE_EPOCH), self.epoch]
-        elif code == Op.MEMBERS:
+        elif code in (Op.MEMBERS, Op.REPLICAS):
             answer = [0, {"members": [self._member(address) for address in self.addresses]}]
         elif code == Op.WAIT:
             self.waiting.append(Waiting(request, self.env.clock() + op[1] / 1000, fate.late_s))

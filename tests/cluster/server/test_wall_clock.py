@@ -75,10 +75,9 @@ def test_node_with_invalid_wall_clock_stops_with_message(tmp_path: Path) -> None
         env.wall = lambda: wall_s
         errors: list[str] = []
         config = NodeConfig(Address.parse(f"unix:{tmp_path}/node"), single=True, ephemeral=True)
-        node = await Node.start(env, config, errors.append)
+        node = await Node.start(env, config, config.open_storage(env), errors.append)
         try:
-            with pytest.raises(CoordinationError, match="Correct this machine's clock"):
-                await node.ready(10.0)
+            assert "Correct this machine's clock" in str(node.failure)
             return errors, node.server.batcher.serving, bool(node._storage.meta.joined)
         finally:
             node.close()

@@ -52,7 +52,8 @@ class SimNode:
         if self.up or self in self.world.removed:
             return
         life = self.host.life
-        node = await Node.start(self.host.env(), self.config, self._stopped_itself)
+        env = self.host.env()
+        node = await Node.start(env, self.config, self.config.open_storage(env), self._stopped_itself)
         if life != self.host.life:
             # The host crashed while the node was starting.
             return

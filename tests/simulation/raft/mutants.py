@@ -57,10 +57,10 @@ setattr(ForgetsItsVote, CALLED_METHODS["save_term"], ForgetsItsVote.save_term)
 class SeveralAtOnce(MemberChanges):
     """Disables ``one_change_at_a_time`` and forgets each change once it is appended, so that changes overlap."""
 
-    def request(self, add: bool, node_id: str, request: bytes, settled: Any) -> None:
+    def request(self, add: bool, node_id: str, request: bytes, settled: Any, replaces: str = "") -> None:
         if self.current is not None and self.current.index:
             self.current = None
-        super().request(add, node_id, request, settled)
+        super().request(add, node_id, request, settled, replaces)
 
     def _is_uncommitted(self) -> bool:
         return False

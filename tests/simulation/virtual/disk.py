@@ -290,6 +290,11 @@ class _Mount:
         if ends:
             self._drive.crash()
 
+    def empty_subdirectory(self, name: str) -> None:
+        for each in self.listdir():
+            if each.startswith(f"{name}/"):
+                self.remove(each)
+
     def sync_directory(self) -> None:
         try:
             ends = self._drive.call(self, "syncdir", "")

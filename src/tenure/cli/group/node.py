@@ -8,6 +8,7 @@ import signal
 from typing import TYPE_CHECKING
 
 from tenure._options import (
+    DISCOVER,
     LOG_FORMAT,
     SECRET_FILE,
     TLS,
@@ -30,15 +31,23 @@ if TYPE_CHECKING:
 OWN_DESCRIPTORS = 256
 
 DESCRIPTION = """
-Run one node of a Raft group. Start a node for each address in --peers, usually three. All of them
-must be running for the group to form the first time; after that, a majority is enough. SIGTERM or
-SIGINT shuts the node down cleanly.
+Run one node of a Raft group. SIGTERM or SIGINT shuts the node down cleanly.
+
+With --discover, start at least three nodes with the same options. They form a group, and any
+further nodes are spares that replace dead voters. A voter hands its vote to a spare before it exits;
+a second signal skips that.
+
+With --peers, start a node for each address in the list, usually three. All of them must be running
+for the group to form the first time; after that, a majority is enough.
 
 If other machines can reach a node, the node and every client need --secret-file or the three
 --tls-* options. A secret only authenticates the handshake, while TLS protects all traffic.
 """
 EXAMPLE = """
-example (run each line in a separate terminal):
+example (the same line on every machine; the DNS name lists them all):
+  {prog} node --listen 0.0.0.0:7101 --discover shop:7101 --secret-file node.secrets
+
+example on one machine (run each line in a separate terminal):
   {prog} node --listen 127.0.0.1:7101 --peers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
   {prog} node --listen 127.0.0.1:7102 --peers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
   {prog} node --listen 127.0.0.1:7103 --peers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
@@ -52,6 +61,14 @@ OPTIONS = (
         addresses,
         (),
         metavar="LIST",
+    ),
+    DISCOVER,
+    Option("--voters", "number of voters in a new group with --discover", int, 3, choices=("3", "5", "7")),
+    Option("--replace-after", "seconds until a spare replaces a silent voter", seconds(1, 86_400), 30.0, metavar="S"),
+    Option("--zone", "failure domain, over which new voters are spread (default: this host)", str, metavar="NAME"),
+    Option("--cluster-id", "use only the group with this id, and never form a new one", str, metavar="ID"),
+    Option(
+        "--drain-timeout", "seconds to wait at exit for a spare to take over", seconds(0, 86_400), 20.0, metavar="S"
     ),
     Option("--single", "run a single-node Raft group, which has no failover"),
     Option(
@@ -99,6 +116,8 @@ def declare(parser: Parser) -> None:
 
 def read_config(args: argparse.Namespace) -> NodeConfig:
     """Build the node's configuration from the options. Raises UsageError if the options conflict."""
+    from tenure.cluster.embedded import parse_cluster_id, parse_zone
+    from tenure.cluster.net.discovery import parse_discover
     from tenure.cluster.net.secrets import NO_SECRETS
     from tenure.cluster.node import NodeConfig
     from tenure.cluster.protocol.limits import HEARTBEAT_S
@@ -121,6 +140,11 @@ def read_config(args: argparse.Namespace) -> NodeConfig:
         election_min_s=args.election_timeout,
         election_max_s=2 * args.election_timeout,
         metrics=args.metrics,
+        discover=None if args.discover is None else parse_discover(args.discover),
+        voters=args.voters,
+        replace_after_s=args.replace_after,
+        zone=parse_zone(args.zone),
+        cluster_id=parse_cluster_id(args.cluster_id),
         metrics_names=args.metrics_names,
         # Send several heartbeats per election timeout, so that one late heartbeat does not trigger an election.
         heartbeat_s=min(HEARTBEAT_S, args.election_timeout / 4),
@@ -136,25 +160,25 @@ def execute(args: argparse.Namespace) -> int:
     allow_descriptors(CONNECTIONS_MAX + UNAUTHENTICATED_MAX + OWN_DESCRIPTORS)
     loop = new_loop()
     try:
-        loop.run_until_complete(_serve(loop, config))
+        loop.run_until_complete(_serve(loop, config, args.drain_timeout))
     finally:
         loop.close()
     return 0
 
 
-async def _serve(loop: asyncio.AbstractEventLoop, config: NodeConfig) -> None:
+async def _serve(loop: asyncio.AbstractEventLoop, config: NodeConfig, drain_s: float) -> None:
     from tenure.cluster.embedded import run_node
 
-    stop = asyncio.Event()
+    stops: asyncio.Queue[None] = asyncio.Queue()
     for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
+        loop.add_signal_handler(number, stops.put_nowait, None)
 
     def ready() -> None:
         # Write in the background, so that a full disk or a blocked stdout cannot stall the node.
         BackgroundWriter("stdout").write(f"tenure: node {config.listen} is ready\n")
 
     try:
-        await run_node(config, stop, ready)
+        await run_node(config, drain_s, stops, ready)
     finally:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.remove_signal_handler(number)

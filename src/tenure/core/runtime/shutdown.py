@@ -25,6 +25,9 @@ class Drain(Protocol):
 
     timeout_s: float
 
+    def begin(self) -> None:
+        """Called on the I/O thread, possibly several times, as soon as the application starts to shut down."""
+
     def finished(self) -> bool:
         """Return whether the backend may stop. Polled on the I/O thread once the backend's own work has finished."""
 
@@ -66,6 +69,11 @@ class Shutdown(ExitHook):
         """Return the maximum number of seconds that closing with this limit can take."""
         drain = self.drain
         return limit_s + FLUSH_S + (drain.timeout_s if drain is not None and limit_s else 0.0)
+
+    def announce(self) -> None:
+        """Let the drain start, while the application is still finishing its work."""
+        if (drain := self.drain) is not None and self.alive():
+            self._loop.post(drain.begin)
 
     def begin(self, limit_s: float, done: Callable[[], object], *, notify_holders: bool = True) -> bool:
         """Start closing, and call ``done`` on the I/O thread afterwards. Returns False if already stopped.

@@ -1,0 +1,138 @@
+"""Requests to one particular node. The other clients in this package always follow the Raft leader."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+from tenure.cluster.client.link.connector import Connector
+from tenure.cluster.platform.ports import Connection, Env, Hello
+from tenure.cluster.protocol.codec import frame, pack, unpack
+from tenure.cluster.protocol.codes import Op
+from tenure.core.errors import CoordinationError
+
+LINK_ERRORS: Final = (OSError, asyncio.TimeoutError, CoordinationError)
+"""What opening or using a ``DirectLink`` can raise."""
+
+_LENGTH_BYTES: Final = 4
+
+NodeAnswers = dict[str, dict[str, Any] | Exception]
+"""The STATUS reply of each address, or the reason why there is none."""
+
+
+class DirectLink:
+    """A connection that carries one request at a time.
+
+    Attributes:
+        on_news: called when the node pushes a message, and when the connection closes.
+    """
+
+    def __init__(self, env: Env, connection: Connection, address: str, epoch: int) -> None:
+        self._env = env
+        self._connection = connection
+        self.address = address
+        self._epoch = epoch
+        self._number = 0
+        self._received = bytearray()
+        self._reply: asyncio.Future[list[Any]] | None = None
+        self.on_news: Callable[[], object] = lambda: None
+        connection.on_closed, connection.on_data = self._closed, self._read
+
+    @classmethod
+    async def open(cls, env: Env, connector: Connector, address: str, hello: Hello) -> DirectLink:
+        connection, welcome = await connector.open(env, address, hello)
+        return cls(env, connection, address, welcome.epoch)
+
+    @property
+    def is_open(self) -> bool:
+        return self._connection.reason is None
+
+    def send(self, *operation: Any) -> None:
+        """Send a request, and ignore its reply."""
+        self._connection.write(frame(pack((1, self._epoch, (int(operation[0]), *operation[1:])))))
+
+    async def call(self, timeout_s: float, *operation: Any) -> list[Any]:
+        """Send a request and return its reply. If there is none in time, close the link and raise ConnectionError."""
+        if not self.is_open:
+            raise ConnectionError(self._connection.reason)
+        self._number = max(self._number, 1) + 1
+        self._reply = asyncio.get_running_loop().create_future()
+        self._connection.write(frame(pack((self._number, self._epoch, (int(operation[0]), *operation[1:])))))
+        timer = self._env.call_later(timeout_s, self.close, f"no response within {timeout_s:g} s")
+        try:
+            return await self._reply
+        finally:
+            timer.cancel()
+
+    def close(self, reason: str = "") -> None:
+        self._connection.close(reason)
+
+    def _read(self, data: bytes) -> None:
+        received = self._received
+        received.extend(data)
+        while len(received) >= (end := _LENGTH_BYTES + int.from_bytes(received[:_LENGTH_BYTES], "big")):
+            try:
+                number, reply, *_ = unpack(bytes(received[_LENGTH_BYTES:end]))
+            except (ValueError, TypeError):
+                self.close("protocol error: malformed reply")
+                return
+            del received[:end]
+            if not number:
+                self.on_news()
+            elif number == self._number and self._reply is not None and not self._reply.done():
+                self._reply.set_result(reply)
+
+    def _closed(self, reason: str) -> None:
+        if self._reply is not None and not self._reply.done():
+            self._reply.set_exception(ConnectionError(reason))
+        self.on_news()
+
+
+async def call_node(
+    env: Env, connector: Connector, role: str, name: str, address: str, timeout_s: float, *operation: Any
+) -> list[Any]:
+    """Connect as ``name``, send one request, and return its reply. Raises one of ``LINK_ERRORS``."""
+    link = await DirectLink.open(env, connector, address, Hello(role, name, env.entropy(16)))
+    try:
+        return await link.call(timeout_s, *operation)
+    finally:
+        link.close()
+
+
+async def ask_nodes(
+    env: Env,
+    connector: Connector,
+    role: str,
+    name: str,
+    addresses: Iterable[str],
+    timeout_s: float,
+    enough: Callable[[dict[str, Any]], bool] = lambda status: False,
+) -> NodeAnswers:
+    """Ask several nodes for their status at once. An answer for which ``enough`` is true ends the wait for the others.
+
+    Each status gets an extra key, ``clock_ahead_s``: the seconds by which the node's wall clock is ahead of this one.
+    """
+    answers: NodeAnswers = {}
+    wanted = list(dict.fromkeys(addresses))
+    finished = asyncio.Event()
+
+    async def ask(address: str) -> None:
+        try:
+            _, status = await call_node(env, connector, role, name, address, timeout_s, Op.STATUS)
+            answers[address] = {**status, "clock_ahead_s": status["wall_ms"] / 1000 - env.wall()}
+            if enough(status):
+                finished.set()
+        except (*LINK_ERRORS, ValueError, TypeError, KeyError) as error:
+            answers[address] = error
+        if len(answers) == len(wanted):
+            finished.set()
+
+    tasks = [env.spawn(ask(address), f"tenure-status {address}") for address in wanted]
+    try:
+        if tasks:
+            await finished.wait()
+    finally:
+        for task in tasks:
+            task.cancel()
+    return {address: answers[address] for address in wanted if address in answers}

@@ -1,0 +1,348 @@
+"""Carries out the policy on the Raft leader, and answers the replicas' offers.
+
+Everything here is soft state. A new leader starts with none, and relearns it from the next round of offers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import Any, Final
+
+from tenure.cluster.group import policy
+from tenure.cluster.group.messages import GroupView, Offer, read_message, voting_members
+from tenure.cluster.group.policy import GroupState, Spare, Step, Voter
+from tenure.cluster.node import Node
+from tenure.cluster.platform.ports import ChangeOutcome, Connection, Env
+from tenure.cluster.protocol.codec import unpack
+from tenure.cluster.protocol.codes import Op, Status
+from tenure.cluster.protocol.limits import VOTER_COUNTS
+from tenure.cluster.server import replies
+from tenure.cluster.server.context import TICK, Responder
+from tenure.cluster.server.handlers import change_group
+from tenure.core.runtime import logs
+from tenure.core.runtime.env import Timer
+
+logger = logs.Logger(__name__)
+
+REVIEW_S: Final = 0.25
+"""The longest interval between two reviews of the group."""
+REVIEW_SOON_S: Final = 0.02
+OFFER_EXPIRY_S: Final = 3.0
+RETRY_S: Final = 0.5
+"""The pause after a step has failed."""
+PASS_OVER_S: Final = 30.0
+"""A spare that failed to catch up is only chosen again after this long, unless there is no other."""
+
+_GROUP_FIELDS: Final = (
+    "cluster_id", "term", "leader", "has_quorum", "members", "voters", "commit_index", "cluster_time_ms",
+    "grants_in_ms", "format_level",
+)  # fmt: skip
+
+
+@dataclass(slots=True)
+class _Offered:
+    """A replica's latest offer. ``respond`` is set until the next review has answered it."""
+
+    offer: Offer
+    connection: Connection
+    received_at: float
+    respond: Responder | None
+
+    def is_current(self, now: float) -> bool:
+        return self.connection.reason is None and now - self.received_at < OFFER_EXPIRY_S
+
+
+@dataclass(slots=True)
+class _Progress:
+    """When a voter was last seen to keep up, and the index that it must reach to be seen so again."""
+
+    kept_up_at: float
+    next_index: int = 0
+
+
+class Manager:
+    """Manages the group during one of this node's terms as the leader. Use ``manage`` to install it."""
+
+    def __init__(self, env: Env, node: Node, replace_after_s: float, silence_s: float) -> None:
+        self._env = env
+        self._server, self._raft = node.server, node.raft
+        self._replace_after_s = replace_after_s
+        self._silence_s = silence_s
+        self.term = node.raft.term
+        self._began = env.clock()
+        self._offers: dict[str, _Offered] = {}
+        self._progress: dict[str, _Progress] = {}
+        self._failed_at: dict[str, float] = {}
+        self._evictions: dict[str, Responder] = {}
+        self._step: Step | None = None
+        self._retry_at = -inf
+        self._dominant_zone = ""
+        self._timer: Timer | None = None
+        self._review_at = inf
+
+    # Requests.
+
+    def offer(self, connection: Connection, operation: list[Any], respond: Responder) -> None:
+        if connection.hello.role != "replica":
+            respond(replies.bad_request("offering to vote requires the peer secret"))
+            return
+        try:
+            offer = read_message(Offer, unpack(operation[1]))
+        except ValueError as error:
+            respond(replies.bad_request(str(error)))
+            return
+        if offer.cluster_id not in (b"", self._server.table.cluster_id):
+            respond(replies.refused("this is the leader of another Raft group", "", again=True))
+            return
+        address = connection.hello.node_id
+        before = self._offers.get(address)
+        self._offers[address] = _Offered(offer, connection, self._env.clock(), respond)
+        self._review_within(REVIEW_S if before is not None and before.offer == offer else REVIEW_SOON_S)
+
+    def list_replicas(self, connection: Connection, operation: list[Any], respond: Responder) -> None:
+        status, now = self._server.status(), self._env.clock()
+        rows = {row["node_id"]: row for row in status["members"]}
+        for address, offered in self._offers.items():
+            if address not in rows and offered.is_current(now) and status["voters"]:
+                rows[address] = {
+                    "node_id": address, "role": "spare", "voter": False, "connected": True, "match_index": 0, "lag": 0,
+                    "level": offered.connection.hello.level,
+                }  # fmt: skip
+            if address in rows:
+                rows[address]["zone"] = offered.offer.zone
+        respond(replies.encode(Status.OK, {**status, "members": [rows[address] for address in sorted(rows)]}))
+
+    def resize(self, connection: Connection, operation: list[Any], respond: Responder) -> None:
+        voters = operation[1]
+        if connection.hello.role != "admin":
+            respond(replies.bad_request("changing the Raft group requires the admin role"))
+        elif not self._raft.status()["voters"]:
+            respond(replies.refused("this Raft group is static", "use 'members add' or 'members remove'", again=False))
+        elif voters not in VOTER_COUNTS:
+            respond(replies.refused(f"a Raft group cannot have {voters} voters", "choose 3, 5 or 7", again=False))
+        elif self._raft.resize(voters):
+            logger.info("group.resized voters=%d by=%s", voters, connection.hello.node_id)
+            # The new number is committed once any later entry is.
+            self._server.batcher.submit(TICK, respond)
+            self._review_within(REVIEW_SOON_S)
+        else:
+            respond(replies.UNSURE)
+
+    def change_members(self, connection: Connection, operation: list[Any], respond: Responder) -> None:
+        status, hello, address = self._raft.status(), connection.hello, operation[1]
+        is_voter = address in voting_members(status)
+        if not status["voters"] or hello.role != "admin" or (operation[0] == Op.MEMBER_REMOVE and not is_voter):
+            if reply := change_group(self._raft, hello.role, hello.node_id, operation, respond):
+                respond(reply)
+        elif operation[0] == Op.MEMBER_ADD:
+            hint = "start the replica with the same discover=, and use 'members resize' if you want more voters"
+            respond(replies.refused("a managed Raft group chooses its own voters", hint, again=False))
+        else:
+            logger.info("cluster.change_requested operation=MEMBER_REMOVE member=%s by=%s", address, hello.node_id)
+            self._evictions.pop(address, lambda reply: None)(replies.UNSURE)
+            self._evictions[address] = respond
+            self._review_within(REVIEW_SOON_S)
+
+    # Reviewing the group.
+
+    def _review_within(self, delay_s: float) -> None:
+        at = self._env.clock() + delay_s
+        if at < self._review_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._review_at, self._timer = at, self._env.call_later(delay_s, self._review)
+
+    def _review(self) -> None:
+        self._review_at, self._timer = inf, None
+        if not self._server.batcher.serving or self._raft.term != self.term:
+            self._step_down()
+            return
+        status, now = self._server.status(), self._env.clock()
+        members = voting_members(status)
+        # A member's last offer is kept, because it tells whether that member closed.
+        self._offers = {
+            address: offered
+            for address, offered in self._offers.items()
+            if offered.respond is not None or offered.is_current(now) or address in members
+        }
+        current = {address: each.offer for address, each in self._offers.items() if each.is_current(now)}
+        spares = self._spares(status, current)
+        group = GroupState(
+            self._voters(status, members, current, now), self._without_failed(spares, now), self._raft.node_id,
+            now - self._began, status["voters"], self._replace_after_s,
+        )  # fmt: skip
+        if group.target:
+            self._settle_evictions(group)
+            self._act(group, status, current)
+            self._warn_about_zones(group)
+            self._review_within(REVIEW_S)
+        self._answer(group, status, current)
+
+    def _step_down(self) -> None:
+        for offered in self._offers.values():
+            if offered.respond is not None:
+                offered.respond(self._server.not_leader())
+        for respond in self._evictions.values():
+            respond(replies.UNSURE)
+        self._offers, self._evictions = {}, {}
+
+    def _spares(self, status: dict[str, Any], current: dict[str, Offer]) -> list[Spare]:
+        return [
+            Spare(address, offer.zone, offer.started_at)
+            for address, offer in current.items()
+            if offer.cluster_id and offer.closing_s < 0 and not offer.data_of and not offer.passive
+            if self._offers[address].connection.hello.level >= status["format_level"]
+            if not self._raft.involves(address)
+        ]
+
+    def _without_failed(self, spares: list[Spare], now: float) -> list[Spare]:
+        self._failed_at = {address: at for address, at in self._failed_at.items() if now - at < PASS_OVER_S}
+        untried = [spare for spare in spares if spare.address not in self._failed_at]
+        return untried or sorted(spares, key=lambda spare: self._failed_at[spare.address])[:1]
+
+    def _voters(self, status: dict[str, Any], members: list[str], current: dict[str, Offer], now: float) -> list[Voter]:
+        silent = self._silent_members(status, members, now)
+        stranded = {offer.data_of for offer in current.values() if offer.passive and offer.closing_s < 0}
+        voters = []
+        for address in members:
+            offered = self._offers.get(address)
+            offer = Offer() if offered is None else offered.offer
+            closing_s = None if offered is None or offer.closing_s < 0 else offer.closing_s + now - offered.received_at
+            can_lead = address in current and all(other in silent or other not in members for other in offer.unreached)
+            voters.append(
+                Voter(
+                    address, offer.zone, offer.started_at, silent.get(address),
+                    inf if address in self._evictions else closing_s, can_lead, address in stranded,
+                )
+            )  # fmt: skip
+        return voters
+
+    def _silent_members(self, status: dict[str, Any], members: list[str], now: float) -> dict[str, float]:
+        """Return the seconds since each member that does not keep up last did.
+
+        Responding is not enough, because a node with a full or hanging disk does that too.
+        """
+        silent, before, self._progress = {}, self._progress, {}
+        for row in status["members"]:
+            address = row["node_id"]
+            if address in members and address != self._raft.node_id:
+                heard_at = now - self._raft.silent_s(address)
+                progress = self._progress[address] = before.get(address) or _Progress(heard_at)
+                if row["voter"] and row["match_index"] >= progress.next_index:
+                    progress.kept_up_at, progress.next_index = heard_at, status["commit_index"]
+                if not (row["voter"] and row["connected"]) or now - progress.kept_up_at > self._silence_s:
+                    silent[address] = now - progress.kept_up_at
+        return silent
+
+    def _settle_evictions(self, group: GroupState) -> None:
+        can_replace = group.spares or self._step is not None or len(group.voters) > group.target
+        for address in list(self._evictions):
+            if not self._raft.involves(address):
+                self._failed_at[address] = self._env.clock()
+                self._evictions.pop(address)(replies.OK)
+            elif not can_replace and group.leading_s >= policy.SETTLE_S:
+                text, hint = f"there is no spare to replace {address}", "start another replica, and try again"
+                self._evictions.pop(address)(replies.refused(text, hint, again=True))
+
+    def _act(self, group: GroupState, status: dict[str, Any], current: dict[str, Offer]) -> None:
+        if self._step is not None:
+            self._cancel_if_withdrawn(self._step, status, current)
+            return
+        step = policy.next_step(group)
+        if step is None or self._env.clock() < self._retry_at:
+            return
+        if self._evictions and not group.spares and len(group.voters) <= group.target:
+            # Do not give up the leadership for a request that is about to be refused.
+            return
+        self._step = step
+        logger.info("group.step action=%s replica=%s reason=%s", step.action, step.address, step.reason)
+        settled = partial(self._step_ended, step)
+        if step.action == "transfer":
+            self._raft.transfer_leadership(step.address, settled)
+        else:
+            self._raft.change_members(step.action == "add", step.address, self._env.entropy(16), settled, step.replaces)
+
+    def _cancel_if_withdrawn(self, step: Step, status: dict[str, Any], current: dict[str, Offer]) -> None:
+        """Stop waiting for a spare that is closing or gone, because it blocks all other changes."""
+        offer = current.get(step.address)
+        connected = any(row["node_id"] == step.address and row["connected"] for row in status["members"])
+        if step.action == "add" and (not connected if offer is None else offer.closing_s >= 0):
+            self._raft.cancel_change(f"{step.address} no longer offers to vote")
+
+    def _step_ended(self, step: Step, outcome: ChangeOutcome) -> None:
+        self._step, now = None, self._env.clock()
+        if outcome.kind == "refused":
+            logger.warning("group.step_failed action=%s replica=%s reason=%s", step.action, step.address, outcome.text)
+            self._retry_at = now + RETRY_S
+            if step.action == "add":
+                self._failed_at[step.address] = now
+        self._review_within(REVIEW_SOON_S)
+
+    def _warn_about_zones(self, group: GroupState) -> None:
+        if len(group.voters) == group.target and all(voter.is_staying and voter.can_lead for voter in group.voters):
+            zone, before = policy.dominant_zone([voter.zone for voter in group.voters]), self._dominant_zone
+            self._dominant_zone = zone
+            if zone and zone != before:
+                logger.warning(
+                    "group.zone_has_majority zone=%s hint=if this host or zone fails, the group loses its quorum; "
+                    "spread the replicas, and move a vote with 'members remove'",
+                    zone,
+                )
+
+    def _answer(self, group: GroupState, status: dict[str, Any], current: dict[str, Offer]) -> None:
+        unsettled = group.leading_s < policy.SETTLE_S
+        can_replace = bool(group.spares) or any(voter.stranded for voter in group.voters)
+        in_progress = self._step is not None or 0 < group.target < len(group.voters)
+        # A voter that has not reported to a new leader yet may be closing.
+        healthy = [voter.is_staying and (voter.address in current or not unsettled) for voter in group.voters]
+        changing = in_progress or (can_replace and group.target > sum(healthy))
+        has_successor = any(voter.is_staying for voter in group.voters)
+        staying = sum(offer.closing_s < 0 for offer in current.values())
+        shared = {field: status[field] for field in _GROUP_FIELDS}
+        for address, offered in self._offers.items():
+            respond, offered.respond = offered.respond, None
+            if respond is not None:
+                movable = bool(group.spares) or (has_successor and address == group.leader)
+                view = GroupView(
+                    shared, self._is_removed(address, offered.offer, group), changing,
+                    in_progress or unsettled or movable, staying,
+                )  # fmt: skip
+                respond(replies.encode(Status.OK, tuple(view)))
+
+    def _is_removed(self, address: str, offer: Offer, group: GroupState) -> bool:
+        """Return whether the group no longer counts on the data that the replica at ``address`` holds."""
+        if not offer.data_of or not group.target:
+            return False
+        if not self._raft.involves(offer.data_of):
+            return True
+        # Another replica may have taken over that address, and caught up.
+        return offer.data_of != address and any(
+            voter.address == offer.data_of and voter.silent_s is None for voter in group.voters
+        )
+
+
+def manage(env: Env, node: Node, replace_after_s: float, silence_s: float) -> None:
+    """Let a node manage its group whenever it is the leader.
+
+    Args:
+        silence_s: a voter counts as unresponsive once it has not kept up for this long.
+    """
+    manager: Manager | None = None
+
+    def handle(method: Callable[..., None], connection: Connection, operation: list[Any], respond: Responder) -> None:
+        nonlocal manager
+        if manager is None or manager.term != node.raft.term:
+            manager = Manager(env, node, replace_after_s, silence_s)
+        method(manager, connection, operation, respond)
+
+    for code, method in (
+        (Op.OFFER, Manager.offer),
+        (Op.REPLICAS, Manager.list_replicas),
+        (Op.RESIZE, Manager.resize),
+        (Op.MEMBER_ADD, Manager.change_members),
+        (Op.MEMBER_REMOVE, Manager.change_members),
+    ):
+        node.server.handlers[code] = partial(handle, method)

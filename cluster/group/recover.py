@@ -1,0 +1,162 @@
+"""Recovers a Raft group that has lost its majority, by talking to its running survivors.
+
+All survivors first leave the old group durably, so that it cannot commit anything with their help. The one with the
+most recent log then restores its own state as the only member of a new group. The other replicas recognize that group
+as the successor of theirs, set their data aside, and join it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from tenure.cluster.client import replies
+from tenure.cluster.client.link.connector import Connector
+from tenure.cluster.client.link.direct import LINK_ERRORS, ask_nodes, call_node
+from tenure.cluster.group.forming import current_groups
+from tenure.cluster.group.messages import Report, read_message, voting_members
+from tenure.cluster.group.wakeup import sleep
+from tenure.cluster.platform.ports import Env
+from tenure.cluster.protocol.codes import Op, Status
+from tenure.cluster.protocol.limits import PREDECESSORS_MAX
+from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError
+
+STATUS_TIMEOUT_S: Final = 3.0
+QUORUM_FADES_S: Final = 3.0
+"""A node goes on reporting a quorum for a moment after it was lost, so a refusal waits this long."""
+POLL_S: Final = 0.1
+_NAME: Final = "recover"
+_REPEAT_HINT: Final = "run the same command again"
+
+
+@dataclass(frozen=True, slots=True)
+class Survivors:
+    """The running replicas of a group without a quorum.
+
+    Attributes:
+        reports: each replica's report, by an address at which it responds.
+        members: the old group's members, as far as any survivor knows them.
+    """
+
+    reports: dict[str, Report]
+    members: tuple[str, ...]
+
+    @property
+    def holders(self) -> dict[str, Report]:
+        """The replicas that have data, except for those of a group that an earlier recovery replaced."""
+        groups = current_groups(list(self.reports.values()))
+        with_data = {address: report for address, report in self.reports.items() if report.has_data}
+        current = {address: report for address, report in with_data.items() if report.cluster_id in (*groups, b"")}
+        return current or with_data
+
+    @property
+    def source(self) -> str:
+        """The address of the replica that the new group starts from."""
+        reports = self.holders or self.reports
+        return max(reports, key=lambda address: (reports[address].position, reports[address].address))
+
+
+class Recovery:
+    """One run of the command. ``connector`` must have the admin secret."""
+
+    def __init__(self, env: Env, connector: Connector, timeout_s: float) -> None:
+        self._env = env
+        self._connector = connector
+        self._timeout_s = timeout_s
+
+    async def find_survivors(self, addresses: Sequence[str]) -> Survivors:
+        """Find all running replicas, starting from these addresses. Nothing is changed.
+
+        Raises:
+            UsageError: the group has a quorum, has never formed, or the replicas have the data of several groups.
+            Unavailable, AuthenticationError: no replica could be asked.
+        """
+        until = self._env.clock() + QUORUM_FADES_S
+        while True:
+            statuses = await self._explore(addresses)
+            leader = next((status["leader"] for status in statuses.values() if status["has_quorum"]), None)
+            if leader is None:
+                break
+            if self._env.clock() >= until:
+                raise UsageError(
+                    f"the Raft group has a quorum and is led by {leader}, so it needs no recovery",
+                    "see 'tenure status'; nothing was changed",
+                )
+            await sleep(self._env, POLL_S)
+        reports = {address: read_message(Report, status["replica"]) for address, status in statuses.items()}
+        distinct = {report.incarnation: (address, report) for address, report in reports.items()}
+        members = {member for status in statuses.values() for member in voting_members(status)}
+        survivors = Survivors(dict(distinct.values()), tuple(sorted(members)))
+        _check(survivors)
+        return survivors
+
+    async def _explore(self, addresses: Sequence[str]) -> dict[str, dict[str, Any]]:
+        answers: dict[str, Any] = {}
+        while unasked := [address for address in addresses if address not in answers]:
+            answers.update(await ask_nodes(self._env, self._connector, "admin", _NAME, unasked, STATUS_TIMEOUT_S))
+            statuses = {address: answer for address, answer in answers.items() if isinstance(answer, dict)}
+            addresses = [address for status in statuses.values() for address in status["replicas"]]
+        if statuses:
+            return statuses
+        for error in answers.values():
+            if isinstance(error, CoordinationError):
+                raise error
+        reasons = "; ".join(f"{address}: {error}" for address, error in answers.items())
+        raise Unavailable(f"no replica responded ({reasons})", "pass the address of a replica that is running")
+
+    async def run(self, survivors: Survivors, longest_ms: int, progress: Callable[[str], object]) -> dict[str, Any]:
+        """Start a new group from the survivors, and return the status of its leader.
+
+        If no survivor has data, the new group is empty.
+
+        Raises:
+            CoordinationError: the recovery did not finish. It is safe to repeat, and nothing has been lost.
+        """
+        leaving = {address: report for address, report in survivors.reports.items() if report.has_data}
+        leaving = leaving or {survivors.source: survivors.reports[survivors.source]}
+        left = dict(survivors.reports)
+        for address, report in leaving.items():
+            await self._call(address, Op.LEAVE)
+            status = await self._await(address, "leave the old group", lambda status: status["left"])
+            left[address] = read_message(Report, status["replica"])
+            progress(f"{report.address} has left the old group")
+        source = Survivors(left, ()).source
+        earlier = [each for report in left.values() for each in (*report.predecessors, report.cluster_id) if each]
+        predecessors = b"".join(list(dict.fromkeys(earlier))[-PREDECESSORS_MAX:])
+        progress(f"starting the new group from {left[source].address}")
+        (cluster_id,) = await self._call(source, Op.RECOVER, longest_ms, not survivors.holders, predecessors)
+        return await self._await(
+            source, "start the new group", lambda status: status["serving"] and status["cluster_id"] == cluster_id.hex()
+        )
+
+    async def _call(self, address: str, *operation: Any) -> list[Any]:
+        try:
+            reply = await call_node(self._env, self._connector, "admin", _NAME, address, self._timeout_s, *operation)
+        except LINK_ERRORS as error:
+            raise Indeterminate(f"the replica at {address} did not respond: {error}", _REPEAT_HINT) from None
+        if reply[0] == Status.CLOSING:
+            raise Unavailable(f"the replica at {address} is restarting its node", _REPEAT_HINT)
+        if reply[0] != Status.OK:
+            raise replies.refusal(reply, "recover")
+        return reply[1:]
+
+    async def _await(self, address: str, what: str, done: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
+        until = self._env.clock() + self._timeout_s
+        while self._env.clock() < until:
+            status = (await ask_nodes(self._env, self._connector, "admin", _NAME, [address], STATUS_TIMEOUT_S))[address]
+            if isinstance(status, dict) and done(status):
+                return status
+            await sleep(self._env, POLL_S)
+        raise Indeterminate(f"the replica at {address} did not {what} within {self._timeout_s:g} s", _REPEAT_HINT)
+
+
+def _check(survivors: Survivors) -> None:
+    if not any(report.cluster_id or report.has_data for report in survivors.reports.values()):
+        raise UsageError("these replicas have never formed a Raft group", "see 'tenure status' for what they wait for")
+    groups = {report.cluster_id: report.address for report in survivors.holders.values() if report.cluster_id}
+    if len(groups) > 1:
+        raise UsageError(
+            f"the replicas at {' and '.join(groups.values())} have the data of different Raft groups",
+            "stop the replicas whose data you do not want, and run the command again",
+        )

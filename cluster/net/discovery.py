@@ -1,0 +1,103 @@
+"""Turns the ``discover`` setting into the current addresses of a group's replicas."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from tenure.cluster.net.tls import Credentials
+from tenure.cluster.platform.ports import Env
+from tenure.cluster.platform.resolver import is_numeric
+from tenure.core.errors import UsageError
+from tenure.core.runtime import logs
+from tenure.core.runtime.address import Address
+
+logger = logs.Logger(__name__)
+
+LOOKUP_TIMEOUT_S: Final = 2.0
+
+Discover = str | Iterable[str] | Callable[[], Iterable[str]] | None
+"""The type of the ``discover`` argument: ``"name:port"``, several of those, or a function that returns them."""
+DiscoverySource = tuple[Address, ...] | Callable[[], object]
+
+_HINT: Final = 'pass a DNS name and a port, such as "shop:7101", a list of those, or a function that returns a list'
+
+
+def parse_discover(discover: object) -> DiscoverySource:
+    """Validate the ``discover`` argument, without calling it. Raises UsageError."""
+    if callable(discover):
+        if asyncio.iscoroutinefunction(discover):
+            raise UsageError("discover must not be an async function", "it runs in a thread, so it may block")
+        return discover
+    names = _parse_names(discover)
+    if not names:
+        raise UsageError("discover is empty", _HINT)
+    return names
+
+
+def _parse_names(given: object) -> tuple[Address, ...]:
+    if isinstance(given, bytes) or not isinstance(given, Iterable):
+        raise UsageError(f"discover must give a string or a list, got {type(given).__name__}", _HINT)
+    texts = [text for text in given.split(",") if text.strip()] if isinstance(given, str) else given
+    names = tuple(dict.fromkeys(Address.parse(text, what="discover") for text in texts))
+    for name in names:
+        if not name.port:
+            raise UsageError(f"discover needs a TCP port, got {name}", _HINT)
+    return names
+
+
+class Discovery:
+    """Looks up the replicas. When a lookup fails, its last answer stays in use.
+
+    Args:
+        tls: is told to accept certificates for the discovered names, because the replicas are dialed by address.
+        listen_host: the host on which the replicas listen. If it is an IP address, the other IP version is ignored.
+
+    Attributes:
+        addresses: the latest answer.
+        problem: why the latest lookup failed, or an empty string.
+    """
+
+    def __init__(self, source: DiscoverySource, tls: Credentials | None, listen_host: str = "") -> None:
+        self._source = source
+        self._tls = tls
+        self._ipv6 = (":" in listen_host) if is_numeric(listen_host) else None
+        self._answers: dict[Address, list[str]] = {}
+        self.addresses: list[str] = []
+        self.problem = ""
+        self._use(() if callable(source) else source)
+
+    def __str__(self) -> str:
+        return "the discover function" if callable(self._source) else ",".join(map(str, self._source))
+
+    def _use(self, names: tuple[Address, ...]) -> None:
+        self._answers = {name: self._answers.get(name, []) for name in names}
+        if self._tls is not None:
+            self._tls.shared_names = frozenset(name.host for name in names if not is_numeric(name.host))
+
+    async def refresh(self, env: Env) -> None:
+        """Update ``addresses`` and ``problem``."""
+        problems = [await self._call(env, self._source)] if callable(self._source) else []
+        problems += await asyncio.gather(*(self._resolve(env, name) for name in self._answers))
+        self.addresses = list(dict.fromkeys(address for found in self._answers.values() for address in found))
+        problem = next(filter(None, problems), "")
+        if problem and not self.problem:
+            logger.warning("discovery.failed reason=%s known=%d", problem, len(self.addresses))
+        self.problem = problem
+
+    async def _call(self, env: Env, function: Callable[[], object]) -> str:
+        try:
+            self._use(await env.call_blocking(lambda: _parse_names(function())))
+        except Exception as error:
+            return f"the discover function failed: {type(error).__name__}: {error}"
+        return ""
+
+    async def _resolve(self, env: Env, name: Address) -> str:
+        try:
+            hosts = await env.resolve(name.host, LOOKUP_TIMEOUT_S)
+        except OSError as error:
+            return str(error)
+        usable = [host for host in hosts if self._ipv6 in (None, ":" in host)]
+        self._answers[name] = sorted(str(Address(host, name.port)) for host in usable)
+        return "" if usable else f"{name.host} has no IPv{6 if self._ipv6 else 4} address, which listen= requires"

@@ -1,0 +1,186 @@
+"""Lets the processes that use one data directory act as one replica, through three lock files in that directory.
+
+- Every process holds a shared lock on ``lock.replica``, which contains their settings and their ``ReplicaState``. A
+  process that finds it unlocked is the first of a new start of the replica.
+- Every process holds a shared lock on ``lock.successors`` until it starts to close.
+- The process that runs the node holds an exclusive lock on ``lock.node``.
+
+The system releases the locks of a process that dies. An ephemeral replica has no data directory, and keeps these files
+in a temporary one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import tempfile
+from dataclasses import replace
+from typing import Any, Final
+
+from tenure.cluster.group.replica import Processes, ReplicaState
+from tenure.cluster.node import NodeConfig
+from tenure.cluster.platform import machine
+from tenure.cluster.platform.files import LockedFile, create_directory, refuse_interrupted_recovery
+from tenure.cluster.storage.storage import guarded
+from tenure.core.errors import AuthenticationError, CoordinationError, ProtocolError, Unavailable, UsageError
+from tenure.core.runtime import logs
+from tenure.core.runtime.env import process_id
+
+logger = logs.Logger(__name__)
+
+REPLICA: Final = "lock.replica"
+SUCCESSORS: Final = "lock.successors"
+NODE: Final = "lock.node"
+# The file keeps its size, so that rewriting it needs no space on a full disk.
+NOTE_BYTES: Final = 4096
+_TEXT_MAX: Final = 600
+_ERRORS: Final = {
+    kind.__name__: kind for kind in (CoordinationError, UsageError, Unavailable, AuthenticationError, ProtocolError)
+}
+
+
+def shared_directory(config: NodeConfig) -> str:
+    """Return the directory of the lock files, which does not exist until ``ReplicaFiles`` creates it."""
+    if not config.ephemeral:
+        return config.directory
+    # Containers may share the temporary directory although each has its own ports.
+    name = hashlib.sha256(f"{config.listen} {machine.network_namespace()}".encode()).hexdigest()[:16]
+    return os.path.join(tempfile.gettempdir(), f"tenure-{os.getuid()}-{name}")
+
+
+def _settings(config: NodeConfig) -> dict[str, str]:
+    """Return a digest of each setting that the processes of a replica must agree on."""
+    discover = "a function" if callable(config.discover) else config.discover
+    settings = {
+        "listen": config.listen, "advertise": config.address, "peers": sorted(config.peers), "single": config.single,
+        "discover": discover, "voters": config.voters, "replace_after": config.replace_after_s, "zone": config.zone,
+        "durability": config.durability, "election": config.election_min_s,
+    }  # fmt: skip
+    return {name: hashlib.sha256(repr(value).encode()).hexdigest()[:8] for name, value in settings.items()}
+
+
+class ReplicaFiles(Processes):
+    """This process's locks. ``state`` is as of the last call of ``refresh`` or ``publish``.
+
+    Args:
+        successor: whether this process can take over the node.
+
+    Raises:
+        UsageError: the directory cannot be used, or another process uses it with different settings.
+        CoordinationError: the disk failed.
+    """
+
+    def __init__(self, config: NodeConfig, now: float, *, successor: bool = True) -> None:
+        super().__init__(now)
+        self._directory = shared_directory(config)
+        self._ephemeral = config.ephemeral
+        self._settings = _settings(config)
+        self._locks: dict[str, LockedFile] = {}
+        self._note = b""
+        try:
+            with guarded(self._directory):
+                self._enter()
+                if successor:
+                    self._locks[SUCCESSORS] = LockedFile(self._path(SUCCESSORS), shared=True)
+        except BaseException:
+            self.close()
+            raise
+
+    def _path(self, name: str) -> str:
+        return os.path.join(self._directory, name)
+
+    def _enter(self) -> None:
+        refuse_interrupted_recovery(self._directory)
+        create_directory(self._directory)
+        if self._ephemeral and os.lstat(self._directory).st_uid != os.getuid():
+            raise UsageError(f"{self._directory} belongs to another user", "remove it, or set TMPDIR")
+        try:
+            lock = self._locks[REPLICA] = LockedFile(self._path(REPLICA))
+        except BlockingIOError:
+            self._locks[REPLICA] = LockedFile(self._path(REPLICA), shared=True)
+        else:
+            self.publish()
+            lock.share()
+        theirs = self.refresh() or self._settings
+        if different := [name for name, digest in self._settings.items() if theirs.get(name) != digest]:
+            where = "this address" if self._ephemeral else f"data directory {self._directory!r}"
+            raise UsageError(
+                f"{where} is in use by another node, with different settings: {', '.join(different)}",
+                "use the same settings in all processes of a replica, and a separate data directory for each replica",
+            )
+
+    # The shared state.
+
+    def refresh(self) -> dict[str, str] | None:
+        """Read the state that another process may have published, and return that process's settings if it changed."""
+        try:
+            note = os.pread(self._locks[REPLICA].fileno(), NOTE_BYTES, 0)
+            if note == self._note:
+                return None
+            fields = json.loads(note)
+            kind, *texts = fields["problem"] or [""]
+            self.state = ReplicaState(
+                fields["started_at"], fields["address"], bytes.fromhex(fields["cluster_id"]), fields["ready"],
+                _ERRORS.get(kind, CoordinationError)(*texts) if kind else None, fields["drained"],
+            )  # fmt: skip
+        except (OSError, ValueError, KeyError):
+            # The file is being written, or could not be written.
+            return None
+        self._note = note
+        settings: dict[str, str] = fields["settings"]
+        return settings
+
+    def publish(self, **changes: Any) -> None:
+        state = self.state = replace(self.state, **changes)
+        problem = state.problem
+        fields = {
+            "pid": process_id(), "settings": self._settings, "started_at": state.started_at, "address": state.address,
+            "cluster_id": state.cluster_id.hex(), "ready": state.ready, "drained": state.drained,
+            "problem": problem and [type(problem).__name__, problem.detail[:_TEXT_MAX], problem.hint[:_TEXT_MAX]],
+        }  # fmt: skip
+        note = json.dumps(fields, ensure_ascii=False).encode(errors="replace").ljust(NOTE_BYTES)
+        if note != self._note and REPLICA in self._locks:
+            with contextlib.suppress(OSError):
+                os.pwrite(self._locks[REPLICA].fileno(), note, 0)
+                self._note = note
+
+    # The locks.
+
+    def take_node(self) -> bool:
+        """Return whether this process got the right to run the node. Raises OSError."""
+        try:
+            self._locks[NODE] = LockedFile(self._path(NODE))
+        except BlockingIOError:
+            return False
+        self.refresh()
+        return True
+
+    def release(self, name: str) -> None:
+        if (lock := self._locks.pop(name, None)) is not None:
+            lock.close()
+
+    def has_successor(self) -> bool:
+        try:
+            LockedFile(self._path(SUCCESSORS)).close()
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+        return False
+
+    def restore(self) -> None:
+        """Lock the files again if they were deleted, as the cleaners of temporary directories do."""
+        for name, old in list(self._locks.items()):
+            if not old.in_place:
+                with contextlib.suppress(OSError):
+                    create_directory(self._directory)
+                    self._locks[name] = LockedFile(self._path(name), shared=name != NODE)
+                    old.close()
+                    logger.warning("shared_node.lock_restored path=%s", self._path(name))
+                    self._note = b""
+        if NODE in self._locks and not self._note:
+            self.publish()
+
+    def close(self) -> None:
+        for name in (SUCCESSORS, NODE, REPLICA):
+            self.release(name)

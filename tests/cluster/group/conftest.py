@@ -1,0 +1,18 @@
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tenure.cluster.group import tracker
+from tests.cluster.group.support import Fleet
+
+
+@pytest.fixture
+def fleet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Iterator[Fleet]:
+    caplog.set_level("INFO", "tenure")
+    monkeypatch.setattr(tracker, "FORM_AFTER_S", 0.1)
+    monkeypatch.setattr(tracker, "LOOK_S", 0.1)
+    yield (made := Fleet(tmp_path))
+    made.stop()

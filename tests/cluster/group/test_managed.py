@@ -1,0 +1,148 @@
+"""A managed group forms, replaces its voters and resizes by itself, with real nodes and sockets."""
+
+from __future__ import annotations
+
+import pytest
+
+import tenure
+from tests.cluster.group.support import WITHIN_S, Fleet
+from tests.support import eventually
+
+
+@pytest.mark.quick
+@pytest.mark.shows("L1")
+def test_all_replicas_are_replaced_and_nothing_is_lost(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
+    old = fleet.form()
+    client = fleet.connect()
+    lease = client.acquire("work", lease_time=5, auto_extend=True)
+    assert lease is not None
+    client.records.put("key", b"value")
+    new = [fleet.start() for _ in old]
+    fleet.await_ready(*new)
+    fleet.close(*old)
+    assert fleet.voters() == set(new)
+    record = client.records.get("key")
+    assert (record and record.value, lease.confidence) == (b"value", "held")
+    warnings = {each.message.split()[0] for each in caplog.records if each.levelname not in ("INFO", "DEBUG")}
+    assert warnings <= {"group.zone_has_majority", "raft.stalled"}
+    lease.release()
+
+
+@pytest.mark.shows("L2")
+def test_spares_replace_dead_voters_oldest_first(fleet: Fleet) -> None:
+    first, second, third, older, newer = fleet.form(5, replace_after=1)
+    roles = {member.node_id: (member.role == "spare", member.voter) for member in fleet.connect().members.list()}
+    assert roles == {**dict.fromkeys((first, second, third), (False, True)), older: (True, False), newer: (True, False)}
+    fleet.kill(first)
+    fleet.await_voters(second, third, older)
+    fleet.kill(second)
+    fleet.await_voters(third, older, newer)
+
+
+def test_voter_that_closed_without_a_spare_is_replaced_as_soon_as_one_appears(fleet: Fleet) -> None:
+    addresses = fleet.form()
+    fleet.close(leader := fleet.leader())
+    assert fleet.voters() == set(addresses)
+    fleet.await_ready(new := fleet.start())
+    assert fleet.voters() == {*addresses, new} - {leader}
+
+
+def test_voter_waits_for_a_spare_if_a_running_replica_needs_it(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
+    first, second, third = fleet.form()
+    fleet.close(first)
+    closing = fleet.pool.submit(fleet.close, second)
+    eventually(lambda: f"node.draining node={second}" in caplog.text, WITHIN_S)
+    with pytest.raises(TimeoutError):
+        closing.exception(timeout=3)
+    new = fleet.start()
+    closing.result(WITHIN_S)
+    assert fleet.voters() >= {third, new}
+    assert "node.drain_timeout" not in caplog.text
+
+
+def test_closing_all_replicas_moves_no_vote(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
+    addresses = fleet.form(5)
+    fleet.close(*addresses)
+    assert "group.step action=add" not in caplog.text
+    assert "node.drain_timeout" not in caplog.text
+
+
+def test_spares_that_start_first_form_no_second_group(fleet: Fleet) -> None:
+    addresses = fleet.form(6)
+    cluster_id = fleet.running[addresses[0]].status().cluster_id
+    fleet.kill(*addresses)
+    spares = [fleet.start(address) for address in addresses[3:]]
+    with pytest.raises(tenure.Unavailable):
+        fleet.running[spares[0]].acquire("work", timeout=2)
+    fleet.await_ready(*map(fleet.start, addresses[:3]), *spares)
+    assert {replica.status().cluster_id for replica in fleet.running.values()} == {cluster_id}
+
+
+def test_resize_adds_and_removes_voters(fleet: Fleet) -> None:
+    addresses = fleet.form(5)
+    admin = fleet.connect(role="admin")
+    admin.members.resize(5)
+    fleet.await_voters(*addresses)
+    admin.members.resize(3)
+    eventually(lambda: [each.role for each in admin.members.list()].count("spare") == 2, WITHIN_S)
+    assert (len(fleet.voters()), admin.status().voters) == (3, 3)
+    for voters in (1, 4, 9, "5"):
+        with pytest.raises(tenure.UsageError, match="3, 5 or 7"):
+            admin.members.resize(voters)  # type: ignore[arg-type]
+    with pytest.raises(tenure.UsageError, match="admin"):
+        fleet.connect().members.resize(5)
+
+
+def test_remove_replaces_a_voter_whose_application_notices_nothing(fleet: Fleet) -> None:
+    addresses = fleet.form()
+    admin, leader = fleet.connect(role="admin"), fleet.leader()
+    lease = fleet.running[leader].acquire("work", lease_time=5, auto_extend=True)
+    assert lease is not None
+    with pytest.raises(tenure.Unavailable, match="no spare"):
+        admin.members.remove(leader)
+    fleet.await_ready(spare := fleet.start())
+    with pytest.raises(tenure.UsageError, match="chooses its own voters"):
+        admin.members.add(spare)
+    admin.members.remove(leader)
+    assert fleet.voters() == {*addresses, spare} - {leader}
+    eventually(lambda: (leader, "spare") in {(each.node_id, each.role) for each in admin.members.list()}, WITHIN_S)
+    assert {path.name.partition("-")[0] for path in (fleet.directory / leader / "set-aside").iterdir()} == {
+        "journal",
+        "meta",
+    }
+    assert lease.release()
+
+
+def test_replica_that_returns_at_a_new_address_becomes_a_voter_again(fleet: Fleet) -> None:
+    first, second, third = fleet.form(replace_after=1)
+    fleet.kill(first)
+    moved = fleet.start(data=first, replace_after=1)
+    fleet.await_voters(second, third, moved)
+
+
+def test_process_that_leaves_a_sibling_behind_moves_no_vote(fleet: Fleet, caplog: pytest.LogCaptureFixture) -> None:
+    *voters, spare = fleet.form(4)
+    first, fleet.running[voters[0]] = fleet.running[voters[0]], fleet.join(voters[0])
+    assert fleet.running[voters[0]].ready()
+    first.close()
+    eventually(lambda: caplog.text.count(f"shared_node.started node={voters[0]}") == 2, WITHIN_S)
+    assert fleet.voters() == set(voters)
+    assert "group.step" not in caplog.text
+    fleet.close(voters[0])
+    assert fleet.voters() == {*voters[1:], spare}
+
+
+def test_last_of_several_closing_processes_hands_the_vote_over(fleet: Fleet) -> None:
+    *voters, spare = fleet.form(4)
+    sibling = fleet.join(voters[0])
+    fleet.close(voters[0])
+    sibling.close()
+    assert fleet.voters() == {*voters[1:], spare}
+
+
+def test_new_replica_is_not_ready_while_a_dead_voter_awaits_replacement(fleet: Fleet) -> None:
+    first, second, _ = fleet.form()
+    fleet.kill(first)
+    with pytest.raises(tenure.Unavailable, match="a voter is being replaced"):
+        fleet.start(ready_timeout=2)
+    assert fleet.running[second].ready()
