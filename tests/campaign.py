@@ -16,7 +16,7 @@ import pytest
 from tests.simulation.runner import REPRODUCE
 from tests.support.seeds import first_seed
 
-SHARES = {"raft": 2, "cluster": 4, "stores": 2, "jobs": 4, "fuzz": 1, "soak": 10, "tests": 7}
+SHARES = {"raft": 2, "cluster": 3, "group": 2, "stores": 2, "jobs": 3, "fuzz": 1, "soak": 10, "tests": 7}
 """The default minutes of each part. The soak test needs ten to inject every fault."""
 SEEDS_PER_PROCESS = 10**7
 PROGRESS_S = 30.0

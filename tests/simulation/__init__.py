@@ -1,5 +1,6 @@
-"""Four deterministic simulations: ``raft`` (the log alone), ``cluster`` (nodes and clients), ``stores`` and ``jobs``.
+"""Five deterministic simulations.
 
+They are ``raft`` (the log alone), ``cluster`` (nodes and clients), ``group`` (managed groups), ``stores`` and ``jobs``.
 Each of these packages has the same parts:
 
 - ``world``: the simulated system.

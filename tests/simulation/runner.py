@@ -9,7 +9,7 @@ from importlib import import_module
 from tests.simulation.violation import Violation
 from tests.support.seeds import first_seed
 
-SIMULATIONS = ("raft", "cluster", "stores", "jobs")
+SIMULATIONS = ("raft", "cluster", "group", "stores", "jobs")
 REPRODUCE = "to reproduce: "
 
 

@@ -80,7 +80,7 @@ def run(
     """
     rng = random.Random(seed)
     settings = drawn_settings(rng)
-    with applied_settings(settings), _no_collection():
+    with applied_settings(settings), no_collection():
         world = World(rng, settings, durability=durability, work=work)
         try:
             world.loop.run_until_complete(_play(world, injector(world), seconds))
@@ -104,7 +104,7 @@ def run(
 
 
 @contextmanager
-def _no_collection() -> Iterator[None]:
+def no_collection() -> Iterator[None]:
     """Defer garbage collection until the end of the run.
 
     Collecting takes about a tenth of the run time, and one run creates little garbage. Deferring it also means that

@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine
 from math import inf
 from typing import Any, TypeVar
 
+from tenure.cluster.node import ANY_HOSTS
 from tenure.cluster.platform.ports import Disk
 from tenure.core.runtime.address import Address
 from tests.simulation.virtual.disk import SimDisk
@@ -191,6 +192,8 @@ class SimEnv:
         make_room: Callable[[], bool] | None = None,
     ) -> Listening:
         del backlog, make_room
+        if address.host in ANY_HOSTS:
+            address = Address(self._host.name, address.port)
         if str(address) in self._host.network.listeners:
             raise OSError(98, f"{address}: address in use (simulated)")
         self._host.network.listeners[str(address)] = (self._host, factory)
@@ -204,7 +207,7 @@ class SimEnv:
 
     async def resolve(self, host: str, timeout_s: float) -> list[str]:
         del timeout_s
-        return [host]
+        return self._host.network.resolve(self._host, host)
 
     def is_local(self, host: str) -> bool:
         return host == self._host.name

@@ -159,6 +159,7 @@ class Network:
 
     Attributes:
         last_received_at: maps (source, target) to the last time that the target received data from the source.
+        resolve: returns the hosts that a name stands for when a given host looks it up, or raises OSError.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, rng: random.Random) -> None:
@@ -169,6 +170,7 @@ class Network:
         self._slow: dict[tuple[str, str], float] = {}
         self._ends: list[tuple[End, End]] = []
         self.last_received_at: dict[tuple[str, str], float] = {}
+        self.resolve: Callable[[Host, str], list[str]] = lambda asker, name: [name]
 
     def is_cut(self, source: Host, target: Host) -> bool:
         return self._cuts.get((source.name, target.name), 0) > 0

@@ -1,0 +1,151 @@
+"""A simulated machine that runs one replica."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from tenure.cluster.drain import DRAIN_TIMEOUT_S, NodeDrain
+from tenure.cluster.group.replica import Processes, Replica
+from tenure.cluster.group.tracker import start_replica
+from tenure.cluster.group.wakeup import sleep
+from tenure.cluster.node import NodeConfig
+from tenure.cluster.storage import meta
+from tenure.cluster.storage.meta import PersistentState
+from tests.simulation.virtual.disk import Crash, SimDisk, _Mount
+
+if TYPE_CHECKING:
+    from tests.simulation.group.world import World
+
+DRAIN_POLL_S = 0.05
+
+
+@dataclass
+class Drive(SimDisk):
+    """A disk that cuts its machine's power ``fuse`` calls after the next call whose description has ``trigger``."""
+
+    trigger: str = ""
+    fuse: int = 0
+    cut_power: Callable[[], object] = lambda: None
+
+    def call(self, life: _Mount, kind: str, name: str) -> bool:
+        if self.trigger and self.trigger in f"{kind} {name}":
+            self.trigger, self.crash_at = "", self.calls + 1 + self.fuse
+        return super().call(life, kind, name)
+
+    def crash(self) -> None:
+        self.cut_power()
+        raise Crash(self.log[-1])
+
+
+class Machine:
+    """A disk and a configuration. Its address can change while it is down.
+
+    Attributes:
+        replica: the running replica, or None.
+    """
+
+    def __init__(self, world: World, name: str, config: NodeConfig) -> None:
+        self.world = world
+        self.config = config
+        self.host = world.host(name)
+        self.replica: Replica | None = None
+        self._booted = False
+        self.wipe()
+
+    def __repr__(self) -> str:
+        return self.address
+
+    @property
+    def address(self) -> str:
+        return f"{self.host.name}:{self.config.listen.port}"
+
+    @property
+    def saved(self) -> PersistentState:
+        """The contents of the meta file."""
+        if self.replica is not None:
+            return self.replica.meta.state
+        data = self.drive.files().get(meta.NAME)
+        return PersistentState() if data is None else meta.decode(data)
+
+    @property
+    def can_vote(self) -> bool:
+        """Whether the machine has data with which it may vote at its current address."""
+        saved = self.saved
+        return saved.joined and saved.standing == "active" and saved.address == self.address
+
+    @property
+    def is_ready(self) -> bool:
+        return self.replica is not None and self.replica.processes.state.ready
+
+    @property
+    def is_closing(self) -> bool:
+        return self.replica is not None and self.replica.closing_since is not None
+
+    def start(self) -> None:
+        """Start the replica, unless it is running."""
+        if not self._booted:
+            self.world.note("start", self)
+            self._booted = True
+            env = self.host.env()
+            env.spawn(self._run(Replica(env, self.config, Processes(env.wall()))), "start")
+
+    async def _run(self, replica: Replica) -> None:
+        checks = self.world.checks
+
+        def stopped() -> None:
+            if self.replica is replica:
+                checks.unsafe(f"{self} stopped itself: {replica.failure!r}")
+
+        replica.on_failure = stopped
+        checks.watch(self, replica)
+        try:
+            await start_replica(replica)
+        except Crash:
+            return
+        except Exception as error:
+            checks.unsafe(f"{self} could not start: {error!r}")
+        else:
+            self.replica = replica
+
+    def crash(self, *, power: bool = False) -> None:
+        if self._booted:
+            self.world.note("power cut" if power else "crash", self)
+        self.replica, self._booted = None, False
+        self.host.crash(power=power)
+
+    async def close(self, work_s: float = 0.0) -> None:
+        """Stop in an orderly way, after the application has worked for ``work_s`` more seconds."""
+        replica = self.replica
+        if replica is None or self.is_closing:
+            return
+        self.world.note("close", self)
+        drain = NodeDrain(replica, DRAIN_TIMEOUT_S)
+
+        async def closing() -> None:
+            drain.begin()
+            await sleep(replica.env, work_s)
+            while not drain.finished():
+                await sleep(replica.env, DRAIN_POLL_S)
+            drain.close()
+            await sleep(replica.env, DRAIN_POLL_S / 10)
+
+        task = replica.env.spawn(closing(), "close")
+        await asyncio.wait([task])
+        if self.replica is replica:
+            task.result()
+            self.world.note("closed", self)
+            self._booted = False
+            self.crash()
+
+    def wipe(self) -> None:
+        """Give the stopped machine an empty disk."""
+        self.drive = self.host.disks["data"] = Drive(cut_power=lambda: self.crash(power=True))
+
+    def move(self, name: str) -> None:
+        """Give the stopped machine another address."""
+        self.world.note(f"move to {name}", self)
+        self.host = self.world.host(name)
+        self.host.disks["data"] = self.drive

@@ -1,0 +1,99 @@
+"""The profile in which a group loses its majority, and an operator recovers it."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from tenure.cluster.client.link.connector import TcpConnector
+from tenure.cluster.group.recover import Recovery
+from tenure.cluster.net.secrets import NO_SECRETS
+from tenure.core.errors import CoordinationError, UsageError
+from tests.simulation.group.clients import LEASE_TIMES_S
+from tests.simulation.group.machine import Machine
+from tests.simulation.group.world import World
+
+COMMAND_TIMEOUT_S = 3.0
+ATTEMPTS_MAX = 3
+
+
+async def _recover(world: World) -> None:
+    """Run the command against one of the replicas."""
+    world.note("recover")
+    recovery = Recovery(world.admin.host.env(), TcpConnector([], NO_SECRETS), COMMAND_TIMEOUT_S)
+    survivors = await recovery.find_survivors([world.rng.choice(world.machines).address])
+    await recovery.run(survivors, int(max(LEASE_TIMES_S) * 1000), lambda text: None)
+
+
+async def _interrupted_recovery(world: World) -> None:
+    """Stop the command at a random moment, or cut a survivor's power while the command changes its disk."""
+    rng, machine = world.rng, world.rng.choice(world.voters() or world.machines)
+    command = asyncio.ensure_future(_recover(world))
+    if rng.random() < 0.5:
+        machine.drive.trigger, machine.drive.fuse = "meta", rng.randrange(60)
+    else:
+        await world.reaches(lambda: any(each.saved.standing == "left" for each in world.machines), 5.0, poll_s=0.005)
+        await world.sleep(0.0, rng.choice([0.01, 0.2]))
+        command.cancel()
+    with suppress(CoordinationError, asyncio.CancelledError):
+        await command
+    machine.drive.trigger, machine.drive.crash_at = "", 0
+    machine.start()
+    await world.sleep(0.1, 2.0)
+
+
+async def _lose_voters(world: World) -> list[Machine]:
+    """Take a majority of the voters away, and return them. One of the survivors may be behind the others."""
+    rng, voters = world.rng, world.rng.sample(world.voters(), world.config.voters)
+    missing = voters[: len(voters) // 2 + 1]
+    voters[-1].host.pause()
+    await world.sleep(0.0, 0.8)
+    world.checks.majority_destroyed(world.nodes([each for each in voters if each not in missing]))
+    for machine in missing:
+        world.destroy(machine)
+    voters[-1].host.resume()
+    for machine in missing[: rng.randint(0, len(missing))]:
+        world.add(machine.host.name if rng.random() < 0.3 else "")
+    return missing
+
+
+async def _permute_addresses(world: World) -> None:
+    """Restart all machines, so that none has its old address. One of the voters may be behind the others."""
+    world.rng.choice(world.voters()).host.pause()
+    await world.sleep(0.0, 0.8)
+    names = world.names()
+    shift = world.rng.randrange(1, len(names))
+    for machine in world.machines:
+        machine.crash(power=True)
+    for machine, name in zip(world.machines, names[shift:] + names[:shift], strict=True):
+        machine.move(name)
+        machine.start()
+
+
+async def lost_majority(world: World) -> None:
+    rng, groups = world.rng, world.checks.groups
+    await world.form(spares=rng.randint(0, 3))
+    await world.sleep(0.3, 1.5)
+    if rng.random() < 0.15:
+        with suppress(UsageError):
+            await _recover(world)
+        world.require(len(groups) == 1, "a group with a quorum was recovered")
+    missing = []
+    if rng.random() < 0.6:
+        missing = await _lose_voters(world)
+    else:
+        await _permute_addresses(world)
+    await world.sleep(0.2, rng.choice([1.0, 5.0]))
+    if rng.random() < 0.5:
+        await _interrupted_recovery(world)
+    if world.leader() is None:
+        try:
+            await _recover(world)
+        except UsageError:
+            world.require(len(groups) > 1, "the command refused to recover a group without a quorum")
+    grants = world.counts["grants"]
+    await world.expect("the clients use the new group", lambda: world.counts["grants"] > grants, 30.0)
+    for machine in missing:
+        if rng.random() < 0.7 and machine.host.name not in world.names():
+            world.machines.append(machine)
+    await world.finish()

@@ -1,0 +1,23 @@
+"""Under random faults, one group forms, loses nothing, and returns to its number of voters."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.group.run import PROFILES, play
+from tests.simulation.runner import rotating_seeds, run_seeds
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("profile", ["forming", "faults", "rollout", "recovery"])
+def test_fixed_seed(profile: str) -> None:
+    assert run_seeds("group", profile, [0])["grants"] > 0
+
+
+@pytest.mark.parametrize("profile", PROFILES)
+def test_rotating_seeds(profile: str) -> None:
+    run_seeds("group", profile, rotating_seeds(2))
+
+
+def test_a_seed_always_gives_the_same_run() -> None:
+    assert play("faults", 1) == play("faults", 1)
