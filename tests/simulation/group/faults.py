@@ -76,6 +76,11 @@ class Faults:
         await self._outage()
         machine.host.resume()
 
+    async def stall_disk(self, machine: Machine) -> None:
+        machine.host.disk_stalled = True
+        await self._outage()
+        machine.host.disk_stalled = False
+
     async def partition(self, machine: Machine) -> None:
         """Cut the machine off from some or all others, in one direction or both."""
         network, name, share = self._world.network, machine.host.name, self._rng.choice([0.5, 1.0, 1.0])
@@ -162,7 +167,7 @@ async def random_faults(world: World) -> None:
     kinds = [
         faults.crash, faults.crash, faults.pause, faults.partition, faults.partition, faults.destroy, faults.wipe,
         faults.move, faults.add, faults.add, faults.close, faults.close, faults.close_all_voters, faults.remove,
-        faults.resize, faults.bad_discovery,
+        faults.resize, faults.bad_discovery, faults.stall_disk,
     ]  # fmt: skip
     running = []
     for _ in range(world.rng.randint(3, 8)):

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
+import itertools
 from dataclasses import replace
+from functools import partial
 
 from tests.simulation.group.faults import REPLICAS_MAX, Faults
 from tests.simulation.group.machine import Machine
 from tests.simulation.group.world import World
-from tests.simulation.virtual.host import Host
 
 
-def _halves(world: World) -> tuple[list[Machine], list[Machine]]:
-    """Add two sets of machines that could each form a group."""
-    world.config, world.target = replace(world.config, voters=3), {3}
-    machines = [world.add(start=False) for _ in range(6)]
-    return machines[:3], machines[3:]
+def _is_forming(world: World) -> bool:
+    return any(each.replica is not None and each.replica.founders for each in world.machines)
+
+
+def _has_formed(world: World) -> bool:
+    return any(each.saved.joined for each in world.machines if each.replica is not None)
 
 
 def _names(machines: list[Machine]) -> list[str]:
@@ -50,12 +52,9 @@ async def disorderly_start(world: World) -> None:
         await world.sleep(0.0, rng.choice([0.1, 1.5]))
         machine.start()
 
-    def has_begun() -> bool:
-        return any(each.replica is not None and each.replica.founders for each in world.machines)
-
     discovery = world.spawn(change_answers())
     running = [world.spawn(faults.inject(start_later, [machine])) for machine in (common, *others)]
-    await world.reaches(has_begun, rng.uniform(1.5, 7.0), poll_s=0.01)
+    await world.reaches(lambda: _is_forming(world), rng.uniform(1.5, 7.0), poll_s=0.01)
     for _ in range(rng.randint(0, 3)):
         await world.sleep(0.0, rng.choice([0.05, 0.5, 1.5]))
         kind = rng.choice([faults.crash, faults.pause, faults.partition, faults.destroy, faults.wipe, faults.add])
@@ -67,46 +66,117 @@ async def disorderly_start(world: World) -> None:
     await world.finish()
 
 
-async def split_discovery(world: World) -> None:
-    """Two sets of replicas are kept apart, in one of the ways that must or must not lead to two groups."""
-    first, second = _halves(world)
-    kind = world.rng.choice(["brief", "lasting", "cluster_id", "partition", "moving"])
-    world.note(f"split {kind}")
+async def interrupted_start(world: World) -> None:
+    """Founders fail after one of them has begun its attempt, or has saved the group as formed."""
+    rng, faults = world.rng, Faults(world)
+    for _ in range(world.config.voters):
+        world.add()
+        await world.sleep(0.0, 0.3)
+    await world.reaches(partial(rng.choice([_is_forming, _has_formed, _has_formed]), world), 10.0, poll_s=0.01)
+    kinds = [faults.crash, faults.crash, faults.partition, faults.destroy, faults.destroy, faults.wipe, faults.move]
+    running = [world.spawn(faults.inject(kind)) for kind in rng.sample(kinds, rng.randint(1, 3))]
+    await world.expect("all faults end", lambda: all(task.done() for task in running), 10.0)
+    await _end_after(world, 0.0)
 
-    def own_half(asker: Host) -> list[str]:
-        return _names(first if asker.name in _names(first) else second)
 
-    world.answer = own_half
-    if kind == "partition":
-        world.answer = lambda asker: world.names()
-        for one in _names(first):
-            for other in _names(second):
-                world.network.cut(one, other)
-                world.network.cut(other, one)
-    for machine in first:
+def _separate(world: World) -> tuple[list[Machine], list[Machine]]:
+    """Add two sets of three machines, and let discovery list only the set of the machine that asks."""
+    world.config, world.target = replace(world.config, voters=3), {3}
+    first, second = ([world.add(start=False) for _ in range(3)] for _ in range(2))
+    world.answer = lambda asker: _names(first if asker.name in _names(first) else second)
+    return first, second
+
+
+def _start(machines: list[Machine]) -> None:
+    for machine in machines:
         machine.start()
-    if kind == "cluster_id":
-        await world.expect("a group forms", lambda: world.checks.groups, 10.0)
-        for machine in second:
-            machine.config = replace(machine.config, cluster_id=world.checks.groups[0])
-    if kind == "moving":
-        # A replica that has agreed to the first set is listed with the second one just before the group forms.
-        await world.sleep(0.1)
-        first.append(moving := world.add())
-        await world.reaches(lambda: any(each.replica and each.replica.founders for each in first), 10.0, poll_s=0.01)
-        second.append(first.pop())
-        world.note("moved", moving)
-    for machine in second:
-        machine.start()
-    if kind == "lasting":
-        world.checks.groups_allowed = 2
-        await world.expect("two groups form", lambda: len(world.checks.groups) == 2, 10.0)
-        world.answer = lambda asker: world.names()
-        for half in (first, second):
-            await world.expect(
-                "each group reports the other", lambda half=half: any(each.replica.second_group for each in half), 15.0
-            )
-        return
-    await world.sleep({"brief": 1.7, "partition": 12.0}.get(kind, 5.0))
+
+
+async def _end_after(world: World, seconds: float) -> None:
+    await world.sleep(seconds)
     world.start_clients()
     await world.finish()
+
+
+async def _briefly_disjoint(world: World) -> None:
+    _separate(world)
+    _start(world.machines)
+    await _end_after(world, 1.7)
+
+
+async def _disjoint(world: World) -> None:
+    """This is the one case in which two groups form. Both must then report it."""
+    halves = _separate(world)
+    _start(world.machines)
+    world.checks.groups_allowed = 2
+    await world.expect("two groups form", lambda: len(world.checks.groups) == 2, 10.0)
+    await world.sleep(1.0)
+    world.answer = lambda asker: world.names()
+    await world.expect(
+        "each group reports the other",
+        lambda: all(any(each.replica and each.replica.second_group for each in half) for half in halves),
+        15.0,
+    )
+
+
+async def _disjoint_with_cluster_id(world: World) -> None:
+    first, second = _separate(world)
+    _start(first)
+    await world.expect("a group forms", lambda: world.checks.groups, 10.0)
+    for machine in second:
+        machine.config = replace(machine.config, cluster_id=world.checks.groups[0])
+    _start(second)
+    await _end_after(world, 4.5)
+
+
+async def _partitioned(world: World) -> None:
+    first, second = _separate(world)
+    world.answer = lambda asker: world.names()
+    for one, other in itertools.product(_names(first), _names(second)):
+        world.network.cut(one, other)
+        world.network.cut(other, one)
+    _start(world.machines)
+    await _end_after(world, 12.0)
+
+
+async def _overlapping(world: World) -> None:
+    """Both sets list one more replica, which is too young to be a founder and which lists only itself."""
+    _separate(world)
+    _start(world.machines)
+    await world.sleep(0.1)
+    shared, answer = world.add().host.name, world.answer
+    world.answer = lambda asker: [shared] if asker.name == shared else [*answer(asker), shared]
+    await _end_after(world, 4.5)
+
+
+async def _changing_sides(world: World) -> None:
+    """A replica that has agreed to the first set is listed with the second one just as the group forms."""
+    first, second = _separate(world)
+    _start(first)
+    await world.sleep(0.1)
+    first.append(world.add())
+    await world.reaches(lambda: _has_formed(world), 10.0, poll_s=0.01)
+    second.append(first.pop())
+    _start(second)
+    await _end_after(world, 4.5)
+
+
+async def _too_few(world: World) -> None:
+    """Discovery lists enough addresses, but two of them belong to the same replica."""
+    for _ in range(world.config.voters - 1):
+        world.add()
+    await world.sleep(0.1)
+    listeners, address = world.network.listeners, world.machines[0].address
+    listeners[f"alias-{address}"] = (world.machines[0].host, lambda: listeners[address][1]())
+    world.answer = lambda asker: [*world.names(), f"alias-{world.names()[0]}"]
+    await _end_after(world, 4.5)
+
+
+async def misleading_discovery(world: World) -> None:
+    """Discovery or the network tempts the replicas to form a second group, or one that is too small."""
+    cases = (
+        _briefly_disjoint, _disjoint, _disjoint_with_cluster_id, _partitioned, _overlapping, _changing_sides, _too_few
+    )  # fmt: skip
+    case = world.rng.choice(cases)
+    world.note(case.__name__)
+    await case(world)

@@ -67,6 +67,23 @@ async def replacement(world: World) -> None:
     await world.finish()
 
 
+async def false_alarm(world: World) -> None:
+    """While a spare catches up, the voter that it is to replace returns, and others die."""
+    await world.form(spares=1)
+    (spare,), leader = world.spares(), world.leading_machine()
+    returning, *others = [voter for voter in world.voters() if voter is not leader]
+    spare.host.disk_stalled = True
+    returning.crash()
+    await world.expect("the spare starts to catch up", lambda: spare.saved.term, REDUNDANCY_S)
+    returning.start()
+    await world.expect("the voter returns", lambda: returning.address in world.voting(), REDUNDANCY_S)
+    for machine in others[: world.config.voters // 2]:
+        world.destroy(machine)
+    await world.sleep(1.0, 2.0)
+    spare.host.disk_stalled = False
+    await world.finish()
+
+
 async def rollout(world: World) -> None:
     """Every machine is replaced, each as soon as the previous new one is ready."""
     rng = world.rng
@@ -109,6 +126,26 @@ async def scale_in(world: World) -> None:
     world.require(not any(spare.address in chosen for spare in spares), "a closing spare was given a vote")
     for machine in leaving:
         world.destroy(machine)
+    await world.finish()
+
+
+async def drain(world: World) -> None:
+    """A voter closes while another one, which has lost its disk, cannot reach the leader to catch up."""
+    await world.form(spares=0)
+    await world.sleep(SETTLE_S)
+    leader = world.leading_machine()
+    closing, *wiped = world.rng.sample([each for each in world.voters() if each is not leader], k=world.config.voters // 2 + 1)
+    for machine in wiped:
+        machine.crash()
+        machine.wipe()
+        world.network.cut(leader.host.name, machine.host.name)
+        machine.start()
+    await world.sleep(3.0)
+    task = world.spawn(closing.close())
+    await world.sleep(2.0)
+    world.require(not task.done(), f"{closing} stopped although the quorum needed it")
+    world.network.heal()
+    await world.expect(f"{closing} finishes closing", task.done, HANDOVER_S + 5.0)
     await world.finish()
 
 

@@ -86,7 +86,7 @@ async def lost_majority(world: World) -> None:
     await world.sleep(0.2, rng.choice([1.0, 5.0]))
     if rng.random() < 0.5:
         await _interrupted_recovery(world)
-    if world.leader() is None:
+    if len(groups) == 1 or world.leader() is None:
         try:
             await _recover(world)
         except UsageError:

@@ -17,11 +17,14 @@ from tests.simulation.group.world import World
 
 PROFILES = {
     "forming": forming.disorderly_start,
-    "split": forming.split_discovery,
+    "founding": forming.interrupted_start,
+    "split": forming.misleading_discovery,
     "faults": faults.random_faults,
     "replacement": operations.replacement,
+    "false-alarm": operations.false_alarm,
     "rollout": operations.rollout,
     "scale-in": operations.scale_in,
+    "drain": operations.drain,
     "resize": operations.resize,
     "reboot": operations.reboot,
     "recovery": recovery.lost_majority,

@@ -24,8 +24,8 @@ from tests.simulation.virtual.world import SimWorld
 logger = logging.getLogger(__name__)
 
 POLL_S = 0.05
-SETTLE_S = 40.0
-"""How long the group may take to recover from any combination of faults."""
+SETTLE_S = 20.0
+"""How long the group may take to become whole after the last fault."""
 QUIET_S = 1.0
 """The members must stay the same for this much longer than ``replace_after``."""
 
@@ -147,14 +147,15 @@ class World(SimWorld):
             )
         return "\n".join(lines)
 
+    def voting(self) -> tuple[str, ...]:
+        """Return the members that count toward the leader's majority now."""
+        rows = [] if (leader := self.leader()) is None else leader.raft.status()["members"]
+        return tuple(row["node_id"] for row in rows if row["voter"] and row["connected"])
+
     def is_whole(self) -> bool:
         """Return whether the group has its number of voters, and all of them are running and voting."""
-        leader, members = self.leader(), self.checks.committed
-        if leader is None or members.voters not in self.target or len(members.names) != members.voters:
-            return False
-        rows = [row for row in leader.raft.status()["members"] if row["role"] != "leaving"]
-        voting = tuple(row["node_id"] for row in rows if row["voter"] and row["connected"])
-        return len(rows) == len(voting) and voting == members.names
+        members = self.checks.committed
+        return members.voters in self.target and len(members.names) == members.voters and self.voting() == members.names
 
     def _is_settled(self) -> bool:
         return (
