@@ -1,8 +1,7 @@
-"""Reads the arguments of ``join``, runs a standalone node, and implements ``local``, which needs no Raft group."""
+"""Reads the arguments of ``join``, and implements ``local``, which needs no Raft group."""
 
 from __future__ import annotations
 
-import asyncio
 import os
 import re
 from collections.abc import Callable, Iterable
@@ -11,13 +10,7 @@ from typing import Any, Final
 
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.link.connector import Connector
-from tenure.cluster.client.link.dispatcher import Dispatcher
 from tenure.cluster.client.operations import voter_count
-from tenure.cluster.client.witness import Witness
-from tenure.cluster.drain import NodeDrain
-from tenure.cluster.group.replica import Processes, Replica
-from tenure.cluster.group.tracker import ReplicaConnector, start_replica
-from tenure.cluster.group.wakeup import sleep
 from tenure.cluster.net import memory_pair
 from tenure.cluster.net.discovery import Discover, parse_discover
 from tenure.cluster.net.secrets import Secret, Secrets
@@ -34,12 +27,10 @@ from tenure.core.arguments import Seconds, flag, timeout_s
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.runtime.address import Address
 from tenure.core.runtime.io_thread import IoThread
-from tenure.core.runtime.processes import can_monitor
 
 READY_TIMEOUT_S: Final = 30.0
 REPLACE_AFTER_MIN_S: Final = 1.0
 ZONE_MAX_CHARS: Final = 255
-POLL_S: Final = 0.01
 
 ELECTIONS: Final = {
     "low": (0.15, 0.3, 0.04),
@@ -102,6 +93,7 @@ def node_config(
     replace_after: Seconds,
     zone: str | None,
     cluster_id: str | None,
+    node_process: bool,
     single: bool,
     data_dir: str | None,
     ephemeral: bool,
@@ -137,57 +129,13 @@ def node_config(
         replace_after_s=timeout_s(replace_after, "replace_after", least=REPLACE_AFTER_MIN_S),
         zone=parse_zone(zone),
         cluster_id=parse_cluster_id(cluster_id),
+        node_process=flag(node_process, "node_process"),
     )
     config.check()
     # This process also connects to the Raft leader as a client, so it needs the client secret too.
     config.secrets.of_role("client")
     # The node may start much later, in a process that has changed its working directory.
     return config if config.ephemeral else replace(config, data_dir=os.path.abspath(config.directory))
-
-
-async def run_node(config: NodeConfig, drain_s: float, stops: asyncio.Queue[None], ready: Callable[[], None]) -> None:
-    """Run a standalone node on the current event loop. ``ready`` is called once the replica is ready.
-
-    An item in ``stops`` stops the node. In a managed group it first drains for at most ``drain_s`` seconds, or until a
-    second item arrives.
-
-    Raises:
-        UsageError, CoordinationError: the node could not start, or had to stop.
-    """
-    config.check()
-    monitors_processes = can_monitor()
-    env = RealEnv(asyncio.get_running_loop())
-    replica = Replica(env, config, Processes(env.wall()))
-    replica.on_failure = lambda: stops.put_nowait(None)
-    # This client only reports dead processes on this machine, and does not connect until it has one to report.
-    connector = ReplicaConnector(replica)
-    connector.endpoints = list(dict.fromkeys([config.address, *config.peers]))
-    client = Dispatcher(env, connector, Hello("replica", config.address, env.entropy(16)))
-    witness = Witness(env, client)
-    client.listeners = (witness,)
-    replica.on_node.append(lambda node: witness.register(node.net.boot_key))
-
-    async def announce() -> None:
-        while not replica.processes.state.ready:
-            await sleep(env, POLL_S)
-        if monitors_processes:
-            witness.linked(replica.processes.state.cluster_id)
-        ready()
-
-    drain = NodeDrain(replica, drain_s)
-    await start_replica(replica)
-    try:
-        replica.spawn(announce(), "tenure-announce")
-        await stops.get()
-        while replica.is_managed and stops.empty() and not drain.finished():
-            await sleep(env, POLL_S)
-    finally:
-        client.stop()
-        drain.close()
-        await replica.wait_closed()
-        env.close()
-    if replica.failure is not None:
-        raise replica.failure
 
 
 LOCAL_ADDRESS = "local"

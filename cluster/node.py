@@ -66,6 +66,7 @@ class NodeConfig:
     replace_after_s: float = REPLACE_AFTER_S
     zone: str = ""
     cluster_id: bytes = b""
+    node_process: bool = False
     forms: bool = True
     passive: bool = False
 

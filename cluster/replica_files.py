@@ -41,6 +41,15 @@ _ERRORS: Final = {
 }
 
 
+def encode_error(error: CoordinationError) -> list[str]:
+    return [type(error).__name__, error.detail[:_TEXT_MAX], error.hint[:_TEXT_MAX]]
+
+
+def decode_error(fields: list[str]) -> CoordinationError:
+    kind, detail, hint = fields
+    return _ERRORS.get(kind, CoordinationError)(detail, hint)
+
+
 def shared_directory(config: NodeConfig) -> str:
     """Return the directory of the lock files, which does not exist until ``ReplicaFiles`` creates it."""
     if not config.ephemeral:
@@ -120,10 +129,9 @@ class ReplicaFiles(Processes):
             if note == self._note:
                 return None
             fields = json.loads(note)
-            kind, *texts = fields["problem"] or [""]
             self.state = ReplicaState(
                 fields["started_at"], fields["address"], bytes.fromhex(fields["cluster_id"]), fields["ready"],
-                _ERRORS.get(kind, CoordinationError)(*texts) if kind else None, fields["drained"],
+                fields["problem"] and decode_error(fields["problem"]), fields["drained"],
             )  # fmt: skip
         except (OSError, ValueError, KeyError):
             # The file is being written, or could not be written.
@@ -134,11 +142,10 @@ class ReplicaFiles(Processes):
 
     def publish(self, **changes: Any) -> None:
         state = self.state = replace(self.state, **changes)
-        problem = state.problem
         fields = {
             "pid": process_id(), "settings": self._settings, "started_at": state.started_at, "address": state.address,
             "cluster_id": state.cluster_id.hex(), "ready": state.ready, "drained": state.drained,
-            "problem": problem and [type(problem).__name__, problem.detail[:_TEXT_MAX], problem.hint[:_TEXT_MAX]],
+            "problem": state.problem and encode_error(state.problem),
         }  # fmt: skip
         note = json.dumps(fields, ensure_ascii=False).encode(errors="replace").ljust(NOTE_BYTES)
         if note != self._note and REPLICA in self._locks:

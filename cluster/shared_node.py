@@ -9,20 +9,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Final
+from typing import Any, Final
 
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.link.connector import TcpConnector
-from tenure.cluster.drain import NodeDrain
-from tenure.cluster.group.replica import Replica
-from tenure.cluster.group.tracker import start_replica
+from tenure.cluster.delay import DelayMeter
 from tenure.cluster.group.wakeup import Wakeup
 from tenure.cluster.net.discovery import Discovery
 from tenure.cluster.net.tls import Credentials
 from tenure.cluster.node import ANY_HOSTS, Node, NodeConfig
+from tenure.cluster.node_process import ChildRunner
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.replica_files import NODE, SUCCESSORS, ReplicaFiles
+from tenure.cluster.runner import NodeRunner
 from tenure.core.errors import CoordinationError, Unavailable
 from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
@@ -41,6 +41,8 @@ LOCK_FILE_CHECK_S: Final = 0.5
 START_TIMEOUT_S: Final = 2.0
 RETRY_S: Final = 0.05
 READY_POLL_S: Final = 0.01
+# How much longer than its own timeout a child process may take to report the end of its drain.
+CHILD_SLACK_S: Final = 0.5
 FAILURE_BACKOFF_S: Final = 2.0
 FAILURE_BACKOFF_MAX_S: Final = 30.0
 
@@ -51,7 +53,7 @@ class SharedNode:
     It implements ``shutdown.Drain``.
 
     Attributes:
-        replica: the replica, while its node runs in this process.
+        runner: runs the node, while this process holds the lock.
     """
 
     def __init__(self, env: Env, config: NodeConfig, drain_s: float) -> None:
@@ -59,8 +61,7 @@ class SharedNode:
         self._config = config
         self.timeout_s = drain_s
         self.files = ReplicaFiles(config, env.wall())
-        self.replica: Replica | None = None
-        self._drain: NodeDrain | None = None
+        self.runner: NodeRunner | ChildRunner | None = None
         self._client: RaftBackend | None = None
         self._failure: CoordinationError | None = None
         self._blocked_since: float | None = None
@@ -82,8 +83,8 @@ class SharedNode:
             CoordinationError: the node runs in this process and had to stop.
         """
         self._client = client
-        if self.replica is not None and self.replica.node is not None:
-            self._node_started(self.replica.node)
+        if self.runner is not None and self.runner.node is not None:
+            self._node_started(self.runner.node)
         until = self._env.clock() + ready_timeout_s
         while ready_timeout_s and not self.files.state.ready:
             if self._failure is not None:
@@ -142,39 +143,54 @@ class SharedNode:
         if self.files.state.drained and not self.files.has_successor():
             return LOCK_RETRY_S
         self.files.publish(drained=False)
-        replica = Replica(self._env, self._config, self.files)
-        replica.on_node.append(self._node_started)
-        replica.on_failure = self._wakeup.wake
+        runner = self._new_runner()
         try:
-            await start_replica(replica)
+            await runner.start()
         except CoordinationError as error:
             now = self._env.clock()
             self._blocked_since = self._blocked_since or now
             if "in use" in error.detail and now - self._blocked_since < START_TIMEOUT_S:
                 return RETRY_S
             self._blocked_since = None
-            self.files.publish(problem=error)
+            self._publish(problem=error)
             raise
         self._blocked_since, started = None, self._env.clock()
-        await self._supervise(replica)
+        await self._supervise(runner)
         # The node failed, so back off to let another process take over. Reset the backoff if it ran for a long time.
         if self._env.clock() - started > FAILURE_BACKOFF_MAX_S:
             self._backoff_s = FAILURE_BACKOFF_S
         return self._back_off()
 
-    async def _supervise(self, replica: Replica) -> None:
-        drain = NodeDrain(replica, self.timeout_s)
-        self.replica, self._drain, self._failure = replica, drain, None
-        logger.info("shared_node.started node=%s pid=%d", replica.address, process_id())
+    def _new_runner(self) -> NodeRunner | ChildRunner:
+        if self._config.node_process:
+            return ChildRunner(self._env, self._config, self.timeout_s, self._wakeup.wake)
+        runner = NodeRunner(self._env, self._config, self.files, self.timeout_s, self._wakeup.wake)
+        runner.replica.on_node.append(self._node_started)
+        return runner
+
+    async def _supervise(self, runner: NodeRunner | ChildRunner) -> None:
+        self.runner, self._failure, delay = runner, None, DelayMeter(self._env)
+        logger.info("shared_node.started node=%s pid=%d", self._config.address, process_id())
         self._settle()
         try:
-            while replica.failure is None:
-                await self._wakeup.sleep(LOCK_FILE_CHECK_S)
+            while runner.failure is None:
                 self._refresh()
+                pause_s = LOCK_FILE_CHECK_S if self.files.state.ready else RETRY_S
+                due = self._env.clock() + pause_s
+                await self._wakeup.sleep(pause_s)
+                if runner.node is not None:
+                    delay.observe(runner.node, self._env.clock() - due)
         finally:
-            drain.close()
-        self.replica, self._drain, self._failure = None, None, replica.failure
-        await replica.wait_closed()
+            runner.close()
+        self._failure = runner.failure
+        self._publish(problem=runner.failure)
+        await runner.wait_closed()
+        self.runner = None
+
+    def _publish(self, **changes: Any) -> None:
+        # A node in a child process publishes too.
+        self.files.refresh()
+        self.files.publish(**changes)
 
     def _back_off(self) -> float:
         pause_s, self._backoff_s = self._backoff_s, min(2 * self._backoff_s, FAILURE_BACKOFF_MAX_S)
@@ -188,39 +204,37 @@ class SharedNode:
 
     def begin(self) -> None:
         self.files.release(SUCCESSORS)
-        if self._drain is not None:
-            self._drain.begin()
+        if self.runner is not None:
+            self.runner.begin_drain()
 
     def finished(self) -> bool:
         self.begin()
-        if self._drain is not None:
-            if not self._drain.finished():
-                return False
-            self.files.publish(drained=not self.files.has_successor())
-            return True
-        # The node's process may have left just before this one began to close. Then this one must do the drain.
         now = self._env.clock()
         self._finished_at = now if self._finished_at is None else self._finished_at
-        waited = now - self._finished_at >= self.timeout_s
-        return waited or self._failure is not None or self.files.state.drained or self.files.has_successor()
+        if self.runner is not None and self.runner.is_drained():
+            self._publish(drained=not self.files.has_successor())
+            return True
+        if now - self._finished_at >= self.timeout_s + (CHILD_SLACK_S if self.runner is not None else 0.0):
+            return True
+        # The node's process may have left just before this one began to close. Then this one must do the drain.
+        return self.runner is None and bool(self._failure or self.files.state.drained or self.files.has_successor())
 
     def close(self) -> None:
-        """Stop the node, if it runs here, and let another process take over."""
+        """Stop the node, if it runs here. Another process takes over after ``wait_closed``."""
         self._running.cancel()
         self.files.release(SUCCESSORS)
-        if self.replica is not None and self._drain is not None:
-            if self.replica.node is not None and not self.files.has_successor():
-                self.replica.node.warn_if_needed_for_majority()
-            self._drain.close()
-            self._drain = None
-        if self.replica is not None or self._settled.done():
-            self.files.close()
+        if self.runner is not None:
+            if self.runner.node is not None and not self.files.has_successor():
+                self.runner.node.warn_if_needed_for_majority()
+            self.runner.close()
 
     async def wait_closed(self) -> None:
-        await asyncio.wait({self._running})
-        self.files.close()
-        if self.replica is not None:
-            await self.replica.wait_closed()
+        try:
+            await asyncio.wait({self._running})
+            if self.runner is not None:
+                await self.runner.wait_closed()
+        finally:
+            self.files.close()
 
 
 class SharedConnector(TcpConnector):
@@ -241,10 +255,10 @@ class SharedConnector(TcpConnector):
     async def open(
         self, env: Env, address: str, hello: Hello, server_name: str | None = None
     ) -> tuple[Connection, Welcome]:
-        config, state, replica = self._config, self._shared.files.state, self._shared.replica
+        config, state, runner = self._config, self._shared.files.state, self._shared.runner
         if address in (config.address, state.address):
-            if replica is not None and replica.node is not None:
-                return await replica.node.open_client(hello)
+            if runner is not None and runner.node is not None:
+                return await runner.node.open_client(hello)
             # The advertised address may not be reachable from here, for example because of a port mapping.
             listen = config.listen
             local = Address("::1" if listen.host == "::" else "127.0.0.1", listen.port)

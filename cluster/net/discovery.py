@@ -30,13 +30,13 @@ def parse_discover(discover: object) -> DiscoverySource:
         if asyncio.iscoroutinefunction(discover):
             raise UsageError("discover must not be an async function", "it runs in a thread, so it may block")
         return discover
-    names = _parse_names(discover)
+    names = parse_names(discover)
     if not names:
         raise UsageError("discover is empty", _HINT)
     return names
 
 
-def _parse_names(given: object) -> tuple[Address, ...]:
+def parse_names(given: object) -> tuple[Address, ...]:
     if isinstance(given, bytes) or not isinstance(given, Iterable):
         raise UsageError(f"discover must give a string or a list, got {type(given).__name__}", _HINT)
     texts = [text for text in given.split(",") if text.strip()] if isinstance(given, str) else given
@@ -88,7 +88,7 @@ class Discovery:
 
     async def _call(self, env: Env, function: Callable[[], object]) -> str:
         try:
-            self._use(await env.call_blocking(lambda: _parse_names(function())))
+            self._use(await env.call_blocking(lambda: parse_names(function())))
         except Exception as error:
             return f"the discover function failed: {type(error).__name__}: {error}"
         return ""

@@ -25,6 +25,12 @@ def describe() -> dict[str, Any]:
     }
 
 
+def cpu_s() -> float:
+    """Return the processor time that this process has used, in seconds."""
+    usage = resource.getrusage(resource.RUSAGE_SELF)
+    return usage.ru_utime + usage.ru_stime
+
+
 def host_name() -> str:
     return os.uname().nodename
 

@@ -30,6 +30,7 @@ def join(
     replace_after: Seconds = REPLACE_AFTER_S,
     zone: str | None = None,
     cluster_id: str | None = None,
+    node_process: bool = False,
     single: bool = False,
     data_dir: str | None = None,
     ephemeral: bool = False,
@@ -69,6 +70,8 @@ def join(
             that have none. Defaults to this host.
         cluster_id: the id that ``tenure status`` shows. With it, the replica uses only that group or one that was
             recovered from it, and never forms a new one. Set it after the first start.
+        node_process: run the node in a child process that ends with this one. Use it if the application keeps threads
+            busy with Python code, because a node in the same process has to wait for the interpreter lock.
         single: run a Raft group with only this node. There is no failover when the process exits, so you must opt in
             explicitly.
         data_dir: the directory for this node's Raft log and snapshots, which no other replica may use. Defaults to
@@ -109,8 +112,9 @@ def join(
     """
     config = node_config(
         listen, peers, discover=discover, voters=voters, replace_after=replace_after, zone=zone, cluster_id=cluster_id,
-        single=single, data_dir=data_dir, ephemeral=ephemeral, durability=durability, secret=secret, tls=tls,
-        insecure=insecure, advertise=advertise, election_preset=election, metrics=metrics, metrics_names=metrics_names,
+        node_process=node_process, single=single, data_dir=data_dir, ephemeral=ephemeral, durability=durability,
+        secret=secret, tls=tls, insecure=insecure, advertise=advertise, election_preset=election, metrics=metrics,
+        metrics_names=metrics_names,
     )  # fmt: skip
     if ready_timeout is None:
         ready_timeout = READY_TIMEOUT_S if discover is None else 0.0

@@ -64,7 +64,7 @@ def is_draining(coordinator: tenure.Coordinator) -> bool:
 
 
 def leases_known_to(coordinator: Any) -> int:
-    return int(coordinator._backend.shutdown.drain.replica.node.server.table.lease_count)
+    return int(coordinator._backend.shutdown.drain.runner.node.server.table.lease_count)
 
 
 def hold(coordinator: tenure.Coordinator) -> tenure.Lease:

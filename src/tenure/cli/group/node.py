@@ -27,9 +27,6 @@ from tenure.core.errors import UsageError
 if TYPE_CHECKING:
     from tenure.cluster.node import NodeConfig
 
-# File descriptors reserved for the node's own files and its connections to other nodes.
-OWN_DESCRIPTORS = 256
-
 DESCRIPTION = """
 Run one node of a Raft group. SIGTERM or SIGINT shuts the node down cleanly.
 
@@ -153,11 +150,11 @@ def read_config(args: argparse.Namespace) -> NodeConfig:
 
 def execute(args: argparse.Namespace) -> int:
     from tenure.cluster.platform.sockets import allow_descriptors
-    from tenure.cluster.protocol.limits import CONNECTIONS_MAX, UNAUTHENTICATED_MAX
+    from tenure.cluster.protocol.limits import DESCRIPTORS_WANTED
     from tenure.core.runtime.env import new_loop
 
     config = read_config(args)
-    allow_descriptors(CONNECTIONS_MAX + UNAUTHENTICATED_MAX + OWN_DESCRIPTORS)
+    allow_descriptors(DESCRIPTORS_WANTED)
     loop = new_loop()
     try:
         loop.run_until_complete(_serve(loop, config, args.drain_timeout))
@@ -167,7 +164,7 @@ def execute(args: argparse.Namespace) -> int:
 
 
 async def _serve(loop: asyncio.AbstractEventLoop, config: NodeConfig, drain_s: float) -> None:
-    from tenure.cluster.embedded import run_node
+    from tenure.cluster.runner import run_node
 
     stops: asyncio.Queue[None] = asyncio.Queue()
     for number in (signal.SIGTERM, signal.SIGINT):

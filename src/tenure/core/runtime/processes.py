@@ -92,6 +92,14 @@ def own_mark() -> int:
     return _mark_of_process[process]
 
 
+def disown_parent() -> None:
+    """Take a mark that is unrelated to the parent's, because this process does none of the parent's work."""
+    inherited, hard_limit = resource.getrlimit(_LIMIT)
+    if inherited >> 60 == 1 and hard_limit == resource.RLIM_INFINITY:
+        resource.setrlimit(_LIMIT, (resource.RLIM_INFINITY, hard_limit))
+    own_mark()
+
+
 def _set_mark() -> int:
     inherited, hard_limit = resource.getrlimit(_LIMIT)
     if inherited == resource.RLIM_INFINITY:

@@ -1,0 +1,78 @@
+"""What a replica without a group decides, given the answers of the others."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tenure.cluster.group.forming import Decision, Survey, decide
+from tenure.cluster.group.messages import Report
+
+pytestmark = pytest.mark.quick
+
+OLD, NEW = b"o" * 16, b"n" * 16
+
+
+def decision(listed: str, answering: str | None = None, led: bytes = b"", **changes: dict[str, Any]) -> Decision:
+    """Return the decision of ``a``. The replicas are empty and have found ``listed``, unless ``changes`` differ."""
+
+    def reports(sees: bytes) -> dict[str, Report]:
+        return {
+            name: Report(name, name.encode(), wanted_voters=3, started_at=ord(name), sees=sees)._replace(
+                **changes.get(name, {})
+            )
+            for name in answering or listed
+        }
+
+    me = Report("a", b"a", wanted_voters=3)
+    sees = decide(me, Survey(listed, reports(b""), {})).sees
+    return decide(me, Survey(listed, reports(sees), {}, [led]))
+
+
+def test_oldest_replicas_in_different_zones_are_the_founders() -> None:
+    assert decision("edcba").founders == ("a", "b", "c")
+    assert decision("abcde", e={"zone": "east"}, d={"zone": "west"}).founders == ("a", "d", "e")
+
+
+@pytest.mark.parametrize(
+    ("found", "reason"),
+    [
+        (decision("ab"), "needs 3 replicas, but discovery lists only 2"),
+        (decision("abc", c={"address": "b", "incarnation": b"b"}), "lists only 2"),
+        (decision("abcd", "abc"), "lists d, which does not respond"),
+        (decision("bcd"), "does not list this replica"),
+        (decision("abc", c={"address": "b"}), "advertise the same address"),
+        (decision("abc", b={"sees": b"others"}), "at b has found a different set"),
+        (decision("abc", "abcd", d={"sees": b"others"}), "at d has found a different set"),
+        (decision("abc", b={"wanted_voters": 5}), "it wants 5 voters"),
+        (decision("abc", b={"has_data": True}), "at b has formed a Raft group"),
+        (decision("abc", b={"cluster_id": OLD}, c={"cluster_id": NEW}), "more than one Raft group"),
+    ],
+)
+def test_replica_waits_and_says_why(found: Decision, reason: str) -> None:
+    assert (found.founders, found.adopt) == ((), None)
+    assert reason in str(found.waiting)
+
+
+@pytest.mark.parametrize(
+    "found",
+    [
+        decision("abcd", "ac", c={"cluster_id": NEW}),
+        decision("abd", "abcd", c={"cluster_id": NEW}),
+        decision("abc", b={"cluster_id": OLD}, c={"cluster_id": NEW, "predecessors": (OLD,)}),
+        decision("abc", led=NEW, b={"cluster_id": OLD}, c={"cluster_id": NEW}),
+    ],
+    ids=["others silent", "no longer listed", "recovered", "only one has a leader"],
+)
+def test_existing_group_is_used(found: Decision) -> None:
+    assert found.adopt is not None
+    assert found.adopt.cluster_id == NEW
+
+
+def test_attempt_is_resumed_only_with_the_same_data_directory() -> None:
+    def formed_with(incarnation: bytes) -> Decision:
+        return decision("abcd", b={"has_data": True, "founders": (("a", incarnation), ("b", b"b"), ("d", b"d"))})
+
+    assert formed_with(b"a").founders == ("a", "b", "d")
+    assert not formed_with(b"earlier").founders

@@ -1,0 +1,93 @@
+"""Who votes next, as a table. The leader is ``a``, and the spares ``s`` and ``t`` started in that order."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Any
+
+import pytest
+
+from tenure.cluster.group.policy import (
+    CLOSING_DELAY_S,
+    SETTLE_S,
+    GroupState,
+    Spare,
+    Voter,
+    dominant_zone,
+    next_step,
+)
+
+pytestmark = pytest.mark.quick
+
+REPLACE_AFTER_S = 30.0
+CLOSING = {"closing_s": CLOSING_DELAY_S}
+DEAD = {"silent_s": REPLACE_AFTER_S}
+S, T = Spare("s", "zone-s", 100.0), Spare("t", "zone-t", 101.0)
+
+
+def group(
+    names: str = "abc", spares: tuple[Spare, ...] = (T, S), target: int = 3, leading_s: float = SETTLE_S, **voters: Any
+) -> GroupState:
+    """Each voter has its own zone, and is older than the next. ``voters`` has further attributes, by name."""
+    listed = [
+        Voter(**{"address": name, "zone": f"zone-{name}", "started_at": float(age), **voters.get(name, {})})
+        for age, name in enumerate(names)
+    ]
+    return GroupState(listed, spares, "a", leading_s, target, REPLACE_AFTER_S)
+
+
+CASES = {
+    "healthy": (group(), None),
+    # A voter is closing.
+    "closing": (group(b=CLOSING), "add s"),
+    "only just closing": (group(b={"closing_s": CLOSING_DELAY_S - 0.01}), None),
+    "closing, right after an election": (group(b=CLOSING, leading_s=0), "add s"),
+    "closing, without a spare": (group(b=CLOSING, spares=()), None),
+    "closing, and its spare votes": (group("abcd", b=CLOSING, leading_s=0), "remove b"),
+    "closed before a spare appeared": (group(b={**CLOSING, "silent_s": 0.1}), "add s for b"),
+    "to be replaced on request": (group(c={"closing_s": inf}), "add s"),
+    "leader closing": (group(a=CLOSING), "transfer b"),
+    "leader closing, without a spare": (group(a=CLOSING, spares=()), "transfer b"),
+    "leader closing, oldest not connected": (group(a=CLOSING, b={"can_lead": False}), "transfer c"),
+    "leader closing, oldest about to": (group(a=CLOSING, b={"closing_s": 0.0}), "transfer c"),
+    "all closing": (group(a=CLOSING, b=CLOSING, c=CLOSING), "add s"),
+    "all closing, and a spare votes": (group("abcd", a=CLOSING, b=CLOSING, c=CLOSING), "transfer d"),
+    "all closing, without a spare": (group(a=CLOSING, b=CLOSING, c=CLOSING, spares=()), None),
+    "leader closing, nobody can lead yet": (
+        group("abcd", a=CLOSING, **{name: {"can_lead": False} for name in "bcd"}),
+        None,
+    ),
+    # A voter is unreachable.
+    "dead": (group(c=DEAD), "add s for c"),
+    "not yet dead": (group(c={"silent_s": REPLACE_AFTER_S - 0.01}), None),
+    "dead, right after an election": (group(c=DEAD, leading_s=SETTLE_S - 0.01), None),
+    "dead, without a spare": (group(c=DEAD, spares=()), None),
+    "two dead": (group("abcde", target=5, b=DEAD, c=DEAD), "add s for b"),
+    "dead, and another closing": (group(b=CLOSING, c=DEAD), "add s for c"),
+    "moved to another address": (group(c={**DEAD, "stranded": True}, spares=()), "remove c"),
+    "moved, beside a spare": (group(c={**DEAD, "stranded": True}), "add s for c"),
+    "only just moved": (group(c={"silent_s": 1.0, "stranded": True}, spares=()), None),
+    # The number of voters is wrong.
+    "too few": (group("ab"), "add s"),
+    "too few, without a spare": (group(target=5, spares=()), None),
+    "too many": (group("abcde"), "remove e"),
+    "too many, right after an election": (group("abcde", leading_s=0), None),
+    "too many, one silent": (group("abcde", b={"silent_s": 1.0}), "remove b"),
+    "too many, two in one zone": (group("abcde", b={"zone": "zone-a"}), "remove b"),
+    "too many, the leader newest": (group("abcd", a={"started_at": 99.0}), "remove d"),
+    # Zones.
+    "oldest spare in a voter's zone": (group(c=DEAD, b={"zone": "zone-s"}), "add t for c"),
+    "oldest spare in the dead voter's zone": (group(c={**DEAD, "zone": "zone-s"}), "add s for c"),
+    "all voters in one zone": (group(**{name: {"zone": "one"} for name in "abc"}), None),
+}
+
+
+@pytest.mark.parametrize(("state", "expected"), CASES.values(), ids=CASES)
+def test_next_step(state: GroupState, expected: str | None) -> None:
+    step = next_step(state)
+    assert (step and f"{step.action} {step.address}{step.replaces and f' for {step.replaces}'}") == expected
+
+
+@pytest.mark.parametrize(("zones", "expected"), [("abc", ""), ("aba", "a"), ("aabbc", ""), ("ababa", "a")])
+def test_dominant_zone(zones: str, expected: str) -> None:
+    assert dominant_zone(zones) == expected
