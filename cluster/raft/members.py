@@ -216,12 +216,12 @@ class Members(MembersFields):
     # Maintaining the set of peers to connect to.
 
     def on_change(self, call: Callable[[Sequence[str]], None]) -> None:
-        """Register a callback that is called with the member list, once the log has one and whenever it changes."""
+        """Register a callback that gets the member list once this node has joined, and whenever it changes."""
         self._on_change = call
         self.report()
 
     def report(self) -> None:
-        if self.lists[-1].index and self.joined:
+        if self.joined:
             self._on_change(self.names)
 
     def update(self) -> None:

@@ -212,6 +212,7 @@ class Membership:
         members.joined = True
         logger.info("raft.formed node=%s members=%s", self._me, ",".join(config.members))
         members.update()
+        members.report()
         if config.single:
             self._engine.election_deadline = self._runtime.clock()
         else:

@@ -80,6 +80,11 @@ class Links:
         self.block(one, other)
         self.block(other, one)
 
+    def rejoin(self, one: str, other: str) -> None:
+        """Undo ``part``."""
+        self._change(lambda: setattr(self._rule(one, other), "blocked", False))
+        self._change(lambda: setattr(self._rule(other, one), "blocked", False))
+
     def isolate(self, node: str) -> None:
         """Block traffic between this node and all other nodes. Clients can still reach it."""
         for other in self.real_ports:

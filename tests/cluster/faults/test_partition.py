@@ -56,6 +56,9 @@ def test_isolated_leader_steps_down_and_serves_nothing(group: LinkedGroup) -> No
     with tenure.connect(old.address, timeout=0.5) as near_old:
         lease = near_old.acquire("job", lease_time=60.0)
         assert lease is not None
+        # The client is on the old leader's side of the partition. Otherwise it would find the new leader.
+        for node in group.other_than(old):
+            group.links.part(CLIENT, node.address)
         isolated_at = boot_clock()
         group.links.isolate(old.address)
         # The old leader may reply for one election timeout, because no other node can be elected before then.
@@ -70,6 +73,8 @@ def test_isolated_leader_steps_down_and_serves_nothing(group: LinkedGroup) -> No
         with pytest.raises((tenure.Unavailable, tenure.Indeterminate)):
             near_old.acquire("other")
 
+        for node in group.other_than(old):
+            group.links.rejoin(CLIENT, node.address)
         others = ",".join(node.address for node in group.other_than(old))
         new: list[NodeProcess] = []
 
