@@ -23,6 +23,8 @@ GAUGES: Final[Mapping[str, tuple[str, str]]] = {
     "waiters": ("waiters", "Number of requests waiting for a lease. Always 0 on followers."),
     "watchers": ("watchers", "Number of watches waiting for an event. Always 0 on followers."),
     "clients": ("clients", "Number of connected clients."),
+    "certificate_expiry_timestamp_seconds": ("certificate_expires_at", "Time at which the TLS certificate expires."),
+    "certificate_expiring": ("certificate_expiring", "1 if the TLS certificate is about to expire, or has expired."),
 }
 """Maps each metric name, without its prefix, to its key in the node's status and its help text."""
 

@@ -149,7 +149,8 @@ class Node:
             env, new_cluster_id=lambda: storage.meta.cluster_id or env.entropy(16), peers_wall_s=self._peers_wall_s
         )
         self.server.on_cluster_id = self._learn_cluster_id
-        self.server.host_info = {**machine.describe(), "tls": tls is not None, "ephemeral": config.ephemeral}
+        host_info = {**machine.describe(), "tls": tls is not None, "ephemeral": config.ephemeral}
+        self.server.host_info = lambda: host_info if tls is None else {**host_info, **tls.status()}
         self.net = NodeNetwork(
             env,
             node_id=self.address,

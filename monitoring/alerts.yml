@@ -152,6 +152,14 @@ groups:
           summary: The Raft leader cannot reach {{ $labels.member }}.
           runbook: docs/monitoring.md#tenuremembergone
 
+      - alert: TenureCertificateExpiring
+        expr: tenure_certificate_expiring == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: The TLS certificate of {{ $labels.instance }} is about to expire.
+          runbook: docs/monitoring.md#tenurecertificateexpiring
+
       - alert: TenureLeaderChangesOften
         expr: max by (job) (changes(tenure_raft_term[15m])) > 3
         labels: {severity: ticket}

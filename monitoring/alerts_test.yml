@@ -222,6 +222,7 @@ tests:
       - {series: 'tenure_member_connected{job="tenure", instance="a", member="b"}', values: 1x60}
       - {series: 'tenure_raft_term{job="tenure", instance="a"}', values: 1x20 2x40}
       - {series: 'tenure_disk_free_bytes{job="tenure", instance="a"}', values: 5000000000x60}
+      - {series: 'tenure_certificate_expiring{job="tenure", instance="a"}', values: 0x60}
       - {series: 'tenure_journal_syncs_total{job="tenure", instance="a"}', values: 0+300x60}
       - {series: 'tenure_journal_sync_seconds_total{job="tenure", instance="a"}', values: 0+0.3x60}
     promql_expr_test:
@@ -237,6 +238,7 @@ tests:
       - {series: 'tenure_member_connected{job="tenure", instance="a", member="b"}', values: 0x60}
       - {series: 'tenure_raft_term{job="tenure", instance="a"}', values: 0+1x60}
       - {series: 'tenure_disk_free_bytes{job="tenure", instance="a"}', values: 500000000x60}
+      - {series: 'tenure_certificate_expiring{job="tenure", instance="a"}', values: 1x60}
       - {series: 'tenure_journal_syncs_total{job="tenure", instance="a"}', values: 0+10x60}
       - {series: 'tenure_journal_sync_seconds_total{job="tenure", instance="a"}', values: 0+2x60}
     promql_expr_test:
@@ -246,6 +248,7 @@ tests:
           - {labels: '{alertname="TenureNoQuorum", job="tenure"}', value: 1}
           - {labels: '{alertname="TenureDiskNearlyFull", job="tenure", instance="a"}', value: 1}
           - {labels: '{alertname="TenureMemberGone", job="tenure", instance="a", member="b"}', value: 1}
+          - {labels: '{alertname="TenureCertificateExpiring", job="tenure", instance="a"}', value: 1}
           - {labels: '{alertname="TenureLeaderChangesOften", job="tenure"}', value: 1}
           - {labels: '{alertname="TenureDiskSlow", job="tenure", instance="a"}', value: 1}
 

@@ -329,6 +329,8 @@ async def open_client(
         if not outcome.done():
             outcome.set_exception(TimeoutError(timeout_message))
 
+    if tls is not None:
+        tls.watch(env)
     try:
         await env.dial(address, lambda: pending.protocol, timeout_s)
         timer = env.call_later(deadline - env.clock(), expire)

@@ -185,6 +185,8 @@ class Mesh(FrameSink):
     def begin(self) -> None:
         """Start dialing and pinging the peers."""
         self._running = True
+        if self._tls is not None:
+            self._tls.watch(self._env)
         self._next_ping = self._env.clock() + PING_INTERVAL_S
         self._pinger = self._env.call_later(PING_INTERVAL_S, self._ping)
         for peer in self._links:

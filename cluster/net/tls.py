@@ -9,13 +9,33 @@ certificates.
 from __future__ import annotations
 
 import codecs
+import contextlib
+import hashlib
 import ipaddress
+import math
+import os
 import ssl
+import weakref
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import datetime, timezone
+from pathlib import Path
 from typing import Any, Final
 
+from tenure.cluster.net.certificates import Certificate, read_certificates, with_authority
 from tenure.core.errors import UsageError
+from tenure.core.runtime import logs
+from tenure.core.runtime.env import Timers, boot_clock
+
+logger = logs.Logger(__name__)
+
+# The files are checked before a connection is opened, but at most this often, and also at the longer interval.
+RELOAD_INTERVAL_S: Final = 1.0
+WATCH_INTERVAL_S: Final = 60.0
+# How often the warning about a certificate's expiry is repeated.
+WARNING_INTERVAL_S: Final = 3600.0
+FILE_MAX_BYTES: Final = 4 << 20
+_HANDSHAKE_ROUND_TRIPS_MAX: Final = 3
 
 # Feed OpenSSL one TLS record's worth of data at a time, because it never shrinks a connection's buffers.
 _PIECE: Final = 1 << 14
@@ -37,7 +57,7 @@ class TlsFailure(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Tls:
-    """The paths of the PEM files for TLS. They are read once, when the node or client starts.
+    """The paths of the PEM files for TLS. They are read again when they change.
 
     Attributes:
         cert: this side's certificate, followed by any intermediate certificates.
@@ -56,8 +76,6 @@ def _context(files: Tls, protocol: ssl._SSLMethod) -> ssl.SSLContext:
     context.verify_mode = ssl.CERT_REQUIRED
     # Disable session tickets, so that a session started with an old certificate cannot be resumed.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
-    for what, path in (("cert", files.cert), ("key", files.key), ("ca", files.ca)):
-        _readable(what, path)
     try:
         context.load_cert_chain(files.cert, files.key, password=_no_password)
     except _Encrypted:
@@ -65,7 +83,7 @@ def _context(files: Tls, protocol: ssl._SSLMethod) -> ssl.SSLContext:
             f"tls key {files.key!r} is encrypted",
             "store the key without a password, and protect it with file mode 0600",
         ) from None
-    except (ssl.SSLError, ValueError) as error:
+    except (OSError, ValueError) as error:
         why = getattr(error, "reason", None) or "not PEM"
         raise UsageError(
             f"tls cert {files.cert!r} and key {files.key!r} cannot be used: {_readable_reason(str(why))}",
@@ -73,7 +91,7 @@ def _context(files: Tls, protocol: ssl._SSLMethod) -> ssl.SSLContext:
         ) from None
     try:
         context.load_verify_locations(files.ca)
-    except (ssl.SSLError, ValueError):
+    except (OSError, ValueError):
         raise UsageError(
             f"tls ca {files.ca!r} contains no certificate",
             "pass the PEM certificate of the authority that signed the node and client certificates",
@@ -89,22 +107,67 @@ def _no_password() -> str:
     raise _Encrypted
 
 
-def _readable(what: str, path: str) -> None:
+def _read_file(what: str, path: str) -> bytes:
     try:
-        with open(path, "rb") as file:
-            has_bom = file.read(3) == codecs.BOM_UTF8
+        with open(os.fspath(path), "rb") as file:
+            content = file.read(FILE_MAX_BYTES + 1)
     except (OSError, ValueError, TypeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "not a path"
         raise UsageError(
             f"tls {what} {path!r}: {reason}", f"pass the path of a PEM file that this user can read (--tls-{what})"
         ) from None
-    if has_bom:
+    if len(content) > FILE_MAX_BYTES:
+        raise UsageError(f"tls {what} {path!r} is larger than {FILE_MAX_BYTES} bytes", "pass the path of a PEM file")
+    if content.startswith(codecs.BOM_UTF8):
         # OpenSSL would silently skip the first certificate.
         raise UsageError(f"tls {what} {path!r} begins with a byte order mark", "save it as plain UTF-8 text")
+    return content
+
+
+def _digest(files: Tls) -> bytes:
+    """Hash the contents of the files. Unlike their times and sizes, this detects every way of replacing them."""
+    contents = (_read_file("cert", files.cert), _read_file("key", files.key), _read_file("ca", files.ca))
+    return hashlib.sha256(b"\0".join(contents)).digest()
+
+
+class _Contexts:
+    """One version of the files, loaded into OpenSSL. Raises UsageError if they cannot be used."""
+
+    def __init__(self, files: Tls) -> None:
+        # Hash first, so that a change during loading is seen as another change.
+        self.digest = _digest(files)
+        self.dialing = _context(files, ssl.PROTOCOL_TLS_CLIENT)
+        self.dialing.hostname_checks_common_name = False
+        # OpenSSL can check only one name, so with shared names the session does the check.
+        self.dialing_any_name = _context(files, ssl.PROTOCOL_TLS_CLIENT)
+        self.dialing_any_name.check_hostname = False
+        self.accepting = _context(files, ssl.PROTOCOL_TLS_SERVER)
+        self.accepting.num_tickets = 0
+        self._presenting = _context(files, ssl.PROTOCOL_TLS_CLIENT)
+        self._presenting.check_hostname = False
+        self._presenting.verify_mode = ssl.CERT_NONE
+        self.chain = with_authority(
+            read_certificates(files.cert, _read_file("cert", files.cert)),
+            read_certificates(files.ca, _read_file("ca", files.ca)),
+        )
+
+    def rejection(self) -> str:
+        """Return why a node with the same authorities would reject this certificate now, or an empty string."""
+        there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+        ends = (self._presenting.wrap_bio(back, there), self.accepting.wrap_bio(there, back, server_side=True))
+        try:
+            for end in ends * _HANDSHAKE_ROUND_TRIPS_MAX:
+                with contextlib.suppress(ssl.SSLWantReadError):
+                    end.do_handshake()
+        except ssl.SSLError as error:
+            return getattr(error, "verify_message", None) or _describe_reason(error)
+        return ""
 
 
 class Credentials:
-    """The loaded certificates of a node or client, shared by all its connections.
+    """The certificates of a node or client, shared by all its connections.
+
+    Each new connection uses the latest usable version of the files. Existing connections are not affected.
 
     Attributes:
         shared_names: a certificate that is valid for one of these DNS names is accepted for any node.
@@ -117,21 +180,89 @@ class Credentials:
                 f"tls must be a tenure.cluster.Tls, not {type(files).__name__}",
                 'for example, tenure.cluster.Tls(cert="a.pem", key="a.key", ca="ca.pem")',
             )
-        self._dialing = _context(files, ssl.PROTOCOL_TLS_CLIENT)
-        self._dialing.hostname_checks_common_name = False
-        # OpenSSL can check only one name, so with shared names the session does the check.
-        self._dialing_any_name = _context(files, ssl.PROTOCOL_TLS_CLIENT)
-        self._dialing_any_name.check_hostname = False
-        self._accepting = _context(files, ssl.PROTOCOL_TLS_SERVER)
-        self._accepting.num_tickets = 0
+        self._contexts = _Contexts(files)
+        # The program may change its working directory. Symbolic links stay unresolved, because renewal may swap them.
+        self._files = Tls(*(str(Path(os.fsdecode(path)).absolute()) for path in (files.cert, files.key, files.ca)))
+        self._checked_at = boot_clock()
+        self._warned_at = -math.inf
+        self._problem = ""
+        self._watched_on: weakref.WeakSet[Timers] = weakref.WeakSet()
         self.shared_names: frozenset[str] = frozenset()
 
     def dialing(self, host: str) -> TlsSession:
         """Return a session for connecting to ``host``. The other side's certificate must be valid for that host."""
-        return TlsSession(self._dialing_any_name if self.shared_names else self._dialing, host, self.shared_names)
+        contexts = self._current()
+        return TlsSession(contexts.dialing_any_name if self.shared_names else contexts.dialing, host, self.shared_names)
 
     def accepting(self) -> TlsSession:
-        return TlsSession(self._accepting, None, self.shared_names)
+        return TlsSession(self._current().accepting, None, self.shared_names)
+
+    def status(self) -> dict[str, Any]:
+        """Return the fields about the certificate for a node's status."""
+        now = datetime.now(timezone.utc)
+        first = _most_urgent(self._current().chain, now)
+        if first is None:
+            return {}
+        return {
+            "certificate_file": first.path,
+            "certificate_expires_at": int(first.not_after.timestamp()),
+            "certificate_expiring": first.is_expiring(now),
+        }
+
+    def watch(self, env: Timers) -> None:
+        """Keep checking the files and their expiry on this event loop, even if no connections are opened."""
+        if env not in self._watched_on:
+            self._watched_on.add(env)
+            self._watch(weakref.ref(self), env)
+
+    @staticmethod
+    def _watch(reference: weakref.ref[Credentials], env: Timers) -> None:
+        if (credentials := reference()) is not None:
+            credentials._warn_of_expiry()
+            env.call_later(WATCH_INTERVAL_S, Credentials._watch, reference, env)
+
+    def _warn_of_expiry(self) -> None:
+        now = datetime.now(timezone.utc)
+        first = _most_urgent(self._current().chain, now)
+        if first is not None and first.is_expiring(now) and boot_clock() - self._warned_at >= WARNING_INTERVAL_S:
+            self._warned_at = boot_clock()
+            logger.warning(
+                "tls.expiring file=%s expires=%s hint=renew the certificate; new connections fail once it has expired",
+                first.path,
+                first.not_after.isoformat(),
+            )
+
+    def _current(self) -> _Contexts:
+        if boot_clock() - self._checked_at >= RELOAD_INTERVAL_S:
+            self._checked_at = boot_clock()
+            problem = self._reload()
+            if problem and problem != self._problem:
+                logger.warning("tls.reload_failed reason=%s hint=the previous certificates remain in use", problem)
+            self._problem = problem
+        return self._contexts
+
+    def _reload(self) -> str:
+        """Switch to the files if they have changed. Returns the reason if they cannot be used."""
+        files = self._files
+        try:
+            if _digest(files) == self._contexts.digest:
+                return ""
+            contexts = _Contexts(files)
+            if _digest(files) != contexts.digest:
+                return "the files changed while they were being read"
+        except UsageError as error:
+            return error.detail
+        # Files that load may still be incomplete: an intermediate certificate or the new authority may be missing.
+        if (rejection := contexts.rejection()) and not self._contexts.rejection():
+            return f"tls cert {files.cert!r} is not valid according to ca {files.ca!r}: {rejection}"
+        self._contexts = contexts
+        self._warned_at = -math.inf
+        logger.info("tls.reloaded cert=%s", files.cert)
+        return ""
+
+
+def _most_urgent(chain: list[Certificate], now: datetime) -> Certificate | None:
+    return min(chain, key=lambda each: (not each.is_expiring(now), each.not_after), default=None)
 
 
 class TlsSession:

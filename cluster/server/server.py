@@ -57,7 +57,7 @@ class Server(ServerFields, ServerContext):
         self._sweep_ms = 0
         self._closed = False
         self._members_push = b""
-        self.host_info: dict[str, Any] = {}
+        self.host_info: Callable[[], dict[str, Any]] = dict
         self._knows_cluster = False
         self.on_cluster_id: Callable[[bytes], None] = lambda cluster_id: None
 
@@ -349,7 +349,7 @@ class Server(ServerFields, ServerContext):
             "clients": len(self.connections),
             "refused": self.refused,
             "wall_ms": int(self.env.wall() * 1000),
-            **self.host_info,
+            **self.host_info(),
         }
 
     def close(self) -> None:

@@ -22,7 +22,7 @@ class Authority:
         self.ca = directory / f"{name}-ca.pem"
         self._authority.cert_pem.write_to_path(self.ca)
 
-    def issue(self, name: str, *hosts: str, ends_in: timedelta = timedelta(hours=1), ca: Path | None = None) -> Tls:
+    def issue(self, name: str, *hosts: str, ends_in: timedelta = timedelta(days=90), ca: Path | None = None) -> Tls:
         """Issue a certificate for ``hosts``, or a client certificate if there are none. ``ca`` is the CA to trust."""
         now = datetime.now(timezone.utc)
         leaf = self._authority.issue_cert(

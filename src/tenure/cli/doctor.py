@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Iterator
-from datetime import datetime, timezone
 from typing import Final
 
 from tenure._options import CLIENT, JSON, Parser
-from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding
+from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding, utc
 from tenure.cli.output import emit, emit_json, printable
 from tenure.core.errors import UsageError
 from tenure.core.plain import plain
@@ -58,10 +57,6 @@ _CAUSES: Final = {
 }
 
 
-def _utc(seconds: float) -> str:
-    return f"{datetime.fromtimestamp(seconds, timezone.utc):%Y-%m-%d %H:%M:%S} UTC"
-
-
 def _check_store(url: str, timeout_s: float) -> Iterator[Finding]:
     from tenure.stores import connect, lookup
 
@@ -84,7 +79,7 @@ def _check_store(url: str, timeout_s: float) -> Iterator[Finding]:
             "enable NTP on both machines",
         )
     if root.cause is not None:
-        since = f"since {_utc(root.suspect_since)}" if root.suspect_since else "before that"
+        since = f"since {utc(root.suspect_since)}" if root.suspect_since else "before that"
         if any(each.trust == "lost" for each in root.incidents) or any(
             each.until >= root.began for each in root.losses
         ):
@@ -93,5 +88,5 @@ def _check_store(url: str, timeout_s: float) -> Iterator[Finding]:
             outcome = "tenure will determine whether any writes were lost when the grace period ends"
         else:
             outcome = "no acknowledged writes were lost"
-        yield Finding("notice", f"the store's last {_CAUSES[root.cause]} was at {_utc(root.began)}", outcome)
+        yield Finding("notice", f"the store's last {_CAUSES[root.cause]} was at {utc(root.began)}", outcome)
     yield Finding("notice", f"guarantees of {target.shown}", " ".join(promises.sentences()))

@@ -219,7 +219,7 @@ def test_channel_binding_is_shared_and_unique(files: dict[str, Tls], version: ss
     bindings = set()
     for _ in range(3):
         near, far = Credentials(files["client"]), Credentials(files["node"])
-        near._dialing.maximum_version = near._dialing.minimum_version = version
+        near._contexts.dialing.maximum_version = near._contexts.dialing.minimum_version = version
         one, two = near.dialing(HOST), far.accepting()
         one.begin()
         for _ in range(4):
@@ -259,7 +259,7 @@ def test_handshake_relayed_between_tls_connections_is_rejected(
 
             async def _dial(self, other: Between) -> None:
                 at = Address.parse(node.address)
-                context = credentials["node"]._dialing
+                context = credentials["node"]._contexts.dialing
                 await loop.create_connection(lambda: other, at.host, at.port, ssl=context)
                 other.transport.write(self.early)
 
@@ -275,7 +275,7 @@ def test_handshake_relayed_between_tls_connections_is_rejected(
                     self.other.transport.close()
 
         loop = asyncio.get_running_loop()
-        context = credentials["node"]._accepting
+        context = credentials["node"]._contexts.accepting
         server = await loop.create_server(lambda: Between(None), HOST, 0, ssl=context)
         port = server.sockets[0].getsockname()[1]
         with pytest.raises(AuthenticationError, match="different secrets"):
@@ -325,6 +325,27 @@ def test_plaintext_client_gets_readable_tls_error(credentials: dict[str, Credent
         assert unpack(await raw.frame())[:2] == ["error", "tls"]
         raw.close()
         await node.stop()
+
+    run(work)
+
+
+def test_shared_name_is_accepted_for_any_node(ours: Authority) -> None:
+    async def work(env: RealEnv) -> None:
+        shared, caller = Credentials(ours.issue("shared", "shop")), Credentials(ours.issue("caller"))
+        shared.shared_names = frozenset({"shop"})
+        nodes = await mesh(env, 2, tls=shared)
+        await formed(nodes)
+        caller.shared_names = frozenset({"other"})
+        with pytest.raises(AuthenticationError, match=f"not valid for '{HOST}' or 'other'"):
+            await opened(env, nodes[0], caller)
+        caller.shared_names = frozenset({"other", "shop"})
+        await is_served(env, nodes[0], caller)
+        caller.shared_names = frozenset()
+        at = Address.parse(nodes[0].address)
+        connection, _ = await open_client(env, at, client(), SECRET, 5.0, caller, server_name="shop")
+        connection.close()
+        for node in nodes:
+            await node.stop()
 
     run(work)
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from tenure._options import open_coordinator, read_tls
-from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding
+from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding, utc
 from tenure.cluster.client.rows import records_share
 from tenure.cluster.protocol.limits import (
     CLIENTS_INPUT_MAX_BYTES,
@@ -167,6 +167,18 @@ def _exposed(state: GroupState) -> Iterator[Finding]:
             yield Finding("warning", text, "start every node with --tls-cert, --tls-key and --tls-ca")
 
 
+def _certificates(state: GroupState) -> Iterator[Finding]:
+    for address, node in state.nodes.items():
+        if node.get("certificate_expiring"):
+            text = (
+                f"node {address} uses a certificate in {node['certificate_file']} that is valid only until "
+                f"{utc(node['certificate_expires_at'])}, and new connections fail after that"
+            )
+            yield Finding(
+                "warning", text, "replace the files; if you already have, search its log for tls.reload_failed"
+            )
+
+
 def _short_leases(state: GroupState) -> Iterator[Finding]:
     timeout_s = max((node["election_min_ms"] for node in state.nodes.values()), default=0) * 2 / 1000
     short = [lease for lease in state.leases if lease.lease_time < LEASE_TIMEOUTS_MIN * timeout_s]
@@ -218,6 +230,7 @@ CHECKS: Final[tuple[Callable[[GroupState], Iterator[Finding]], ...]] = (
     _limits,
     _records,
     _exposed,
+    _certificates,
     _short_leases,
     _nearly_expired,
     _mixed_versions,
