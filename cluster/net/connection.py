@@ -323,11 +323,14 @@ async def open_client(
 
     pending = HandshakeStream(env, handshake, done, failed, tls=session_to(address, tls, server_name))
     deadline = env.clock() + timeout_s
-    timeout_message = f"the handshake with {address} did not complete within {timeout_s:g} s"
+
+    def timeout_message() -> str:
+        step = "handshake with" if pending.connected else "connection to"
+        return f"the {step} {address} did not complete within {timeout_s:g} s"
 
     def expire() -> None:
         if not outcome.done():
-            outcome.set_exception(TimeoutError(timeout_message))
+            outcome.set_exception(TimeoutError(timeout_message()))
 
     if tls is not None:
         tls.watch(env)
@@ -341,9 +344,7 @@ async def open_client(
     except BaseException as error:
         _give_up(pending, outcome)
         if isinstance(error, asyncio.TimeoutError):
-            raise TimeoutError(timeout_message) from None
-        if isinstance(error, UnicodeError):
-            raise OSError(f"{address}: the host name cannot be resolved: {error}") from None
+            raise TimeoutError(timeout_message()) from None
         raise
     assert handshake.welcome is not None
     return shared(env, hello, connection), handshake.welcome

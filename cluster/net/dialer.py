@@ -98,8 +98,7 @@ class Dialer:
             await self._env.dial(self.address, lambda: pending.protocol, DIAL_TIMEOUT_S)
         except asyncio.TimeoutError:
             self._unreachable(pending, f"the connection timed out after {DIAL_TIMEOUT_S:g} s")
-        except (OSError, ValueError) as error:
-            # The resolver raises ValueError for a host name that it cannot encode.
+        except OSError as error:
             self._unreachable(pending, str(error))
         else:
             if pending is self._pending:

@@ -185,6 +185,7 @@ class Mesh(FrameSink):
     def begin(self) -> None:
         """Start dialing and pinging the peers."""
         self._running = True
+        self._env.prefetch(self._links)
         if self._tls is not None:
             self._tls.watch(self._env)
         self._next_ping = self._env.clock() + PING_INTERVAL_S
@@ -285,6 +286,7 @@ class Mesh(FrameSink):
         on_time = now - self._next_ping < PING_INTERVAL_S / 2
         self._next_ping = now + PING_INTERVAL_S
         self._pinger = self._env.call_later(PING_INTERVAL_S, self._ping)
+        self._env.prefetch(self._links)
         for stream in list(self._live.values()):
             if on_time and now - stream.heard_at > PEER_TIMEOUT_S:
                 stream.close(f"no response for {PEER_TIMEOUT_S:g} s", abort=True)

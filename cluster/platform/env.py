@@ -8,15 +8,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import queue
-import socket
-from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
 from tenure.cluster._file import SyncedWrites
 from tenure.cluster.platform.files import RealDisk
 from tenure.cluster.platform.ports import Disk, Listener, SyncThread
-from tenure.cluster.platform.resolver import Resolver, is_numeric
+from tenure.cluster.platform.resolver import Resolver
 from tenure.cluster.platform.sockets import SocketListener, is_local, open_sockets, set_options, source_address
 from tenure.core.runtime import logs
 from tenure.core.runtime.address import Address
@@ -25,6 +24,14 @@ from tenure.core.runtime.forks import exit_forked_child, release_connection_afte
 from tenure.core.runtime.threads import DaemonThread, call_user_code
 
 T = TypeVar("T")
+
+# How long a lookup may take before the last known addresses are used instead.
+DIAL_DNS_PATIENCE_S: Final = 0.1
+LISTEN_DNS_PATIENCE_S: Final = 1.0
+# The limits for a host without known addresses. A dial gives up on DNS before its caller gives up on the dial, so that
+# the error names the cause.
+DIAL_DNS_FRACTION: Final = 0.75
+LISTEN_DNS_TIMEOUT_S: Final = 60.0
 
 
 def _close_late_connection(task: asyncio.Task[Any]) -> None:
@@ -56,7 +63,7 @@ class RealEnv(LoopEnv):
         super().__init__(loop)
         self._jobs: dict[str, queue.SimpleQueue[Callable[[], None] | None]] = {}
         self._sync_threads: WeakSet[_SyncThread] = WeakSet()
-        self._resolver = Resolver(loop)
+        self._resolver = Resolver()
 
     async def listen(
         self,
@@ -65,44 +72,48 @@ class RealEnv(LoopEnv):
         backlog: int = 1024,
         make_room: Callable[[], bool] | None = None,
     ) -> Listener:
-        sockets = await open_sockets(self._loop, address, backlog)
+        if address.is_unix:
+            hosts = []
+        elif address.host == "*":
+            hosts = ["0.0.0.0", "::"]
+        else:
+            hosts, _ = await self._resolver.resolve_or_recall(address.host, LISTEN_DNS_TIMEOUT_S, LISTEN_DNS_PATIENCE_S)
+        sockets = open_sockets(address, hosts, backlog)
         return SocketListener(self._loop, address, sockets, factory, backlog, make_room)
 
     async def dial(
         self, address: Address, factory: Callable[[], asyncio.Protocol], timeout_s: float
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
         if address.is_unix:
-            opening: Any = self._loop.create_unix_connection(factory, address.path)
+            transport, protocol = await asyncio.wait_for(
+                self._loop.create_unix_connection(factory, address.path), timeout_s
+            )
         else:
-            opening = self._connect(address, factory, self.clock() + timeout_s)
-        transport, protocol = await asyncio.wait_for(opening, timeout_s)
+            transport, protocol = await self._dial_host(address, factory, timeout_s)
         release_connection_after_fork(transport)
         set_options(transport.get_extra_info("socket"))
         return transport, protocol
 
-    async def _connect(self, address: Address, factory: Callable[[], asyncio.Protocol], until: float) -> Any:
-        """Resolve the host and try its addresses in turn.
-
-        Each address gets an equal share of the remaining time, because the first one may never respond. The host is
-        resolved in a separate step because uvloop logs an error when ``create_connection`` is cancelled during
-        resolution.
-        """
-        if is_numeric(address.host):
-            # Skip getaddrinfo, because it runs in asyncio's thread pool, which hanging DNS lookups may have exhausted.
-            return await self._loop.create_connection(factory, address.host, address.port)
-        failure: Exception | None = None
+    async def _dial_host(self, address: Address, factory: Callable[[], asyncio.Protocol], timeout_s: float) -> Any:
+        until = self.clock() + timeout_s
+        hosts, dns_error = await self._resolver.resolve_or_recall(
+            address.host, DIAL_DNS_FRACTION * timeout_s, DIAL_DNS_PATIENCE_S
+        )
         try:
-            found = await self._loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
-        except RuntimeError as error:
-            # asyncio resolves names in a thread, and the system may be unable to start one.
-            raise OSError(f"{address.host} cannot be resolved: {error}") from error
-        for left, (*_, target) in zip(range(len(found), 0, -1), found, strict=True):
-            opening = self._loop.create_connection(factory, str(target[0]), int(target[1]))
-            try:
-                return await (opening if left == 1 else self._within(opening, (until - self.clock()) / left))
-            except OSError as error:
-                failure = error
-        raise failure or OSError(f"{address.host} has no address")
+            return await asyncio.wait_for(self._connect(hosts, address.port, factory, until), until - self.clock())
+        except (OSError, asyncio.TimeoutError) as error:
+            if dns_error is None:
+                raise
+            reason = str(error) or "no response"
+            raise OSError(f"{dns_error}; at its last known address, {', '.join(hosts)}: {reason}") from error
+
+    async def _connect(self, hosts: list[str], port: int, factory: Callable[[], asyncio.Protocol], until: float) -> Any:
+        """Try the IP addresses in turn. Each gets an equal share of the remaining time, since it may never respond."""
+        for index, host in enumerate(hosts[:-1]):
+            share_s = (until - self.clock()) / (len(hosts) - index)
+            with contextlib.suppress(OSError):
+                return await self._within(self._loop.create_connection(factory, host, port), share_s)
+        return await self._loop.create_connection(factory, hosts[-1], port)
 
     async def _within(self, opening: Coroutine[Any, Any, Any], limit_s: float) -> Any:
         """Await ``opening``, and raise TimeoutError after ``limit_s`` seconds.
@@ -124,6 +135,9 @@ class RealEnv(LoopEnv):
 
     async def resolve(self, host: str, timeout_s: float) -> list[str]:
         return await self._resolver.resolve(host, timeout_s)
+
+    def prefetch(self, addresses: Iterable[str]) -> None:
+        self._resolver.prefetch(addresses)
 
     def is_local(self, host: str) -> bool:
         return is_local(host)
@@ -212,3 +226,4 @@ class RealEnv(LoopEnv):
         self._jobs.clear()
         for thread in self._sync_threads:
             thread.end()
+        self._resolver.close()

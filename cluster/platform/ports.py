@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol, TypeVar
 
@@ -87,7 +87,16 @@ class Env(Timers, Protocol):
     async def dial(
         self, address: Address, factory: Callable[[], asyncio.Protocol], timeout_s: float
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
-        """Open a connection without blocking the loop. Raises OSError or TimeoutError."""
+        """Open a connection without blocking the loop. Raises OSError or TimeoutError.
+
+        If DNS fails or is slow, the host's last known addresses are used.
+        """
+
+    def prefetch(self, addresses: Iterable[str]) -> None:
+        """Resolve the host names in these addresses in the background, so that ``dial`` works if DNS fails later.
+
+        Call this regularly. Names that were looked up recently are skipped.
+        """
 
     async def resolve(self, host: str, timeout_s: float) -> list[str]:
         """Look up all IPv4 and IPv6 addresses of a host, in canonical form and without duplicates.

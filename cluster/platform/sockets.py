@@ -62,11 +62,14 @@ def set_options(sock: Any) -> None:
             sock.setsockopt(level, option, value)
 
 
+def _family(host: str) -> socket.AddressFamily:
+    return socket.AF_INET if ipaddress.ip_address(host).version == 4 else socket.AF_INET6
+
+
 def source_address(host: str, *, bind: bool = False) -> str:
     """See ``ports.Env.source_address``. With ``bind``, the only acceptable source is ``host`` itself."""
     try:
-        family = socket.AF_INET if ipaddress.ip_address(host).version == 4 else socket.AF_INET6
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        with socket.socket(_family(host), socket.SOCK_DGRAM) as probe:
             if bind:
                 probe.bind((host, 0))
             # Connecting a datagram socket only selects a route.
@@ -114,21 +117,17 @@ def _check_descriptor_reserve(any_descriptor: int) -> None:
         raise OSError(errno.EMFILE, "the remaining file descriptors are reserved for the journal and the peers")
 
 
-async def open_sockets(loop: asyncio.AbstractEventLoop, address: Address, backlog: int) -> list[socket.socket]:
-    """Listen on every address that the host resolves to. On failure, close all sockets and raise OSError."""
+def open_sockets(address: Address, hosts: list[str], backlog: int) -> list[socket.socket]:
+    """Listen on ``hosts``, the IP addresses of ``address``. On failure, close all sockets and raise OSError."""
     if address.is_unix:
         return [_open_unix(address.path, backlog)]
-    try:
-        found = await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    except (socket.gaierror, UnicodeError) as error:
-        raise OSError(f"the host name {address.host} cannot be resolved: {error}") from error
     sockets: list[socket.socket] = []
     missing: OSError | None = None
     port = address.port
     try:
-        for family, _, _, _, where in dict.fromkeys(found):
+        for host in hosts:
             try:
-                sock = _open_socket(family, (where[0], port, *where[2:]), backlog)
+                sock = _open_socket(_family(host), (host, port), backlog)
             except OSError as error:
                 # localhost often resolves to an IPv6 address that this machine does not have.
                 if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
@@ -143,13 +142,13 @@ async def open_sockets(loop: asyncio.AbstractEventLoop, address: Address, backlo
         for sock in sockets:
             sock.close()
         raise
-    hosts = {str(sock.getsockname()[0]) for sock in sockets}
-    if not address.is_loopback and all(Address(host).is_loopback for host in hosts):
+    bound = {str(sock.getsockname()[0]) for sock in sockets}
+    if not address.is_loopback and all(Address(host).is_loopback for host in bound):
         # On many systems /etc/hosts maps the machine's own name to a loopback address.
         logger.warning(
             "listener.loopback_only address=%s is=%s no other machine can connect: listen on an external address "
             "or on 0.0.0.0, and advertise %s",
-            address, ",".join(sorted(hosts)), address,
+            address, ",".join(sorted(bound)), address,
         )  # fmt: skip
     return sockets
 

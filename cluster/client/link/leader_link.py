@@ -200,6 +200,7 @@ class LeaderLink:
             return
         if push[0] == Push.MEMBERS and len(push) >= 2 and type(push[1]) is list:
             self._search.learn([address for address in push[1][:MEMBERS_MAX] if type(address) is str])
+            self._env.prefetch(self._search.addresses)
             return
         if push[0] != Push.LEADER:
             self._owner.pushed(push)
@@ -436,3 +437,4 @@ class LeaderLink:
             self._search_now()
         if pings:
             connection.ping(self.epoch)
+            self._env.prefetch(self._search.addresses)

@@ -50,6 +50,11 @@ class LeaderSearch:
         self._next_at = 0.0
         self._untried = 0
 
+    @property
+    def addresses(self) -> Sequence[str]:
+        """All addresses that a search may try."""
+        return self._order
+
     def learn(self, addresses: Sequence[str]) -> None:
         """Update the list of members, which the client tries in addition to its configured endpoints."""
         self._members = list(addresses)

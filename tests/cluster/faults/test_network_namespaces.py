@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import pytest
 
 import tenure
+from tenure.cluster.platform.sockets import is_local, source_address
 from tenure.core.runtime.env import boot_clock
 from tests.cluster.faults.support_group import NODE_PORT, NamespaceGroup, follows, leads, status_of, wait
-from tests.cluster.faults.support_netns import Network, inside, network
+from tests.cluster.faults.support_netns import NETWORK, Network, inside, network
 from tests.support import eventually
 from tests.support.nodes import NodeProcess
 
@@ -90,6 +92,16 @@ def test_client_quickly_finds_the_new_leader_behind_mapped_ports(tmp_path: Path)
         finally:
             for node in nodes.values():
                 node.kill()
+
+
+def test_local_addresses_are_recognized_although_any_address_can_be_bound() -> None:
+    primary, secondary, foreign = (f"{NETWORK}.{number}" for number in (254, 253, 1))
+    with network(0) as net, inside(net.hub):
+        subprocess.run(["ip", "address", "add", f"{secondary}/24", "dev", "bridge"], check=True)
+        Path("/proc/sys/net/ipv4/ip_nonlocal_bind").write_text("1")
+        hosts = [primary, secondary, "127.0.0.2", foreign, "0.0.0.0", "localhost"]
+        assert list(filter(is_local, hosts)) == hosts[:3]
+        assert (source_address(foreign), source_address("203.0.113.7")) == (primary, "")
 
 
 def _all_connected(coordinator: tenure.Coordinator) -> bool:

@@ -154,8 +154,8 @@ def test_a_successors_socket_file_is_not_removed(tmp_path: Path) -> None:
     ("listen", "text", "hint"),
     [
         ("203.0.113.7:7101", "not an address of this machine", "--advertise"),
-        ("no-such-host.invalid:7101", "cannot be resolved", "--listen"),
-        ("a..b:7101", "cannot be resolved", "--listen"),
+        ("no-such-host.invalid:7101", "DNS lookup of no-such-host.invalid failed", "--listen"),
+        ("a..b:7101", "DNS lookup of a..b failed", "--listen"),
         ("unix:/no/such/directory/s", "does not exist", "create it"),
     ],
 )
@@ -316,11 +316,6 @@ def test_a_listener_closed_during_a_shortage_stays_closed(monkeypatch: pytest.Mo
 @pytest.mark.parametrize("name", ["this-machine", "localhost"])
 def test_host_name_resolving_to_loopback_logs_warning(name: str, caplog: pytest.LogCaptureFixture) -> None:
     """Many systems map their own name to loopback in /etc/hosts, so other nodes could not connect to this one."""
-
-    class Hosts:
-        async def getaddrinfo(self, *_: object, **__: object) -> list[object]:
-            return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", 0))]
-
-    for sock in asyncio.run(open_sockets(Hosts(), Address.parse(f"{name}:0"), 1)):  # type: ignore[arg-type]
+    for sock in open_sockets(Address.parse(f"{name}:0"), ["127.0.0.1"], 1):
         sock.close()
     assert ("listener.loopback_only" in caplog.text) == (name != "localhost")

@@ -9,7 +9,7 @@ import itertools
 import random
 import traceback
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 START = 1_800_000_000.0
@@ -176,6 +176,9 @@ class Process:
 
     def entropy(self, size: int) -> bytes:
         return self.random.randbytes(size)
+
+    def prefetch(self, addresses: Iterable[str]) -> None:
+        """Do nothing, because the simulation has no DNS."""
 
     def spawn(self, work: Coroutine[Any, Any, Any], name: str = "") -> asyncio.Task[Any]:
         return self.create_task(work)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from math import inf
 from typing import Any, TypeVar
 
@@ -205,6 +205,9 @@ class SimEnv:
     async def resolve(self, host: str, timeout_s: float) -> list[str]:
         del timeout_s
         return [host]
+
+    def prefetch(self, addresses: Iterable[str]) -> None:
+        """Do nothing, because the simulation has no DNS."""
 
     def is_local(self, host: str) -> bool:
         return host == self._host.name

@@ -22,8 +22,6 @@ T = TypeVar("T")
 E_co = TypeVar("E_co", bound=LoopEnv, covariant=True)
 
 JOIN_S: Final = 2.0
-# How long shutdown waits for a thread that is resolving a host name.
-RESOLVER_S: Final = 0.25
 
 
 class _IoThreadState(threading.local):
@@ -72,12 +70,6 @@ class IoThread(Generic[E_co]):
         self._loop.set_exception_handler(lambda loop, error: logs.emit(lambda: loop.default_exception_handler(error)))
         self._loop.set_debug(False)
         asyncio.set_event_loop(self._loop)
-        resolvers: list[threading.Thread] = []  # noqa: TID251 (only a type)
-        self._loop.set_default_executor(
-            concurrent.futures.ThreadPoolExecutor(
-                None, "tenure-resolver", lambda: resolvers.append(threading.current_thread())
-            )
-        )
         _running.get().add(self)
         try:
             self._loop.run_forever()
@@ -92,12 +84,6 @@ class IoThread(Generic[E_co]):
             self._loop.close()
             _running.get().discard(self)
             self._inactive.set()
-            # Join the resolver threads, because the program may fork next. Stop waiting as soon as one is stuck in a
-            # DNS lookup.
-            for resolver in resolvers:
-                resolver.join(RESOLVER_S)
-                if resolver.is_alive():
-                    break
 
     def start(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Start a coroutine on the loop, from another thread. Cancelling the future cancels the coroutine."""
