@@ -57,9 +57,9 @@ class Server(ServerFields, ServerContext):
         self._sweep_ms = 0
         self._closed = False
         self._members_push = b""
-        self.host_info: dict[str, Any] = {}
         self.predecessors: Sequence[bytes] = ()
         self.complete_status: Callable[[dict[str, Any]], dict[str, Any]] = lambda status: status
+        self.host_info: Callable[[], dict[str, Any]] = dict
         self._knows_cluster = False
         self.on_cluster_id: Callable[[bytes], None] = lambda cluster_id: None
 
@@ -360,7 +360,7 @@ class Server(ServerFields, ServerContext):
             "clients": len(self.connections),
             "refused": self.refused,
             "wall_ms": int(self.env.wall() * 1000),
-            **self.host_info,
+            **self.host_info(),
         }
         return self.complete_status(own)
 

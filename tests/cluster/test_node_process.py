@@ -128,11 +128,11 @@ def test_node_beside_busy_threads_names_the_option(
             sum(range(100))
 
     with tenure.join(address, single=True, data_dir=str(tmp_path)):
-        eventually(lambda: query_nodes([address])[address].get("delay_ms") == 0, WITHIN_S)
         threads = [threading.Thread(target=compute) for _ in range(2)]
         for thread in threads:
             thread.start()
         try:
             eventually(lambda: "node_process=True" in caplog.text, WITHIN_S)
+            assert query_nodes([address])[address]["delay_ms"] > 0
         finally:
             done.set()
