@@ -44,7 +44,7 @@ class DnsError(OSError):
         super().__init__(f"the DNS lookup of {host} failed: {reason}")
 
 
-def _is_numeric(host: str) -> bool:
+def is_numeric(host: str) -> bool:
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -59,7 +59,7 @@ def _host_name(address: str) -> str:
         host = Address.parse(address).host
     except UsageError:
         return ""
-    return "" if _is_numeric(host) else host
+    return "" if is_numeric(host) else host
 
 
 class _Lookup:
@@ -123,7 +123,7 @@ class Resolver:
 
     async def resolve(self, host: str, timeout_s: float) -> list[str]:
         """See ``ports.Env.resolve``."""
-        if _is_numeric(host):
+        if is_numeric(host):
             return [str(ipaddress.ip_address(host))]
         lookup = self._look_up(host)
         await lookup.wait(timeout_s)
