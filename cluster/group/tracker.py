@@ -102,7 +102,7 @@ class Tracker:
         replica, looked_at = self._replica, float("-inf")
         while True:
             node = await replica.running()
-            turned_away = node.raft.leader is None and node.net.refusals()
+            turned_away = node.raft.leader is None and (node.net.refusals() or not replica.meta.joined)
             due = replica.view is None or self._env.clock() - looked_at >= LOOK_AGAIN_S
             if due and (replica.is_managed or replica.is_passive or turned_away):
                 looked_at = self._env.clock()
@@ -267,7 +267,7 @@ class Tracker:
         replica, pause_s = self._replica, OFFER_SOON_S
         while True:
             await replica.running()
-            if not self._needs_leader():
+            if not self._needs_leader() or not (replica.is_managed or self._leader or replica.known_members()):
                 self._leader = ""
                 await self._offer_due.sleep(LOOK_AGAIN_S)
                 continue
@@ -283,7 +283,7 @@ class Tracker:
         replica, meta = self._replica, self._replica.meta
         if replica.is_managed:
             return replica.is_placed and bool(meta.cluster_id or meta.joined)
-        return not meta.joined and bool(self._leader or replica.known_members())
+        return not meta.joined
 
     def _raft_leader(self) -> str:
         """Return the leader if this replica's own node is in contact with it."""
