@@ -212,6 +212,7 @@ class LeaderLink:
             self._search.learn([address for address in push[1][:MEMBERS_MAX] if type(address) is str])
             if len(push) >= 3 and type(push[2]) is list:
                 self._former_clusters.update(each for each in push[2] if type(each) is bytes)
+            self._env.prefetch(self._search.addresses)
             return
         if push[0] != Push.LEADER:
             self._owner.pushed(push)
@@ -463,3 +464,4 @@ class LeaderLink:
             self._search_now()
         if pings:
             connection.ping(self.epoch)
+            self._env.prefetch(self._search.addresses)
