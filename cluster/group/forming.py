@@ -35,21 +35,21 @@ class Survey(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """What to do next. At most one of the first three attributes is set.
+    """What to do next. Exactly one of the first four attributes is set.
 
     Attributes:
         adopt: a replica of an existing group, which this replica is to use.
+        formed: the founders and their incarnations, if one of them has already formed the group with this replica.
         founders: the first voters of a new group, once this has been the decision for a while.
-        waiting: why neither is possible yet.
+        waiting: why none of these is possible yet.
         sees: the digest to publish.
-        resumes: a founder has already formed the group with this replica, so there is no need to wait.
     """
 
     adopt: Report | None = None
+    formed: tuple[tuple[str, bytes], ...] = ()
     founders: tuple[str, ...] = ()
     waiting: CoordinationError | None = None
     sees: bytes = b""
-    resumes: bool = False
 
 
 def decide(me: Report, survey: Survey) -> Decision:
@@ -59,7 +59,7 @@ def decide(me: Report, survey: Survey) -> Decision:
         return _choose_group(groups, survey.led)
     for report in reports:
         if (me.address, me.incarnation) in report.founders:
-            return Decision(founders=tuple(address for address, _ in report.founders), sees=me.sees, resumes=True)
+            return Decision(formed=report.founders)
     found = {report.incarnation: report for address, report in survey.reports.items() if address in survey.listed}
     sees = _digest(found.values())
     if waiting := _incomplete(me, survey, found) or _disagreement(me, reports, sees):

@@ -303,6 +303,12 @@ class Replica:
         self.founders = founders
         self.update(voters=self.config.voters if founders else 0)
 
+    def finish_forming(self, formed: dict[str, bytes]) -> None:
+        """Save the group that another founder has formed with this replica. The remaining founders may be gone."""
+        self.founders = tuple(formed)
+        logger.info("raft.formed node=%s members=%s", self.address, ",".join(sorted(formed)))
+        self.update(reopen=True, formed=formed, joined=True, voters=len(formed))
+
     def adopt(self, report: Report) -> None:
         """Become a spare of the group of another replica, and set aside any data from before."""
         logger.info(

@@ -229,11 +229,13 @@ class Tracker:
             return
         self._seen = dict.fromkeys([*survey.reports, *self._seen][:REMEMBERED_MAX])
         decision = forming.decide(replica.report(), survey)
-        if lookup_problem and decision.adopt is None and not decision.resumes:
+        if lookup_problem and decision.adopt is None and not decision.formed:
             decision = Decision(waiting=self._discovery_error(lookup_problem))
         self._wait(decision.waiting)
         if decision.adopt is not None:
             replica.adopt(decision.adopt)
+        elif decision.formed:
+            replica.finish_forming(dict(decision.formed))
         elif replica.founders:
             self._continue_attempt(decision)
         else:
@@ -246,7 +248,7 @@ class Tracker:
             self._agreed_since = None
             return
         self._agreed_since = now if self._agreed_since is None else self._agreed_since
-        if replica.address in decision.founders and (decision.resumes or now - self._agreed_since >= FORM_AFTER_S):
+        if replica.address in decision.founders and now - self._agreed_since >= FORM_AFTER_S:
             logger.info("replica.forming node=%s founders=%s", replica.address, ",".join(decision.founders))
             self._agreed_since = self._disagreed_since = None
             replica.try_to_form(decision.founders)
