@@ -212,8 +212,7 @@ class MemberChanges(MemberChangesFields):
                 return
             if not (peer.connected and peer.voter and self._has_caught_up(change, peer)):
                 return
-            if change.replaces in members.names:
-                self._remove_replaced(change)
+            if change.replaces in members.names and self._remove_replaced(change):
                 return
             names = [*members.names, name]
         elif name == self._me:
@@ -227,11 +226,16 @@ class MemberChanges(MemberChangesFields):
         change.index = self._log.journal.last_index + 1
         self._leader.append(members.encode(names, change.request))
 
-    def _remove_replaced(self, change: Change) -> None:
-        """Remove a dead member first, because adding to it would raise the majority and tolerate no more failures."""
+    def _remove_replaced(self, change: Change) -> bool:
+        """Remove a dead member first, because adding to it would raise the majority and tolerate no more failures.
+
+        Returns False if the majority needs that member, which has returned while another one failed.
+        """
         names = [each for each in self._members.names if each != change.replaces]
-        if self._lacks_majority(names) is None:
-            self._leader.append(self._members.encode(names, b"before " + change.request))
+        if self._lacks_majority(names) is not None:
+            return False
+        self._leader.append(self._members.encode(names, b"before " + change.request))
+        return True
 
     def _must_wait(self) -> bool:
         return self._leader.paused or self._is_uncommitted() or self._is_new_leader()
