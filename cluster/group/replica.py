@@ -159,6 +159,7 @@ class Replica:
         learn = node.server.on_cluster_id
         node.server.on_cluster_id = lambda cluster_id: self._learned(learn, cluster_id)
         node.server.complete_status, node.server.predecessors = self._complete_status, meta.predecessors
+        node.server.known_replicas = lambda: [*self.known_members(), *self.discovered, *self.config.peers]
         manage(self.env, node, self.config.replace_after_s, 2 * self.config.election_max_s)
         self.processes.publish(address=part.address if self.is_placed else "", cluster_id=meta.cluster_id)
         for call in self.on_node:
@@ -384,8 +385,6 @@ class Replica:
             "ready": self.processes.state.ready,
             "problem": "" if problem is None else str(problem),
             "second_group": self.second_group,
-            # This lets a recovery find all survivors from any one of them.
-            "replicas": [] if status["has_quorum"] else [*self.known_members(), *self.discovered, *self.config.peers],
         }
 
     def _metrics(self) -> str:

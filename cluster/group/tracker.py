@@ -38,7 +38,7 @@ LOOK_AGAIN_S: Final = 5.0
 SAMPLE: Final = 3
 """How many replicas one look asks, so that its cost does not grow with the group."""
 ASK_ALL_UP_TO: Final = 16
-"""A replica without a group asks a sample first if discovery lists more addresses than this."""
+"""A replica without a group asks growing samples first if discovery lists more addresses than this."""
 REMEMBERED_MAX: Final = 1024
 OFFER_S: Final = 0.5
 OFFER_SOON_S: Final = 0.05
@@ -218,8 +218,12 @@ class Tracker:
 
     async def _look_for_group(self, listed: list[str], lookup_problem: str) -> None:
         replica = self._replica
-        survey = await self._survey(listed, self._sample(listed)) if len(listed) > ASK_ALL_UP_TO else None
-        if survey is None or not survey.led:
+        survey, count = Survey(listed, {}, {}), SAMPLE
+        while not survey.led and len(listed) > max(count, ASK_ALL_UP_TO):
+            # When many replicas start together, few of them know the group yet.
+            survey = await self._survey(listed, self._env.random.sample(listed, count), until_led=True)
+            count *= 2
+        if not survey.led:
             survey = await self._survey(listed, [*listed, *self._seen], until_led=True)
             if self._seen.keys() & survey.errors.keys() and not survey.led:
                 # A founder restarts its node when it commits to an attempt, which must not make the others start over.

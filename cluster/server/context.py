@@ -37,6 +37,7 @@ class ServerContext(ABC):
         refused: the number of requests rejected as overloaded, by the name of the limit.
         handlers: additional request handlers by operation code, with which a replica manages its group.
         redirect: on a node that does not vote, the leader to which clients are sent.
+        known_replicas: returns the addresses of other replicas, so that a recovery finds all survivors from any one.
     """
 
     log: ReplicatedLog
@@ -52,6 +53,7 @@ class ServerContext(ABC):
         self.refused: dict[str, int] = {}
         self.handlers: dict[int, Callable[[Connection, list[Any], Responder], None]] = {}
         self.redirect = ""
+        self.known_replicas: Callable[[], list[str]] = list
 
     @abstractmethod
     def status(self) -> dict[str, Any]:

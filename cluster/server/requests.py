@@ -110,7 +110,9 @@ class RequestHandler(RequestHandlerFields):
                 context.notify_draining()
             return replies.OK
         if code == Op.STATUS:
-            return replies.encode(Status.OK, context.status())
+            # The list grows with the group, so it is not sent to the spares, which all ask during an election.
+            listed = {"replicas": context.known_replicas()} if client.connection.hello.role == "admin" else {}
+            return replies.encode(Status.OK, {**context.status(), **listed})
         if code == Op.BACKUP:
             return self._backup(client, rid, *arguments)
         if code == Op.NODE_ENDED:
