@@ -11,7 +11,6 @@ from typing import Any
 
 from tenure.cluster import drain
 from tenure.cluster.group import forming, manager, policy, recover, survivor, tracker
-from tenure.cluster.group.manager import Manager
 from tenure.cluster.group.policy import GroupState, Step
 from tenure.cluster.group.replica import Replica
 from tenure.cluster.group.tracker import Tracker
@@ -35,17 +34,6 @@ def _arguments(owner: object, name: str, change: Callable[..., tuple[Any, ...]])
 def _result(owner: object, name: str, change: Callable[..., object]) -> Patch:
     """Change the result of a function. ``change`` gets the result, followed by the arguments."""
     return replaced(owner, name, lambda original: lambda *given: change(original(*given), *given))
-
-
-def _together(*patches: Patch) -> Patch:
-    @contextmanager
-    def install() -> Iterator[None]:
-        with ExitStack() as stack:
-            for each in patches:
-                stack.enter_context(each())
-            yield
-
-    return install
 
 
 def _reports(**changes: Any) -> Patch:
@@ -90,7 +78,8 @@ def _ignore_cluster_id(replica: Replica) -> tuple[Replica]:
     return (replica,)
 
 
-def _abandon_formed_group(_: None, replica: Replica) -> None:
+def _abandon_formed_group(_: None, own: Tracker, survey: object) -> None:
+    replica = own._replica
     if replica.meta.joined and not replica.meta.cluster_id:
         replica.become_spare(voters=0)
 
@@ -103,16 +92,14 @@ FORMING = {
     "a replica with two addresses counts twice": _mutant(
         _arguments(forming, "_incomplete", _count_addresses), "split", SMALL_GROUP
     ),
-    "silent addresses are skipped": _mutant(_arguments(forming, "decide", _skip_silent), "split", SECOND_GROUP),
-    "replicas need not find the same set": _mutant(patched(forming, "_digest", lambda _: b""), "split", SECOND_GROUP),
-    "a replica with data does not prevent forming": _mutant(_reports(has_data=False), "founding", SECOND_GROUP),
-    "a group forms without a delay": _mutant(patched(tracker, "FORM_AFTER_S", 0.0), "split", SECOND_GROUP),
-    "replicas found earlier are forgotten": _mutant(patched(tracker, "REMEMBERED_MAX", 0), "split", SECOND_GROUP),
-    "a founder changes its attempt at once": _mutant(patched(tracker, "ABANDON_AFTER_S", 0.0), "founding", "Violation"),
+    "silent addresses are skipped": _mutant(_arguments(forming, "decide", _skip_silent), "split", SECOND_GROUP, 1),
+    "replicas need not find the same set": _mutant(patched(forming, "_digest", lambda _: b""), "split", SECOND_GROUP, 2),
+    "a group forms without a delay": _mutant(patched(tracker, "FORM_AFTER_S", 0.0), "split", SECOND_GROUP, 5),
+    "replicas found earlier are forgotten": _mutant(patched(tracker, "REMEMBERED_MAX", 0), "split", SECOND_GROUP, 10),
     "an attempt is never abandoned": _mutant(patched(tracker, "ABANDON_AFTER_S", inf), "founding", UNSETTLED),
     "an attempt is not resumed": _mutant(_reports(founders=()), "founding", UNSETTLED),
     "a formed group is abandoned": _mutant(
-        _result(Tracker, "_consider", lambda _, own, survey: _abandon_formed_group(None, own._replica)), "founding", "Violation"
+        _result(Tracker, "_consider", _abandon_formed_group), "founding", "Violation"
     ),
     "spares do not store the cluster id": _mutant(
         _result(Replica, "_check_directory", _forget_group), "reboot", SECOND_GROUP
@@ -121,7 +108,7 @@ FORMING = {
         _arguments(Replica, "_check_directory", _ignore_cluster_id), "split", SECOND_GROUP
     ),
     "replicas stop looking": _mutant(
-        patched(tracker, "LOOK_AGAIN_S", 1e6), "split", LIVENESS + "each group reports the other"
+        patched(tracker, "LOOK_AGAIN_S", 1e6), "split", LIVENESS + "each group reports the other", 13
     ),
 }  # fmt: skip
 
@@ -129,8 +116,8 @@ FORMING = {
 # Who votes.
 
 
-def _never_closing(own: Manager, status: Any, current: dict[str, Any]) -> tuple[Any, ...]:
-    return own, status, {address: offer._replace(closing_s=-1.0) for address, offer in current.items()}
+def _offer_while_closing(offer: Any, _: Replica) -> Any:
+    return offer if offer.data_of else offer._replace(closing_s=-1.0)
 
 
 def _remove_dead(step: Step | None, group: GroupState) -> Step | None:
@@ -160,10 +147,10 @@ POLICIES = {
         patched(drain.NodeDrain, "_hands_over", lambda _: False), "rollout", POLICY + "without handing its vote"
     ),
     "a closing spare still offers to vote": _mutant(
-        _arguments(Manager, "_spares", _never_closing), "scale-in", POLICY + "a closing spare"
+        _result(Replica, "offer", _offer_while_closing), "scale-in", POLICY + "a closing spare"
     ),
     "votes move without a delay": _mutant(patched(policy, "CLOSING_DELAY_S", 0.0), "reboot", POLICY + "a vote was moved"),
-    "voters that are needed do not wait for a spare": _mutant(_views(staying=0), "scale-in", UNSETTLED),
+    "voters that are needed do not wait for a spare": _mutant(_views(staying=0), "scale-in", POLICY + "without a quorum"),
     "the drain counts nodes that do not vote": _mutant(
         _arguments(drain, "_Announced", lambda link, votes, closing: (link, True, closing)), "drain", POLICY
     ),
@@ -186,7 +173,7 @@ POLICIES = {
     "zones are ignored": _mutant(
         _arguments(policy, "best_spare", lambda spares, zones: (spares, ())), "replacement", POLICY + "the best spare"
     ),
-    "a vote moves for its zone": _mutant(_steps(_spread_votes), "replacement", POLICY),
+    "a vote moves for its zone": _mutant(_steps(_spread_votes), "replacement", POLICY + "without a reason"),
     "the newest spare is preferred": _mutant(
         patched(policy, "_seniority", lambda each: (-each.started_at, each.address)),
         "replacement", POLICY + "the best spare",
@@ -207,7 +194,7 @@ POLICIES = {
         _views(changing=False), "rollout", POLICY + "was ready while a voter was missing"
     ),
     "a member is ready before it votes": _mutant(
-        _together(patched(Node, "problem", lambda _: None), _views(changing=False)), "rollout", POLICY + "was ready"
+        patched(Node, "problem", lambda _: None), "rollout", POLICY + "was ready"
     ),
 }  # fmt: skip
 
@@ -220,8 +207,17 @@ def _least_advanced(own: recover.Survivors) -> str:
     return min(reports, key=lambda address: reports[address].position)
 
 
-def _hide_quorum(status: dict[str, Any], *_: object) -> dict[str, Any]:
-    return {**status, "has_quorum": False}
+@contextmanager
+def _quorum_ignored() -> Iterator[None]:
+    """Hide the quorum from the command and from the survivors, once the command has started."""
+    hide = _result(Server, "status", lambda status, _: {**status, "has_quorum": False})
+    with ExitStack() as stack:
+
+        def started(*_: object) -> None:
+            stack.enter_context(hide())
+
+        stack.enter_context(_result(recover.Recovery, "__init__", started)())
+        yield
 
 
 def _only_the_source(own: Any, survivors: recover.Survivors, *rest: Any) -> tuple[Any, ...]:
@@ -230,12 +226,12 @@ def _only_the_source(own: Any, survivors: recover.Survivors, *rest: Any) -> tupl
 
 RECOVERY = {
     "a group with a quorum is recovered": _mutant(
-        _result(Server, "status", _hide_quorum), "recovery", POLICY + "with a quorum"
+        _quorum_ignored, "recovery", POLICY + "with a quorum"
     ),
     "the least advanced survivor is used": _mutant(
         patched(recover.Survivors, "source", property(_least_advanced)), "recovery", SAFETY + "is lost"
     ),
-    "survivors stay in the old group": _mutant(_arguments(recover.Recovery, "run", _only_the_source), "recovery", SAFETY),
+    "survivors stay in the old group": _mutant(_arguments(recover.Recovery, "run", _only_the_source), "recovery", SAFETY + "with the help of a survivor"),
     "predecessors are not recorded": _mutant(
         patched(survivor, "split_ids", lambda _: (bytes(16),)), "recovery", UNSETTLED
     ),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
 
 from tenure.cluster.group.policy import SETTLE_S
 from tenure.cluster.raft.member_changes import CONNECT_S
@@ -38,6 +39,7 @@ async def replacement(world: World) -> None:
     rng, history, replace_after_s = world.rng, world.checks.history, world.config.replace_after_s
     await world.form(spares=rng.randint(0, 3))
     await world.sleep(SETTLE_S)
+    world.require(len(history) == 1, "a vote was moved without a reason")
     if replace_after_s > 1:
         restarting = _follower(world)
         restarting.crash()
@@ -47,13 +49,13 @@ async def replacement(world: World) -> None:
         world.require(len(history) == 1, "a voter was replaced before replace_after")
     dead = rng.choice(world.voters())
     world.destroy(dead)
-    if not world.spares():
+    zones = {voter.config.zone for voter in world.voters()}
+    ranked = sorted(world.spares(), key=lambda spare: (spare.config.zone in zones, -_age(spare)))
+    if not ranked:
         await world.sleep(replace_after_s + SETTLE_S + 1.0)
         world.require(len(history) == 1, "a voter was removed without a replacement")
         world.require(all(each.is_ready for each in world.machines), "a running replica became unready")
-        await world.expect("the new replica starts", (lambda new=world.add(): new.replica), 1.0)
-    zones = {voter.config.zone for voter in world.voters()}
-    ranked = sorted(world.spares(), key=lambda spare: (spare.config.zone in zones, -_age(spare)))
+        ranked = [world.add()]
     within_s, listeners, hidden = replace_after_s + REDUNDANCY_S, world.network.listeners, {}
     if len(ranked) > 1 and rng.random() < 0.2:
         # The best spare can connect to others, but accepts no connections.
@@ -87,6 +89,8 @@ async def false_alarm(world: World) -> None:
 async def rollout(world: World) -> None:
     """Every machine is replaced, each as soon as the previous new one is ready."""
     rng = world.rng
+    if rng.random() < 0.3:
+        world.config = replace(world.config, ephemeral=True, data_dir=None)
     await world.form(spares=rng.choice([0, 0, 1]))
     new_first = rng.random() < 0.5
 
@@ -111,14 +115,16 @@ async def rollout(world: World) -> None:
 async def scale_in(world: World) -> None:
     """All voters close together, with some of the spares. The spares that take over may start later."""
     rng, voters = world.rng, world.config.voters
-    late = rng.choice([0, 0, 1, 2])
+    late = rng.choice([0, 1, voters // 2 + 1, voters - 1])
     await world.form(spares=voters - late + rng.randint(0, 1))
     leaving = [*world.voters(), *world.spares()[: len(world.spares()) - voters + late]]
     spares = [machine for machine in leaving if machine not in world.voters()]
     # These spares finish their work slowly, so they are still running when the voters look for successors.
     slow = [world.spawn(spare.close(4.0)) for spare in spares]
     closing = world.spawn(_close(world, world.voters(), 25.0, spread_s=rng.choice([0.0, 0.3])))
-    await world.sleep(2.0, 4.0)
+    await world.sleep(3.0, 6.0)
+    running = sum(voter.replica is not None for voter in world.voters())
+    world.require(running > voters // 2, "closing voters left the other replicas without a quorum")
     for _ in range(late):
         world.add()
     await asyncio.wait([closing, *slow])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from contextlib import suppress
 
 from tenure.cluster.client.link.connector import TcpConnector
@@ -14,7 +15,6 @@ from tests.simulation.group.machine import Machine
 from tests.simulation.group.world import World
 
 COMMAND_TIMEOUT_S = 3.0
-ATTEMPTS_MAX = 3
 
 
 async def _recover(world: World) -> None:
@@ -70,11 +70,28 @@ async def _permute_addresses(world: World) -> None:
         machine.start()
 
 
+async def _recover_behind_partitions(world: World, missing: list[Machine]) -> None:
+    """The survivors do not hear of the new group, and a minority of the old voters returns to them."""
+    for link in itertools.permutations(world.names(), 2):
+        world.network.cut(*link)
+    await _recover(world)
+    new = world.leading_machine()
+    for machine in [each for each in missing if each.host.name not in world.names()][: world.config.voters // 2]:
+        world.network.cut(machine.host.name, new.host.name)
+        world.machines.append(machine)
+        machine.start()
+    await world.sleep(4.0)
+    serving = [node for node in world.nodes(world.machines) if node.server.batcher.serving]
+    if serving != world.nodes([new]):
+        world.checks.unsafe("the old group elected a leader with the help of a survivor")
+    world.network.heal()
+
+
 async def lost_majority(world: World) -> None:
     rng, groups = world.rng, world.checks.groups
     await world.form(spares=rng.randint(0, 3))
     await world.sleep(0.3, 1.5)
-    if rng.random() < 0.15:
+    if rng.random() < 0.2:
         with suppress(UsageError):
             await _recover(world)
         world.require(len(groups) == 1, "a group with a quorum was recovered")
@@ -86,6 +103,8 @@ async def lost_majority(world: World) -> None:
     await world.sleep(0.2, rng.choice([1.0, 5.0]))
     if rng.random() < 0.5:
         await _interrupted_recovery(world)
+    elif missing and rng.random() < 0.7:
+        await _recover_behind_partitions(world, missing)
     if len(groups) == 1 or world.leader() is None:
         try:
             await _recover(world)
