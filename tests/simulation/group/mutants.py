@@ -16,6 +16,7 @@ from tenure.cluster.group.replica import Replica
 from tenure.cluster.group.tracker import Tracker
 from tenure.cluster.node import Node
 from tenure.cluster.raft.member_changes import MemberChanges
+from tenure.cluster.raft.members import JOINING
 from tenure.cluster.server.server import Server
 from tests.simulation.group.run import play
 from tests.simulation.mutant import LIVENESS, SAFETY, Mutant, Patch, patched, replaced
@@ -87,30 +88,35 @@ def _abandon_formed_group(_: None, own: Tracker, survey: object) -> None:
 FORMING = {
     "too few replicas form a group": _mutant(
         _arguments(forming, "_incomplete", lambda me, *rest: (me._replace(wanted_voters=2), *rest)),
-        "split", SMALL_GROUP,
+        "split",
+        SMALL_GROUP,
     ),
     "a replica with two addresses counts twice": _mutant(
         _arguments(forming, "_incomplete", _count_addresses), "split", SMALL_GROUP
     ),
-    "silent addresses are skipped": _mutant(_arguments(forming, "decide", _skip_silent), "split", SECOND_GROUP, 1),
-    "replicas need not find the same set": _mutant(patched(forming, "_digest", lambda _: b""), "split", SECOND_GROUP, 2),
-    "a group forms without a delay": _mutant(patched(tracker, "FORM_AFTER_S", 0.0), "split", SECOND_GROUP, 5),
-    "replicas found earlier are forgotten": _mutant(patched(tracker, "REMEMBERED_MAX", 0), "split", SECOND_GROUP, 10),
-    "an attempt is never abandoned": _mutant(patched(tracker, "ABANDON_AFTER_S", inf), "founding", UNSETTLED),
-    "an attempt is not resumed": _mutant(_reports(founders=()), "founding", UNSETTLED),
+    "silent addresses are skipped": _mutant(_arguments(forming, "decide", _skip_silent), "split", SECOND_GROUP, seed=1),
+    "replicas need not find the same set": _mutant(
+        patched(forming, "_digest", lambda _: b""), "split", SECOND_GROUP, seed=2
+    ),
+    "a group forms without a delay": _mutant(patched(tracker, "FORM_AFTER_S", 0.0), "split", SECOND_GROUP, seed=5),
+    "replicas found earlier are forgotten": _mutant(
+        patched(tracker, "REMEMBERED_MAX", 0), "split", SECOND_GROUP, seed=14
+    ),
+    "an attempt is never abandoned": _mutant(patched(tracker, "ABANDON_AFTER_S", inf), "founding", UNSETTLED, seed=2),
+    "an attempt is not resumed": _mutant(_reports(founders=()), "founding", UNSETTLED, seed=1),
     "a formed group is abandoned": _mutant(
         _result(Tracker, "_consider", _abandon_formed_group), "founding", "Violation"
     ),
     "spares do not store the cluster id": _mutant(
-        _result(Replica, "_check_directory", _forget_group), "reboot", SECOND_GROUP
+        _result(Replica, "_check_directory", _forget_group), "reboot", SECOND_GROUP, seed=4
     ),
     "cluster_id does not prevent forming": _mutant(
-        _arguments(Replica, "_check_directory", _ignore_cluster_id), "split", SECOND_GROUP
+        _arguments(Replica, "_check_directory", _ignore_cluster_id), "split", SECOND_GROUP, seed=4
     ),
     "replicas stop looking": _mutant(
-        patched(tracker, "LOOK_AGAIN_S", 1e6), "split", LIVENESS + "each group reports the other", 13
+        patched(tracker, "LOOK_AGAIN_S", 1000000.0), "split", LIVENESS + "each group reports the other", seed=13
     ),
-}  # fmt: skip
+}
 
 
 # Who votes.
@@ -137,6 +143,10 @@ def _set_aside_without_leader(_: None, own: Tracker, survey: object) -> None:
         replica.become_spare()
 
 
+def _in_newest_list(own: MemberChanges, name: str) -> bool:
+    return name in own._members.names or own._members.others.get(name) == JOINING
+
+
 def _ignore_move(part: Any, replica: Replica) -> Any:
     return replace(part, passive=False) if replica.meta.joined and replica.meta.standing == "active" else part
 
@@ -144,23 +154,29 @@ def _ignore_move(part: Any, replica: Replica) -> Any:
 POLICIES = {
     "a closing voter is not replaced": _mutant(_without_steps("is closing"), "rollout", LIVENESS + "finish closing"),
     "a closing voter does not wait for its successor": _mutant(
-        patched(drain.NodeDrain, "_hands_over", lambda _: False), "rollout", POLICY + "without handing its vote"
+        patched(drain.NodeDrain, "_hands_over", lambda _: False), "rollout", POLICY + "without handing its vote", seed=2
     ),
     "a closing spare still offers to vote": _mutant(
-        _result(Replica, "offer", _offer_while_closing), "scale-in", POLICY + "a closing spare"
+        _result(Replica, "offer", _offer_while_closing), "scale-in", POLICY + "a closing spare", seed=14
     ),
-    "votes move without a delay": _mutant(patched(policy, "CLOSING_DELAY_S", 0.0), "reboot", POLICY + "a vote was moved"),
-    "voters that are needed do not wait for a spare": _mutant(_views(staying=0), "scale-in", POLICY + "without a quorum"),
+    "votes move without a delay": _mutant(
+        patched(policy, "CLOSING_DELAY_S", 0.0), "reboot", POLICY + "a vote was moved", seed=4
+    ),
+    "voters that are needed do not wait for a spare": _mutant(
+        _views(staying=0), "scale-in", POLICY + "without a quorum", seed=6
+    ),
     "the drain counts nodes that do not vote": _mutant(
         _arguments(drain, "_Announced", lambda link, votes, closing: (link, True, closing)), "drain", POLICY
     ),
     "a dead voter is not replaced": _mutant(_without_steps("is gone"), "replacement", LIVENESS + "is replaced"),
     "replace_after is ignored": _mutant(
         _arguments(policy, "next_step", lambda group: (replace(group, replace_after_s=0.0),)),
-        "replacement", POLICY + "before replace_after",
+        "replacement",
+        POLICY + "before replace_after",
+        seed=1,
     ),
     "a voter is removed without a replacement": _mutant(
-        _steps(_remove_dead), "replacement", POLICY + "without a replacement"
+        _steps(_remove_dead), "replacement", POLICY + "without a replacement", seed=3
     ),
     "a spare is added before the dead voter is removed": _mutant(
         _steps(lambda step, _: step and step._replace(replaces="")), "replacement", POLICY + "added before"
@@ -169,24 +185,27 @@ POLICIES = {
         patched(policy, "SETTLE_S", 0.0), "reboot", POLICY + "right after an election"
     ),
     "too few voters stay too few": _mutant(_without_steps("too few"), "resize", UNSETTLED),
-    "too many voters stay too many": _mutant(_without_steps("too many"), "resize", UNSETTLED),
+    "too many voters stay too many": _mutant(_without_steps("too many"), "resize", UNSETTLED, seed=5),
     "zones are ignored": _mutant(
-        _arguments(policy, "best_spare", lambda spares, zones: (spares, ())), "replacement", POLICY + "the best spare"
+        _arguments(policy, "best_spare", lambda spares, zones: (spares, ())),
+        "replacement",
+        POLICY + "the best spare",
+        seed=4,
     ),
-    "a vote moves for its zone": _mutant(_steps(_spread_votes), "replacement", POLICY + "without a reason"),
+    "a vote moves for its zone": _mutant(_steps(_spread_votes), "replacement", POLICY + "without a reason", seed=4),
     "the newest spare is preferred": _mutant(
         patched(policy, "_seniority", lambda each: (-each.started_at, each.address)),
-        "replacement", POLICY + "the best spare",
+        "replacement",
+        POLICY + "the best spare",
     ),
     "a failed spare is chosen again": _mutant(
-        patched(manager, "PASS_OVER_S", 0.0), "replacement", LIVENESS + "is replaced"
+        patched(manager, "PASS_OVER_S", 0.0), "replacement", LIVENESS + "is replaced", seed=6
     ),
     "data is set aside after a timeout": _mutant(
         _result(Tracker, "_consider", _set_aside_without_leader), "faults", SAFETY + "set its data aside"
     ),
     "data is set aside before the removal is committed": _mutant(
-        patched(MemberChanges, "involves", lambda own, name: name in own._members.names or own._members.others.get(name) == "joining"),
-        "faults", SAFETY + "set its data aside",
+        patched(MemberChanges, "involves", _in_newest_list), "faults", SAFETY + "set its data aside"
     ),
     "a removed voter keeps its data": _mutant(_views(removed=False), "resize", UNSETTLED),
     "data votes under a new address": _mutant(_result(Replica, "_choose_part", _ignore_move), "recovery", SAFETY),
@@ -196,7 +215,7 @@ POLICIES = {
     "a member is ready before it votes": _mutant(
         patched(Node, "problem", lambda _: None), "rollout", POLICY + "was ready"
     ),
-}  # fmt: skip
+}
 
 
 # Recovery.
@@ -225,16 +244,19 @@ def _only_the_source(own: Any, survivors: recover.Survivors, *rest: Any) -> tupl
 
 
 RECOVERY = {
-    "a group with a quorum is recovered": _mutant(
-        _quorum_ignored, "recovery", POLICY + "with a quorum"
-    ),
+    "a group with a quorum is recovered": _mutant(_quorum_ignored, "recovery", POLICY + "with a quorum", seed=4),
     "the least advanced survivor is used": _mutant(
         patched(recover.Survivors, "source", property(_least_advanced)), "recovery", SAFETY + "is lost"
     ),
-    "survivors stay in the old group": _mutant(_arguments(recover.Recovery, "run", _only_the_source), "recovery", SAFETY + "with the help of a survivor"),
-    "predecessors are not recorded": _mutant(
-        patched(survivor, "split_ids", lambda _: (bytes(16),)), "recovery", UNSETTLED
+    "survivors stay in the old group": _mutant(
+        _arguments(recover.Recovery, "run", _only_the_source),
+        "recovery",
+        SAFETY + "with the help of a survivor",
+        seed=28,
     ),
-}  # fmt: skip
+    "predecessors are not recorded": _mutant(
+        patched(survivor, "split_ids", lambda _: (bytes(16),)), "recovery", UNSETTLED, seed=2
+    ),
+}
 
 MUTANTS = {**FORMING, **POLICIES, **RECOVERY}
