@@ -1,4 +1,4 @@
-"""Runs the ``kubectl`` commands from docs/deployment.md against a real API server, without any containers."""
+"""Runs the ``kubectl`` commands from the docs against a real API server, without any containers."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 
 from tests.docs.markdown import typed
 from tests.docs.support_terminals import Reader, needs, the_one_of
+from tests.support import eventually
 from tests.support.project_files import ROOT
 
 ETCD = (
@@ -25,7 +26,7 @@ SERVER = (
 )
 CONTROLLERS = (
     "kube-controller-manager --kubeconfig config --secure-port 0 --leader-elect=false "
-    "--controllers statefulset,garbagecollector"
+    "--controllers statefulset,deployment,replicaset,endpointslice,disruption,garbagecollector"
 )
 CONFIG = """
 clusters: [{name: test, cluster: {server: "https://127.0.0.1:7101", certificate-authority: apiserver.crt}}]
@@ -91,3 +92,42 @@ def test_kubectl_commands_deploy_repair_and_apply_network_policy(reader: Reader)
     assert policy["podSelector"]["matchLabels"].items() <= pod["metadata"]["labels"].items()
     assert {"podSelector": policy["podSelector"]} in rule["from"]
     assert rule["ports"] == [{"port": pod["spec"]["containers"][0]["ports"][0]["containerPort"], "protocol": "TCP"}]
+
+
+def test_embedded_manifests_publish_unready_pods_and_replace_one_at_a_time(reader: Reader) -> None:
+    def names(count: int) -> list[str]:
+        eventually(lambda: len(get(reader, "pods")["items"]) == count, 30, f"there are {count} pods")
+        return [pod["metadata"]["name"] for pod in get(reader, "pods")["items"]]
+
+    def published(service: str) -> int:
+        slices = get(reader, f"endpointslices --selector kubernetes.io/service-name={service}")["items"]
+        return sum(endpoint["conditions"]["ready"] for each in slices for endpoint in each["endpoints"] or ())
+
+    reader.run(typed("docs/embedded.md", "kubectl create secret"))
+    reader.run(typed("docs/embedded.md", "deployment.yaml"))
+    old = names(3)
+    for number, name in enumerate(old, 1):
+        address = json.dumps({"status": {"podIP": f"192.0.2.{number}", "podIPs": [{"ip": f"192.0.2.{number}"}]}})
+        reader.run(f"kubectl patch pod {name} --subresource status --patch '{address}'")
+    eventually(lambda: published("shop") == 3, 30, "discovery lists the pods before they are ready")
+    assert published("shop-web") == 0
+    reader.run(f"kubectl patch pods {' '.join(old)} --subresource status --patch '{READY}'")
+    reader.run("kubectl wait poddisruptionbudget/shop --for 'jsonpath={.status.disruptionsAllowed}=1'")
+    eventually(lambda: published("shop-web") == 3, 30, "ready pods get web requests")
+
+    reader.run("kubectl set image deployment/shop shop=shop:1.1")
+    (new,) = set(names(4)) - set(old)
+    reader.run("kubectl wait deployment/shop --for 'jsonpath={.status.updatedReplicas}=1'")
+    assert set(names(4)) == {*old, new}
+
+    reader.run("kubectl delete deployment shop --cascade=foreground")
+    reader.run(typed("docs/embedded.md", "statefulset.yaml"))
+    assert names(3) == ["shop-0", "shop-1", "shop-2"]
+    assert len(get(reader, "persistentvolumeclaims")["items"]) == 3
+    pod = get(reader, "pod shop-0")["spec"]
+    variables = {each["name"]: each.get("value") for each in pod["containers"][0]["env"]}
+    assert variables["TENURE_ADVERTISE"] == f"$(POD_NAME).{pod['subdomain']}:7101"
+    assert variables["TENURE_DISCOVER"] == f"{pod['subdomain']}:7101"
+    assert get(reader, f"service {pod['subdomain']}")["spec"]["clusterIP"] == "None"
+    (secret,) = (volume["secret"]["secretName"] for volume in pod["volumes"] if "secret" in volume)
+    assert list(get(reader, f"secret {secret}")["data"]) == [Path(variables["TENURE_SECRET_FILE"]).name]

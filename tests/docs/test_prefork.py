@@ -26,7 +26,7 @@ def test_gunicorn_example_runs_schedule_with_increasing_tokens(
     texts = examples(FILE)
     assert set(texts) == {"app", "gunicorn_conf"}
     (port,) = free_ports(1)
-    moved = {"/run/shop": str(directory), "/var/lib/shop": str(directory), "7101": str(port)}
+    moved = {"/var/lib/shop": str(directory), "7101": str(port)}
     for old, new in moved.items():
         assert old in texts["app"]
         texts["app"] = texts["app"].replace(old, new)

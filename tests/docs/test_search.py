@@ -31,6 +31,9 @@ PAGES = {
     "singleton": "electors",
     "distributed lock": "locks",
     "leader election": "electors",
+    "embedded": "embedded",
+    "autoscaling": "embedded",
+    "rollout": "embedded",
 }
 FIRST_RESULT = "return document.querySelector('ul.search li a')?.href"
 

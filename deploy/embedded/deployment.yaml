@@ -1,0 +1,74 @@
+# Replicas without persistent disks, for elections, locks and schedules. The data moves from pod to pod in a rollout,
+# but is lost if all pods stop together. For durable jobs, use statefulset.yaml instead.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: shop
+spec:
+  # Three or more. Three of them vote.
+  replicas: 3
+  strategy:
+    type: RollingUpdate
+    # Start a new pod first, so that the old one can hand its vote over.
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  # A new pod must stay ready for this long before the next old one is stopped.
+  minReadySeconds: 5
+  selector:
+    matchLabels: {app: shop}
+  template:
+    metadata:
+      labels: {app: shop}
+    spec:
+      automountServiceAccountToken: false
+      # This covers the slowest run plus the drain_timeout in app.py.
+      terminationGracePeriodSeconds: 90
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      # Spread the pods across machines, so that one machine does not get a majority of the votes.
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: {app: shop}
+          matchLabelKeys: [pod-template-hash]
+      containers:
+        - name: shop
+          image: shop:1.0
+          env:
+            - {name: TENURE_DISCOVER, value: "shop:7101"}
+            - {name: TENURE_SECRET_FILE, value: /etc/shop/shop.secret}
+          ports:
+            - {name: http, containerPort: 8000}
+            - {name: tenure, containerPort: 7101}
+          # Readiness paces a rollout. Liveness must not depend on the Raft group.
+          readinessProbe:
+            httpGet: {path: /ready, port: http}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          livenessProbe:
+            httpGet: {path: /live, port: http}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          resources:
+            requests: {cpu: 100m, memory: 256Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/tenure}
+            - {name: secret, mountPath: /etc/shop, readOnly: true}
+      volumes:
+        - name: secret
+          secret: {secretName: shop, defaultMode: 0440}
+        # This survives a restart of the container, as the pod's address does.
+        - name: data
+          emptyDir: {}

@@ -1,0 +1,80 @@
+# Replicas with persistent disks, for durable jobs. The data survives even if all pods stop together.
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: shop
+spec:
+  serviceName: shop
+  # Three or more. Three of them vote.
+  replicas: 3
+  # Start the pods in parallel, because none becomes ready before the Raft group has a quorum.
+  podManagementPolicy: Parallel
+  # A new pod must stay ready for this long before the next old one is stopped.
+  minReadySeconds: 5
+  selector:
+    matchLabels: {app: shop}
+  template:
+    metadata:
+      labels: {app: shop}
+    spec:
+      automountServiceAccountToken: false
+      # This covers the slowest run plus the drain_timeout in app.py.
+      terminationGracePeriodSeconds: 90
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      # Spread the pods across machines, so that one machine does not get a majority of the votes.
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: {app: shop}
+      containers:
+        - name: shop
+          image: shop:1.0
+          env:
+            - {name: TENURE_DISCOVER, value: "shop:7101"}
+            - {name: TENURE_SECRET_FILE, value: /etc/shop/shop.secret}
+            - name: POD_NAME
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
+            # The pod's name lasts as long as its volume, unlike its IP address.
+            - {name: TENURE_ADVERTISE, value: "$(POD_NAME).shop:7101"}
+          ports:
+            - {name: http, containerPort: 8000}
+            - {name: tenure, containerPort: 7101}
+          # Readiness paces a rollout. Liveness must not depend on the Raft group.
+          readinessProbe:
+            httpGet: {path: /ready, port: http}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          livenessProbe:
+            httpGet: {path: /live, port: http}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          resources:
+            requests: {cpu: 100m, memory: 256Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/tenure}
+            - {name: secret, mountPath: /etc/shop, readOnly: true}
+      volumes:
+        - name: secret
+          secret: {secretName: shop, defaultMode: 0440}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 2Gi}
