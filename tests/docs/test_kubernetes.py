@@ -99,14 +99,32 @@ def test_embedded_manifests_publish_unready_pods_and_replace_one_at_a_time(reade
         eventually(lambda: len(get(reader, "pods")["items"]) == count, 30, f"there are {count} pods")
         return [pod["metadata"]["name"] for pod in get(reader, "pods")["items"]]
 
+    def create(**fields: Any) -> None:
+        reader.run(f"echo '{json.dumps({'apiVersion': 'v1', **fields})}' | kubectl create -f -")
+
     def published(service: str) -> int:
         slices = get(reader, f"endpointslices --selector kubernetes.io/service-name={service}")["items"]
         return sum(endpoint["conditions"]["ready"] for each in slices for endpoint in each["endpoints"] or ())
 
     reader.run(typed("docs/embedded.md", "kubectl create secret"))
+    reader.run(typed("docs/embedded.md", "statefulset.yaml"))
+    assert names(3) == ["shop-0", "shop-1", "shop-2"]
+    assert len(get(reader, "persistentvolumeclaims")["items"]) == 3
+    pod = get(reader, "pod shop-0")["spec"]
+    variables = {each["name"]: each.get("value") for each in pod["containers"][0]["env"]}
+    assert variables["TENURE_ADVERTISE"] == f"$(POD_NAME).{pod['subdomain']}:7101"
+    assert variables["TENURE_DISCOVER"] == f"{pod['subdomain']}:7101"
+    assert get(reader, f"service {pod['subdomain']}")["spec"]["clusterIP"] == "None"
+    (secret,) = (volume["secret"]["secretName"] for volume in pod["volumes"] if "secret" in volume)
+    assert list(get(reader, f"secret {secret}")["data"]) == [Path(variables["TENURE_SECRET_FILE"]).name]
+    reader.run("kubectl delete statefulset shop --cascade=foreground")
+
     reader.run(typed("docs/embedded.md", "deployment.yaml"))
     old = names(3)
+    # There is no scheduler, and a Service lists only pods that are bound to a node.
+    create(kind="Node", metadata={"name": "machine"})
     for number, name in enumerate(old, 1):
+        create(kind="Binding", metadata={"name": name}, target={"name": "machine"})
         address = json.dumps({"status": {"podIP": f"192.0.2.{number}", "podIPs": [{"ip": f"192.0.2.{number}"}]}})
         reader.run(f"kubectl patch pod {name} --subresource status --patch '{address}'")
     eventually(lambda: published("shop") == 3, 30, "discovery lists the pods before they are ready")
@@ -119,15 +137,3 @@ def test_embedded_manifests_publish_unready_pods_and_replace_one_at_a_time(reade
     (new,) = set(names(4)) - set(old)
     reader.run("kubectl wait deployment/shop --for 'jsonpath={.status.updatedReplicas}=1'")
     assert set(names(4)) == {*old, new}
-
-    reader.run("kubectl delete deployment shop --cascade=foreground")
-    reader.run(typed("docs/embedded.md", "statefulset.yaml"))
-    assert names(3) == ["shop-0", "shop-1", "shop-2"]
-    assert len(get(reader, "persistentvolumeclaims")["items"]) == 3
-    pod = get(reader, "pod shop-0")["spec"]
-    variables = {each["name"]: each.get("value") for each in pod["containers"][0]["env"]}
-    assert variables["TENURE_ADVERTISE"] == f"$(POD_NAME).{pod['subdomain']}:7101"
-    assert variables["TENURE_DISCOVER"] == f"{pod['subdomain']}:7101"
-    assert get(reader, f"service {pod['subdomain']}")["spec"]["clusterIP"] == "None"
-    (secret,) = (volume["secret"]["secretName"] for volume in pod["volumes"] if "secret" in volume)
-    assert list(get(reader, f"secret {secret}")["data"]) == [Path(variables["TENURE_SECRET_FILE"]).name]
