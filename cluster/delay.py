@@ -21,7 +21,7 @@ WARN_EVERY_S: Final = 3600.0
 
 
 class DelayMeter:
-    """Takes the median lateness of a timer, and puts it in the node's status as ``delay_ms`` if it is too high."""
+    """Takes the median lateness of a timer, and reports it as the node's ``delay_ms`` if it is too high."""
 
     def __init__(self, env: Env) -> None:
         self._env = env
@@ -39,7 +39,7 @@ class DelayMeter:
             return
         delay_s = statistics.median_low(self._samples)
         delayed = delay_s > DELAY_MAX_S and machine.cpu_s() - self._cpu_s > BUSY_SHARE * (now - self._began)
-        node.server.host_info["delay_ms"] = round(delay_s * 1000) if delayed else 0
+        node.delay_ms = round(delay_s * 1000) if delayed else 0
         if delayed and now - self._warned_at >= WARN_EVERY_S:
             self._warned_at = now
             logger.warning(

@@ -148,7 +148,7 @@ class NodeConfig:
 class Node:
     """A running node. Create it with ``Node.start``, on the event loop of its ``Env``.
 
-    ``failure`` is the error that forced the node to stop, or None.
+    ``failure`` is the error that forced the node to stop, or None. ``delay_ms`` is set by ``delay.DelayMeter``.
     """
 
     def __init__(
@@ -174,7 +174,9 @@ class Node:
             env, new_cluster_id=lambda: storage.meta.cluster_id or env.entropy(16), peers_wall_s=self._peers_wall_s
         )
         self.server.on_cluster_id = self._learn_cluster_id
-        self.server.host_info = {**machine.describe(), "tls": tls is not None, "ephemeral": config.ephemeral}
+        host_info = {**machine.describe(), "tls": tls is not None, "ephemeral": config.ephemeral}
+        self.delay_ms = 0
+        self.server.host_info = lambda: {**host_info, "delay_ms": self.delay_ms, **(tls.status() if tls else {})}
         self.net = NodeNetwork(
             env,
             node_id=self.address,

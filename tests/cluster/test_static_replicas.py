@@ -57,7 +57,7 @@ def test_node_that_is_catching_up_is_not_ready_and_does_not_count_for_a_drain(
         eventually(lambda: fleet.running[first].status().has_quorum, WITHIN_S)
         assert not fleet.running[first].ready()
         closing = fleet.pool.submit(fleet.close, second)
-        eventually(lambda: fleet.running[third]._backend.is_draining(), WITHIN_S)
+        eventually(fleet.running[third]._backend.is_draining, WITHIN_S)
         assert not closing.done()
         fleet.kill(first)
     fleet.await_ready(fleet.start(first, ephemeral=True))
