@@ -14,13 +14,14 @@ from typing import Any, Final
 from tenure.cluster.client import replies
 from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import LINK_ERRORS, ask_nodes, call_node
+from tenure.cluster.group.census import explore
 from tenure.cluster.group.forming import current_groups
 from tenure.cluster.group.messages import Report, read_message, voting_members
 from tenure.cluster.group.wakeup import sleep
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import PREDECESSORS_MAX
-from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError
+from tenure.core.errors import Indeterminate, Unavailable, UsageError
 
 STATUS_TIMEOUT_S: Final = 3.0
 QUORUM_FADES_S: Final = 3.0
@@ -74,7 +75,7 @@ class Recovery:
         """
         until = self._env.clock() + QUORUM_FADES_S
         while True:
-            statuses = await self._explore(addresses)
+            statuses = await explore(self._env, self._connector, "admin", addresses, STATUS_TIMEOUT_S)
             leader = next((status["leader"] for status in statuses.values() if status["has_quorum"]), None)
             if leader is None:
                 break
@@ -86,27 +87,17 @@ class Recovery:
             await sleep(self._env, POLL_S)
         reports = {address: read_message(Report, status["replica"]) for address, status in statuses.items()}
         distinct = {report.incarnation: (address, report) for address, report in reports.items()}
-        members = {member for status in statuses.values() for member in voting_members(status)}
+        # A node without data knows only the members in its settings.
+        informed = [status for address, status in statuses.items() if reports[address].has_data] or statuses.values()
+        members = {member for status in informed for member in voting_members(status)}
         survivors = Survivors(dict(distinct.values()), tuple(sorted(members)))
         _check(survivors)
         return survivors
 
-    async def _explore(self, addresses: Sequence[str]) -> dict[str, dict[str, Any]]:
-        answers: dict[str, Any] = {}
-        while unasked := [address for address in addresses if address not in answers]:
-            answers.update(await ask_nodes(self._env, self._connector, "admin", _NAME, unasked, STATUS_TIMEOUT_S))
-            statuses = {address: answer for address, answer in answers.items() if isinstance(answer, dict)}
-            addresses = [address for status in statuses.values() for address in status["replicas"]]
-        if statuses:
-            return statuses
-        for error in answers.values():
-            if isinstance(error, CoordinationError):
-                raise error
-        reasons = "; ".join(f"{address}: {error}" for address, error in answers.items())
-        raise Unavailable(f"no replica responded ({reasons})", "pass the address of a replica that is running")
-
-    async def run(self, survivors: Survivors, longest_ms: int, progress: Callable[[str], object]) -> dict[str, Any]:
-        """Start a new group from the survivors, and return the status of its leader.
+    async def run(
+        self, survivors: Survivors, longest_ms: int, progress: Callable[[str], object]
+    ) -> tuple[str, dict[str, Any]]:
+        """Start a new group from the survivors, and return the address and the status of its leader.
 
         If no survivor has data, the new group is empty.
 
@@ -126,9 +117,20 @@ class Recovery:
         predecessors = b"".join(list(dict.fromkeys(earlier))[-PREDECESSORS_MAX:])
         progress(f"starting the new group from {left[source].address}")
         (cluster_id,) = await self._call(source, Op.RECOVER, longest_ms, not survivors.holders, predecessors)
-        return await self._await(
+        return source, await self._await(
             source, "start the new group", lambda status: status["serving"] and status["cluster_id"] == cluster_id.hex()
         )
+
+    async def add_back(self, leader: str, address: str) -> None:
+        """Add a running replica to the new group, if that is static. Raises CoordinationError."""
+        cluster_id = (await self._await(leader, "lead", lambda status: status["serving"]))["cluster_id"]
+
+        def is_empty(status: dict[str, Any]) -> bool:
+            report = read_message(Report, status["replica"])
+            return not report.has_data and report.cluster_id.hex() in ("", cluster_id)
+
+        status = await self._await(address, "set its data aside", is_empty)
+        await self._call(leader, Op.MEMBER_ADD, status["node_id"], self._env.entropy(16))
 
     async def _call(self, address: str, *operation: Any) -> list[Any]:
         try:

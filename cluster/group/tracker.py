@@ -13,6 +13,7 @@ from typing import Any, Final
 from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.client.link.direct import LINK_ERRORS, DirectLink, NodeAnswers, ask_nodes
 from tenure.cluster.group import forming
+from tenure.cluster.group.absences import report_absences
 from tenure.cluster.group.forming import Decision, Survey
 from tenure.cluster.group.messages import GroupView, Report, read_message
 from tenure.cluster.group.replica import Replica
@@ -356,3 +357,4 @@ async def start_replica(replica: Replica) -> None:
     await replica.start()
     replica.spawn(tracker.look(), "tenure-look")
     replica.spawn(tracker.report(), "tenure-report")
+    replica.spawn(report_absences(replica), "tenure-absences")

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable
+import inspect
+from collections.abc import Iterable, Mapping
+from typing import Any
 
 from tenure._connect import awaitable
 from tenure._coordinator import AsyncCoordinator, Coordinator
 from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.drain import DRAIN_TIMEOUT_S
-from tenure.cluster.embedded import READY_TIMEOUT_S, node_config, open_local
+from tenure.cluster.embedded import ELECTIONS, READY_TIMEOUT_S, node_config, open_local
 from tenure.cluster.net.discovery import Discover
 from tenure.cluster.net.secrets import Secret
 from tenure.cluster.net.secrets import Secrets as Secrets
@@ -19,6 +21,7 @@ from tenure.cluster.node import REPLACE_AFTER_S
 from tenure.cluster.shared_node import open_shared
 from tenure.cluster.storage import Durability
 from tenure.core.arguments import Seconds, limit_s
+from tenure.core.errors import UsageError
 
 
 def join(
@@ -117,6 +120,23 @@ def join(
     ready_timeout_s = limit_s(ready_timeout, "ready_timeout")
     open_backend = functools.partial(open_shared, config, node_id, limit_s(drain_timeout, "drain_timeout"))
     return Coordinator(open_backend(ready_timeout_s), functools.partial(open_backend, 0.0), node_id)
+
+
+def check_join(arguments: Mapping[str, Any]) -> None:
+    """Raise UsageError if ``join`` would refuse the node that these keyword arguments describe. Nothing is started."""
+    given = {**arguments, "election_preset": arguments["election"]}
+    node_config(**{name: given[name] for name in inspect.signature(node_config).parameters})
+
+
+def election_preset(timeout_s: float) -> str:
+    """Return the value of ``election`` that stands for this election timeout. Raises UsageError if there is none."""
+    names = {shortest_s: name for name, (shortest_s, _, _) in ELECTIONS.items()}
+    if timeout_s not in names:
+        choices = ", ".join(f"{each:g}" for each in names)
+        raise UsageError(
+            f"an embedded node cannot have an election timeout of {timeout_s:g} s", f"choose from {choices}"
+        )
+    return names[timeout_s]
 
 
 def local(*, node_id: str | None = None) -> Coordinator:

@@ -36,6 +36,8 @@ class Option:
         metavar: the placeholder for the value in the help output.
         choices: the allowed values. If empty, any value is allowed.
         named: overrides the variable name, for options whose default variable already has another meaning.
+        choice: options with the same ``choice`` are alternatives, of which only one gets a value: the one on the
+            command line, or else the first whose variable is set. Any of them satisfies ``required``.
     """
 
     flag: str
@@ -46,6 +48,7 @@ class Option:
     metavar: str = "VALUE"
     choices: tuple[str, ...] = ()
     named: str = ""
+    choice: str = ""
 
     @property
     def dest(self) -> str:
@@ -94,11 +97,17 @@ class Parser(argparse.ArgumentParser):
                 self.add_argument(option.flag, default=None, metavar=metavar, help=text)
 
     def finish(self, found: argparse.Namespace, environ: Mapping[str, str] | None = None) -> argparse.Namespace:
-        """Convert the parsed strings, and fill in missing options from the environment. Raises UsageError."""
+        """Convert the parsed strings, and fill in missing options from the environment. Raises UsageError.
+
+        ``found.typed`` is set to the options that were on the command line.
+        """
         environ = os.environ if environ is None else environ
+        found.typed = [option for option in self.options if getattr(found, option.dest) is not None]
         for option in self.options:
             given = getattr(found, option.dest)
-            if given is not None:
+            if self._chosen(option, found.typed, environ) is not option:
+                value = option.default
+            elif given is not None:
                 value = given if option.read is None else _read(option, given, option.flag)
             elif text := environ.get(option.variable, "").strip():
                 # Values are stripped because environment files may have Windows line endings. An empty variable counts
@@ -118,6 +127,14 @@ class Parser(argparse.ArgumentParser):
                 value = option.default if option.read else False
             setattr(found, option.dest, value)
         return found
+
+    def _chosen(self, option: Option, typed: Sequence[Option], environ: Mapping[str, str]) -> Option:
+        """Return the alternative to ``option`` that is in use, or else ``option`` itself."""
+        alternatives = [other for other in self.options if option.choice and other.choice == option.choice]
+        given = [other for other in alternatives if other in typed]
+        if len(given) > 1:
+            raise UsageError(f"{given[0].flag} and {given[1].flag} cannot be used together", "pass only one of them")
+        return next(iter(given or (other for other in alternatives if environ.get(other.variable, "").strip())), option)
 
 
 def _read(option: Option, text: str, source: str) -> Any:
@@ -223,12 +240,14 @@ CONNECT = Option(
     target,
     required=True,
     metavar="URL|HOST:PORT[,HOST:PORT]",
+    choice="target",
 )
 DISCOVER = Option(
     "--discover",
     "DNS name and port of all replicas of a managed Raft group, or several, separated by commas",
     addresses,
     metavar="NAME:PORT",
+    choice="target",
 )
 TIMEOUT = Option("--timeout", "seconds to wait for a response from the backend", seconds(0.05, 3600), 5.0, metavar="S")
 
@@ -244,7 +263,60 @@ def log_level(default: str) -> Option:
     )
 
 
-CLIENT: tuple[Option, ...] = (CONNECT, SECRET_FILE, *TLS, TIMEOUT, LOG_FORMAT, log_level("error"))
+CLIENT: tuple[Option, ...] = (CONNECT, DISCOVER, SECRET_FILE, *TLS, TIMEOUT, LOG_FORMAT, log_level("error"))
+NODE: tuple[Option, ...] = (
+    Option("--listen", "address to listen on, for nodes and clients", address, required=True, metavar="HOST:PORT"),
+    Option(
+        "--peers",
+        "comma-separated addresses of all nodes; use the same list on every node",
+        addresses,
+        (),
+        metavar="LIST",
+    ),
+    DISCOVER,
+    Option("--voters", "number of voters in a new group with --discover", int, 3, choices=("3", "5", "7")),
+    Option("--replace-after", "seconds until a spare replaces a silent voter", seconds(1, 86_400), 30.0, metavar="S"),
+    Option("--zone", "failure domain, over which new voters are spread (default: this host)", str, metavar="NAME"),
+    Option("--cluster-id", "use only the group with this id, and never form a new one", str, metavar="ID"),
+    Option(
+        "--drain-timeout", "seconds to wait at exit for a spare to take over", seconds(0, 86_400), 20.0, metavar="S"
+    ),
+    Option("--single", "run a single-node Raft group, which has no failover"),
+    Option(
+        "--advertise",
+        "address that other nodes use to reach this one, if different from --listen",
+        address,
+        metavar="HOST:PORT",
+    ),
+    Option("--data-dir", "directory for the node's data (default: ./tenure-data/ADDRESS)", str, metavar="DIR"),
+    Option("--ephemeral", "keep all data in memory; after a restart, the node copies it from the other nodes"),
+    Option(
+        "--durability",
+        "'fsync' survives power failures; 'process' is faster but only survives process crashes",
+        str,
+        "fsync",
+        choices=("fsync", "process"),
+    ),
+    SECRET_FILE,
+    *TLS,
+    Option("--insecure", "allow other machines to connect without a secret or TLS"),
+    Option(
+        "--election-timeout",
+        "seconds without a Raft leader before this node starts an election; randomized up to twice this value",
+        seconds(0.05, 60),
+        0.3,
+        metavar="S",
+    ),
+    Option(
+        "--metrics",
+        "serve /metrics for Prometheus, and /ready for probes, on this address",
+        address,
+        metavar="HOST:PORT",
+    ),
+    Option(
+        "--metrics-names", "comma-separated lease names that may appear as metric labels", name_list, (), metavar="LIST"
+    ),
+)
 
 
 def read_tls(args: argparse.Namespace) -> Tls | None:
@@ -260,16 +332,20 @@ def read_tls(args: argparse.Namespace) -> Tls | None:
     return Tls(args.tls_cert, args.tls_key, args.tls_ca)
 
 
+def client_arguments(args: argparse.Namespace) -> dict[str, Any]:
+    """Return the keyword arguments of ``connect`` that the ``CLIENT`` options give."""
+    return {"discover": args.discover, "timeout": args.timeout, "secret": args.secret_file, "tls": read_tls(args)}
+
+
 def open_coordinator(args: argparse.Namespace, *, admin: bool = False) -> Coordinator:
     """Connect to the backend given by the ``CLIENT`` options, with the admin role if ``admin`` is true."""
     from tenure._connect import connect
 
-    role = "admin" if admin else "client"
-    return connect(args.connect, timeout=args.timeout, role=role, secret=args.secret_file, tls=read_tls(args))
+    return connect(args.connect, role="admin" if admin else "client", **client_arguments(args))
 
 
 async def open_coordinator_async(args: argparse.Namespace) -> AsyncCoordinator:
     """The asyncio version of ``open_coordinator``. It always uses the client role."""
     from tenure._connect import connect_async
 
-    return await connect_async(args.connect, timeout=args.timeout, secret=args.secret_file, tls=read_tls(args))
+    return await connect_async(args.connect, **client_arguments(args))

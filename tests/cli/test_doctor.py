@@ -11,6 +11,7 @@ import pytest
 import tenure
 import tenure.types
 from tenure.cli.group.checks import CHECKS, GroupState
+from tenure.cluster.group.messages import Report
 from tests.cli.support_cli import tenure as command
 from tests.support.nodes import NodeGroup
 
@@ -25,6 +26,7 @@ HEALTHY: dict[str, Any] = {
     "descriptors_max": 11_000,
     "memory_bytes": 4 << 30,
     "tls": True,
+    "replica": tuple(Report()),
 }
 ADDRESSES = ["10.0.0.1:7101", "10.0.0.2:7101", "10.0.0.3:7101"]
 

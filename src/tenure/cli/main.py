@@ -41,10 +41,10 @@ COMMANDS: dict[str, str] = {
     "doctor": "check the backend for configuration problems",
     "web": "serve the dashboard for jobs and leases, and its metrics",
     "revoke": "revoke a lease that another process holds",
-    "members": "list, add or remove members of a Raft group",
+    "members": "list, add or remove members of a Raft group, or resize it",
     "transfer": "transfer Raft leadership to another member",
     "snapshot": "save, inspect or restore a backup of a Raft group",
-    "recover": "rebuild a Raft group from one node after losing the majority",
+    "recover": "rebuild a Raft group from its survivors after losing the majority",
 }
 # These commands need a Raft group, and are defined in the ``group`` package.
 RAFT_COMMANDS = ("node", "status", "members", "transfer", "snapshot", "recover")

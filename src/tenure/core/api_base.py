@@ -79,6 +79,13 @@ class Backends:
         if (backend := self._per_process.peek()) is not None:
             backend.shutdown.announce()
 
+    def switch_to(self, backend: Backend) -> Backend | None:
+        """Use ``backend`` for this process's further calls. Returns the one before, for the caller to close."""
+        with self._per_process.lock:
+            before = self._per_process.peek()
+            self._per_process.set(backend)
+            return before
+
     def reopen(self) -> None:
         """Undo ``close``, so that the next call opens a new backend."""
         with self._per_process.lock:

@@ -18,13 +18,15 @@ from tenure._connect import awaitable
 from tenure._coordinator import Coordinator
 from tenure.core import arguments
 from tenure.core.arguments import Seconds
+from tenure.core.backend import Backend
 from tenure.core.errors import UsageError
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.runtime.forks import PerProcess
 from tenure.electors.callables import check_async, check_sync
 from tenure.electors.options import ElectionOptions
-from tenure.integrations._environment import Settings, connect_as_configured
+from tenure.integrations._environment import Settings, connect_as_configured, embeds_node, join_as_configured
 from tenure.integrations._leader import Leader, in_thread
+from tenure.integrations._workers import under_test
 from tenure.jobs.decorators import AsyncJob, IsLoop_co, Job, decorator, definition_of, is_async
 from tenure.jobs.definition import DEFAULT_ZONE, Definition, JobSettings, LoopSettings, ScheduleSettings, takes
 from tenure.jobs.signatures import typed_for_loops
@@ -251,11 +253,23 @@ class Application(ABC):
         in_use = self._in_use.get()
         if not in_use.acquire(blocking=False):
             raise UsageError("tenure is already running for this application", "start it only once")
+        earlier: list[Backend] = []
+
+        def open_to_serve() -> Coordinator:
+            # Only this starts an embedded node. Every other use of the coordinator opens a client.
+            if embeds_node(settings := self._settings()) and not under_test():
+                # A client that was opened while the application loaded stays open, because it may hold leases.
+                client = self.coordinator._backends.switch_to(join_as_configured(settings)._backend)
+                earlier.extend([] if client is None else [client])
+            return self._open()
+
         try:
-            await awaitable(self._open)()
+            await awaitable(open_to_serve)()
             try:
                 yield
             finally:
+                for client in earlier:
+                    await client.close_async(None)
                 await self.coordinator.aio.close()
                 self.coordinator._backends.reopen()
         finally:

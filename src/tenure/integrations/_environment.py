@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import argparse
 import inspect
 import os
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import timedelta
 from typing import Any, Final, TypeAlias
 
 import tenure
 from tenure._coordinator import Coordinator
-from tenure._options import CLIENT, CONNECT, Parser, name_list, read_tls
+from tenure._options import CLIENT, CONNECT, NODE, Option, Parser, client_arguments, name_list, read_tls
 from tenure.core.errors import UsageError
 from tenure.stores import lookup
 
@@ -17,7 +20,13 @@ from tenure.stores import lookup
 # None counts as unset.
 Settings: TypeAlias = Mapping[str, Any]
 
-KEYS: Final = ("NAMESPACE", *(option.dest.upper() for option in CLIENT if not option.dest.startswith("log_")))
+_EMBEDDED: Final = (*NODE, Option("--node-process", "run the node in a child process"))
+KEYS: Final = (
+    "NAMESPACE",
+    *dict.fromkeys(option.dest.upper() for option in (*CLIENT, *_EMBEDDED) if not option.dest.startswith("log_")),
+)
+# Without CONNECT, these keys say where the Raft group is.
+_GROUP_KEYS: Final = ("LISTEN", "DISCOVER", "PEERS")
 
 
 def checked(settings: object) -> dict[str, Any]:
@@ -34,19 +43,84 @@ def checked(settings: object) -> dict[str, Any]:
 
 
 def target_of(settings: Settings) -> Any:
-    """Return the connection string or the function that creates the coordinator, or "" if neither is set."""
-    return lookup.unwrap(settings.get("CONNECT")) or os.environ.get(CONNECT.variable, "").strip()
+    """Return the connection string or the function that creates the coordinator, or "" if neither is in use.
+
+    ``CONNECT`` takes precedence over the keys for a Raft group, but the setting takes precedence over the environment.
+    """
+    if target := lookup.unwrap(settings.get("CONNECT")):
+        return target
+    return "" if any(map(settings.get, _GROUP_KEYS)) else os.environ.get(CONNECT.variable, "").strip()
+
+
+def _is_set(settings: Settings, key: str) -> bool:
+    return bool(settings.get(key) or os.environ.get(f"TENURE_{key}", "").strip())
+
+
+def is_configured(settings: Settings) -> bool:
+    return bool(target_of(settings)) or any(_is_set(settings, key) for key in _GROUP_KEYS)
+
+
+def embeds_node(settings: Settings) -> bool:
+    """Return whether the application's long-running processes run a Raft node."""
+    return not target_of(settings) and _is_set(settings, "LISTEN")
+
+
+def _text(value: object) -> str:
+    if isinstance(value, (list, tuple)):
+        return ",".join(map(str, value))
+    return str(value.total_seconds() if isinstance(value, timedelta) else value)
 
 
 def _variables(settings: Settings) -> dict[str, str]:
-    texts = {
-        key: ",".join(value) if isinstance(value, (list, tuple)) else value for key, value in checked(settings).items()
+    given = checked(settings).items()
+    return {f"TENURE_{key}": _text(value) for key, value in given if key != "NAMESPACE" and not callable(value)}
+
+
+def _read(options: Sequence[Option], variables: Mapping[str, str]) -> argparse.Namespace:
+    parser = Parser(prog="tenure")
+    parser.add_options([replace(option, required=False) for option in options])
+    return parser.finish(parser.parse_args([]), {**os.environ, **variables})
+
+
+def _client_variables(settings: Settings) -> dict[str, str]:
+    """Return the settings as variables for a client, which reaches embedded nodes from the outside."""
+    variables = _variables(settings)
+    if not target_of(settings) and is_configured(settings):
+        node = _read(NODE, variables)
+        own = [node.advertise or node.listen] if node.listen else []
+        variables[CONNECT.variable] = "" if _is_set(settings, "DISCOVER") else _text([*node.peers, *own])
+    return variables
+
+
+def _discover(settings: Settings, options: argparse.Namespace) -> Any:
+    return function if callable(function := settings.get("DISCOVER")) and not target_of(settings) else options.discover
+
+
+def _join_arguments(settings: Settings) -> dict[str, Any]:
+    """Return the arguments of ``tenure.join``, most of which are named like the options of ``tenure node``."""
+    from tenure._connect_raft import election_preset
+
+    if settings.get("NAMESPACE"):
+        raise UsageError("NAMESPACE only applies to stores", "on a Raft group, use for_tenant or prefix your names")
+    options = _read(_EMBEDDED, _variables(settings))
+    converted = ("secret_file", "tls_cert", "tls_key", "tls_ca", "election_timeout")
+    return {
+        **{option.dest: getattr(options, option.dest) for option in _EMBEDDED if option.dest not in converted},
+        **{name: getattr(options, name) and str(getattr(options, name)) for name in ("listen", "advertise", "metrics")},
+        "discover": _discover(settings, options),
+        "secret": options.secret_file,
+        "tls": read_tls(options),
+        "election": election_preset(options.election_timeout),
     }
-    return {f"TENURE_{key}": str(value) for key, value in texts.items() if key != "NAMESPACE" and not callable(value)}
+
+
+def join_as_configured(settings: Settings) -> Coordinator:
+    """Start or share the node of settings that embed one. This does not wait for the other replicas."""
+    return tenure.join(**_join_arguments(settings), ready_timeout=0)
 
 
 def connect_as_configured(settings: Settings, role: str = "client") -> Coordinator:
-    """Create a coordinator from the settings.
+    """Create a coordinator from the settings. If they embed a node, it is a client of that node's group.
 
     This does not wait for the backend to respond. If ``CONNECT`` is a function, however, that function may block.
 
@@ -54,7 +128,7 @@ def connect_as_configured(settings: Settings, role: str = "client") -> Coordinat
         UsageError: no connection is configured, or a value is invalid.
     """
     target = target_of(settings)
-    if not target:
+    if not is_configured(settings):
         raise UsageError(
             f"{CONNECT.variable} is not set",
             "set it to your store's URL or to the addresses of Raft nodes, or use sqlite:///tenure.db to try tenure "
@@ -73,23 +147,18 @@ def connect_as_configured(settings: Settings, role: str = "client") -> Coordinat
             hint = "use a synchronous function that returns the result of tenure.connect or tenure.join"
             raise UsageError(f"the connect function must return a Coordinator, got {type(opened).__name__}", hint)
         return opened
-    parser = Parser(prog="tenure")
-    parser.add_options(CLIENT)
-    options = parser.finish(parser.parse_args([]), {**os.environ, **_variables(settings)})
-    return tenure.connect(
-        options.connect,
-        namespace=settings.get("NAMESPACE"),
-        secret=options.secret_file,
-        tls=read_tls(options),
-        timeout=options.timeout,
-        role=role,
-        wait=False,
-    )
+    options = _read(CLIENT, _client_variables(settings))
+    arguments = {**client_arguments(options), "discover": _discover(settings, options)}
+    return tenure.connect(options.connect, namespace=settings.get("NAMESPACE"), role=role, wait=False, **arguments)
 
 
 def check(settings: Settings) -> None:
     """Raise UsageError if the settings are invalid. This starts no threads, so it is safe before a fork."""
     target = target_of(checked(settings))
+    if embeds_node(settings):
+        from tenure._connect_raft import check_join
+
+        check_join(_join_arguments(settings))
     if not callable(target) and target != "local":
         connect_as_configured(settings).close()
 
@@ -122,7 +191,7 @@ def run_command(settings: Settings, words: Sequence[str], prog: str) -> int:
     # Import the command-line interface lazily, because only ``manage.py tenure`` and ``flask tenure`` need it.
     from tenure.cli.main import run
 
-    variables, url, namespace = _variables(settings), target_of(settings), settings.get("NAMESPACE")
+    variables, url, namespace = _client_variables(settings), target_of(settings), settings.get("NAMESPACE")
     if namespace and lookup.is_url(url):
         variables[CONNECT.variable] = (
             f"{url}{'&' if '?' in url else '?'}namespace={lookup.find(url, namespace).namespace}"

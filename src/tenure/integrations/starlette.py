@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any, Final
 
@@ -13,7 +13,7 @@ from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.lease import AsyncLease
 from tenure.core.runtime.extras import extra
 from tenure.integrations._application import Application
-from tenure.integrations._environment import Settings
+from tenure.integrations._environment import Settings, checked
 from tenure.stores import lookup
 
 with extra("starlette"):
@@ -38,8 +38,9 @@ class Tenure(Application):
 
     Args:
         target: the connection string, as for ``tenure.connect``. Defaults to ``TENURE_CONNECT``, which is read on first
-            use rather than at import. It can also be a synchronous function that returns a coordinator, for example
-            with an embedded Raft node. Each worker calls that function in a thread.
+            use rather than at import. It can also be a dictionary with the keys of Django's ``TENURE`` setting, such as
+            ``{"LISTEN": "0.0.0.0:7101", "DISCOVER": "shop:7101"}`` for an embedded Raft node, or a synchronous function
+            that returns a coordinator. Each worker calls that function in a thread.
         namespace: separates applications that share a store.
         url: this worker's own base URL, such as ``http://10.0.0.5:8000``. With ``only_leader(redirect=True)``, the
             other workers redirect to it while this worker is the leader.
@@ -47,12 +48,13 @@ class Tenure(Application):
 
     def __init__(
         self,
-        target: str | Callable[[], Coordinator] | object = None,
+        target: str | Settings | Callable[[], Coordinator] | object = None,
         *,
         namespace: str | None = None,
         url: str | None = None,
     ) -> None:
-        target = lookup.unwrap(target)
+        settings = checked(target) if isinstance(target, Mapping) else {}
+        target = None if isinstance(target, Mapping) else lookup.unwrap(target)
         if target is not None and not isinstance(target, str) and (not callable(target) or hasattr(target, "router")):
             hint = (
                 "pass a URL or a function that returns a coordinator; to attach an application, write "
@@ -60,7 +62,7 @@ class Tenure(Application):
             )
             raise UsageError(f"target must be a string or a function, got {type(target).__name__}", hint)
         super().__init__(url)
-        self._connection_settings = {"CONNECT": target, "NAMESPACE": namespace}
+        self._connection_settings = {"CONNECT": target, "NAMESPACE": namespace, **settings}
 
     def _settings(self) -> Settings:
         return self._connection_settings
@@ -176,7 +178,8 @@ class Tenure(Application):
     async def readyz(self, request: HTTPConnection) -> Response:
         """A readiness endpoint that responds with 200 if the backend is available, and with 503 otherwise.
 
-        Do not use it as the readiness probe of an application that can serve requests without a leader.
+        It follows ``Coordinator.ready``, so with an embedded node it paces a rollout. Otherwise, do not use it as the
+        readiness probe of an application that can serve requests without a leader.
         """
         self._check_running()
         try:

@@ -5,16 +5,20 @@ from __future__ import annotations
 import argparse
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from tenure._options import open_coordinator, read_tls
 from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding
+from tenure.cli.group.access import census_of, open_at
 from tenure.cluster.client.rows import records_share
+from tenure.cluster.group.census import report_of
+from tenure.cluster.group.messages import voting_members
+from tenure.cluster.group.policy import dominant_zone
 from tenure.cluster.protocol.limits import (
     CLIENTS_INPUT_MAX_BYTES,
     CLIENTS_OUTPUT_MAX_BYTES,
     CONNECTIONS_MAX,
+    VOTER_COUNTS,
 )
 from tenure.core.runtime.address import Address
 from tenure.jobs.capacity import FULL_THRESHOLD
@@ -37,14 +41,20 @@ class GroupState:
     """The data that the checks examine.
 
     Attributes:
-        members: the addresses of all nodes in the Raft group.
-        nodes: the status reported by each node that responded, by address.
+        members: the addresses of the group's voting members.
+        nodes: the status reported by each member that responded, by address.
         leases: the leases that are currently held.
+        voters: the number of voters that a managed group keeps, or 0 for a static group.
+        others: the status of each replica that responded but is no member, by address.
+        second_group: an address at which there is another group, or an empty string.
     """
 
     members: Sequence[str]
     nodes: Mapping[str, Mapping[str, Any]]
     leases: Sequence[LeaseInfo]
+    voters: int = 0
+    others: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    second_group: str = ""
 
 
 def examine(args: argparse.Namespace) -> list[Finding]:
@@ -53,22 +63,40 @@ def examine(args: argparse.Namespace) -> list[Finding]:
 
 
 def _gather(args: argparse.Namespace) -> GroupState:
-    from tenure.cluster.client.admin.node_status import query_nodes
+    census = census_of(args)
+    leases: list[LeaseInfo] = []
+    if census.group["has_quorum"]:
+        with open_at(args, census) as coordinator:
+            leases = list(coordinator.leases())
+            replicas = [member.node_id for member in coordinator.members.list()]
+        if set(replicas) - census.answers.keys():
+            census = census_of(args, also=replicas)
+    members = voting_members(census.group)
+    found = {node["node_id"]: node for node in census.nodes.values()}
+    nodes = {address: found.pop(address) for address in members if address in found}
+    return GroupState(members, nodes, leases, census.voters, found, census.second_group)
 
-    with open_coordinator(args) as coordinator:
-        status = coordinator.status()
-        leases = list(coordinator.leases()) if status.has_quorum else []
-    addresses = [str(member["node_id"]) for member in status.members]
-    nodes = query_nodes(addresses, secret=args.secret_file, tls=read_tls(args), timeout_s=args.timeout)
-    return GroupState(addresses, nodes, leases)
+
+def _second_group(state: GroupState) -> Iterator[Finding]:
+    if state.second_group:
+        text = f"there is a second Raft group at {state.second_group}, and both may grant the same leases"
+        yield Finding("error", text, "stop the replicas of one group, delete their data, and set --cluster-id on all")
 
 
 def _missing(state: GroupState) -> Iterator[Finding]:
+    replicas = {**state.nodes, **state.others}
+    if state.voters and not any(report_of(node).cluster_id for node in replicas.values()):
+        for address, node in replicas.items():
+            text = f"no Raft group has formed, and {address} is waiting: {node['problem']}"
+            yield Finding("error", text, "the group forms by itself once that is resolved")
+        return
     has_quorum = any(node["has_quorum"] for node in state.nodes.values())
     for address in state.members:
         if address not in state.nodes:
             # Removing a member requires a quorum.
             remove = f", or if it is permanently lost, run: tenure members remove {address}" if has_quorum else ""
+            if has_quorum and state.voters:
+                remove = ", or keep a spare running, which replaces it after --replace-after"
             yield Finding("error", f"node {address} is not responding", f"start it{remove}")
     if has_quorum:
         return
@@ -80,21 +108,54 @@ def _missing(state: GroupState) -> Iterator[Finding]:
         )
         for address in sorted(state.nodes.keys() - survivors):
             yield Finding("error", f"node {address} has no data, so it cannot vote", "check its data directory")
+    elif state.voters:
+        remedy += ". If a majority of the voters is permanently lost, see 'tenure recover --help'"
     yield Finding("error", "the Raft group has no quorum, so it cannot grant leases", remedy)
 
 
 def _number_of_members(state: GroupState) -> Iterator[Finding]:
     count = len(state.members)
-    if count == 1:
+    if state.voters:
+        replicas = len(state.nodes) + len(state.others)
+        if count and replicas < state.voters:
+            text = f"the Raft group keeps {state.voters} voters, but has only {replicas} replicas that respond"
+            fewer = ", or lower the number with 'tenure members resize'" if state.voters > min(VOTER_COUNTS) else ""
+            yield Finding("warning", text, f"start more replicas{fewer}")
+    elif count == 1:
         yield Finding(
             "notice", "the Raft group has only one member, so there is no failover if it dies", "run three nodes"
         )
     elif count % 2 == 0:
         text = f"the Raft group has {count} members, but tolerates no more failures than a group of {count - 1}"
-        yield Finding("warning", text, "tenure members add HOST:PORT, or tenure members remove HOST:PORT")
+        yield Finding("warning", text, "run 'tenure members remove HOST:PORT', or add a node that is never scaled away")
+
+
+def _kind(voters: int) -> str:
+    return f"a managed group of {voters} voters" if voters else "a static group"
+
+
+def _settings(state: GroupState) -> Iterator[Finding]:
+    for address, node in {**state.nodes, **state.others}.items():
+        if (wanted := report_of(node).wanted_voters) != state.voters:
+            text = f"{address} is configured for {_kind(wanted)}, but follows {_kind(state.voters)}"
+            options = f"--discover and --voters {state.voters}" if state.voters else "--peers"
+            yield Finding("warning", text, f"start it with {options}, like the other replicas")
+        elif address in state.others and not state.voters:
+            text = f"{address} is not a member, so it works as a client"
+            yield Finding("notice", text, "nothing needs to be done, and you can stop it at any time")
+
+
+def _zones(state: GroupState) -> Iterator[Finding]:
+    zones = [report_of(state.nodes[address]).zone if address in state.nodes else "" for address in state.members]
+    if state.voters and (zone := dominant_zone(zones)):
+        text = f"a majority of the voters is in the zone {zone}, so the group loses its quorum if that fails"
+        yield Finding("warning", text, "spread the replicas, and move a vote with 'tenure members remove HOST:PORT'")
 
 
 def _machines(state: GroupState) -> Iterator[Finding]:
+    if state.voters:
+        # The zones cover this, because the default zone is the machine.
+        return
     by_machine = defaultdict(list)
     for address, node in state.nodes.items():
         by_machine[node["machine"] or address].append(address)
@@ -210,8 +271,11 @@ def _names(leases: Sequence[LeaseInfo]) -> str:
 
 
 CHECKS: Final[tuple[Callable[[GroupState], Iterator[Finding]], ...]] = (
+    _second_group,
     _missing,
     _number_of_members,
+    _zones,
+    _settings,
     _machines,
     _disks,
     _clocks,

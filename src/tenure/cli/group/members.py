@@ -1,4 +1,4 @@
-"""``tenure members``: list, add and remove the members of a Raft group."""
+"""``tenure members``: list, add and remove the members of a Raft group, or set its number of voters."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from tenure._options import CLIENT, JSON, TIMEOUT, Option, Parser, open_coordinator, seconds
+from tenure._options import CLIENT, JSON, TIMEOUT, Option, Parser, seconds
 from tenure.cli.action import Action
+from tenure.cli.group.access import open_group
 from tenure.cli.output import emit, emit_json, table, yes_no
 from tenure.core.plain import plain
 
@@ -26,9 +27,15 @@ def _show(args: argparse.Namespace, coordinator: Coordinator, done: str = "") ->
     if args.json:
         emit_json({"members": plain(members)})
         return 0
-    rows = [(m.node_id, m.role, yes_no(m.voter), yes_no(m.connected), m.match_index, m.lag) for m in members]
+    rows = []
+    for member in members:
+        log = (None, None) if member.role == "spare" else (member.match_index, member.lag)
+        rows.append((member.node_id, member.role, yes_no(member.voter), yes_no(member.connected), *log, member.zone))
+    head = ("member", "role", "votes", "connected", "match", "lag", "zone")
+    if not any(member.zone for member in members):
+        head = head[:-1]
     emit(f"{done}\n\n" if done else "")
-    emit(table(("member", "role", "votes", "connected", "match", "lag"), rows))
+    emit(table(head, [row[: len(head)] for row in rows]))
     return 0
 
 
@@ -37,7 +44,7 @@ def _declare_list(parser: Parser) -> None:
 
 
 def _list(args: argparse.Namespace) -> int:
-    with open_coordinator(args) as coordinator:
+    with open_group(args) as coordinator:
         return _show(args, coordinator)
 
 
@@ -51,9 +58,26 @@ def _change(args: argparse.Namespace, *, add: bool) -> int:
     from tenure.cluster.client import operations
 
     operations.member(args.node)
-    with open_coordinator(args, admin=True) as coordinator:
+    with open_group(args, admin=True) as coordinator:
         (coordinator.members.add if add else coordinator.members.remove)(args.node, timeout=args.timeout)
-        return _show(args, coordinator, f"{args.node} was {'added' if add else 'removed'}")
+        done = "added" if add else "replaced by a spare" if coordinator.status().voters else "removed"
+        return _show(args, coordinator, f"{args.node} was {done}")
+
+
+def _declare_resize(parser: Parser) -> None:
+    parser.usage = f"{parser.prog} N --connect HOST:PORT [OPTIONS]"
+    parser.add_argument("voters", metavar="N", type=int, help="the number of voters: 3, 5 or 7")
+    parser.add_options((*CLIENT, JSON))
+
+
+def _resize(args: argparse.Namespace) -> int:
+    from tenure.cluster.client import operations
+
+    operations.voter_count(args.voters)
+    with open_group(args, admin=True) as coordinator:
+        coordinator.members.resize(args.voters)
+        done = f"the group will keep {args.voters} voters, and adds spares or removes voters one at a time"
+        return _show(args, coordinator, done)
 
 
 ACTIONS = {
@@ -61,12 +85,13 @@ ACTIONS = {
         "list the members of the Raft group",
         """
 List the members of the Raft group as the Raft leader sees them, including nodes that are joining or
-leaving.
+leaving, and the spares of a managed group.
 
 columns:
   votes   whether the member can vote; after losing its data, it has to catch up first
   match   the last log index that the member has replicated
   lag     the number of log entries that the member is missing
+  zone    in a managed group, the replica's --zone, or else an id of its host
 """,
         """
 examples:
@@ -77,11 +102,14 @@ examples:
         _list,
     ),
     "add": Action(
-        "add a new node to the Raft group",
+        "add a new node to a static Raft group",
         """
-Add a node to the Raft group. Start the node first, with an empty data directory and with some of
+Add a node to a static Raft group. Start the node first, with an empty data directory and some of
 the current members in --peers. The node copies the log, and becomes a member once it has caught up.
 Only one membership change can be in progress at a time.
+
+Add only nodes that stay. A replica that is scaled away later should remain a client, because each
+missing member counts against the quorum. A managed group (--discover) chooses its own voters.
 """,
         """
 examples:
@@ -92,11 +120,14 @@ examples:
         partial(_change, add=True),
     ),
     "remove": Action(
-        "remove a node, even if it is down",
+        "remove a node, even if it is down; in a managed group, replace it now",
         """
 Remove a node from the Raft group, even if it is down. If the node is the Raft leader, it transfers
-leadership first. The removed node shuts down, and you must empty its data directory before you can
-add it again. Only one membership change can be in progress at a time.
+leadership first. Only one membership change can be in progress at a time.
+
+In a static group, the removed node shuts down, and you must empty its data directory before you can
+add it again. In a managed group, a spare takes over the vote, and the node becomes a spare. Without
+a spare, nothing is changed.
 """,
         """
 example:
@@ -104,5 +135,18 @@ example:
 """,
         _declare_change,
         partial(_change, add=False),
+    ),
+    "resize": Action(
+        "set the number of voters of a managed group",
+        """
+Set the number of voters of a managed Raft group to 3, 5 or 7. The group then adds spares or removes
+voters, one at a time. Set --voters to the same number at the next deployment.
+""",
+        """
+example:
+  {prog} members resize 5 --discover shop:7101
+""",
+        _declare_resize,
+        _resize,
     ),
 }

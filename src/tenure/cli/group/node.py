@@ -7,20 +7,7 @@ import asyncio
 import signal
 from typing import TYPE_CHECKING
 
-from tenure._options import (
-    DISCOVER,
-    LOG_FORMAT,
-    SECRET_FILE,
-    TLS,
-    Option,
-    Parser,
-    address,
-    addresses,
-    log_level,
-    name_list,
-    read_tls,
-    seconds,
-)
+from tenure._options import LOG_FORMAT, NODE, Parser, log_level, read_tls
 from tenure.cli.output import BackgroundWriter
 from tenure.core.errors import UsageError
 
@@ -53,61 +40,7 @@ example on one machine (run each line in a separate terminal):
   {prog} node --listen 127.0.0.1:7103 --peers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
 """
 
-OPTIONS = (
-    Option("--listen", "address to listen on, for nodes and clients", address, required=True, metavar="HOST:PORT"),
-    Option(
-        "--peers",
-        "comma-separated addresses of all nodes; use the same list on every node",
-        addresses,
-        (),
-        metavar="LIST",
-    ),
-    DISCOVER,
-    Option("--voters", "number of voters in a new group with --discover", int, 3, choices=("3", "5", "7")),
-    Option("--replace-after", "seconds until a spare replaces a silent voter", seconds(1, 86_400), 30.0, metavar="S"),
-    Option("--zone", "failure domain, over which new voters are spread (default: this host)", str, metavar="NAME"),
-    Option("--cluster-id", "use only the group with this id, and never form a new one", str, metavar="ID"),
-    Option(
-        "--drain-timeout", "seconds to wait at exit for a spare to take over", seconds(0, 86_400), 20.0, metavar="S"
-    ),
-    Option("--single", "run a single-node Raft group, which has no failover"),
-    Option(
-        "--advertise",
-        "address that other nodes use to reach this one, if different from --listen",
-        address,
-        metavar="HOST:PORT",
-    ),
-    Option("--data-dir", "directory for the node's data (default: ./tenure-data/ADDRESS)", str, metavar="DIR"),
-    Option("--ephemeral", "keep all data in memory; after a restart, the node copies it from the other nodes"),
-    Option(
-        "--durability",
-        "'fsync' survives power failures; 'process' is faster but only survives process crashes",
-        str,
-        "fsync",
-        choices=("fsync", "process"),
-    ),
-    SECRET_FILE,
-    *TLS,
-    Option("--insecure", "allow other machines to connect without a secret or TLS"),
-    Option(
-        "--election-timeout",
-        "seconds without a Raft leader before this node starts an election; randomized up to twice this value",
-        seconds(0.05, 60),
-        0.3,
-        metavar="S",
-    ),
-    Option(
-        "--metrics",
-        "serve /metrics for Prometheus, and /ready for probes, on this address",
-        address,
-        metavar="HOST:PORT",
-    ),
-    Option(
-        "--metrics-names", "comma-separated lease names that may appear as metric labels", name_list, (), metavar="LIST"
-    ),
-    LOG_FORMAT,
-    log_level("info"),
-)
+OPTIONS = (*NODE, LOG_FORMAT, log_level("info"))
 
 
 def declare(parser: Parser) -> None:

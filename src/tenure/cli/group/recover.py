@@ -1,12 +1,14 @@
-"""``tenure recover``: create a new Raft group from a surviving node after the majority is permanently lost."""
+"""``tenure recover``: create a new Raft group from the survivors after the majority is permanently lost."""
 
 from __future__ import annotations
 
 import argparse
 import os
+from dataclasses import replace as changed
 from typing import TYPE_CHECKING, Any
 
-from tenure._options import JSON, Option, Parser
+from tenure._options import CONNECT, DISCOVER, JSON, SECRET_FILE, TIMEOUT, TLS, Option, Parser
+from tenure.cli.group import recover_running
 from tenure.cli.group.snapshot import GROUP, describe_new_group, directory_of, disk_env, emit_new_group, members_of
 from tenure.cli.output import emit, emit_json
 from tenure.cluster.platform.files import (
@@ -24,48 +26,80 @@ if TYPE_CHECKING:
     from tenure.cluster.recovery import Survivor
 
 DESCRIPTION = """
-Use this only if a majority of the nodes is permanently lost. It converts the data directory of a
-surviving node into the first node of a new Raft group, which consists of this node alone (--single)
-or of the nodes in --peers.
+Use this only if a majority of the voters is permanently lost. Never recover while they may still be
+running, because both groups would grant the same leases.
 
-Without --yes, the command only shows the state of this node's log. Run it that way on every
-surviving node first, then recover the node with the highest (term, index).
-
-Writes that the lost majority acknowledged but this node never received are lost. All leases and
+Writes that the lost majority acknowledged but no survivor received are lost. All leases and
 sessions end, and the new group grants no leases until the longest lease time ever used has passed.
-Never recover while the lost nodes may still be running, because both groups would grant the same
-leases.
+Without --yes, the command only shows what it would do.
 
-Stop the node first. Its old directory is kept with the suffix '.before-recover'. With --peers you
-also need --save, which writes a backup. Run 'snapshot restore' with that backup for each of the
-other nodes, and start the nodes once all data directories are ready.
+With --connect or --discover, it finds the running survivors, and starts a new group from the one
+with the most recent data. Nothing has to be restarted. This needs the admin role, and is refused
+while the group has a quorum. If no survivor has data, --empty starts a group without records.
+
+With --listen, it converts the data directory of a stopped node into the first node of a new static
+group, which consists of this node alone (--single) or of the nodes in --peers. Run it without --yes
+on every survivor first, then recover the one with the highest (term, index). The old directory is
+kept with the suffix '.before-recover'. With --peers you also need --save, which writes a backup.
+Run 'snapshot restore' with it for each of the other nodes, and then start all nodes.
+
+If none of these three options is on the command line, the first of TENURE_CONNECT, TENURE_DISCOVER
+and TENURE_LISTEN that is set decides.
 """
 EXAMPLE = """
-examples:
+examples for running survivors:
+  {prog} recover --connect 127.0.0.1:7101
+  {prog} recover --connect 127.0.0.1:7101 --yes
+  {prog} recover --discover shop:7101 --empty --longest-lease 60 --yes
+
+examples for a stopped node:
   {prog} recover --listen 127.0.0.1:7101 --single
   {prog} recover --listen 127.0.0.1:7101 --single --yes
   {prog} recover --listen 127.0.0.1:7101 --peers 127.0.0.1:7104,127.0.0.1:7105 --save survivor.backup --yes
 """
 
+OPTIONS = (
+    changed(CONNECT, help="comma-separated addresses of running survivors", metavar="HOST:PORT[,HOST:PORT]"),
+    DISCOVER,
+    Option("--empty", "start without data, because no survivor has any", named="TENURE_RECOVER_EMPTY"),
+    SECRET_FILE,
+    *TLS,
+    changed(TIMEOUT, help="seconds to wait for each step of the recovery", default=60.0),
+    *(changed(each, choice=CONNECT.choice) if each.flag == "--listen" else each for each in GROUP),
+    Option(
+        "--save",
+        "write a backup of this node's data, to restore on the other nodes of the new group",
+        str,
+        metavar="FILE",
+    ),
+    Option("--yes", "perform the recovery, and accept losing writes that no survivor received"),
+    JSON,
+)
+_ONLY_WHEN_STOPPED = ("--advertise", "--peers", "--single", "--data-dir", "--save")
+
 
 def declare(parser: Parser) -> None:
-    parser.usage = f"{parser.prog} --listen HOST:PORT (--single | --peers LIST --save FILE) [--yes] [OPTIONS]"
-    parser.add_options(
-        (
-            *GROUP,
-            Option(
-                "--save",
-                "write a backup of this node's data, to restore on the other nodes of the new group",
-                str,
-                metavar="FILE",
-            ),
-            Option("--yes", "perform the recovery, and accept losing writes that this node never received"),
-            JSON,
-        )
+    parser.usage = (
+        f"{parser.prog} --connect HOST:PORT [--empty --longest-lease S] [--yes] [OPTIONS]\n"
+        f"       {parser.prog} --listen HOST:PORT (--single | --peers LIST --save FILE) [--yes] [OPTIONS]"
     )
+    parser.add_options(OPTIONS)
 
 
 def execute(args: argparse.Namespace) -> int:
+    if args.listen is not None:
+        if args.empty:
+            raise UsageError("--empty needs running replicas", "pass --connect instead of --listen")
+        return _recover_stopped_node(args)
+    for option in args.typed:
+        if option.flag in _ONLY_WHEN_STOPPED:
+            raise UsageError(
+                f"{option.flag} is for a stopped node", "pass --listen, or remove it for running survivors"
+            )
+    return recover_running.execute(args)
+
+
+def _recover_stopped_node(args: argparse.Namespace) -> int:
     from tenure.cluster import recovery
     from tenure.cluster.backup import new_group_state
     from tenure.cluster.storage.storage import open_disk

@@ -10,10 +10,12 @@ import os
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from tenure._options import (
     CLIENT,
+    DISCOVER,
     JSON,
     LOG_FORMAT,
     Option,
@@ -21,10 +23,10 @@ from tenure._options import (
     address,
     addresses,
     log_level,
-    open_coordinator,
     seconds,
 )
 from tenure.cli.action import Action
+from tenure.cli.group.access import open_group
 from tenure.cli.output import duration, emit, emit_json
 from tenure.core.errors import UsageError
 
@@ -175,7 +177,7 @@ def _save(args: argparse.Namespace) -> int:
 
     if os.path.exists(args.file) and not args.force:
         raise UsageError(f"{args.file} already exists", "choose a different file, or pass --force to replace it")
-    with open_coordinator(args, admin=True) as coordinator:
+    with open_group(args, admin=True) as coordinator:
         data = fetch_backup(raft_of(coordinator), any_node=args.any_node, timeout_s=args.timeout)
     backup = decode(data, "the node's response")
     write_file(args.file, data)
@@ -193,15 +195,18 @@ def _inspect(args: argparse.Namespace) -> int:
 
 
 def _declare_restore(parser: Parser) -> None:
-    parser.usage = f"{parser.prog} FILE --listen HOST:PORT (--peers LIST | --single) [OPTIONS]"
+    parser.usage = f"{parser.prog} FILE --listen HOST:PORT (--peers LIST | --single | --discover NAME:PORT) [OPTIONS]"
     _declare_file(parser)
-    parser.add_options((*GROUP, JSON))
+    kinds = [replace(each, choice=DISCOVER.choice) if each.flag == "--peers" else each for each in GROUP]
+    parser.add_options((*kinds, DISCOVER, JSON))
 
 
 def _restore(args: argparse.Namespace) -> int:
     from tenure.cluster import recovery
     from tenure.cluster.backup import new_group_state
 
+    if args.discover and not args.single:
+        return _restore_for_recovery(args)
     me, members = members_of(args)
     directory = directory_of(args, me)
     backup, _ = _read(args.file)
@@ -213,6 +218,26 @@ def _restore(args: argparse.Namespace) -> int:
         emit_json(described)
     else:
         emit_new_group(described)
+    return 0
+
+
+def _restore_for_recovery(args: argparse.Namespace) -> int:
+    """Write a directory that counts as a survivor of the backup's group. Its replica never votes with that data."""
+    from tenure.cluster import recovery
+    from tenure.cluster.backup import load, new_group_state
+
+    me = str(args.advertise or args.listen)
+    directory = directory_of(args, me)
+    backup, _ = _read(args.file)
+    state = new_group_state(backup, [me], round(args.longest_lease * 1000))
+    state = replace(state, cluster_id=load(backup.state, args.file).cluster_id or state.cluster_id)
+    with disk_env() as env:
+        recovery.write_directory(env, directory, state)
+    following = f"start all replicas, then run: tenure recover --discover {','.join(args.discover)} --yes"
+    if args.json:
+        emit_json({"data_dir": directory, "next": following})
+    else:
+        emit(f"data directory  {directory} (the other replicas need no copy)\nnext            {following}\n")
     return 0
 
 
@@ -255,6 +280,9 @@ example:
 Create the data directory for one node of a new Raft group from a backup. Run this for each node,
 with the same FILE and the same members. Then start the nodes. The group forms once all of them are
 running.
+
+For a managed group, pass --discover instead, and restore only one replica's directory. Then start
+the replicas, and run 'recover --connect', which creates the new group from that data.
 
 The directory must be empty or not exist. Shut down all nodes of the old group permanently first,
 because they would otherwise keep granting leases.

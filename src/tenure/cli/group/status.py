@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import argparse
 
-from tenure._options import CLIENT, JSON, Parser, open_coordinator
-from tenure.cli.output import duration, emit, emit_json, table, yes_no
+from tenure._options import CLIENT, JSON, Parser
+from tenure.cli.group.access import census_of
+from tenure.cli.output import duration, emit, emit_json, printable, table, yes_no
 from tenure.core.plain import plain
 
 DESCRIPTION = """
 Show the members of a Raft group, its leader, whether it has a quorum, and how many log entries each
-member is missing.
+member is missing. Any node's address will do, because the command finds the Raft leader or, if there
+is none, the node with the most recent data. It also shows what waiting replicas are waiting for.
 
 exit status: 0 if the group has a leader and a quorum; 69 if it does not, or if no node is
 reachable.
@@ -26,17 +28,26 @@ def declare(parser: Parser) -> None:
     parser.add_options((*CLIENT, JSON))
 
 
+def _kind(voters: int) -> str:
+    return f"managed, {voters} voters" if voters else "static"
+
+
 def execute(args: argparse.Namespace) -> int:
     from tenure.cli.main import EXIT_UNAVAILABLE
+    from tenure.cluster.client.rows import cluster_status
 
-    with open_coordinator(args) as coordinator:
-        status = coordinator.status()
+    census = census_of(args, until_leader=True)
+    status = cluster_status([None, census.group])
+    waiting = {node["node_id"]: node["problem"] for node in census.nodes.values() if node["problem"]}
     exit_status = 0 if status.has_quorum and status.leader else EXIT_UNAVAILABLE
     if args.json:
-        emit_json(plain(status))
+        emit_json(
+            {**plain(status), "voters": census.voters, "waiting": waiting, "second_group": census.second_group or None}
+        )
         return exit_status
     emit(
         f"cluster id    {plain(status.cluster_id) or 'none: this node has not joined a Raft group yet'}\n"
+        f"kind          {_kind(census.voters)}\n"
         f"Raft leader   {status.leader or 'none'} (term {status.term})\n"
         f"quorum        {'yes' if status.has_quorum else 'no'}\n"
         f"cluster time  {duration(status.cluster_time)}\n"
@@ -66,8 +77,12 @@ def execute(args: argparse.Namespace) -> int:
             ],
         )
     )
-    if exit_status:
-        emit("\nThis is only one node's view, and other nodes may have more data. To check all, run: tenure doctor\n")
+    for address, problem in waiting.items():
+        emit(f"\n{printable(f'{address} is waiting: {problem}')}\n")
+    if census.second_group:
+        emit(f"\nThere is a second Raft group at {printable(census.second_group)}.\n")
+    if exit_status or census.second_group:
+        emit("\nTo check all nodes and get advice, run: tenure doctor\n")
     elif status.leader != status.node_id:
-        emit("\nOnly the Raft leader knows each member's lag. To see it, run: tenure members list\n")
+        emit("\nOnly the Raft leader knows each member's lag, and it did not respond to this command.\n")
     return exit_status

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import argparse
 
-from tenure._options import CLIENT, JSON, Parser, open_coordinator
+from tenure._options import CLIENT, JSON, Parser
+from tenure.cli.group.access import open_group
 from tenure.cli.output import emit, emit_json
 
 DESCRIPTION = """
@@ -29,7 +30,7 @@ def execute(args: argparse.Namespace) -> int:
 
     if args.node is not None:
         operations.member(args.node)
-    with open_coordinator(args, admin=True) as coordinator:
+    with open_group(args, admin=True) as coordinator:
         coordinator.transfer_leadership(args.node)
         # The member list comes from the new Raft leader, so it reflects the transfer.
         leader = next((member.node_id for member in coordinator.members.list() if member.role == "leader"), None)

@@ -14,7 +14,7 @@ from django.utils.module_loading import autodiscover_modules
 
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.runtime.steps import without_loop
-from tenure.integrations._environment import check, connect_as_configured, target_of
+from tenure.integrations._environment import check, connect_as_configured, is_configured, target_of
 from tenure.integrations.django import _project
 from tenure.integrations.django._settings import in_tests, project_settings, url_of
 from tenure.jobs.decorators import definition_of
@@ -47,7 +47,7 @@ def check_setting(**_: Any) -> list[Any]:
     if in_tests():
         return []
     try:
-        if not target_of(project_settings()):
+        if not is_configured(project_settings()):
             hint = 'Add TENURE = {"CONNECT": "database"} to your settings, or set TENURE_CONNECT.'
             return [checks.Warning("tenure has no connection configured, so no jobs can run.", hint, id="tenure.W001")]
         check(project_settings())
@@ -110,7 +110,7 @@ def check_submit(**_: Any) -> list[Any]:
     """
     names = ", ".join(job.name for job in map(definition_of, _project._jobs) if job.plan is None)
     try:
-        if not names or check_deployment() or not target_of(project_settings()) or _store_is_default_database():
+        if not names or check_deployment() or not is_configured(project_settings()) or _store_is_default_database():
             return []
     except (CoordinationError, DatabaseError):
         # The other checks report invalid settings and an unreachable store.

@@ -1,0 +1,109 @@
+"""Finds the replicas of a group from any of their addresses, and picks the one that knows the group best.
+
+A node's own status can mislead. A spare has no log, and a node without data lists the members from its settings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+from tenure.cluster.client.link.connector import Connector
+from tenure.cluster.client.link.direct import NodeAnswers, ask_nodes
+from tenure.cluster.group.messages import Report, read_message, voting_members
+from tenure.cluster.platform.ports import Env
+from tenure.core.errors import CoordinationError, Unavailable
+
+NodeStatus = dict[str, Any]
+
+
+def report_of(status: Mapping[str, Any]) -> Report:
+    return read_message(Report, status["replica"])
+
+
+def leads(status: NodeStatus) -> bool:
+    return bool(status["has_quorum"] and status["leader"] == status["node_id"])
+
+
+async def explore(
+    env: Env,
+    connector: Connector,
+    role: str,
+    addresses: Sequence[str],
+    timeout_s: float,
+    enough: Callable[[NodeStatus], bool] = lambda status: False,
+) -> dict[str, NodeStatus]:
+    """Ask these addresses and all that their answers name, until an answer is ``enough``. Returns the answers.
+
+    Raises:
+        Unavailable, AuthenticationError, ProtocolError: no node could be asked.
+    """
+    answers: NodeAnswers = {}
+    statuses: dict[str, NodeStatus] = {}
+    while unasked := [address for address in addresses if address not in answers]:
+        answers.update(await ask_nodes(env, connector, role, "operator", unasked, timeout_s, enough))
+        statuses = {address: answer for address, answer in answers.items() if isinstance(answer, dict)}
+        if any(map(enough, statuses.values())):
+            break
+        addresses = [each for status in statuses.values() for each in (*voting_members(status), *status["replicas"])]
+    if statuses:
+        return statuses
+    for error in answers.values():
+        if isinstance(error, CoordinationError):
+            raise error
+    reasons = "; ".join(f"{address}: {error}" for address, error in answers.items())
+    raise Unavailable(f"no node responded ({reasons})", "pass the address of a node that is running")
+
+
+@dataclass(frozen=True)
+class Census:
+    """The result of ``explore``, as a description of one group.
+
+    Attributes:
+        given: the addresses that the operator gave.
+        answers: the status of each node that responded, by the address that was asked.
+    """
+
+    given: Sequence[str]
+    answers: Mapping[str, NodeStatus]
+
+    @cached_property
+    def source(self) -> str:
+        """The address of the node that knows the group best. Stale settings may also have led to unrelated groups."""
+        reports = {address: report_of(status) for address, status in self.answers.items()}
+        wanted = {reports[address].cluster_id for address in self.given if address in reports} - {b""}
+
+        def rank(address: str) -> tuple[object, ...]:
+            report, status = reports[address], self.answers[address]
+            related = not wanted.isdisjoint((report.cluster_id, *report.predecessors))
+            votes = report.has_data and not report.passive
+            return related, leads(status), len(report.predecessors), votes, report.position, bool(report.cluster_id)
+
+        return max(reports, key=rank)
+
+    @property
+    def group(self) -> NodeStatus:
+        return self.answers[self.source]
+
+    @property
+    def voters(self) -> int:
+        """The number of voters that the group keeps, or will keep once it has formed. It is 0 for a static group."""
+        report = report_of(self.group)
+        if report.has_data and not report.passive:
+            return int(self.group["voters"])
+        return int(self.group["voters"]) or report.voters or report.wanted_voters
+
+    @cached_property
+    def nodes(self) -> dict[str, NodeStatus]:
+        """The answers, except for those from other groups."""
+        report = report_of(self.group)
+        known = (b"", report.cluster_id, *report.predecessors)
+        return {address: status for address, status in self.answers.items() if report_of(status).cluster_id in known}
+
+    @property
+    def second_group(self) -> str:
+        """An address at which the operator or a replica has found another group, or an empty string."""
+        given = [address for address in self.given if address in self.answers and address not in self.nodes]
+        return next(filter(None, (*given, *(status["second_group"] for status in self.nodes.values()))), "")

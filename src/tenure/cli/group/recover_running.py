@@ -1,0 +1,100 @@
+"""``tenure recover --connect``: the recovery of a Raft group whose survivors are running."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from tenure.cli.group.access import direct_access
+from tenure.cli.output import duration, emit, emit_json, printable, table
+from tenure.core.errors import CoordinationError, UsageError
+
+if TYPE_CHECKING:
+    from tenure.cluster.group.recover import Recovery, Survivors
+
+
+def execute(args: argparse.Namespace) -> int:
+    from tenure.cluster.group.recover import Recovery
+
+    def say(label: str, text: str) -> None:
+        if not args.json:
+            emit(f"{label:<16}{printable(text)}\n")
+
+    with direct_access(args) as (io, connector, addresses):
+        recovery = Recovery(io.env, connector, args.timeout)
+        survivors = io.run(recovery.find_survivors(addresses))
+        result = _describe(survivors)
+        if not args.json:
+            head = ("address", "data", "term", "index")
+            emit(table(("survivor", *head[1:]), [[row[key] for key in head] for row in result["survivors"]]) + "\n")
+        _check_empty(args, survivors)
+        say("not responding", ", ".join(result["missing"]) or "no voter that the survivors know of")
+        say("starts from", result["source"] + (", without data" if args.empty else ""))
+        say("may be lost", result["may_be_lost"])
+        if args.yes:
+            result.update(io.run(_recover(recovery, survivors, round(args.longest_lease * 1000), say)))
+    if args.json:
+        emit_json({"done": args.yes, **result})
+    elif not args.yes:
+        emit("nothing was changed; make sure that the missing voters are stopped, and run it again with --yes\n")
+    return int(bool(result.get("not_added")))
+
+
+def _describe(survivors: Survivors) -> dict[str, Any]:
+    rows, holders = [], survivors.holders
+    for address, report in sorted(survivors.reports.items()):
+        term, index = report.position if report.has_data else (None, None)
+        data = "yes" if address in holders else "outdated" if report.has_data else "no"
+        rows.append({"address": report.address, "data": data, "term": term, "index": index})
+    source = survivors.reports[survivors.source].address
+    return {
+        "survivors": rows,
+        "missing": sorted(set(survivors.members) - {row["address"] for row in rows}),
+        "source": source,
+        "may_be_lost": f"writes that the lost voters acknowledged but {source} never received"
+        if holders
+        else "all records, including the runs of all jobs",
+    }
+
+
+def _check_empty(args: argparse.Namespace, survivors: Survivors) -> None:
+    if survivors.holders and args.empty:
+        raise UsageError(
+            f"--empty would discard the data of {survivors.reports[survivors.source].address}",
+            "run the command without --empty",
+        )
+    if not survivors.holders and not (args.empty and args.longest_lease):
+        raise UsageError(
+            "no survivor has data, so nothing says how long the old leases last",
+            "start a replica that has data, or see 'snapshot restore --help'; to start again without any records, pass "
+            "--empty --longest-lease S with the longest lease time that your applications use",
+        )
+
+
+async def _recover(
+    recovery: Recovery, survivors: Survivors, longest_ms: int, say: Callable[[str, str], None]
+) -> dict[str, Any]:
+    leader, status = await recovery.run(survivors, longest_ms, lambda text: say("progress", text))
+    wait_s = status["grants_in_ms"] / 1000
+    say("cluster id", f"{status['cluster_id']} (new; --cluster-id also accepts the old one)")
+    say("first grant", f"in {duration(wait_s)}, because earlier holders may run until then")
+    result = {"source": status["node_id"], "cluster_id": status["cluster_id"], "wait": wait_s}
+    if status["voters"]:
+        say("next", f"nothing; the other replicas join by themselves, until the group has {status['voters']} voters")
+        return result
+    members, not_added = [status["node_id"]], []
+    for address, report in survivors.reports.items():
+        if address != leader and (report.has_data or report.address in survivors.members):
+            try:
+                await recovery.add_back(leader, address)
+            except CoordinationError as error:
+                not_added.append(report.address)
+                say("not added", f"{report.address}: {error.detail}")
+            else:
+                members.append(report.address)
+                say("progress", f"{report.address} is a member again")
+    say("members", ", ".join(sorted(members)))
+    for address in sorted({*survivors.members, *not_added} - set(members)):
+        say("next", f"start {address} or a replacement, and run: tenure members add {address} --connect {leader}")
+    return {**result, "members": sorted(members), "not_added": not_added}

@@ -1,0 +1,170 @@
+"""``tenure recover --connect`` brings running applications back after their group has lost its majority."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+
+import pytest
+
+import tenure
+from tenure._connect_raft import raft_of
+from tests.cli.test_any_address import run
+from tests.cluster.group.conftest import fleet
+from tests.cluster.group.support import WITHIN_S, Fleet
+from tests.support import eventually
+from tests.support.nodes import NodeGroup
+
+__all__ = ["fleet"]
+
+LEASE_S = 4
+
+
+def use(application: tenure.Coordinator) -> int:
+    """Write a record, and return the token of a lease that is left to expire."""
+    application.records.put("key", b"value", timeout=WITHIN_S)
+    lease = application.acquire("work", lease_time=LEASE_S, free_early=False, timeout=WITHIN_S)
+    assert lease is not None
+    return lease.token
+
+
+def check_recovered(application: tenure.Coordinator, token: int, value: bytes | None = b"value") -> None:
+    lease = application.acquire("work", lease_time=LEASE_S, wait_time=WITHIN_S, timeout=WITHIN_S)
+    assert lease is not None
+    assert lease.token > token
+    record = application.records.get("key")
+    assert (record and record.value) == value
+    lease.release()
+
+
+def await_replicas(fleet: Fleet, *addresses: str) -> None:
+    def replicated() -> bool:
+        members = fleet.running[addresses[0]].members.list(timeout=WITHIN_S)
+        return {each.node_id for each in members if not each.lag} == set(addresses)
+
+    eventually(replicated, WITHIN_S, "all replicas are listed and up to date")
+
+
+def test_one_command_brings_the_applications_back_after_two_voters_are_lost(fleet: Fleet, tmp_path: Path) -> None:
+    survivor, *lost, spare, other_spare = addresses = fleet.form(5)
+    application, client = fleet.running[spare], fleet.connect()
+    token, old_id = use(client), client.status().cluster_id
+    await_replicas(fleet, *addresses)
+    assert "needs no recovery" in run(tmp_path, f"recover --connect {spare} --yes", 2)
+    fleet.kill(*lost)
+    assert "--empty would discard" in run(tmp_path, f"recover --connect {spare} --empty --longest-lease 1 --yes", 2)
+    shown = run(tmp_path, "recover", TENURE_DISCOVER=spare, TENURE_LISTEN=spare)
+    assert f"not responding  {', '.join(sorted(lost))}\nstarts from     {survivor}\n" in shown
+    assert fleet.running[survivor].status().cluster_id == old_id
+
+    began = time.monotonic()
+    assert "first grant     in " in run(tmp_path, f"recover --connect {spare} --yes")
+    check_recovered(application, token)
+    assert time.monotonic() - began > LEASE_S
+    check_recovered(client, token)
+    fleet.await_voters(survivor, spare, other_spare)
+
+    # The two old voters are a majority of the old group, but must not revive it for anybody.
+    new_id = client.status().cluster_id
+    returned = [fleet.start(address, cluster_id=old_id) for address in lost]
+    fleet.await_ready(fresh := fleet.start(cluster_id=old_id))
+    eventually(
+        lambda: {each.node_id for each in client.members.list() if each.role == "spare"} == {*returned, fresh}, 30
+    )
+    eventually(lambda: {each.status().cluster_id for each in fleet.running.values()} == {new_id}, WITHIN_S)
+    check_recovered(fleet.running[lost[0]], token)
+    assert new_id != old_id
+
+
+def test_clients_never_return_to_the_old_group(fleet: Fleet, tmp_path: Path) -> None:
+    survivor, *lost = fleet.form()
+    client = fleet.connect()
+    token = use(client)
+    await_replicas(fleet, survivor, *lost)
+    fleet.kill(*lost)
+    run(tmp_path, f"recover --connect {survivor} --yes")
+    check_recovered(client, token)
+    fleet.kill(survivor)
+    fleet.await_ready(*map(fleet.start, lost))
+    with pytest.raises(tenure.Unavailable):
+        client.records.get("key", timeout=2)
+
+
+def test_recovery_after_a_restart_with_permuted_addresses(fleet: Fleet, tmp_path: Path) -> None:
+    addresses = fleet.form(6)
+    application = fleet.running[addresses[0]]
+    token, old_id = use(application), application.status().cluster_id
+    fleet.kill(*addresses)
+    for address, data in zip(addresses, [*addresses[1:], addresses[0]], strict=True):
+        fleet.start(address, data=data)
+    application = fleet.running[addresses[3]]
+    with pytest.raises(tenure.Unavailable):
+        application.acquire("work", timeout=2)
+    assert {each.status().cluster_id for each in fleet.running.values()} == {old_id}
+    run(tmp_path, f"recover --connect {addresses[3]} --yes")
+    check_recovered(application, token)
+    await_replicas(fleet, *addresses)
+    eventually(lambda: len(fleet.voters()) == 3, WITHIN_S)
+
+
+def test_empty_recovery_needs_consent_and_the_admin_role_and_is_a_loss(fleet: Fleet, tmp_path: Path) -> None:
+    secrets = {role: role * 8 for role in ("peer", "client", "admin")}
+    for role, secret in secrets.items():
+        (tmp_path / role).write_text(f"{role}: {secret}")
+    (tmp_path / "guessed").write_text(secrets["client"])
+    *voters, spare = fleet.form(4, secret=secrets)
+    application = fleet.running[spare]
+    token = use(application)
+    fleet.kill(*voters)
+    line = f"recover --connect {spare} --yes --secret-file"
+    assert "no secret for the role admin" in run(tmp_path, f"{line} client --empty --longest-lease 1", 2)
+    assert "secret" in run(tmp_path, f"{line} guessed --empty --longest-lease 1", 1)
+    for options in ("", "--empty"):
+        assert "pass --empty --longest-lease" in run(tmp_path, f"{line} admin {options}", 2)
+    result = json.loads(run(tmp_path, f"{line} admin --empty --longest-lease 2 --json"))
+    assert result["wait"] > 1
+    check_recovered(application, token, None)
+    backend = raft_of(application)
+    (loss,) = backend.run(backend.losses(WITHIN_S))
+    assert loss.since == 0
+
+
+def test_backup_is_restored_into_one_replica(fleet: Fleet, tmp_path: Path) -> None:
+    old = fleet.form()
+    token, old_id = use(fleet.running[old[0]]), fleet.running[old[0]].status().cluster_id
+    run(tmp_path, f"snapshot save backup --connect {old[0]}")
+    fleet.kill(*old)
+    shown = run(tmp_path, "snapshot restore backup --listen 0.0.0.0:7101 --discover shop:7101 --data-dir restored")
+    assert "then run: tenure recover --discover shop:7101 --yes" in shown
+    new = [fleet.start(cluster_id=old_id), fleet.start(data="restored", cluster_id=old_id), fleet.start()]
+    eventually(lambda: f"starts from     {new[1]}" in run(tmp_path, f"recover --discover {','.join(new)}"), WITHIN_S)
+    run(tmp_path, f"recover --connect {new[0]} --yes")
+    check_recovered(fleet.running[new[2]], token)
+    fleet.await_voters(*new)
+
+
+def test_running_members_of_a_static_group_are_added_back(tmp_path: Path) -> None:
+    with NodeGroup(tmp_path, size=5) as group, tenure.connect(group.endpoints) as client:
+        token = use(client)
+        eventually(lambda: not any(each.lag for each in client.members.list()), WITHIN_S)
+        first, second, wiped, *lost = group.nodes
+        for node in (wiped, *lost):
+            node.kill()
+        wiped.wipe()
+        wiped.start()
+        eventually(lambda: wiped.address in run(tmp_path, f"recover --connect {first.address}").split("\n\n")[0], 30)
+        shown = run(tmp_path, f"recover --connect {first.address} --yes")
+        assert all(f"tenure members add {node.address} --connect" in shown for node in lost)
+        check_recovered(client, token)
+        assert {each.node_id for each in client.members.list()} == {first.address, second.address, wiped.address}
+        lost[0].start()
+        eventually(lambda: "replica.data_set_aside" in lost[0].log(), WITHIN_S)
+        run(tmp_path, f"members add {lost[0].address} --connect {first.address}")
+
+
+def test_options_for_a_stopped_node_need_listen(tmp_path: Path) -> None:
+    both = {"TENURE_CONNECT": "127.0.0.1:1", "TENURE_LISTEN": "127.0.0.1:2"}
+    assert "--single is for a stopped node" in run(tmp_path, "recover --single", 2, **both)
+    assert "does not exist" in run(tmp_path, "recover --listen 127.0.0.1:2 --single", 2, **both)
+    assert "cannot be used together" in run(tmp_path, "recover --listen 127.0.0.1:2 --connect 127.0.0.1:1", 2)
