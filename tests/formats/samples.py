@@ -14,6 +14,7 @@ from tenure.cluster import backup
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.client.election.candidates import encoded
 from tenure.cluster.embedded import LocalNode
+from tenure.cluster.group.messages import GroupView, Offer, Report
 from tenure.cluster.net.handshake import AcceptorHandshake, DialerHandshake
 from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.platform.env import RealEnv
@@ -132,6 +133,9 @@ def raft() -> Samples:
         yield kind, messages.encode(*messages.decode(pack([getattr(messages, kind), *values])))
     yield "list of members", formats.encode_member_list(["b:1", "a:1"], ID)
     yield "snapshot of the log", formats.encode_snapshot(1, 2, ["a:1"], b"state")[:]
+    yield "list of voters", formats.encode_member_list(["b:1", "a:1"], ID, 3)
+    yield "snapshot of a managed group's log", formats.encode_snapshot(1, 2, ["a:1"], b"state", 3)[:]
+    yield from ((f"fields of {kind.__name__}", list(kind._fields)) for kind in (Report, Offer, GroupView))
     yield "backup", backup.encode(backup.Backup(ID, 1, "a:1", 2, 3, ("a:1",), b"state"))
     header = journal_format.Header(1, 2, 3, 4, 5, b"mark", 6)
     for kind in ("ENTRY", "CUT", "HEAD", "RESET", "SEAL"):
@@ -168,6 +172,7 @@ async def data_directory(env: FixedEnv) -> dict[str, Any]:
         storage.meta.save(
             term=2, voted_for="a:1", cluster_id=ID, formed={"a:1": ID}, joined=True, no_vote_through=1, member_since=1
         )
+        storage.meta.save(address="a:1", voters=3, predecessors=(ID,), standing="left")
         storage.journal.add(b"command", 1, 2)
         saved = asyncio.get_running_loop().create_future()
         storage.snapshots.save(1, 2, b"state", saved.set_result)
