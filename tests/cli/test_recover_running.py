@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import time
 from pathlib import Path
 
@@ -151,7 +152,7 @@ def test_running_members_of_a_static_group_are_added_back(tmp_path: Path) -> Non
         first, second, wiped, *lost = group.nodes
         for node in (wiped, *lost):
             node.kill()
-        wiped.wipe()
+        shutil.rmtree(wiped.data_dir)
         wiped.start()
         eventually(lambda: wiped.address in run(tmp_path, f"recover --connect {first.address}").split("\n\n")[0], 30)
         shown = run(tmp_path, f"recover --connect {first.address} --yes")

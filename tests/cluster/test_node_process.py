@@ -13,10 +13,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from tenure.cluster.client.admin.node_status import query_nodes
 
 import tenure
 from tenure.cluster import delay, shared_node
-from tenure.cluster.client.admin.node_status import query_nodes
 from tenure.core.runtime.processes import can_monitor, find_running_descendant, origin_of
 from tests.cluster.group.support import WITHIN_S, Fleet
 from tests.cluster.program_shared_node import node_pid

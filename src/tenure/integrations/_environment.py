@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias
 
 import tenure
 from tenure._coordinator import Coordinator
-from tenure._options import CLIENT, CONNECT, NODE, Option, Parser, client_arguments, name_list, read_tls
+from tenure._options import CLIENT, CONNECT, DISCOVER, NODE, Option, Parser, client_arguments, name_list, read_tls
 from tenure.core.errors import UsageError
 from tenure.stores import lookup
 
@@ -192,6 +192,8 @@ def run_command(settings: Settings, words: Sequence[str], prog: str) -> int:
     from tenure.cli.main import run
 
     variables, url, namespace = _client_variables(settings), target_of(settings), settings.get("NAMESPACE")
+    if not url and callable(discover := settings.get("DISCOVER")):
+        variables[DISCOVER.variable] = _text(found if isinstance(found := discover(), str) else list(found))
     if namespace and lookup.is_url(url):
         variables[CONNECT.variable] = (
             f"{url}{'&' if '?' in url else '?'}namespace={lookup.find(url, namespace).namespace}"

@@ -1,0 +1,143 @@
+"""The settings of Django, Flask and FastAPI embed a Raft node, but only in processes that serve or work."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+import tenure
+from tenure.integrations._environment import check, connect_as_configured, embeds_node
+from tests.integrations.support import Servers
+from tests.integrations.test_django import project
+from tests.support import eventually
+from tests.support.certificates import HOST, Authority
+from tests.support.nodes import NodeGroup, free_ports
+
+for module in ("django", "flask", "fastapi"):
+    pytest.importorskip(module)
+httpx = pytest.importorskip("httpx")
+
+__all__ = ["project"]
+
+WITHIN_S = 60.0
+SECRET = "a secret that is long enough"
+FLASK = """
+import flask
+from tenure.integrations.flask import Tenure
+app = flask.Flask("site")
+app.config["TENURE"] = {settings!r}
+jobs = Tenure(app)
+jobs.coordinator.promises  # opens a client before the node starts
+jobs.start()
+"""
+FASTAPI = """
+import fastapi
+from tenure.integrations.starlette import Tenure
+jobs = Tenure({settings!r})
+app = fastapi.FastAPI(lifespan=jobs.lifespan)
+app.add_route("/readyz", jobs.readyz)
+"""
+TEST_CLIENT = """
+from fastapi.testclient import TestClient
+from api import app
+with TestClient(app) as client:
+    print("readyz", client.get("/readyz").status_code)
+"""
+
+
+def files(project: Path, for_django: object, for_flask: object, for_fastapi: object) -> dict[str, str]:
+    return {
+        "settings.py": (project / "settings.py").read_text() + f"TENURE = {for_django!r}\n",
+        "web.py": FLASK.format(settings=for_flask),
+        "api.py": FASTAPI.format(settings=for_fastapi),
+    }
+
+
+@pytest.mark.timeout(240)
+def test_servers_form_a_group_and_hand_over_their_votes_on_sigterm(project: Path) -> None:
+    *addresses, web_port, flask_port, api_port = [f"{HOST}:{port}" for port in free_ports(7)]
+    django, flask, api, worker = addresses
+    tls = Authority(project).issue("node", HOST)
+    (project / "secret").write_text(SECRET)
+    shared = {"SECRET_FILE": "secret", "TLS_CERT": str(tls.cert), "TLS_KEY": str(tls.key), "TLS_CA": str(tls.ca)}
+    shared |= {"DISCOVER": ",".join(addresses[:3]), "REPLACE_AFTER": "600"}
+    written = files(project, shared, {**shared, "LISTEN": flask, "NODE_PROCESS": True}, {**shared, "LISTEN": api})
+
+    def readyz() -> int:
+        with suppress(httpx.HTTPError):
+            return int(httpx.get(f"http://{api_port}/readyz", timeout=10).status_code)
+        return 0
+
+    with (
+        Servers(project, written, DJANGO_SETTINGS_MODULE="settings") as servers,
+        tenure.connect(addresses, secret=SECRET, tls=tls, timeout=WITHIN_S, wait=False) as client,
+    ):
+
+        def replicas(*, voter: bool) -> set[str]:
+            return {member.node_id for member in client.members.list() if member.voter == voter and member.connected}
+
+        lines = {
+            api: f"uvicorn api:app --port {api_port.partition(':')[2]}",
+            django: f"TENURE_LISTEN={django} gunicorn wsgi --workers 2 --preload -b {web_port}",
+            flask: f"gunicorn web:app -b {flask_port}",
+        }
+        running = {api: servers.start(lines[api])}
+        eventually(lambda: readyz() == 503, WITHIN_S, "the first replica serves, but is not ready")
+        running |= {address: servers.start(lines[address]) for address in (django, flask)}
+        eventually(lambda: readyz() == 200, WITHIN_S, "the group has formed")
+        servers.start(f"TENURE_LISTEN={worker} python manage.py tenure work")
+        spare = worker
+        for address in (django, flask, api):
+            eventually(lambda spare=spare: replicas(voter=False) == {spare}, WITHIN_S, f"{spare} is a spare")
+            running[address].terminate()
+            running[address].wait(WITHIN_S)
+            assert replicas(voter=True) == set(addresses) - {address}
+            if address != api:
+                servers.start(lines[spare := address])
+        assert "managed, 3 voters" in servers.run("python manage.py tenure status")
+        assert "Traceback" not in servers.log()
+
+
+def test_short_lived_processes_are_clients(project: Path, tenure_group: NodeGroup) -> None:
+    tenure_group.start()
+    settings = {"LISTEN": f"{HOST}:{free_ports(1)[0]}", "PEERS": tenure_group.endpoints, "DATA_DIR": "node"}
+    written = {**files(project, settings, settings, settings), "try_api.py": TEST_CLIENT, "test_web.py": "import web"}
+    with Servers(project, written, DJANGO_SETTINGS_MODULE="settings") as servers:
+        assert "stock imported" in servers.run("python manage.py import_stock")
+        assert "tenure.W001" not in servers.run("python manage.py check --deploy")
+        assert "kind          static" in servers.run("flask --app web tenure status")
+        assert "readyz 200" in servers.run("python try_api.py")
+        assert "no tests ran" in servers.run("python -m pytest -p no:django test_web.py", 5)
+    assert not (project / "node").exists()
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"LISTEN": "127.0.0.1:7101"}, "has no peers"),
+        ({"LISTEN": "0.0.0.0:7101", "DISCOVER": "shop:7101"}, "secret"),
+        ({"LISTEN": "127.0.0.1:7101", "DISCOVER": "shop:7101", "VOTERS": 4}, "3 or 5 or 7"),
+        ({"LISTEN": "127.0.0.1:7101", "SINGLE": True, "REPLACE_AFTER": timedelta(0)}, "between 1 and"),
+        ({"LISTEN": "127.0.0.1:7101", "SINGLE": True, "ELECTION_TIMEOUT": 2}, "choose from 0.15, 0.3, 1"),
+    ],
+)
+def test_invalid_node_settings_are_found_without_starting_a_node(settings: dict[str, object], message: str) -> None:
+    with pytest.raises(tenure.UsageError, match=message):
+        check(settings)
+
+
+def test_precedence_of_the_ways_to_connect(tenure_group: NodeGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+    tenure_group.start()
+    monkeypatch.setenv("TENURE_CONNECT", "local")
+    assert embeds_node({"LISTEN": "127.0.0.1:7101"})
+    assert not embeds_node({"LISTEN": "127.0.0.1:7101", "CONNECT": "local"})
+    for discover in (tenure_group.endpoints, lambda: tenure_group.endpoints):
+        assert not embeds_node({"DISCOVER": discover})
+        with connect_as_configured({"DISCOVER": discover}) as coordinator:
+            assert len(coordinator.members.list()) == 3
+    monkeypatch.setenv("TENURE_LISTEN", "127.0.0.1:7101")
+    assert not embeds_node({})
