@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding
+from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding, utc
 from tenure.cli.group.access import census_of, open_at
 from tenure.cluster.client.rows import records_share
 from tenure.cluster.group.census import report_of
@@ -228,6 +228,18 @@ def _exposed(state: GroupState) -> Iterator[Finding]:
             yield Finding("warning", text, "start every node with --tls-cert, --tls-key and --tls-ca")
 
 
+def _certificates(state: GroupState) -> Iterator[Finding]:
+    for address, node in state.nodes.items():
+        if node.get("certificate_expiring"):
+            text = (
+                f"node {address} uses a certificate in {node['certificate_file']} that is valid only until "
+                f"{utc(node['certificate_expires_at'])}, and new connections fail after that"
+            )
+            yield Finding(
+                "warning", text, "replace the files; if you already have, search its log for tls.reload_failed"
+            )
+
+
 def _short_leases(state: GroupState) -> Iterator[Finding]:
     timeout_s = max((node["election_min_ms"] for node in state.nodes.values()), default=0) * 2 / 1000
     short = [lease for lease in state.leases if lease.lease_time < LEASE_TIMEOUTS_MIN * timeout_s]
@@ -282,6 +294,7 @@ CHECKS: Final[tuple[Callable[[GroupState], Iterator[Finding]], ...]] = (
     _limits,
     _records,
     _exposed,
+    _certificates,
     _short_leases,
     _nearly_expired,
     _mixed_versions,
