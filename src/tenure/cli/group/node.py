@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import signal
 from typing import TYPE_CHECKING
 
@@ -171,6 +172,8 @@ async def _serve(loop: asyncio.AbstractEventLoop, config: NodeConfig, drain_s: f
         loop.add_signal_handler(number, stops.put_nowait, None)
 
     def ready() -> None:
+        # Exclude the imported modules from garbage collection, where they would pause a busy node for about 15 ms.
+        gc.freeze()
         # Write in the background, so that a full disk or a blocked stdout cannot stall the node.
         BackgroundWriter("stdout").write(f"tenure: node {config.listen} is ready\n")
 
