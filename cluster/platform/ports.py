@@ -246,6 +246,16 @@ class Content(Protocol):
     def __getitem__(self, part: slice, /) -> bytes: ...
 
 
+class StateLoader(Protocol):
+    """Builds a new state from the pieces of a snapshot, while the state machine keeps its current one."""
+
+    def feed(self, data: bytes, /) -> None:
+        """Load the next piece. Invalid data is only reported by ``StateMachine.restore``."""
+
+    def discard(self) -> None:
+        """Free the unused state, or after ``restore`` the replaced one. This can be slow, and any thread may do it."""
+
+
 class StateMachine(Protocol):
     """The replicated state machine. Methods are called in log order, and raise only the errors documented here."""
 
@@ -265,8 +275,11 @@ class StateMachine(Protocol):
     def estimated_bytes(self) -> int:
         """Estimate the current size of a snapshot in bytes. The estimate may be too low."""
 
-    def restore(self, state: bytes) -> None:
-        """Replace the state with a snapshot. Raises ValueError if the snapshot is invalid."""
+    def loader(self, size: int) -> StateLoader:
+        """Start loading a snapshot of ``size`` bytes."""
+
+    def restore(self, loader: Any) -> None:
+        """Replace the state with the one that a ``loader`` has built. Raises ValueError if the snapshot is invalid."""
 
     def role_changed(self, leading: bool, term: int, leader: str | None) -> None:
         """Called when this node gains or loses leadership, or when the known leader changes."""

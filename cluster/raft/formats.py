@@ -11,12 +11,13 @@ predecessor started.
 from __future__ import annotations
 
 import struct
+import zlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from tenure.cluster._table import join_large
-from tenure.cluster.platform.ports import Content
+from tenure.cluster.platform.ports import Content, StateLoader, StateMachine
 from tenure.cluster.protocol.codec import pack, unpack
 
 RESERVED: Final = 0xFF
@@ -110,3 +111,47 @@ def decode_snapshot(data: bytes) -> SnapshotContent:
     if not _has_types(head, int, int, list):
         raise ValueError("the snapshot header is invalid")
     return SnapshotContent(head[0], head[1], [str(member) for member in head[2]], data[_START + length :], *head[3:])
+
+
+class SnapshotDecoder:
+    """Loads a snapshot of ``size`` bytes into a state machine piece by piece, without keeping the pieces.
+
+    Attributes:
+        received, crc: the size and the checksum of the pieces so far.
+    """
+
+    def __init__(self, machine: StateMachine, size: int) -> None:
+        self._machine = machine
+        self._size = size
+        self._header = bytearray()
+        self._loader: StateLoader | None = None
+        self.received = self.crc = 0
+
+    def feed(self, data: bytes) -> None:
+        self.received += len(data)
+        self.crc = zlib.crc32(data, self.crc)
+        if self._loader is None:
+            header = self._header
+            header += data
+            if len(header) < _START or len(header) < (end := _START + _LENGTH.unpack_from(header, len(MAGIC))[0]):
+                return
+            data, self._header = bytes(header[end:]), header[:end]
+            self._loader = self._machine.loader(max(0, self._size - end))
+        self._loader.feed(data)
+
+    def restore(self) -> SnapshotContent:
+        """Replace the machine's state, and return the header with an empty ``state``. May raise ValueError."""
+        content = decode_snapshot(bytes(self._header))
+        if self._loader is None:
+            raise ValueError("the snapshot ends within its header")
+        self._machine.restore(self._loader)
+        return content
+
+    def encode(self, state: Content) -> Content:
+        """Return a snapshot with the same header as this one."""
+        return _PrefixedContent(bytes(self._header), state)
+
+    def discard(self) -> None:
+        """See ``ports.StateLoader``."""
+        if self._loader is not None:
+            self._loader.discard()

@@ -10,16 +10,20 @@ from math import inf
 from tenure.cluster._peer import PeerFields, SendingClockFields
 from tenure.cluster.platform.ports import Hello
 from tenure.cluster.raft.pysyncobj_engine import Member
+from tenure.cluster.storage.snapshots import Block, StoredSnapshot
 
 
 @dataclass(slots=True)
 class Outgoing:
-    """A snapshot to send, shared by all followers that need it."""
+    """A snapshot to send, shared by all followers that need it. ``first`` is its first block."""
 
-    index: int
-    term: int
+    stored: StoredSnapshot
     crc: int
-    data: bytes
+    first: Block
+
+    @property
+    def index(self) -> int:
+        return self.stored.index
 
 
 @dataclass(slots=True)
@@ -27,11 +31,15 @@ class Transfer:
     """Progress of a snapshot transfer to one follower.
 
     Attributes:
+        block: the part of the snapshot that is in memory.
+        reading: whether another block is being read from disk.
         sent: the number of bytes written to the connection.
         had: the number of bytes that the follower has confirmed. The transfer waits for its first report.
     """
 
     snapshot: Outgoing
+    block: Block
+    reading: bool = False
     sent: int = 0
     had: int = 0
 

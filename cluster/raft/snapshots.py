@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import zlib
 from bisect import bisect_right
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
@@ -15,13 +16,14 @@ from tenure.cluster.platform.ports import Content
 from tenure.cluster.raft import messages as m
 from tenure.cluster.raft.config import PIECE_BYTES, PIECES_IN_FLIGHT_MAX, SNAPSHOT_MAX_BYTES
 from tenure.cluster.raft.follower import FollowerLog
-from tenure.cluster.raft.formats import MEMBERS_PREFIX, MemberList, decode_snapshot, encode_snapshot
+from tenure.cluster.raft.formats import MEMBERS_PREFIX, MemberList, SnapshotDecoder, encode_snapshot
 from tenure.cluster.raft.members import Members
 from tenure.cluster.raft.progress import Outgoing, Peer, SendingClock, Transfer
 from tenure.cluster.raft.pysyncobj_engine import LEADER, PysyncobjEngine
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
 from tenure.cluster.storage import INDEX, TERM, Journal, StorageDamaged
+from tenure.cluster.storage.snapshots import Block, Done
 from tenure.core.runtime import logs
 
 logger = logs.Logger(__name__)
@@ -53,7 +55,7 @@ def restore(runtime: Runtime) -> tuple[int, MemberList | None]:
     Raises:
         StorageDamaged: the snapshot cannot be loaded, or there is a gap between the snapshot and the log.
     """
-    journal, newest = runtime.journal, runtime.storage.snapshots.latest()
+    journal, newest = runtime.journal, runtime.storage.snapshots.open_latest()
     if newest is None:
         if len(journal) and journal[0][INDEX] != 1:
             raise StorageDamaged(
@@ -62,12 +64,14 @@ def restore(runtime: Runtime) -> tuple[int, MemberList | None]:
                 f"the log begins at index {journal[0][INDEX]}, but there is no snapshot of earlier entries",
             )
         return 1, None
-    index, term, data = newest
+    index, term = newest.index, newest.term
+    decoder = SnapshotDecoder(runtime.machine, newest.size)
+    for block in newest.blocks():
+        decoder.feed(block.data)
     try:
-        content = decode_snapshot(data)
+        content = decoder.restore()
         if (content.index, content.term) != (index, term):
             raise ValueError(f"the snapshot header has index {content.index} and term {content.term}")
-        runtime.machine.restore(content.state)
     except ValueError as error:
         raise StorageDamaged(f"snapshot of index {index}", 0, str(error)) from None
     _align_log(journal, index, term)
@@ -93,11 +97,29 @@ def _align_log(journal: Journal, index: int, term: int) -> None:
     journal.reset([(b"", index, term)])
 
 
+def _save(runtime: Runtime, index: int, term: int, encode: Callable[[], Content], done: Done) -> None:
+    """Call ``encode`` in the worker thread, save the snapshot that it returns, and call ``done`` with any error."""
+    encoded: list[Content] = []
+
+    def work() -> None:
+        data = encode()
+        # On disk, the snapshot is written block by block, which avoids a second copy in memory.
+        encoded.append(data if runtime.journal.on_disk else data[:])
+
+    def write(error: BaseException | None) -> None:
+        if error is None:
+            runtime.storage.snapshots.save(index, term, encoded[0], partial(runtime.guard, done))
+        else:
+            done(error)
+
+    runtime.env.on_work_thread(work, partial(runtime.guard, write))
+
+
 class SnapshotSender:
     """Sends snapshots to followers in pipelined chunks, starting from the offset that each follower reports.
 
     A snapshot is identified by its index, term, size and checksum, so a transfer can resume after a reconnect, even
-    with a different leader.
+    with a different leader. Each transfer has one block of the file in memory, which is read in the worker thread.
     """
 
     def __init__(
@@ -122,36 +144,42 @@ class SnapshotSender:
             self._load_newest()
             return
         peer.next = outgoing.index + 1
-        peer.transfer = Transfer(outgoing)
+        peer.transfer = Transfer(outgoing, outgoing.first)
+        self._retain_files()
         logger.info(
             "raft.snapshot_send node=%s to=%s index=%d bytes=%d",
             self._runtime.node_id,
             peer.id,
             outgoing.index,
-            len(outgoing.data),
+            outgoing.stored.size,
         )
         self.query_progress(peer)
 
     def _load_newest(self) -> None:
-        """Read and verify the newest snapshot in a worker thread, because it may be large."""
+        """Verify the newest snapshot and compute its checksum in a worker thread, because it may be large."""
         if self._loading:
             return
         self._loading = True
         read: list[Outgoing | None] = []
 
         def work() -> None:
-            newest = self._runtime.storage.snapshots.latest()
-            read.append(None if newest is None else Outgoing(newest[0], newest[1], zlib.crc32(newest[2]), newest[2]))
+            newest = self._runtime.storage.snapshots.open_latest()
+            if newest is None:
+                read.append(None)
+                return
+            blocks = newest.blocks()
+            first = next(blocks)
+            crc = zlib.crc32(first.data)
+            for block in blocks:
+                crc = zlib.crc32(block.data, crc)
+            read.append(Outgoing(newest, crc, first))
 
         self._runtime.env.on_work_thread(work, partial(self._runtime.guard, self._loaded, read))
 
     def _loaded(self, read: list[Outgoing | None], error: BaseException | None) -> None:
         self._loading = False
-        if isinstance(error, StorageDamaged):
-            self._runtime.stop(str(error))
-        elif error is not None:
-            # Most likely, a newer snapshot replaced the file while it was being read.
-            logger.warning("raft.snapshot_read_failed node=%s error=%s", self._runtime.node_id, error)
+        if error is not None:
+            self._read_failed(error)
         elif read[0] is None:
             self._runtime.stop(
                 f"the log begins at index {self._log.first}, but there is no snapshot of earlier entries"
@@ -161,6 +189,13 @@ class SnapshotSender:
             for peer in self._members.followers:
                 if peer.connected and not peer.open and peer.transfer is None and peer.next <= self._log.first:
                     self.begin(peer)
+
+    def _read_failed(self, error: BaseException) -> None:
+        if isinstance(error, StorageDamaged):
+            self._runtime.stop(str(error))
+        else:
+            # Most likely, a newer snapshot replaced the file before the transfer had started.
+            logger.warning("raft.snapshot_read_failed node=%s error=%s", self._runtime.node_id, error)
 
     def query_progress(self, peer: Peer) -> None:
         """Query how many bytes of the snapshot the follower has received."""
@@ -178,8 +213,8 @@ class SnapshotSender:
             peer.sent_at,
             self._log.commit_index,
             snapshot.index,
-            snapshot.term,
-            len(snapshot.data),
+            snapshot.stored.term,
+            snapshot.stored.size,
             snapshot.crc,
             transfer.sent,
             data,
@@ -197,14 +232,43 @@ class SnapshotSender:
         transfer = peer.transfer
         if transfer is None or (transfer.snapshot.index, transfer.snapshot.crc) != (index, crc):
             return
-        size = len(transfer.snapshot.data)
-        transfer.had = min(max(have, 0), size)
+        transfer.had = min(max(have, 0), transfer.snapshot.stored.size)
         if sent >= peer.sent_at or transfer.sent < transfer.had:
             # Continue from the follower's offset. Either it has processed all chunks and dropped some, or it already
             # received more over an earlier connection.
             transfer.sent = transfer.had
+        self._send_pieces(peer, transfer)
+
+    def _send_pieces(self, peer: Peer, transfer: Transfer) -> None:
+        size = transfer.snapshot.stored.size
         while transfer.sent < size and transfer.sent - transfer.had < PIECES_IN_FLIGHT_MAX * PIECE_BYTES:
-            self._send_piece(peer, transfer.snapshot.data[transfer.sent : transfer.sent + PIECE_BYTES])
+            at = transfer.sent - transfer.block.start
+            if not 0 <= at < len(transfer.block.data):
+                self._read_block(peer, transfer)
+                return
+            self._send_piece(peer, transfer.block.data[at : at + PIECE_BYTES])
+
+    def _read_block(self, peer: Peer, transfer: Transfer) -> None:
+        if transfer.reading:
+            return
+        transfer.reading = True
+        offset = transfer.sent
+        read: list[Block] = []
+        self._runtime.env.on_work_thread(
+            lambda: read.append(transfer.snapshot.stored.block_at(offset)),
+            partial(self._runtime.guard, self._block_read, peer, transfer, read),
+        )
+
+    def _block_read(self, peer: Peer, transfer: Transfer, read: list[Block], error: BaseException | None) -> None:
+        if peer.transfer is not transfer:
+            return
+        if error is not None:
+            self._read_failed(error)
+            # The next heartbeat starts a transfer of the newest snapshot.
+            peer.transfer, peer.next = None, self._log.first
+            return
+        transfer.block, transfer.reading = read[0], False
+        self._send_pieces(peer, transfer)
 
     def needed_after(self) -> int:
         """Return the index after which entries must be kept for followers that are receiving a snapshot.
@@ -219,19 +283,23 @@ class SnapshotSender:
         return needed
 
     def release_unused(self) -> None:
-        """Free the snapshot when no follower needs it."""
-        if (
-            self._outgoing is not None
-            and not self._loading
-            and all(peer.transfer is None for peer in self._members.followers)
-        ):
+        """Release the snapshots that no follower needs."""
+        if not self._loading and all(peer.transfer is None for peer in self._members.followers):
             self._outgoing = None
+        self._retain_files()
+
+    def _retain_files(self) -> None:
+        """Keep the files that are being sent, so that a slow transfer can finish while newer snapshots are saved."""
+        self._runtime.storage.snapshots.retain(
+            peer.transfer.snapshot.index for peer in self._members.followers if peer.transfer is not None
+        )
 
     def stop(self) -> None:
-        """Cancel all transfers after losing leadership, because they use memory and block log compaction."""
+        """Cancel all transfers after losing leadership, because they use disk space and block log compaction."""
         self._outgoing = None
         for peer in self._members.peers.values():
             peer.transfer = None
+        self._retain_files()
 
 
 class Compaction(CompactionFields):
@@ -282,21 +350,13 @@ class Compaction(CompactionFields):
         self._saving = True
         self._started = self._runtime.clock()
         frozen, listed = self._runtime.machine.freeze(), self._members.lists[0]
-        encoded: list[Content] = []
 
-        def encode() -> None:
+        def encode() -> Content:
             data = encode_snapshot(index, term, listed.names, frozen(), listed.voters)
-            # On disk, the snapshot is written block by block, which avoids a second copy in memory.
-            encoded.append(data if self._journal.on_disk else data[:])
+            self._snapshot_bytes = len(data)
+            return data
 
-        self._runtime.env.on_work_thread(encode, partial(self._runtime.guard, self._encoded, index, term, encoded))
-
-    def _encoded(self, index: int, term: int, encoded: list[Content], error: BaseException | None) -> None:
-        if error is not None:
-            self._saved(index, error)
-            return
-        self._snapshot_bytes = len(encoded[0])
-        self._runtime.storage.snapshots.save(index, term, encoded[0], partial(self._runtime.guard, self._saved, index))
+        _save(self._runtime, index, term, encode, partial(self._saved, index))
 
     def _saved(self, index: int, error: BaseException | None) -> None:
         if error is not None:
@@ -351,9 +411,10 @@ class Identity:
 class SnapshotReceiver(SnapshotReceiverFields):
     """Receives and installs the leader's snapshot.
 
-    The snapshot is loaded into the state machine and written to disk. Only then is the log trimmed and the snapshot
-    acknowledged, so a crash before that leaves the old snapshot and the old log intact. During the write, the follower
-    responds to heartbeats but accepts no entries.
+    Each chunk is loaded into a new state as it arrives, so the snapshot itself is never in memory. After the last one,
+    that state replaces the old one and is written to disk. Only then is the log trimmed and the snapshot acknowledged,
+    so a crash before that leaves the old snapshot and the old log intact. During the write, the follower responds to
+    heartbeats but accepts no entries.
     """
 
     def __init__(
@@ -365,8 +426,13 @@ class SnapshotReceiver(SnapshotReceiverFields):
         self._members = members
         self._follower = follower
         self._incoming: Identity | None = None
-        self._arrived = bytearray()
+        self._decoder: SnapshotDecoder | None = None
         self._waits_for_space: Identity | None = None
+
+    @property
+    def received(self) -> int:
+        """How many bytes of an incomplete snapshot have arrived."""
+        return self._decoder.received if self._decoder else 0
 
     def on_piece(self, peer: Peer, message: list[Any]) -> None:
         _, term, sent, commit, index, index_term, size, crc, offset, data = message
@@ -382,28 +448,34 @@ class SnapshotReceiver(SnapshotReceiverFields):
             follower.answer(peer, sent, 0, True)
             return
         identity = Identity(index, index_term, size, crc)
-        self._collect(identity, offset, data)
-        if len(self._arrived) < size:
-            answer = m.encode(m.PIECE_ACK, term, sent, index, crc, len(self._arrived), self._members.acknowledges())
+        decoder = self._collect(identity, offset, data)
+        if decoder.received < size:
+            answer = m.encode(m.PIECE_ACK, term, sent, index, crc, decoder.received, self._members.acknowledges())
             self._runtime.send(peer.id, answer)
             return
         if not self._has_space(identity):
             # The leader keeps querying the progress, and each query checks the free space again.
             follower.answer(peer, sent, 0, True)
             return
-        arrived, self._arrived, self._incoming = bytes(self._arrived), bytearray(), None
-        self._install(peer, sent, identity, arrived)
+        self._incoming = self._decoder = None
+        self._install(peer, sent, identity, decoder)
 
     # Safeguard "chunk_order": missing or repeated chunks cannot corrupt a snapshot.
-    def _collect(self, identity: Identity, offset: int, data: bytes) -> None:
+    def _collect(self, identity: Identity, offset: int, data: bytes) -> SnapshotDecoder:
         """Accept a chunk only if it has the next expected offset. A chunk of another snapshot restarts the transfer.
 
         pysyncobj's chunks have no offset, so after a quick reconnect it can assemble a corrupt snapshot.
         """
-        if self._incoming != identity:
-            self._incoming, self._arrived = identity, bytearray()
-        if offset == len(self._arrived) and offset + len(data) <= identity.size:
-            self._arrived += data
+        if self._decoder is None or self._incoming != identity:
+            self._discard(self._decoder)
+            self._incoming, self._decoder = identity, SnapshotDecoder(self._runtime.machine, identity.size)
+        if offset == self._decoder.received and offset + len(data) <= identity.size:
+            self._decoder.feed(data)
+        return self._decoder
+
+    def _discard(self, decoder: SnapshotDecoder | None) -> None:
+        if decoder is not None:
+            self._runtime.env.on_work_thread(decoder.discard, lambda error: None)
 
     # Safeguard "snapshot_keeps_log": an old snapshot cannot roll back this node's state.
     def _is_obsolete(self, index: int) -> bool:
@@ -413,7 +485,8 @@ class SnapshotReceiver(SnapshotReceiverFields):
     def drop_obsolete(self) -> None:
         """Discard a partly received snapshot if this node has caught up from another leader's log instead."""
         if self._incoming is not None and self._is_obsolete(self._incoming.index):
-            self._arrived, self._incoming = bytearray(), None
+            self._discard(self._decoder)
+            self._incoming = self._decoder = None
 
     def _has_space(self, identity: Identity) -> bool:
         if self._runtime.storage.snapshots.fits(identity.size):
@@ -429,9 +502,10 @@ class SnapshotReceiver(SnapshotReceiverFields):
             )
         return False
 
-    def _install(self, peer: Peer, sent: float, identity: Identity, data: bytes) -> None:
+    def _install(self, peer: Peer, sent: float, identity: Identity, decoder: SnapshotDecoder) -> None:
         index, log = identity.index, self._log
-        if not self._load(identity, data):
+        if not self._load(identity, decoder):
+            self._discard(decoder)
             return
         log.applied_index = log.commit_index = log.installing = index
         logger.info(
@@ -441,17 +515,24 @@ class SnapshotReceiver(SnapshotReceiverFields):
             identity.term,
             identity.size,
         )
-        done = partial(self._runtime.guard, self._saved, identity, peer, peer.connected_at, self._engine.term, sent)
-        self._runtime.storage.snapshots.save(index, identity.term, data, done)
+        frozen = self._runtime.machine.freeze()
+
+        def encode() -> Content:
+            decoder.discard()
+            # Identical states produce identical bytes, so this is the snapshot that the leader sent.
+            return decoder.encode(frozen())
+
+        done = partial(self._saved, identity, peer, peer.connected_at, self._engine.term, sent)
+        _save(self._runtime, index, identity.term, encode, done)
 
     # Safeguard "reject_bad_snapshot": a snapshot that failed to load is never acknowledged.
-    def _load(self, identity: Identity, data: bytes) -> bool:
-        """Load a received snapshot into the state machine, and return whether that succeeded.
+    def _load(self, identity: Identity, decoder: SnapshotDecoder) -> bool:
+        """Replace the state with a received snapshot, and return whether that succeeded.
 
         After a checksum mismatch the leader sends the snapshot again. Any other failure stops the node. pysyncobj would
         log the error and acknowledge its own last index.
         """
-        if zlib.crc32(data) != identity.crc:
+        if decoder.crc != identity.crc:
             logger.error(
                 "raft.snapshot_damaged node=%s index=%d checksum mismatch; the leader will send the snapshot again",
                 self._runtime.node_id,
@@ -459,8 +540,7 @@ class SnapshotReceiver(SnapshotReceiverFields):
             )
             return False
         try:
-            content = decode_snapshot(data)
-            self._runtime.machine.restore(content.state)
+            content = decoder.restore()
         except ValueError as error:
             self._runtime.stop(f"cannot load the Raft leader's snapshot at index {identity.index}: {error}")
             return False

@@ -28,7 +28,7 @@ class Backups:
     """Serves one backup at a time, because a backup needs as much memory as the state itself.
 
     Args:
-        freeze: copies the state and returns a function that serializes the copy. That function can run in any thread.
+        freeze: captures the state and returns a function that serializes it. That function can run in any thread.
         describe: returns ``RaftNode.status()`` plus ``last_write_ms``, as estimated by ``restores.last_write_ms``.
     """
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from tenure.cluster import restores
+from tenure.cluster._table import TableLoader
 from tenure.cluster._wire import FastBatches, ServerFields
 from tenure.cluster.platform import wall_clock
 from tenure.cluster.platform.compiled import Reference
@@ -141,8 +142,11 @@ class Server(ServerFields, ServerContext):
     def estimated_bytes(self) -> int:
         return self.table.lease_count * LEASE_SNAPSHOT_BYTES
 
-    def restore(self, state: bytes) -> None:
-        self.table.restore(state)
+    def loader(self, size: int) -> TableLoader:
+        return self.table.loader(size)
+
+    def restore(self, loader: TableLoader) -> None:
+        self.table.install(loader)
         self.events.restart(self.table.next_event)
         self.events.begin_epoch(self.table.time_ms, 0)
         self.cluster_clock.applied(self.table.time_ms)

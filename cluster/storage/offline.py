@@ -37,10 +37,11 @@ def read_directory(disk: Disk, directory: str) -> StoppedNodeData:
     with guarded(directory):
         found = read_files(disk)
         check_files(found)
+        snapshot = found.snapshot and found.snapshot.read()
     if found.state is None or not found.state.joined:
         text = f"data directory {directory!r} does not belong to a node that has joined a Raft group"
         raise UsageError(text, "pass the data directory of a node that was a member of the group")
-    return StoppedNodeData(found.state, entries_kept(found), found.snapshot)
+    return StoppedNodeData(found.state, entries_kept(found), snapshot)
 
 
 def begin_directory(env: Env, directory: str, state: PersistentState, snapshot: Snapshot) -> None:

@@ -8,12 +8,14 @@ is detected.
 from __future__ import annotations
 
 import errno
+import posixpath
 import struct
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, suppress
+from functools import partial
+from typing import Final, NamedTuple
 
 from tenure.cluster.platform.ports import Content, Disk, Env
 from tenure.cluster.storage.damage import StorageDamaged
@@ -37,6 +39,88 @@ logger = logs.Logger(__name__)
 
 Snapshot = tuple[int, int, bytes]
 """``(index, term, data)``: the state after applying the entry with that index and term."""
+
+
+class Block(NamedTuple):
+    """A part of a snapshot, and its offset in the snapshot."""
+
+    start: int
+    data: bytes
+
+
+class SnapshotFile:
+    """A snapshot on disk that is read and verified one block at a time, in any thread. It keeps no file open.
+
+    The constructor and all methods may raise StorageDamaged or OSError.
+    """
+
+    index: int
+    term: int
+    size: int
+
+    def __init__(self, disk: Disk, name: str, directory: str = "") -> None:
+        self._disk = disk
+        self._name = name
+        self._path = path = posixpath.join(directory, name)
+        with closing(disk.open(name)) as file:
+            raw, found = file.pread(_START, 0), file.size()
+        if len(raw) < _START:
+            raise StorageDamaged(path, len(raw), "the file is truncated" if raw else "the file is empty")
+        magic, version, _, self._block_bytes, self.index, self.term, self.size = _HEADER.unpack_from(raw)
+        (self._seed,) = _CRC.unpack_from(raw, _HEADER.size)
+        if magic != MAGIC or self._seed != zlib.crc32(raw[: _HEADER.size]):
+            raise StorageDamaged(path, 0, "the header is corrupt")
+        if version != VERSION:
+            text = f"the file has format {version}, but this version of tenure reads format {VERSION}"
+            raise StorageDamaged(path, 8, text)
+        if name != snapshot_name(self.index):
+            text = f"the file contains the snapshot at index {self.index}, which does not match its name"
+            raise StorageDamaged(path, 0, text)
+        if not self._block_bytes:
+            raise StorageDamaged(path, 12, "the block size is 0")
+        expected = _START + self.size + -(-self.size // self._block_bytes) * _CRC.size
+        if found != expected:
+            raise StorageDamaged(path, min(found, expected), f"the file has {found} bytes, expected {expected}")
+
+    def block_at(self, offset: int) -> Block:
+        """Return the block that contains this offset of the snapshot."""
+        number = offset // self._block_bytes
+        start = number * self._block_bytes
+        size, position = min(self._block_bytes, self.size - start), _START + start + number * _CRC.size
+        with closing(self._disk.open(self._name)) as file:
+            raw = file.pread(size + _CRC.size, position)
+        data = raw[:size]
+        if raw[size:] != _CRC.pack(zlib.crc32(data, self._seed + number & 0xFFFF_FFFF)):
+            raise StorageDamaged(self._path, position, f"checksum mismatch in block {number}")
+        return Block(start, data)
+
+    def blocks(self) -> Iterator[Block]:
+        return map(self.block_at, range(0, self.size, self._block_bytes))
+
+    def verify(self) -> None:
+        for _ in self.blocks():
+            pass
+
+    def read(self) -> Snapshot:
+        """Read the whole snapshot into memory."""
+        return self.index, self.term, b"".join(block.data for block in self.blocks())
+
+
+class SnapshotInMemory:
+    """An in-memory replacement for ``SnapshotFile``, with a single block."""
+
+    def __init__(self, snapshot: Snapshot) -> None:
+        self.index, self.term, self._data = snapshot
+        self.size = len(self._data)
+
+    def block_at(self, offset: int) -> Block:
+        return Block(0, self._data)
+
+    def blocks(self) -> Iterator[Block]:
+        yield self.block_at(0)
+
+
+StoredSnapshot = SnapshotFile | SnapshotInMemory
 
 
 class MemorySnapshots:
@@ -64,6 +148,12 @@ class MemorySnapshots:
     def latest(self) -> Snapshot | None:
         return self._latest
 
+    def open_latest(self) -> StoredSnapshot | None:
+        return self._latest and SnapshotInMemory(self._latest)
+
+    def retain(self, indexes: Iterable[int]) -> None:
+        pass
+
 
 class FileSnapshots:
     """Keeps the newest snapshot in a data directory. ``segment_bytes`` is the space to reserve for the journal."""
@@ -74,6 +164,8 @@ class FileSnapshots:
         self._work = work
         self._directory = directory
         self._index = index
+        self._retained: set[int] = set()
+        self._superseded: set[int] = set()
         self._queue: deque[tuple[tuple[int, int, Content], Done]] = deque()
 
     @property
@@ -103,13 +195,23 @@ class FileSnapshots:
         return self._disk.free_bytes()
 
     def latest(self) -> Snapshot | None:
-        """Read and verify the newest snapshot. May raise StorageDamaged or OSError."""
-        if not self._index:
-            return None
-        try:
-            return read(self._disk, snapshot_name(self._index))
-        except StorageDamaged as error:
-            raise error.within(self._directory) from None
+        """Read the whole newest snapshot into memory, and verify it. May raise StorageDamaged or OSError."""
+        file = self.open_latest()
+        return file and file.read()
+
+    def open_latest(self) -> SnapshotFile | None:
+        """Return the newest snapshot, to be read block by block. May raise StorageDamaged or OSError."""
+        return SnapshotFile(self._disk, snapshot_name(self._index), self._directory) if self._index else None
+
+    def retain(self, indexes: Iterable[int]) -> None:
+        """Keep the files of these snapshots until the next call, even if a newer snapshot is saved."""
+        self._retained = set(indexes)
+        self._remove_superseded()
+
+    def _remove_superseded(self) -> None:
+        for index in sorted(self._superseded - self._retained):
+            self._superseded.remove(index)
+            self._work.submit(partial(self._disk.remove, snapshot_name(index)), _removed)
 
     def _next(self) -> None:
         snapshot, _ = self._queue[0]
@@ -143,7 +245,8 @@ class FileSnapshots:
             self._index = index
             logger.info("snapshot.saved index=%d term=%d bytes=%d", index, term, len(data))
             if previous:
-                self._work.submit(lambda: self._disk.remove(snapshot_name(previous)), _removed)
+                self._superseded.add(previous)
+                self._remove_superseded()
         if self._queue:
             self._next()
         done(error)
@@ -151,42 +254,6 @@ class FileSnapshots:
 
 def snapshot_name(index: int) -> str:
     return f"{PREFIX}{index:016x}"
-
-
-def read(disk: Disk, name: str) -> Snapshot:
-    """Read and verify a snapshot file. May raise StorageDamaged or OSError."""
-    return decode(name, disk.read(name))
-
-
-def decode(name: str, raw: bytes) -> Snapshot:
-    """Decode a snapshot file. Raises StorageDamaged if it is incomplete, is corrupt or does not match its name."""
-    if len(raw) < _START:
-        raise StorageDamaged(name, len(raw), "the file is truncated" if raw else "the file is empty")
-    magic, version, _, block_bytes, index, term, size = _HEADER.unpack_from(raw)
-    (seed,) = _CRC.unpack_from(raw, _HEADER.size)
-    if magic != MAGIC or seed != zlib.crc32(raw[: _HEADER.size]):
-        raise StorageDamaged(name, 0, "the header is corrupt")
-    if version != VERSION:
-        raise StorageDamaged(
-            name, 8, f"the file has format {version}, but this version of tenure reads format {VERSION}"
-        )
-    if name != snapshot_name(index):
-        raise StorageDamaged(name, 0, f"the file contains the snapshot at index {index}, which does not match its name")
-    if not block_bytes:
-        raise StorageDamaged(name, 12, "the block size is 0")
-    blocks = -(-size // block_bytes)
-    expected = _START + size + blocks * _CRC.size
-    if len(raw) != expected:
-        raise StorageDamaged(name, min(len(raw), expected), f"the file has {len(raw)} bytes, expected {expected}")
-    view, parts = memoryview(raw), []
-    for number in range(blocks):
-        start = _START + number * (block_bytes + _CRC.size)
-        end = min(start + block_bytes, expected - _CRC.size)
-        block = view[start:end]
-        if zlib.crc32(block, seed + number & 0xFFFF_FFFF) != _CRC.unpack_from(raw, end)[0]:
-            raise StorageDamaged(name, start, f"checksum mismatch in block {number}")
-        parts.append(block)
-    return index, term, b"".join(parts)
 
 
 def file_bytes(size: int) -> int:

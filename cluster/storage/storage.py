@@ -20,7 +20,7 @@ from tenure.cluster.storage.journal_format import INDEX, TERM, Entry
 from tenure.cluster.storage.meta import Meta, PersistentState
 from tenure.cluster.storage.replay import Log, Segment, replay, without_unused
 from tenure.cluster.storage.segments import SEGMENT_BYTES, SegmentLog
-from tenure.cluster.storage.snapshots import FileSnapshots, MemorySnapshots, Snapshot
+from tenure.cluster.storage.snapshots import FileSnapshots, MemorySnapshots, SnapshotFile
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.runtime import logs
 
@@ -67,7 +67,7 @@ class DirectoryFiles(NamedTuple):
     state: PersistentState | None
     segments: list[Segment]
     log: Log | None
-    snapshot: Snapshot | None
+    snapshot: SnapshotFile | None
     half_written: bool
 
 
@@ -200,7 +200,7 @@ def _open_files(env: Env, disk: Disk, directory: str, synced: bool, segment_byte
         return True
 
     meta.on_error = report_error
-    snapshots = FileSnapshots(disk, work, directory, found.snapshot[0] if found.snapshot else 0, segment_bytes)
+    snapshots = FileSnapshots(disk, work, directory, found.snapshot.index if found.snapshot else 0, segment_bytes)
     return Storage(meta, journal, snapshots, shut)
 
 
@@ -223,7 +223,7 @@ def _open_journal(found: DirectoryFiles, files: SegmentLog, meta: Meta) -> Journ
     files.adopt(found.log, found.segments)
     journal = Journal(files, meta, found.log.entries, found.log.starts)
     if found.snapshot and not entries_kept(found):
-        index, term, _ = found.snapshot
+        index, term = found.snapshot.index, found.snapshot.term
         logger.warning(
             "journal.reset index=%d term=%d discarding the journal because the snapshot supersedes it", index, term
         )
@@ -268,7 +268,9 @@ def read_files(disk: Disk) -> DirectoryFiles:
     state = _read_state(disk)
     segments = without_unused([Segment(name, disk.read(name)) for name in _names(disk, segment_files.PREFIX)])
     snapshots = _names(disk, snapshot_files.PREFIX)
-    snapshot = snapshot_files.read(disk, snapshots[-1]) if snapshots else None
+    snapshot = SnapshotFile(disk, snapshots[-1]) if snapshots else None
+    if snapshot:
+        snapshot.verify()
     half_written = any(name.startswith(snapshot_files.PREFIX) and name.endswith(".new") for name in disk.listdir())
     return DirectoryFiles(state, segments, replay(segments) if segments else None, snapshot, half_written)
 
@@ -286,11 +288,11 @@ def check_files(found: DirectoryFiles) -> None:
         return
     if log is None:
         raise StorageDamaged(first_segment, 0, "the journal is missing")
-    covered = snapshot[0] if snapshot else 0
+    covered = snapshot.index if snapshot else 0
     if log.head > covered + 1:
         have = f"the snapshot ends at {covered}" if covered else "there is no snapshot"
         raise StorageDamaged(first_segment, 0, f"the journal begins at index {log.head} and {have}")
-    newest = max(snapshot[1] if snapshot else 0, log.entries[-1][TERM] if log.entries else 0)
+    newest = max(snapshot.term if snapshot else 0, log.entries[-1][TERM] if log.entries else 0)
     if state.term < newest:
         raise StorageDamaged(
             meta_file.NAME,
@@ -307,6 +309,6 @@ def entries_kept(found: DirectoryFiles) -> Sequence[Entry]:
     entries = found.log.entries if found.log else []
     if not entries or found.snapshot is None:
         return entries
-    index, term, _ = found.snapshot
+    index, term = found.snapshot.index, found.snapshot.term
     pos = index - entries[0][INDEX]
     return entries if pos < len(entries) and (pos < 0 or entries[pos][TERM] == term) else ()

@@ -136,7 +136,7 @@ cdef class LeaseTable:
     def freeze(self):
         """Capture the current state as a ``FrozenTable``, which can be serialized later, once, in any thread.
 
-        The time is linear in the number of sessions, records and candidates, and independent of the number of leases.
+        The time is linear in the number of sessions and candidates, and independent of the leases and records.
 
         Raises:
             MemoryError: out of memory. The table is unchanged.
@@ -147,32 +147,40 @@ cdef class LeaseTable:
             raise MemoryError("out of memory while creating a snapshot; the table is unchanged")
         return frozen
 
-    def restore(self, bytes data not None):
-        """Replace the state with the contents of a snapshot.
+    def loader(self, size_t size):
+        """Return a ``TableLoader`` for a snapshot of ``size`` bytes. The table is unchanged until ``install``."""
+        cdef TableLoader loader = TableLoader.__new__(TableLoader)
+        init_table(&loader.table, self.table.seed, &self.table.limits)
+        loader.loader.table = &loader.table
+        loader.size = loader.loader.to_come = size
+        loader.accepting = True
+        return loader
+
+    def install(self, TableLoader loader not None):
+        """Replace the state with the one that ``loader`` has built, and leave the old state to its ``discard``.
 
         Raises:
             ValueError: the data is not a valid snapshot at a supported format level. The table is unchanged.
             MemoryError: out of memory. The table is unchanged.
         """
-        cdef Table fresh
-        cdef SnapshotLoader loader
-        init_table(&fresh, self.table.seed, &self.table.limits)
-        memset(&loader, 0, sizeof(loader))
-        loader.table = &fresh
-        loader.cursor.at = <const uint8_t *><const char *>data
-        loader.cursor.end = loader.cursor.at + len(data)
-        if not load_snapshot(&loader):
-            drop_table(&fresh)
-            if loader.no_memory:
-                raise MemoryError("out of memory while restoring a snapshot; the table is unchanged")
+        if loader.loader.no_memory:
+            raise MemoryError("out of memory while restoring a snapshot; the table is unchanged")
+        if not loader.complete:
             raise ValueError(
                 f"not a snapshot of a lease table at format level {FORMAT_LEVEL} or lower (invalid data at byte "
-                f"{len(data) - <Py_ssize_t>(loader.cursor.end - loader.cursor.at)} of {len(data)}); "
-                "the table is unchanged"
+                f"{loader.loaded} of {loader.size}); the table is unchanged"
             )
         finish_snapshots(&self.table)
-        drop_table(&self.table)
-        self.table = fresh
+        cdef Table old = self.table
+        self.table = loader.table
+        loader.table = old
+        loader.complete = False
+
+    def restore(self, bytes data not None):
+        """Replace the state with the contents of a whole snapshot. Raises the same errors as ``install``."""
+        loader = self.loader(len(data))
+        loader.feed(data)
+        self.install(loader)
 
     @property
     def time_ms(self):

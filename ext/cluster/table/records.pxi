@@ -6,7 +6,16 @@
 # reused.
 
 
+cdef extern from *:
+    """
+    #define add_atomically(at, amount) __atomic_add_fetch(at, amount, __ATOMIC_ACQ_REL)
+    """
+    uint32_t add_atomically(uint32_t *at, int amount) noexcept nogil
+
+
 cdef struct Content:
+    # Immutable, so that snapshots can share it with the table and read it without the GIL.
+    uint32_t owners
     uint32_t value_size
     uint8_t key_size
     uint8_t name_size  # 0 if the record is not bound to a lease name
@@ -14,7 +23,7 @@ cdef struct Content:
 
 
 cdef struct Record:
-    uint64_t version  # must be the first field, for ``sorted_blocks``
+    uint64_t version
     uint64_t token  # the token of the writer's lease, or 0
     Content *content
 
@@ -74,6 +83,7 @@ cdef Content *new_content(const Text *key, const Text *name, const Text *value) 
     cdef uint8_t *text
     if c == NULL:
         return NULL
+    c.owners = 1
     c.value_size = value.size
     c.key_size = <uint8_t>key.size
     c.name_size = <uint8_t>name.size
@@ -82,6 +92,11 @@ cdef Content *new_content(const Text *key, const Text *name, const Text *value) 
     memcpy(text + key.size, name.at, name.size)
     memcpy(text + key.size + name.size, value.at, value.size)
     return c
+
+
+cdef inline void release_content(Content *c) noexcept nogil:
+    if add_atomically(&c.owners, -1) == 0:
+        free(c)
 
 
 cdef bint is_keyed(const Arena *a, uint32_t ref, const void *key) noexcept nogil:
@@ -173,13 +188,14 @@ cdef bint add_record(Table *t, const Text *key, Content *content, uint64_t versi
 cdef void remove_record(Table *t, Slot *slot) noexcept nogil:
     cdef uint32_t ref = slot.ref
     cdef Content *content = record_at(&t.arena, ref).content
+    keep_for_snapshots(t, slot)
     # Erase the index entry first, so that no lookup can find a record without its content.
     index_erase(&t.keys, slot)
     remove_from_listing(t, &t.record_listing, ref)
     free_block(&t.arena, ref, sizeof(Record))
     t.record_count -= 1
     t.record_bytes -= content_bytes(content)
-    free(content)
+    release_content(content)
 
 
 cdef void drop_contents(const Table *t) noexcept nogil:
@@ -188,7 +204,7 @@ cdef void drop_contents(const Table *t) noexcept nogil:
     for i in range(index_slots(&t.keys)):
         ref = index_slot(&t.keys, i).ref
         if ref:
-            free(record_at(&t.arena, ref).content)
+            release_content(record_at(&t.arena, ref).content)
 
 
 cdef bint is_live_token(const Table *t, const Text *given, uint64_t token) noexcept nogil:
@@ -278,10 +294,11 @@ cdef bint set_record(
     cdef Record *record
     if slot == NULL:
         return add_record(t, key, content, version, token)
+    keep_for_snapshots(t, slot)
     record = record_at(&t.arena, slot.ref)
     t.record_bytes += content_bytes(content)
     t.record_bytes -= content_bytes(record.content)
-    free(record.content)
+    release_content(record.content)
     record.content = content
     record.version = version
     record.token = token

@@ -2,15 +2,35 @@
 #
 # The data is untrusted, so anything that snapshot.pxi could not have written is rejected. This guarantees that a
 # restored table satisfies every invariant and that time arithmetic cannot overflow. The new state is built separately
-# from the old one.
+# from the old one, piece by piece as the data arrives.
 #
 # The leases on each name are sorted with a linked-list merge sort, which allocates no memory and has no slow worst
 # case.
 
 
+cdef enum Section:
+    # The lists of a snapshot, in order.
+    AT_START
+    IN_SESSIONS
+    IN_LEASES
+    IN_RECORDS
+    IN_WRITES
+    IN_ROSTERS
+    AT_END
+
+
+cdef enum:
+    # No valid element is larger than this in any encoding. The largest are a record and a full roster.
+    ELEMENT_BYTES_MAX = RECORD_VALUE_MAX_BYTES + 1024
+    FULL_ROSTER_BYTES_MAX = CANDIDATES_PER_NAME_MAX * (CANDIDATE_INFO_MAX_BYTES + NODE_ID_MAX_BYTES + 128) + 1024
+
+
 cdef struct SnapshotLoader:
     Table *table
     Cursor cursor
+    size_t to_come  # the bytes that follow the cursor's end
+    Section section
+    uint32_t remaining  # elements of the section that have not been loaded
     bint no_memory
     uint64_t last_session
     uint64_t last_token
@@ -209,45 +229,20 @@ cdef bint load_record(SnapshotLoader *g) noexcept nogil:
     return True
 
 
-cdef bint load_records(SnapshotLoader *g) noexcept nogil:
-    cdef Table *t = g.table
-    cdef uint32_t count
-    cdef uint32_t i
-    if not read_uint(&g.cursor, &t.forgotten) or t.forgotten >= t.next_token:
-        return False
-    if not read_list(&g.cursor, &count) or count > t.limits.records_max:
-        return False
-    g.last_version = 0
-    for i in range(count):
-        if not load_record(g):
-            return False
-    return t.record_bytes <= t.limits.records_bytes_max
-
-
-cdef bint load_writes(SnapshotLoader *g) noexcept nogil:
-    cdef Table *t = g.table
+cdef bint load_write(SnapshotLoader *g) noexcept nogil:
     cdef Cursor *c = &g.cursor
-    cdef uint32_t count
     cdef uint32_t elements
-    cdef uint32_t i
     cdef Text id
     cdef uint64_t version
     cdef uint64_t token
-    # Old writes are only dropped from the deduplication history when it is full.
-    if not read_list(c, &count) or count > t.limits.writes_max or (t.forgotten and count < t.limits.writes_max):
+    if not (read_list(c, &elements) and elements == WRITE_ELEMENTS and read_text(c, &id) and id.size == ID_BYTES):
         return False
-    g.last_version = t.forgotten
-    for i in range(count):
-        if not (read_list(c, &elements) and elements == WRITE_ELEMENTS and read_text(c, &id) and id.size == ID_BYTES):
-            return False
-        if not (read_uint(c, &version) and read_uint(c, &token) and is_valid_write(g, version, token)):
-            return False
-        if find_write(t, id.at):
-            return False
-        if not remember(t, id.at, version, token):
-            g.no_memory = True
-            return False
-    return True
+    if not (read_uint(c, &version) and read_uint(c, &token) and is_valid_write(g, version, token)):
+        return False
+    if find_write(g.table, id.at):
+        return False
+    g.no_memory = not remember(g.table, id.at, version, token)
+    return not g.no_memory
 
 
 cdef bint sort_and_check_chain(const Table *t, Slot *head) noexcept nogil:
@@ -278,28 +273,72 @@ cdef bint order_chains(const Table *t) noexcept nogil:
     return True
 
 
-cdef bint load_snapshot(SnapshotLoader *g) noexcept nogil:
-    """Load a snapshot into an empty table. Returns False if it is invalid, or if out of memory (see ``no_memory``)."""
+cdef inline bint begin_section(SnapshotLoader *g, Section section, uint32_t count_max) noexcept nogil:
+    g.section = section
+    g.last_version = g.table.forgotten if section == IN_WRITES else 0
+    return read_list(&g.cursor, &g.remaining) and g.remaining <= count_max
+
+
+cdef bint presize(SnapshotLoader *g, Index *index, size_t elements) noexcept nogil:
+    """Allocate the index for a section. Rejects a count that the remaining bytes cannot hold."""
+    if g.remaining > (left(&g.cursor) + g.to_come) // elements:
+        return False
+    g.no_memory = not index_presize(index, g.remaining)
+    return not g.no_memory
+
+
+cdef bint next_section(SnapshotLoader *g) noexcept nogil:
+    """Validate the section that has ended, and read everything up to the first element of the next one."""
     cdef Table *t = g.table
-    cdef uint32_t count
-    cdef uint32_t i
-    if not read_head(g) or not read_list(&g.cursor, &count) or count > t.limits.sessions_max:
-        return False
-    for i in range(count):
-        if not load_session(g):
+    cdef Cursor *c = &g.cursor
+    if g.section == AT_START:
+        return read_head(g) and begin_section(g, IN_SESSIONS, t.limits.sessions_max)
+    if g.section == IN_SESSIONS:
+        return begin_section(g, IN_LEASES, t.limits.leases_max) and presize(g, &t.names, LEASE_ELEMENTS)
+    if g.section == IN_LEASES:
+        return (
+            t.text_bytes <= t.limits.text_max and order_chains(t) and read_limited(c, &t.forgotten, t.next_token - 1)
+            and begin_section(g, IN_RECORDS, t.limits.records_max) and presize(g, &t.keys, RECORD_ELEMENTS)
+        )
+    if g.section == IN_RECORDS:
+        # Old writes are only dropped from the deduplication history when it is full.
+        return (
+            t.record_bytes <= t.limits.records_bytes_max and begin_section(g, IN_WRITES, t.limits.writes_max)
+            and (t.forgotten == 0 or g.remaining == t.limits.writes_max)
+        )
+    if g.section == IN_WRITES:
+        return begin_section(g, IN_ROSTERS, t.limits.candidates_max)
+    g.section = AT_END
+    return (
+        t.candidate_count <= t.limits.candidates_max and t.candidate_bytes <= t.limits.candidates_bytes_max
+        and read_limited(c, &t.next_event, EVENT_MAX) and t.next_event >= 1 and left(c) + g.to_come == 0
+    )
+
+
+cdef bint load_element(SnapshotLoader *g) noexcept nogil:
+    g.remaining -= 1
+    if g.section == IN_SESSIONS:
+        return load_session(g)
+    if g.section == IN_LEASES:
+        return load_lease(g)
+    if g.section == IN_RECORDS:
+        return load_record(g)
+    return load_write(g) if g.section == IN_WRITES else load_roster(g)
+
+
+cdef bint load_available(SnapshotLoader *g) noexcept nogil:
+    """Load elements for as long as the next one is certain to end within the cursor's data.
+
+    Returns False if the data is invalid, or if out of memory (see ``no_memory``).
+    """
+    cdef size_t needed
+    while g.section != AT_END:
+        needed = FULL_ROSTER_BYTES_MAX if g.section == IN_ROSTERS else ELEMENT_BYTES_MAX
+        if g.to_come and left(&g.cursor) < needed:
+            break
+        if not (load_element(g) if g.remaining else next_section(g)):
             return False
-    # Reject a count that the remaining bytes cannot hold, before allocating memory for it.
-    if not read_list(&g.cursor, &count) or count > t.limits.leases_max or count > left(&g.cursor) // LEASE_ELEMENTS:
-        return False
-    g.no_memory = not index_presize(&t.names, count)
-    for i in range(count if not g.no_memory else 0):
-        if not load_lease(g):
-            return False
-    if g.no_memory or t.text_bytes > t.limits.text_max or not order_chains(t):
-        return False
-    if not load_records(g) or not load_writes(g) or not load_rosters(g):
-        return False
-    return read_limited(&g.cursor, &t.next_event, EVENT_MAX) and t.next_event >= 1 and g.cursor.at == g.cursor.end
+    return True
 
 
 cdef enum:
@@ -512,14 +551,56 @@ cdef bint load_roster(SnapshotLoader *g) noexcept nogil:
     return not has_duplicate_nodes(t, roster_at(&t.arena, roster))
 
 
-cdef bint load_rosters(SnapshotLoader *g) noexcept nogil:
-    cdef Table *t = g.table
-    cdef uint32_t count
-    cdef uint32_t i
-    if not read_list(&g.cursor, &count) or count > t.limits.candidates_max:
-        return False
-    g.last_version = 0
-    for i in range(count):
-        if not load_roster(g):
-            return False
-    return t.candidate_count <= t.limits.candidates_max and t.candidate_bytes <= t.limits.candidates_bytes_max
+@cython.final
+cdef class TableLoader:
+    """Builds a table from the pieces of a snapshot. Created by ``LeaseTable.loader``, and not thread-safe."""
+
+    cdef Table table  # after ``LeaseTable.install``, the state that was replaced
+    cdef SnapshotLoader loader
+    cdef Buffer pending  # data that has arrived but has not been loaded
+    cdef size_t size
+    cdef size_t loaded
+    cdef bint accepting
+    cdef bint complete
+
+    def __dealloc__(self):
+        drop_table(&self.table)
+        drop_buffer(&self.pending)
+
+    def __reduce__(self):
+        raise TypeError("a TableLoader cannot be pickled or copied")
+
+    def feed(self, bytes data not None):
+        """Load the next piece, in time linear in its size. Errors are reported by ``LeaseTable.install``."""
+        cdef SnapshotLoader *g = &self.loader
+        cdef Buffer *pending = &self.pending
+        cdef const uint8_t *start = <const uint8_t *><const char *>data
+        cdef size_t size = len(data)
+        if size > g.to_come:
+            self.accepting = self.complete = False
+        if not self.accepting:
+            return
+        g.to_come -= size
+        # A snapshot that arrives in one piece is not copied.
+        if pending.size or g.to_come:
+            if not make_room(pending, size + 1):
+                g.no_memory, self.accepting = True, False
+                return
+            memcpy(pending.data + pending.size, start, size)
+            start, size = pending.data, pending.size + size
+        g.cursor.at, g.cursor.end = start, start + size
+        cdef bint valid = load_available(g)
+        self.loaded += size - left(&g.cursor)
+        self.complete = valid and g.section == AT_END
+        self.accepting = valid and not self.complete
+        if self.accepting:
+            pending.size = left(&g.cursor)
+            memmove(pending.data, g.cursor.at, pending.size)
+
+    def discard(self):
+        """Free the partly loaded or replaced state. This can take long, so it releases the GIL."""
+        cdef Table table = self.table
+        memset(&self.table, 0, sizeof(Table))
+        self.accepting = self.complete = False
+        with nogil:
+            drop_table(&table)

@@ -29,7 +29,7 @@ cdef enum:
     SNAPSHOT_HEAD_BYTES_MAX = 128
     SESSION_BYTES_MAX = 1 + 4 * 9 + 2  # excluding the owner id
     LEASE_BYTES_MAX = 1 + 18 + 8 * 9 + 1 + 3 * 3  # excluding the name, node id and metadata
-    RECORD_BYTES_MAX = 1 + 2 + 2 + 2 * 9 + 5  # excluding the key, name and value
+    RECORD_BYTES_MAX = 1 + 2 * (2 + 255) + 2 * 9 + 5 + RECORD_VALUE_MAX_BYTES
     WRITE_BYTES_MAX = 1 + 18 + 2 * 9
     ROSTER_ELEMENTS = 5
     CANDIDATE_ELEMENTS = 9
@@ -95,7 +95,7 @@ cdef Numbered *sort_by_number(Numbered *given, size_t count) noexcept nogil:
 
 
 cdef Numbered *sorted_blocks(const Arena *arena, const Index *index, uint32_t count) noexcept nogil:
-    """Return all ``count`` sessions, records or rosters in an index, sorted by their first field."""
+    """Return all ``count`` sessions or rosters in an index, sorted by their first field."""
     cdef Numbered *all = <Numbered *>malloc((<size_t>count + 1) * sizeof(Numbered))
     cdef size_t i
     cdef uint32_t ref
@@ -165,8 +165,7 @@ cdef void write_lease(const Table *t, Buffer *b, uint32_t ref, int64_t now) noex
     put_text(b, metadata.at, metadata.size)
 
 
-cdef void write_record(const Table *t, Buffer *b, uint32_t ref) noexcept nogil:
-    cdef const Record *record = record_at(&t.arena, ref)
+cdef void write_record(Buffer *b, const Record *record) noexcept nogil:
     cdef Text key = key_of(record.content)
     cdef Text name = bound_name_of(record.content)
     cdef Text value = value_of(record.content)
@@ -230,23 +229,31 @@ cdef void write_roster(const Table *t, Buffer *b, uint32_t ref) noexcept nogil:
 
 
 cdef struct SnapshotWriter:
-    # A snapshot in progress. Everything except the leases is serialized when it starts. Leases follow incrementally,
-    # and a lease that is about to change is serialized first (copy-on-write).
+    # A snapshot in progress. Everything except the leases and records is serialized when it starts. Leases follow
+    # incrementally, and a lease that is about to change is serialized first (copy-on-write). Records are collected in
+    # the same way, but share their content with the table, and are only serialized while the snapshot is read.
     SnapshotWriter *next
-    SnapshotWriter **link  # the list pointer that points here; NULL once all leases are serialized
-    int64_t time_ms  # this and the next two fields are from when the snapshot started
+    SnapshotWriter **link  # the list pointer that points here; NULL once it has all leases and records
+    int64_t time_ms  # this and the next three fields are from when the snapshot started
     uint64_t next_token
     uint32_t lease_count
+    uint32_t record_count
     uint64_t reached  # leases whose name hash is below this have been serialized
     uint8_t *written  # bitmap of serialized leases, indexed by reference
     Buffer before  # the serialized data that precedes the leases
+    Buffer between  # the data between the leases and the records
     Buffer after
     Arena rows  # the serialized leases, each prefixed with its size
     Numbered *order  # the rows, to be sorted by token
     uint32_t count
     size_t size
+    uint64_t keys_reached  # records whose key hash is below this have been collected
+    Record *records  # the collected records; each owns its content until it has been read, and then has NULL
+    Numbered *record_order  # positions in ``records``, to be sorted by version
+    uint32_t collected
+    Buffer record  # the record that is being read
     bint no_memory
-    uint32_t rows_read
+    uint32_t parts_read
     const uint8_t *unread  # the remainder of the part that is being read
     size_t unread_size
 
@@ -254,7 +261,7 @@ cdef struct SnapshotWriter:
 cdef enum:
     BIT_UNITS_BITS = 3  # a lease is larger than 8 units, so ref >> 3 is unique per lease
     SLOTS_PER_STEP = 32
-    LEASES_PER_SLICE = 2048
+    ROWS_PER_SLICE = 2048
     SLOTS_AHEAD = 16
     ROWS_AHEAD = 16
     PAUSE_US = 100
@@ -267,7 +274,7 @@ cdef bint write_blocks(
     const Table *t, Buffer *b, const Index *index, uint32_t count,
     void (*write)(const Table *t, Buffer *b, uint32_t ref) noexcept nogil
 ) noexcept nogil:
-    """Serialize all sessions, records or rosters as a sorted array. Returns False if out of memory."""
+    """Serialize all sessions or rosters as a sorted array. Returns False if out of memory."""
     cdef Numbered *all = sorted_blocks(&t.arena, index, count)
     cdef uint32_t i
     if all == NULL:
@@ -279,14 +286,16 @@ cdef bint write_blocks(
     return True
 
 
-cdef bint write_all_but_leases(const Table *t, SnapshotWriter *s) noexcept nogil:
-    """Serialize everything except the leases. Returns False if out of memory."""
+cdef bint write_small_parts(const Table *t, SnapshotWriter *s) noexcept nogil:
+    """Serialize everything except the leases and records. Returns False if out of memory."""
     if not make_room(
         &s.before, SNAPSHOT_HEAD_BYTES_MAX + <size_t>t.session_count * (SESSION_BYTES_MAX + NODE_ID_MAX_BYTES)
     ):
         return False
+    if not make_room(&s.between, SNAPSHOT_HEAD_BYTES_MAX) or not make_room(&s.record, RECORD_BYTES_MAX):
+        return False
     if not make_room(
-        &s.after, SNAPSHOT_HEAD_BYTES_MAX + <size_t>t.record_count * RECORD_BYTES_MAX + t.record_bytes
+        &s.after, SNAPSHOT_HEAD_BYTES_MAX
         + <size_t>t.write_count * WRITE_BYTES_MAX + <size_t>t.roster_count * ROSTER_BYTES_MAX
         + <size_t>t.candidate_count * CANDIDATE_BYTES_MAX + t.candidate_bytes
     ):
@@ -295,9 +304,8 @@ cdef bint write_all_but_leases(const Table *t, SnapshotWriter *s) noexcept nogil
     if not write_blocks(t, &s.before, &t.sessions, t.session_count, write_session):
         return False
     put_list(&s.before, t.lease_count)
-    put_uint(&s.after, t.forgotten)
-    if not write_blocks(t, &s.after, &t.keys, t.record_count, write_record):
-        return False
+    put_uint(&s.between, t.forgotten)
+    put_list(&s.between, t.record_count)
     write_writes(t, &s.after)
     if not write_blocks(t, &s.after, &t.rosters, t.roster_count, write_roster):
         return False
@@ -313,9 +321,14 @@ cdef bint begin_snapshot(Table *t, SnapshotWriter *s) noexcept nogil:
     s.time_ms = t.time_ms
     s.next_token = t.next_token
     s.lease_count = t.lease_count
+    s.record_count = t.record_count
     s.written = <uint8_t *>calloc(((<size_t>t.arena.chunk_count << CHUNK_BITS) >> (BIT_UNITS_BITS + 3)) + 1, 1)
     s.order = <Numbered *>malloc((<size_t>t.lease_count + 1) * sizeof(Numbered))
-    if s.written == NULL or s.order == NULL or not write_all_but_leases(t, s):
+    s.records = <Record *>malloc((<size_t>t.record_count + 1) * sizeof(Record))
+    s.record_order = <Numbered *>malloc((<size_t>t.record_count + 1) * sizeof(Numbered))
+    if s.written == NULL or s.order == NULL or s.records == NULL or s.record_order == NULL:
+        return False
+    if not write_small_parts(t, s):
         return False
     s.next = t.writers
     s.link = &t.writers
@@ -335,14 +348,21 @@ cdef void detach_snapshot(SnapshotWriter *s) noexcept nogil:
 
 
 cdef void drop_snapshot(SnapshotWriter *s) noexcept nogil:
+    cdef uint32_t i
     detach_snapshot(s)
+    for i in range(s.collected):
+        if s.records[i].content != NULL:
+            release_content(s.records[i].content)
     free(s.written)
     free(s.order)
+    free(s.records)
+    free(s.record_order)
     drop_buffer(&s.before)
+    drop_buffer(&s.between)
+    drop_buffer(&s.record)
     drop_buffer(&s.after)
     drop_arena(&s.rows)
-    s.written = NULL
-    s.order = NULL
+    memset(s, 0, sizeof(SnapshotWriter))
 
 
 cdef void write_row(const Table *t, SnapshotWriter *s, uint32_t ref) noexcept nogil:
@@ -402,25 +422,96 @@ cdef void write_names(const Table *t, SnapshotWriter *s, const Slots *slots, uin
             least -= 1
 
 
-cdef void write_slice(const Table *t, SnapshotWriter *s, uint32_t leases) noexcept nogil:
-    """Serialize about ``leases`` more leases, at roughly 150 ns each, and detach the snapshot after the last one."""
-    cdef uint32_t until = s.count + leases
+cdef void collect_record(const Table *t, SnapshotWriter *s, const Slot *slot) noexcept nogil:
+    """Add a record to a snapshot, unless the scan has passed it or it was written after the snapshot started."""
+    cdef const Record *record = record_at(&t.arena, slot.ref)
+    if slot.hash < s.keys_reached or record.version >= s.next_token:
+        return
+    add_atomically(&record.content.owners, 1)
+    s.records[s.collected] = record[0]
+    s.record_order[s.collected].number = record.version
+    s.record_order[s.collected].ref = s.collected
+    s.collected += 1
+
+
+cdef inline void keep_for_snapshots(Table *t, const Slot *slot) noexcept nogil:
+    """Add a record to all snapshots in progress. Must be called exactly when it gets a new version or is removed."""
+    cdef SnapshotWriter *s = t.writers
+    while s != NULL:
+        collect_record(t, s, slot)
+        s = s.next
+
+
+cdef void collect_keys(const Table *t, SnapshotWriter *s, const Slots *slots, uint64_t end) noexcept nogil:
+    """Collect the records in these slots whose key hash is at least ``keys_reached`` and less than ``end``."""
+    cdef uint32_t first
+    cdef uint32_t last
+    cdef uint32_t i
+    cdef const Slot *slot
+    if slots.at == NULL:
+        return
+    first = home_of(slots, <uint32_t>s.keys_reached)
+    last = home_of(slots, <uint32_t>(end - 1))
+    # In a small index, the last run of occupied slots can wrap around to ``first``, which must not be visited twice.
+    for i in range(first, first + slots.mask + 1):
+        slot = &slots.at[(i + SLOTS_AHEAD) & slots.mask]
+        if slot.ref:
+            prefetch(block(&t.arena, slot.ref))
+        slot = &slots.at[(i + SLOTS_AHEAD // 2) & slots.mask]
+        if slot.ref:
+            prefetch(record_at(&t.arena, slot.ref).content)
+        slot = &slots.at[i & slots.mask]
+        if slot.ref == 0 and i >= last:
+            return
+        if slot.ref and slot.hash < end:
+            collect_record(t, s, slot)
+
+
+cdef inline uint64_t step_end(const Index *index, uint64_t reached) noexcept nogil:
+    """Return the hash at which the next step of a scan ends."""
+    if index.now.at == NULL:
+        return ALL_HASHES
+    return min(reached + (<uint64_t>SLOTS_PER_STEP << index.now.shift), ALL_HASHES)
+
+
+cdef void write_slice(const Table *t, SnapshotWriter *s) noexcept nogil:
+    """Take about ``ROWS_PER_SLICE`` more leases or records, at roughly 150 ns each, and detach after the last one."""
+    cdef uint32_t until = s.count + s.collected + ROWS_PER_SLICE
     cdef uint64_t end
-    while s.link != NULL and s.count < until:
-        end = s.reached + (<uint64_t>SLOTS_PER_STEP << t.names.now.shift)
-        if t.names.now.at == NULL or end > ALL_HASHES:
-            end = ALL_HASHES
-        write_names(t, s, &t.names.now, end)
-        write_names(t, s, &t.names.old, end)
-        s.reached = end
-        if end == ALL_HASHES or s.no_memory:
+    while s.link != NULL and s.count + s.collected < until:
+        if s.reached < ALL_HASHES:
+            end = step_end(&t.names, s.reached)
+            write_names(t, s, &t.names.now, end)
+            write_names(t, s, &t.names.old, end)
+            s.reached = end
+        else:
+            end = step_end(&t.keys, s.keys_reached)
+            collect_keys(t, s, &t.keys.now, end)
+            collect_keys(t, s, &t.keys.old, end)
+            s.keys_reached = end
+        if s.keys_reached == ALL_HASHES or s.no_memory:
             detach_snapshot(s)
 
 
 cdef void finish_snapshots(Table *t) noexcept nogil:
     """Finish all snapshots in progress. Must be called before the table's contents are replaced."""
     while t.writers != NULL:
-        write_slice(t, t.writers, LEASES_MAX)
+        write_slice(t, t.writers)
+
+
+cdef void sort_and_measure(SnapshotWriter *s) noexcept nogil:
+    """Put the leases and records of a detached snapshot in order, and add everything but the leases to ``size``."""
+    cdef uint32_t i
+    s.order = sort_by_number(s.order, s.count)
+    s.record_order = sort_by_number(s.record_order, s.collected)
+    s.no_memory = s.order == NULL or s.record_order == NULL
+    s.size += s.before.size + s.between.size + s.after.size
+    for i in range(s.collected):
+        if i + ROWS_AHEAD < s.collected:
+            prefetch(s.records[i + ROWS_AHEAD].content)
+        s.record.size = 0
+        write_record(&s.record, &s.records[i])
+        s.size += s.record.size
 
 
 cdef inline uint8_t *append(uint8_t *to, const void *data, size_t size) noexcept nogil:
@@ -428,19 +519,39 @@ cdef inline uint8_t *append(uint8_t *to, const void *data, size_t size) noexcept
     return to + size
 
 
-cdef void next_part(SnapshotWriter *s) noexcept nogil:
-    """Advance to the next lease in token order, or to the data that follows the leases."""
+cdef void next_lease(SnapshotWriter *s, uint32_t i) noexcept nogil:
     cdef const uint8_t *row
-    if s.rows_read == s.count:
-        s.unread, s.unread_size = s.after.data, s.after.size
-        return
-    if s.rows_read + ROWS_AHEAD < s.count:
-        row = <const uint8_t *>block(&s.rows, s.order[s.rows_read + ROWS_AHEAD].ref)
+    if i + ROWS_AHEAD < s.count:
+        row = <const uint8_t *>block(&s.rows, s.order[i + ROWS_AHEAD].ref)
         prefetch(row)
         prefetch(row + 64)
-    row = <const uint8_t *>block(&s.rows, s.order[s.rows_read].ref)
+    row = <const uint8_t *>block(&s.rows, s.order[i].ref)
     s.unread, s.unread_size = row + sizeof(uint32_t), (<const uint32_t *>row)[0]
-    s.rows_read += 1
+
+
+cdef void next_record(SnapshotWriter *s, uint32_t i) noexcept nogil:
+    cdef Record *record = &s.records[s.record_order[i].ref]
+    if i + ROWS_AHEAD < s.collected:
+        prefetch(&s.records[s.record_order[i + ROWS_AHEAD].ref])
+        prefetch(s.records[s.record_order[i + ROWS_AHEAD // 2].ref].content)
+    s.record.size = 0
+    write_record(&s.record, record)
+    release_content(record.content)
+    record.content = NULL
+    s.unread, s.unread_size = s.record.data, s.record.size
+
+
+cdef void next_part(SnapshotWriter *s) noexcept nogil:
+    """Advance to the next part. After ``before`` come the leases, ``between``, the records and ``after``."""
+    if s.parts_read < s.count:
+        next_lease(s, s.parts_read)
+    elif s.parts_read == s.count:
+        s.unread, s.unread_size = s.between.data, s.between.size
+    elif s.parts_read <= s.count + s.collected:
+        next_record(s, s.parts_read - s.count - 1)
+    else:
+        s.unread, s.unread_size = s.after.data, s.after.size
+    s.parts_read += 1
 
 
 cdef void read_snapshot_bytes(SnapshotWriter *s, uint8_t *to, size_t size) noexcept nogil:
@@ -510,23 +621,24 @@ cdef class FrozenTable:
         can run. Raises MemoryError if out of memory, and ValueError if called twice.
         """
         cdef SnapshotWriter *s = &self.writer
-        if s.order == NULL or self.size:
+        if s.order == NULL or s.record_order == NULL or self.size:
             raise ValueError("a frozen table can be serialized only once")
         while s.link != NULL:
-            write_slice(&self.table.table, s, LEASES_PER_SLICE)
+            write_slice(&self.table.table, s)
             if s.link != NULL:
                 with nogil:
                     usleep(PAUSE_US)
         if not s.no_memory:
             with nogil:
-                s.order = sort_by_number(s.order, s.count)
-                s.no_memory = s.order == NULL
+                sort_and_measure(s)
         if s.no_memory:
             raise MemoryError("out of memory while creating a snapshot; the table is unchanged")
         if s.count != s.lease_count:
             raise AssertionError(f"the snapshot has {s.count} leases, expected {s.lease_count}")
+        if s.collected != s.record_count:
+            raise AssertionError(f"the snapshot has {s.collected} records, expected {s.record_count}")
         s.unread, s.unread_size = s.before.data, s.before.size
-        self.size, self.position = s.before.size + s.size + s.after.size, 0
+        self.size, self.position = s.size, 0
         return self
 
     def __len__(self):

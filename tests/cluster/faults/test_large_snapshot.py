@@ -23,8 +23,6 @@ BATCH_SIZE = 16
 STATE_BYTES = RECORDS * len(VALUE)
 BYTES_PER_S = 6e6
 TRANSFER_WITHIN_S = 120.0
-# The memory allowed on top of one copy of the snapshot, for chunks in flight and the growing log.
-MORE_MEMORY_BYTES = 200 << 20
 SERVED_WITHIN_S = 5.0
 
 pytestmark = [
@@ -91,7 +89,7 @@ def test_large_snapshot_resumes_after_the_link_breaks(tmp_path: Path) -> None:
         serve_until(lambda: status_of(away).applied_index >= written, "the follower has caught up")
         assert sent < 1.4 * STATE_BYTES, f"{sent} bytes were sent, so the transfer restarted instead of resuming"
         assert slowest_s < SERVED_WITHIN_S, f"others waited for {slowest_s:.2f} s"
-        assert memory - memory_before < STATE_BYTES + MORE_MEMORY_BYTES, f"{memory - memory_before} bytes more"
+        assert memory - memory_before < STATE_BYTES / 2, f"{memory - memory_before} bytes more"
         assert status_of(leader).term == term, "there must be no election"
     sys.stderr.write(
         f"{sent / 1e6:.0f} MB in {boot_clock() - begun:.1f} s, slowest grant {slowest_s:.2f} s, "

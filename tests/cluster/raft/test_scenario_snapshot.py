@@ -10,6 +10,7 @@ import pytest
 from tenure.cluster.raft import snapshots
 from tenure.cluster.raft.messages import PIECE, PIECE_ACK, decode
 from tenure.cluster.storage import StorageDamaged
+from tenure.cluster.storage import snapshots as snapshot_files
 from tenure.cluster.storage.journal import Journal
 from tests.cluster.raft.test_scenario_log import commit_and_check, rules
 from tests.simulation.raft.lab import World
@@ -116,7 +117,7 @@ def s05_transfer_is_broken_off(variant: Variant) -> World:
     w.heartbeat("A", "B")
     w.compact("A")
     w.link("A", "C")
-    while not w["C"].raft._receiver._arrived:
+    while not w["C"].raft._receiver.received:
         w.deliver("A", "C") if w.pending("A", "C") else w.tick("A")
         w.deliver_all("C", "A")
     w.isolate("C")
@@ -163,10 +164,10 @@ def test_snapshot_transfer_resumes_after_reconnect() -> None:
     w.heartbeat("A", "B")
     w.compact("A")
     w.link("A", "C")
-    while not w["C"].raft._receiver._arrived:
+    while not w["C"].raft._receiver.received:
         w.deliver("A", "C") if w.pending("A", "C") else w.tick("A")
         w.deliver_all("C", "A")
-    had = len(w["C"].raft._receiver._arrived)
+    had = w["C"].raft._receiver.received
     w.link("A", "C")
     w.deliver_all("A", "C")
     w.deliver_all("C", "A")
@@ -327,7 +328,7 @@ def test_oversized_snapshot_is_not_buffered(monkeypatch: pytest.MonkeyPatch) -> 
     w.compact("A")
     w.link("A", "C")
     w.heartbeat("A", "C", 5)
-    assert not w["C"].raft._receiver._arrived
+    assert not w["C"].raft._receiver.received
     assert commands(w["C"].machine) == []
 
 
@@ -380,6 +381,57 @@ def test_corrupted_outgoing_snapshot_stops_leader() -> None:
     drive = w["A"].drive
     name = next(name for name in drive.files() if name.startswith("snapshot-"))
     drive.set_file(name, drive.files()[name][:-1] + b"?")
+    w.work("A")
+    assert len(w["A"].fatal) == 1
+    assert name in w["A"].fatal[0]
+
+
+@pytest.fixture
+def first_block_sent(monkeypatch: pytest.MonkeyPatch) -> World:
+    """A group in which C has received one block of A's snapshot, and A is about to read the next."""
+    monkeypatch.setattr(snapshot_files, "BLOCK_BYTES", 7)
+    w = World("ABC", tail_bytes=0)
+    behind_a_snapshot(w)
+    w.work("A")
+    for _ in range(2):
+        w.deliver_all("A", "C")
+        w.deliver_all("C", "A")
+    assert w["C"].raft._receiver.received == 7
+    return w
+
+
+def snapshots_of(w: World, name: str) -> dict[str, bytes]:
+    return {file: data for file, data in w[name].drive.files().items() if file.startswith("snapshot-")}
+
+
+def test_file_is_kept_until_it_has_been_sent(first_block_sent: World) -> None:
+    w = first_block_sent
+    sent = snapshots_of(w, "A")
+    w.propose("A", "x1")
+    w.heartbeat("A", "B")
+    w.compact("A")
+    assert len(snapshots_of(w, "A")) == 2
+    w.heartbeat("A", "BC", 8)
+    assert commands(w["C"].machine) == ["x0", "x1"]
+    assert snapshots_of(w, "C") == sent
+    assert snapshots_of(w, "A").keys().isdisjoint(sent)
+
+
+def test_transfer_continues_after_a_block_could_not_be_read(
+    first_block_sent: World, caplog: pytest.LogCaptureFixture
+) -> None:
+    w, drive = first_block_sent, first_block_sent["A"].drive
+    drive.faults = {drive.calls + 1: OSError(24, "Too many open files")}
+    w.work("A")
+    assert "raft.snapshot_read_failed" in caplog.text
+    w.heartbeat("A", "BC", 8)
+    assert commands(w["C"].machine) == ["x0"]
+
+
+def test_block_that_is_corrupted_during_a_transfer_stops_leader(first_block_sent: World) -> None:
+    w = first_block_sent
+    ((name, data),) = snapshots_of(w, "A").items()
+    w["A"].drive.set_file(name, data[:-1] + bytes([data[-1] ^ 1]))
     w.work("A")
     assert len(w["A"].fatal) == 1
     assert name in w["A"].fatal[0]

@@ -105,7 +105,7 @@ def half_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> World:
     w.heartbeat("A", "B")
     w.compact("A")
     w.link("A", "C")
-    while not w["C"].raft._receiver._arrived:
+    while not w["C"].raft._receiver.received:
         w.deliver("A", "C") if w.pending("A", "C") else w.tick("A")
         w.deliver_all("C", "A")
     w.heartbeat("A", "B", 1)
@@ -133,7 +133,7 @@ def test_follower_frees_partial_snapshot_when_entries_arrive(monkeypatch: pytest
     w.elect("B", "C")
     w.heartbeat("B", "C")
     assert w["C"].machine.commands == w["B"].machine.commands
-    assert not w["C"].raft._receiver._arrived
+    assert not w["C"].raft._receiver.received
 
 
 def test_received_chunks_are_not_resent_to_high_latency_follower(
@@ -148,7 +148,7 @@ def test_received_chunks_are_not_resent_to_high_latency_follower(
     monkeypatch.setattr(snapshots, "PIECE_BYTES", 2)
     monkeypatch.setattr(snapshots, "PIECES_IN_FLIGHT_MAX", 3)
     w.link("A", "C")
-    had = len(w["C"].raft._receiver._arrived)
+    had = w["C"].raft._receiver.received
     w.tick("A")
     assert [(message[0], message[8]) for message in w.pending("A", "C")] == [(PIECE, 0), (PIECE, 0)], (
         "the leader queried the offset twice"

@@ -24,6 +24,7 @@ from tenure.cluster.server.backups import Backups
 from tenure.core.errors import Unavailable, UsageError
 from tenure.core.limits import METADATA_MAX_BYTES
 from tenure.core.runtime.io_thread import IoThread
+from tests.cluster.server.test_cluster_id import restore
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick
@@ -230,7 +231,7 @@ async def _begin(server: Any, state: bytes) -> None:
     """Restart the server from this state, as a restored node does."""
     term = server.log.term + 1
     server.role_changed(False, term, None)
-    server.restore(state)
+    restore(server, state)
     server.log.term = term
     server.role_changed(True, term, "local")
     for _ in range(20):

@@ -23,6 +23,12 @@ class Recorded(LocalLog):
         return super().propose(command)
 
 
+def restore(server: Server, state: bytes) -> None:
+    loader = server.loader(len(state))
+    loader.feed(state)
+    server.restore(loader)
+
+
 def server_of(env: RealEnv, commands: list[bytes], reported_ids: list[bytes]) -> Server:
     server = Server(env, new_cluster_id=lambda: b"the cluster's id", peers_wall_s=env.wall)
     server.on_cluster_id = reported_ids.append
@@ -43,8 +49,8 @@ def test_each_node_learns_cluster_id_exactly_once() -> None:
                 await asyncio.sleep(0)
             for index, command in enumerate(tuple(commands), 1):
                 follower.apply(index, 1, command)
-            newcomer.restore(leader.freeze()()[:])
-            newcomer.restore(leader.freeze()()[:])
+            restore(newcomer, leader.freeze()()[:])
+            restore(newcomer, leader.freeze()()[:])
             assert reported_ids == ([b"the cluster's id"],) * 3
         finally:
             for server in (leader, follower, newcomer):

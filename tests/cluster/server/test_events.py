@@ -19,6 +19,7 @@ from tenure.cluster.server import server as server_module
 from tenure.cluster.server import watch_handler as watches_module
 from tenure.cluster.server.events import BATCH_COST_BYTES, SCAN_MAX, EventHistory
 from tenure.cluster.server.watch_handler import WatchHandler
+from tests.cluster.server.test_cluster_id import restore
 from tests.cluster.server.test_hostile_requests import RawClient, acquire
 from tests.cluster.server.test_retries import run_on_node, turns
 
@@ -358,7 +359,7 @@ def test_snapshot_restore_is_reported_as_gap() -> None:
         last = (await raw.ask(watch(None)))[2]
         await raw.ask(acquire(b"h" * 16))
         await raw.ask(acquire(b"h" * 16, name=b"other"))
-        node.server.restore(node.server.table.snapshot())
+        restore(node.server, node.server.table.snapshot())
         assert await raw.ask(watch(last)) == [Status.OK, last + 3, last + 2, []]
         # A watcher that had seen every event gets no gap.
         (rid,) = raw.send(watch(last + 2))

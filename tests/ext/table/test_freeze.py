@@ -6,19 +6,32 @@ The random tests take the expected bytes from the model, because ``LeaseTable.sn
 from __future__ import annotations
 
 import copy
+import itertools
 import random
 import threading
 import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from tenure.cluster._table import FrozenTable, LeaseTable
-from tests.ext.table.encoding import batch
+from tests.ext.table.encoding import batch, decode, pack
 from tests.ext.table.model import Model
 from tests.ext.table.random_scripts import BatchGenerator, TableComparison, run_script
 from tests.ext.table.table_client import EPOCH, acquire, release
+from tests.ext.table.test_records import delete, put
 
 pytestmark = pytest.mark.quick
+
+
+def with_records(count: int, seed: int = 0) -> LeaseTable:
+    table = LeaseTable(seed=seed, writes_max=10)
+    table.apply(batch([EPOCH], 0, 1))
+    for start in range(0, count, 1_000):
+        numbers = range(start, min(start + 1_000, count))
+        table.apply(batch([put(b"key-%d" % number, b"v" * (number % 300), number + 1) for number in numbers], 0, 1))
+    return table
 
 
 def filled(count: int) -> LeaseTable:
@@ -84,11 +97,45 @@ def test_frozen_tables_survive_random_scripts(seed: int) -> None:
                 assert frozen()[:] == expected
 
 
-def test_freeze_time_is_independent_of_table_size() -> None:
+@pytest.mark.shows("I6")
+def test_records_that_change_during_serialization_keep_their_frozen_state() -> None:
+    # The index is about to grow, so the new keys also start a resize.
+    count, rng = 26_000, random.Random(1)
+    table, ids = with_records(count), itertools.count(count + 1)
+    state = decode(table.snapshot())[0]
+    state[11] = [[b"key-%d" % number, b"", number + 1, 0, b"v" * (number % 300)] for number in range(count)]
+
+    def change_some() -> None:
+        keys = [b"key-%d" % rng.randrange(2 * count) for _ in range(100)]
+        changes = [put(key, b"new", next(ids)) if rng.randrange(3) else delete(key, next(ids)) for key in keys]
+        table.apply(batch(changes, 0, 1))
+
+    frozen, rounds = table.freeze(), 0
+    with ThreadPoolExecutor(1) as pool:
+        serializing = pool.submit(frozen)
+        while not serializing.done():
+            change_some()
+            rounds += 1
+    pieces = []
+    for at in range(0, len(frozen), 50_000):
+        change_some()
+        pieces.append(frozen[at : at + 50_000])
+    assert rounds > 0
+    assert b"".join(pieces) == pack(state)
+
+
+def test_each_record_of_a_nearly_full_small_index_is_serialized_once() -> None:
+    """With some seeds, a run of occupied slots wraps around the end of the index."""
+    expected = with_records(52).snapshot()
+    assert all(with_records(52, seed).snapshot() == expected for seed in range(300))
+
+
+@pytest.mark.parametrize("fill", [filled, with_records])
+def test_freeze_time_is_independent_of_table_size(fill: Callable[[int], LeaseTable]) -> None:
     """Freezing a table of five million leases used to take 0.5 s."""
 
     def ms_to_freeze(count: int) -> float:
-        table, took = filled(count), []
+        table, took = fill(count), []
         for _ in range(5):
             began = time.process_time_ns()
             frozen = table.freeze()

@@ -10,7 +10,7 @@ import pytest
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.protocol import limits
 from tenure.cluster.protocol.limits import FORMAT_LEVEL
-from tenure.core.limits import LEASE_MAX_MS, TOKEN_MAX
+from tenure.core.limits import LEASE_MAX_MS, RECORD_VALUE_MAX_BYTES, TOKEN_MAX
 from tests.ext.table.encoding import batch, decode, pack, pack_random_width
 from tests.ext.table.invariants import State, check_state
 from tests.ext.table.model import Model
@@ -223,6 +223,46 @@ def test_expired_leases_are_exempt_from_holder_checks() -> None:
     lease = [ident(1), b"job", 0, 1, 0, 1_000, 1_000, 0, 2, 0, 0, b"", b""]
     state[9] = [lease, [*lease[:2], 1, 2, *lease[4:]]]
     assert restored(state).lease_count == 2
+
+
+def a_large_state() -> list[Any]:
+    """Return a state with many elements in each list, including the largest possible record and roster."""
+    state = a_rich_state()
+    state[4] = 100_000
+    state[11] = [[b"k%d" % n, b"", 100 + n, 0, bytes(n if n % 100 else RECORD_VALUE_MAX_BYTES)] for n in range(500)]
+    state[12] = [[ident(n), n, 0] for n in range(1, 5_000)]
+    info, count = bytes(limits.CANDIDATE_INFO_MAX_BYTES), limits.CANDIDATES_PER_NAME_MAX
+    candidates = [[b"%0255d" % n, n + 1, 5_000, 0, None, None, 0, 0, info] for n in range(count)]
+    state[13] = [[b"roster%d" % n, 2_000 + n, 0, None, candidates] for n in range(2)]
+    return state
+
+
+@pytest.mark.parametrize("piece_bytes", [9_973, 1 << 20])
+@pytest.mark.shows("I6")
+def test_snapshot_is_loaded_in_pieces_while_the_table_keeps_its_state(piece_bytes: int) -> None:
+    data, table = pack(a_large_state()), restored(a_rich_state())
+    loader = table.loader(len(data))
+    for at in range(0, len(data), piece_bytes):
+        with pytest.raises(ValueError, match="not a snapshot"):
+            table.install(loader)
+        loader.feed(data[at : at + piece_bytes])
+    assert table.snapshot() == pack(a_rich_state())
+    table.install(loader)
+    loader.discard()
+    assert table.snapshot() == data
+
+
+def test_loader_cannot_be_installed_twice_or_after_it_was_discarded_or_overfed() -> None:
+    data, table = pack(a_rich_state()), LeaseTable()
+    installed, discarded, overfed = loaders = [table.loader(len(data)) for _ in range(3)]
+    for loader in loaders:
+        loader.feed(data)
+    table.install(installed)
+    discarded.discard()
+    overfed.feed(b"\0")
+    for loader in loaders:
+        with pytest.raises(ValueError, match="not a snapshot"):
+            table.install(loader)
 
 
 def test_failed_restore_leaves_state_unchanged() -> None:

@@ -32,7 +32,7 @@ def _receives(leader: SimNode, node: SimNode) -> bool:
     if not (leader.up and node.up and leader.raft.is_leader):
         return False
     under_way = any(peer.id.startswith(node.name + ":") and peer.transfer for peer in leader.raft._members.followers)
-    return under_way and bool(node.raft._receiver._arrived)
+    return under_way and bool(node.raft._receiver.received)
 
 
 async def _interrupt(world: World, count: Count, leader: SimNode, node: SimNode) -> None:

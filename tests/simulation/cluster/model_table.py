@@ -10,6 +10,7 @@ from unittest.mock import patch
 from tenure.cluster.server import context
 from tests.ext.table import model_views
 from tests.ext.table.model import Model
+from tests.simulation.raft.checks import BufferingLoader
 
 
 class ModelTable(Model):
@@ -23,6 +24,12 @@ class ModelTable(Model):
     def freeze(self) -> Callable[[], bytes]:
         state = self.snapshot()
         return lambda: state
+
+    def loader(self, size: int) -> BufferingLoader:
+        return BufferingLoader()
+
+    def install(self, loader: BufferingLoader) -> None:
+        self.restore(loader.data)
 
     @property
     def time_ms(self) -> int:

@@ -93,9 +93,9 @@ class SimNode:
             self._see(lambda: self.world.observer.applied(self.name, life, index, term, command))
             apply(index, term, command)
 
-        def restored(state: bytes) -> None:
+        def restored(loader: Any) -> None:
             before = server.table.time_ms, server.table.epoch
-            restore(state)
+            restore(loader)
             self.world.observer.has_state(self.name)
             if (server.table.time_ms, server.table.epoch) < before:
                 self.world.fail(Violation(f"{self.name}: a snapshot rolled its state back from {before} (I3)"))

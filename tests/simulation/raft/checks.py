@@ -165,6 +165,19 @@ def _has(log: Any, index: int, term: int, command: bytes) -> bool:
     return index <= last and (index <= first or (log[index - first][0], log[index - first][2]) == (command, term))
 
 
+class BufferingLoader:
+    """A ``ports.StateLoader`` that only collects the pieces."""
+
+    def __init__(self) -> None:
+        self.data = b""
+
+    def feed(self, data: bytes) -> None:
+        self.data += data
+
+    def discard(self) -> None:
+        self.data = b""
+
+
 class ListMachine:
     """A ``ports.StateMachine`` whose state is the list of applied commands.
 
@@ -202,11 +215,14 @@ class ListMachine:
         state = pack(self.commands)
         return lambda: state
 
-    def restore(self, state: bytes) -> None:
+    def loader(self, size: int) -> BufferingLoader:
+        return BufferingLoader()
+
+    def restore(self, loader: BufferingLoader) -> None:
         if self.fails:
             self.fails, self.failed = False, True
             raise ValueError("cannot be read now")
-        commands = unpack(state)
+        commands = unpack(loader.data)
         if type(commands) is not list or any(type(command) is not bytes for command in commands):
             raise ValueError("not a list of commands")
         self._checker.restores += 1

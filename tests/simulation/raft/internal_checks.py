@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import zlib
 from typing import TYPE_CHECKING, Any
 
 from tenure.cluster.raft.elections import Elections
-from tenure.cluster.raft.formats import decode_member_list
+from tenure.cluster.raft.formats import SnapshotDecoder, decode_member_list
 from tenure.cluster.raft.members import Members
 from tenure.cluster.raft.node import TIMER_LATE_S, RaftNode
 from tenure.cluster.raft.progress import Peer
@@ -28,11 +27,11 @@ def watched(world: Simulation) -> Variant:
     """
 
     class Receiver(SnapshotReceiver):
-        def _install(self, peer: Peer, sent: float, identity: Identity, data: bytes) -> None:
-            if zlib.crc32(data) != identity.crc:
+        def _install(self, peer: Peer, sent: float, identity: Identity, decoder: SnapshotDecoder) -> None:
+            if decoder.crc != identity.crc:
                 name = self._runtime.node_id
                 world.damage("PiecesMixed", f"{name} received a snapshot of {identity.index} that was not sent")
-            super()._install(peer, sent, identity, data)
+            super()._install(peer, sent, identity, decoder)
 
         def _saved(self, identity: Identity, *args: Any) -> None:
             journal, name = self._runtime.journal, self._runtime.node_id

@@ -16,7 +16,7 @@ from unittest.mock import patch
 from tenure.cluster.raft import node, snapshots
 from tenure.cluster.raft.elections import Elections
 from tenure.cluster.raft.follower import FollowerLog
-from tenure.cluster.raft.formats import MemberList, decode_snapshot
+from tenure.cluster.raft.formats import MemberList, SnapshotDecoder
 from tenure.cluster.raft.leader import Replication
 from tenure.cluster.raft.member_changes import MemberChanges
 from tenure.cluster.raft.members import Members
@@ -119,16 +119,17 @@ def clears_log(self: SnapshotReceiver, index: int, term: int) -> None:
     self._runtime.journal.reset([(b"", index, term)])
 
 
-def takes_every_piece(self: SnapshotReceiver, identity: Identity, offset: int, data: bytes) -> None:
-    """Append every chunk to the buffer, without checking its snapshot or offset."""
-    self._arrived += data
+def takes_every_piece(self: SnapshotReceiver, identity: Identity, offset: int, data: bytes) -> SnapshotDecoder:
+    """Load every chunk, without checking its snapshot or offset."""
+    self._decoder = self._decoder or SnapshotDecoder(self._runtime.machine, identity.size)
+    self._decoder.feed(data)
+    return self._decoder
 
 
-def swallows_bad_snapshots(self: SnapshotReceiver, identity: Identity, data: bytes) -> bool:
+def swallows_bad_snapshots(self: SnapshotReceiver, identity: Identity, decoder: SnapshotDecoder) -> bool:
     """Log the error and acknowledge a snapshot that cannot be loaded."""
     try:
-        content = decode_snapshot(data)
-        self._runtime.machine.restore(content.state)
+        content = decoder.restore()
         self._members.from_snapshot = MemberList(content.index, tuple(content.members))
     except ValueError as error:
         logger.warning("failed to load full dump: %s", error)
@@ -141,8 +142,10 @@ def starts_empty(runtime: Runtime) -> tuple[int, None]:
     if newest is None:
         return 1, None
     index, term, data = newest
+    decoder = SnapshotDecoder(runtime.machine, len(data))
+    decoder.feed(data)
     try:
-        runtime.machine.restore(decode_snapshot(data).state)
+        decoder.restore()
     except ValueError as error:
         logger.warning("failed to load full dump: %s", error)
     if not len(journal) or journal[0][1] != index:
