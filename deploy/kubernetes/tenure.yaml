@@ -89,7 +89,7 @@ spec:
           resources:
             requests: {cpu: 100m, memory: 256Mi}
             # All nodes hold the same data, so a limit that is too low would get all of them OOM-killed.
-            limits: {memory: 1Gi}
+            limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -106,4 +106,4 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          requests: {storage: 1Gi}
+          requests: {storage: 2Gi}

@@ -48,8 +48,8 @@ def test_a_healthy_group_has_no_findings() -> None:
         ({"clock_ahead_s": 90.0}, "warning", "10.0.0.3:7101 is 90.0 s ahead"),
         ({"descriptors_max": 1024}, "notice", "limited to 1024 file descriptors"),
         ({"memory_bytes": 128 << 20}, "warning", "has 128 MiB of memory"),
-        ({"records": 650_000}, "warning", "records use 62% of the available space"),
-        ({"record_bytes": 60 << 20}, "warning", "records use 94% of the available space"),
+        ({"records": 2_600_000}, "warning", "records use 62% of the available space"),
+        ({"record_bytes": 240 << 20}, "warning", "records use 94% of the available space"),
         ({"tls": False}, "warning", "without TLS"),
     ],
 )

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.cluster.protocol.limits import RECORDS_MAX_BYTES
+from tenure.cluster._table import TABLE_LIMITS
+from tenure.cluster.client import rows
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
 from tenure.jobs import Job, capacity, sweep
 from tenure.jobs.storage import JobStorage, keys
@@ -30,6 +31,15 @@ from tests.jobs.support_jobs import (
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick
+
+RECORDS_MAX_BYTES = 64 << 20
+
+
+@pytest.fixture(autouse=True)
+def small_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lower the group's capacity, so that it is filled quickly."""
+    monkeypatch.setitem(TABLE_LIMITS, "records_bytes_max", RECORDS_MAX_BYTES)
+    monkeypatch.setattr(rows, "RECORDS_MAX_BYTES", RECORDS_MAX_BYTES)
 
 
 @pytest.fixture

@@ -132,8 +132,6 @@ def test_rows_read_for_a_new_run_do_not_grow_with_failed_delayed_and_finished_ru
             return rows.get(timeout=20)
 
     if "://" not in target:
-        # About 89,000 such runs fill the 64 MiB of a Raft group, and ``submit`` is refused at 70 % of that.
-        count = min(count, 50_000)
         # In a nearly full group, a worker also archives finished runs. Disable that, because it reads them all and is
         # unrelated to finding a run.
         monkeypatch.setattr("tenure.jobs.sweep.EARLY_SWEEP_THRESHOLD", 1.0)
