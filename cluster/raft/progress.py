@@ -10,7 +10,7 @@ from math import inf
 from tenure.cluster._peer import PeerFields, SendingClockFields
 from tenure.cluster.platform.ports import Hello
 from tenure.cluster.raft.pysyncobj_engine import Member
-from tenure.cluster.storage.snapshots import Block, StoredSnapshot
+from tenure.cluster.storage.snapshots import SnapshotBlock, StoredSnapshot
 
 
 @dataclass(slots=True)
@@ -19,7 +19,7 @@ class Outgoing:
 
     stored: StoredSnapshot
     crc: int
-    first: Block
+    first: SnapshotBlock
 
     @property
     def index(self) -> int:
@@ -38,7 +38,7 @@ class Transfer:
     """
 
     snapshot: Outgoing
-    block: Block
+    block: SnapshotBlock
     reading: bool = False
     sent: int = 0
     had: int = 0

@@ -23,7 +23,7 @@ from tenure.cluster.raft.pysyncobj_engine import LEADER, PysyncobjEngine
 from tenure.cluster.raft.raft_log import RaftLog
 from tenure.cluster.raft.runtime import Runtime
 from tenure.cluster.storage import INDEX, TERM, Journal, StorageDamaged
-from tenure.cluster.storage.snapshots import Block, Done
+from tenure.cluster.storage.snapshots import Done, SnapshotBlock
 from tenure.core.runtime import logs
 
 logger = logs.Logger(__name__)
@@ -253,13 +253,15 @@ class SnapshotSender:
             return
         transfer.reading = True
         offset = transfer.sent
-        read: list[Block] = []
+        read: list[SnapshotBlock] = []
         self._runtime.env.on_work_thread(
             lambda: read.append(transfer.snapshot.stored.block_at(offset)),
             partial(self._runtime.guard, self._block_read, peer, transfer, read),
         )
 
-    def _block_read(self, peer: Peer, transfer: Transfer, read: list[Block], error: BaseException | None) -> None:
+    def _block_read(
+        self, peer: Peer, transfer: Transfer, read: list[SnapshotBlock], error: BaseException | None
+    ) -> None:
         if peer.transfer is not transfer:
             return
         if error is not None:

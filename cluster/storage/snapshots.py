@@ -41,7 +41,7 @@ Snapshot = tuple[int, int, bytes]
 """``(index, term, data)``: the state after applying the entry with that index and term."""
 
 
-class Block(NamedTuple):
+class SnapshotBlock(NamedTuple):
     """A part of a snapshot, and its offset in the snapshot."""
 
     start: int
@@ -82,7 +82,7 @@ class SnapshotFile:
         if found != expected:
             raise StorageDamaged(path, min(found, expected), f"the file has {found} bytes, expected {expected}")
 
-    def block_at(self, offset: int) -> Block:
+    def block_at(self, offset: int) -> SnapshotBlock:
         """Return the block that contains this offset of the snapshot."""
         number = offset // self._block_bytes
         start = number * self._block_bytes
@@ -92,9 +92,9 @@ class SnapshotFile:
         data = raw[:size]
         if raw[size:] != _CRC.pack(zlib.crc32(data, self._seed + number & 0xFFFF_FFFF)):
             raise StorageDamaged(self._path, position, f"checksum mismatch in block {number}")
-        return Block(start, data)
+        return SnapshotBlock(start, data)
 
-    def blocks(self) -> Iterator[Block]:
+    def blocks(self) -> Iterator[SnapshotBlock]:
         return map(self.block_at, range(0, self.size, self._block_bytes))
 
     def verify(self) -> None:
@@ -113,10 +113,10 @@ class SnapshotInMemory:
         self.index, self.term, self._data = snapshot
         self.size = len(self._data)
 
-    def block_at(self, offset: int) -> Block:
-        return Block(0, self._data)
+    def block_at(self, offset: int) -> SnapshotBlock:
+        return SnapshotBlock(0, self._data)
 
-    def blocks(self) -> Iterator[Block]:
+    def blocks(self) -> Iterator[SnapshotBlock]:
         yield self.block_at(0)
 
 
@@ -197,7 +197,7 @@ class FileSnapshots:
     def latest(self) -> Snapshot | None:
         """Read the whole newest snapshot into memory, and verify it. May raise StorageDamaged or OSError."""
         file = self.open_latest()
-        return file and file.read()
+        return file.read() if file else None
 
     def open_latest(self) -> SnapshotFile | None:
         """Return the newest snapshot, to be read block by block. May raise StorageDamaged or OSError."""
