@@ -37,7 +37,7 @@ def read_directory(disk: Disk, directory: str) -> StoppedNodeData:
     with guarded(directory):
         found = read_files(disk)
         check_files(found)
-        snapshot = found.snapshot and found.snapshot.read()
+        snapshot = found.snapshot.read() if found.snapshot else None
     if found.state is None or not found.state.joined:
         text = f"data directory {directory!r} does not belong to a node that has joined a Raft group"
         raise UsageError(text, "pass the data directory of a node that was a member of the group")

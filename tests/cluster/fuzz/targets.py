@@ -26,6 +26,7 @@ from tenure.cluster.storage.replay import Segment, replay
 from tenure.core.errors import UsageError
 from tests.cluster.fuzz.fuzzer import Target
 from tests.cluster.storage.test_damage import segments_of, written
+from tests.cluster.storage.test_snapshots import decode
 from tests.ext.table.encoding import batch
 from tests.ext.table.random_scripts import BatchGenerator, TableComparison, run_script
 from tests.ext.wire.frames import EPOCH, request
@@ -310,7 +311,7 @@ def _fix_snapshot(data: bytes) -> bytes:
 
 def _read_snapshot(data: bytes) -> object:
     try:
-        index, _, state = snapshots.decode(SNAPSHOT, data)
+        index, _, state = decode(SNAPSHOT, data)
     except StorageDamaged as error:
         return str(error)[:60]
     assert index == 7
