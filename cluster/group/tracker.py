@@ -38,7 +38,7 @@ LOOK_AGAIN_S: Final = 5.0
 SAMPLE: Final = 3
 """How many replicas one look asks, so that its cost does not grow with the group."""
 ASK_ALL_UP_TO: Final = 16
-"""A replica without a group asks a sample first if discovery lists more addresses than this."""
+"""A replica without a group asks growing samples first if discovery lists more addresses than this."""
 REMEMBERED_MAX: Final = 1024
 OFFER_S: Final = 0.5
 OFFER_SOON_S: Final = 0.05
@@ -218,8 +218,12 @@ class Tracker:
 
     async def _look_for_group(self, listed: list[str], lookup_problem: str) -> None:
         replica = self._replica
-        survey = await self._survey(listed, self._sample(listed)) if len(listed) > ASK_ALL_UP_TO else None
-        if survey is None or not survey.led:
+        survey, count = Survey(listed, {}, {}), SAMPLE
+        while not survey.led and len(listed) > max(count, ASK_ALL_UP_TO):
+            # When many replicas start together, few of them know the group yet.
+            survey = await self._survey(listed, self._env.random.sample(listed, count), until_led=True)
+            count *= 2
+        if not survey.led:
             survey = await self._survey(listed, [*listed, *self._seen], until_led=True)
             if self._seen.keys() & survey.errors.keys() and not survey.led:
                 # A founder restarts its node when it commits to an attempt, which must not make the others start over.
@@ -229,11 +233,13 @@ class Tracker:
             return
         self._seen = dict.fromkeys([*survey.reports, *self._seen][:REMEMBERED_MAX])
         decision = forming.decide(replica.report(), survey)
-        if lookup_problem and decision.adopt is None and not decision.resumes:
+        if lookup_problem and decision.adopt is None and not decision.formed:
             decision = Decision(waiting=self._discovery_error(lookup_problem))
         self._wait(decision.waiting)
         if decision.adopt is not None:
             replica.adopt(decision.adopt)
+        elif decision.formed:
+            replica.finish_forming(dict(decision.formed))
         elif replica.founders:
             self._continue_attempt(decision)
         else:
@@ -246,7 +252,7 @@ class Tracker:
             self._agreed_since = None
             return
         self._agreed_since = now if self._agreed_since is None else self._agreed_since
-        if replica.address in decision.founders and (decision.resumes or now - self._agreed_since >= FORM_AFTER_S):
+        if replica.address in decision.founders and now - self._agreed_since >= FORM_AFTER_S:
             logger.info("replica.forming node=%s founders=%s", replica.address, ",".join(decision.founders))
             self._agreed_since = self._disagreed_since = None
             replica.try_to_form(decision.founders)
