@@ -1,0 +1,109 @@
+"""The application as a service: its settings, its certificate, and a client outside the replicas."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import sys
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+
+import tenure
+from bench.year import application
+from bench.year.application import HTTP_PORT, LEASE_S, RAFT_PORT
+from bench.year.datacenter import NAME, Machine
+from bench.year.deployment import REQUEST_TIMEOUT_S, Deployment, View, request
+from bench.year.ledger import Ledger
+from tenure.cluster import Tls
+from tests.support.certificates import Authority
+
+DISCOVER = f"{NAME}:{RAFT_PORT}"
+ZONES = 3
+CERTIFICATE_LIFETIME = timedelta(days=90)
+
+
+class Shop:
+    """All replicas share one certificate. They have no admin secret, so no operator command could be run."""
+
+    def __init__(self, directory: Path, replace_after_s: float) -> None:
+        self.replace_after_s = replace_after_s
+        self.ledger = Ledger(directory / "ledger")
+        self._authority = Authority(directory)
+        self._tls = Tls(str(directory / "tls.crt"), str(directory / "tls.key"), str(self._authority.ca))
+        self.issue_certificate()
+        self._secrets = {role: secrets.token_hex(32) for role in ("peer", "client")}
+        self.client = tenure.connect(
+            discover=DISCOVER,
+            secret={"client": self._secrets["client"]},
+            tls=self._authority.issue("client", ends_in=CERTIFICATE_LIFETIME),
+            timeout=REQUEST_TIMEOUT_S,
+            wait=False,
+        )
+
+    def issue_certificate(self, lifetime: timedelta = CERTIFICATE_LIFETIME) -> None:
+        """Replace the replicas' certificate, and then its key."""
+        new = self._authority.issue("next", NAME, ends_in=lifetime)
+        os.replace(new.cert, self._tls.cert)
+        os.replace(new.key, self._tls.key)
+
+    def boot(self, machine: Machine) -> None:
+        settings = {
+            "DISCOVER": DISCOVER,
+            "PEER_SECRET": self._secrets["peer"],
+            "CLIENT_SECRET": self._secrets["client"],
+            "CERT": self._tls.cert,
+            "KEY": self._tls.key,
+            "CA": self._tls.ca,
+            "DATA": machine.mount_point / "tenure",
+            "REPLACE_AFTER": self.replace_after_s,
+            "ZONE": f"zone-{machine.number % ZONES}",
+            "LEDGER": self.ledger.file,
+        }
+        machine.boot(
+            [sys.executable, "-m", "gunicorn", "--config", f"python:{application.__name__}"],
+            # gunicorn keeps its control socket in the home directory.
+            {"HOME": str(machine.mount_point), **{f"SHOP_{name}": str(value) for name, value in settings.items()}},
+        )
+
+    def is_ready(self, machine: Machine) -> bool:
+        return request(machine, HTTP_PORT, "GET", "/ready") is not None
+
+    def cluster_ids(self, deployment: Deployment) -> set[str]:
+        """Ask every serving replica which group it uses."""
+        found: set[str] = set()
+
+        def answers(machine: Machine) -> bool:
+            if answer := request(machine, HTTP_PORT, "GET", "/cluster-id"):
+                found.add(answer)
+            return bool(answer)
+
+        for machine in deployment.serving:
+            deployment.center.wait(partial(answers, machine), f"{machine.name} reports its cluster id")
+        return found
+
+    def order(self, machine: Machine, number: int) -> bool:
+        """Place an order, and return whether it was confirmed."""
+        return request(machine, HTTP_PORT, "POST", f"/orders/{number}") is not None
+
+    def view(self) -> View | None:
+        try:
+            members = self.client.members.list()
+        except tenure.Unavailable:
+            return None
+        voters = {each.node_id.rpartition(":")[0]: each for each in members if each.role in ("leader", "follower")}
+        # A Raft leader that is removing itself is listed as leaving.
+        leader = next((address for address, each in voters.items() if each.role == "leader"), None)
+        missing = (address for address, each in voters.items() if not (each.connected and each.voter))
+        return None if leader is None else View(leader, frozenset(voters), frozenset(missing))
+
+    def grant(self, name: str) -> int | None:
+        with suppress(tenure.Unavailable, tenure.Indeterminate):
+            if lease := self.client.acquire(name, lease_time=LEASE_S):
+                lease.release()
+                return lease.token
+        return None
+
+    def close(self) -> None:
+        self.client.close(limit=0)
