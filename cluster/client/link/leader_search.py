@@ -159,7 +159,8 @@ class LeaderSearch:
 
         The client connects immediately to the address at which that node responded before, or else to the node id
         itself. With port mapping, the node id may not be reachable from this client. The other addresses are then tried
-        next, and take priority in later searches.
+        next, and in later searches that node id waits for its turn. An endpoint never waits, because discovery can list
+        a replica before it listens.
         """
         if not leader:
             # An election is in progress, and the connected node will announce the winner.
@@ -168,12 +169,10 @@ class LeaderSearch:
             self._schedule_next(now)
         else:
             address = next((address for address, node_id in self._node_at.items() if node_id == leader), leader)
-            others = [
-                other
-                for other in self._order
-                if other != address and (other in self._endpoints or other in self._members)
-            ]
-            self._order = [*others, address] if self._never_reached(address) else [address, *others]
+            wanted = {address, *self._endpoints, *self._members}
+            known = [each for each in self._order if each in wanted]
+            promising = address in self._endpoints or not self._never_reached(address)
+            self._order = list(dict.fromkeys([address, *known] if promising else [*known, address]))
             self._try_all(now)
         self._leader = leader
 

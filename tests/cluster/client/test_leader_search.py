@@ -107,6 +107,28 @@ def test_an_address_that_never_answered_is_not_tried_first_again() -> None:
     assert search.next(200.0, "", ()) in NODES
 
 
+def test_a_leader_that_was_listed_before_it_listened_is_tried_first() -> None:
+    search = new_search()
+    search.failed("c:1", "refused", None, 0.0, scouting=False)
+    search.begin(10.0)
+    search.reached("a:1", "a:1", "c:1", 10.0)
+    assert search.next(10.0, "a:1", ()) == "c:1"
+
+
+def test_a_leader_that_never_answered_gets_its_turn_while_the_hints_alternate() -> None:
+    search = new_search()
+    search.learn([*NODES, "d:1"])
+    search.failed("d:1", "refused", None, 0.0, scouting=False)
+    search.begin(10.0)
+    # The nodes b and c are cut off from the leader.
+    hints, tried = {"a:1": "d:1", "b:1": "", "c:1": ""}, []
+    for now in range(10, 30, 2):
+        tried.append(address := search.next(now, "", ()))
+        if address in hints:
+            search.reached(address, address, hints[address], now)
+    assert "d:1" in tried
+
+
 @pytest.mark.shows("G4", "H11")
 def test_backoff_grows_with_outage_and_has_jitter() -> None:
     made = [attempts(new_search(seed), 0.0, 600.0) for seed in range(50)]
