@@ -14,10 +14,11 @@ from bench.year.application import LEASE_S, WORKERS
 from bench.year.datacenter import Halted, children
 from bench.year.deployment import VOTERS
 from bench.year.trial import Trial
+from tenure.cluster.group.tracker import FORM_AFTER_S
 
 PEAK_REPLICAS = 12
 # Long enough for replicas that have never seen a group to form one.
-SPARES_ALONE_S = 8
+SPARES_ALONE_S = 3 * FORM_AFTER_S
 DNS_LAG_S = 3
 SHORT_CERTIFICATE = timedelta(seconds=8)
 BALLAST = bytes(1 << 16)
@@ -65,8 +66,10 @@ def reboot(trial: Trial) -> None:
     trial.add(VOTERS)
     voters = trial.settle()
     spares = [machine for machine in trial.serving if machine not in voters]
-    trial.terminate([*spares, *voters])
-    trial.await_stopped([*spares, *voters])
+    # The spares stop first, so that none of them receives a vote and data on the way down.
+    for machines in (spares, voters):
+        trial.terminate(machines)
+        trial.await_stopped(machines)
     for machine in spares:
         starts = trial.shop.ledger.read().starts[machine.name]
         trial.shop.boot(machine)
@@ -76,6 +79,18 @@ def reboot(trial: Trial) -> None:
         trial.shop.boot(machine)
     trial.await_ready(*spares, *voters)
     trial.terminate(spares)
+
+
+def restart_all(trial: Trial) -> None:
+    """SIGTERM to five replicas together, which then start together"""
+    trial.add(2)
+    machines = trial.serving
+    trial.terminate(machines)
+    trial.await_stopped(machines)
+    for machine in machines:
+        trial.shop.boot(machine)
+    trial.await_ready(*machines)
+    trial.terminate(machines[VOTERS:])
 
 
 def kill_leaders(trial: Trial) -> None:
@@ -169,6 +184,7 @@ EVENTS: dict[str, Callable[[Trial], None]] = {
         terminate_voters,
         recycle_workers,
         reboot,
+        restart_all,
         kill_leaders,
         partition,
         fill_disk,
