@@ -34,7 +34,6 @@ TOOLS = {
     "dnsmasq": "dnsmasq-base",
     "nft": "nftables",
     "ip": "iproute2",
-    "pgrep": "procps",
     "setpriv": "util-linux",
     "unshare": "util-linux",
 }
@@ -58,8 +57,8 @@ def missing_requirement() -> str | None:
 
 
 def children(pid: int) -> list[int]:
-    listed = subprocess.run(["pgrep", "--parent", str(pid)], capture_output=True, text=True, check=False)
-    return [int(word) for word in listed.stdout.split()]
+    """Return the processes that a process has started from its main thread."""
+    return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 
 class Dns:
