@@ -118,19 +118,23 @@ class Parser(argparse.ArgumentParser):
                     else switch_is_on(option.variable, environ=environ)
                 )
             elif option.required:
+                others = "".join(f", or pass {other.flag}" for other in self._alternatives(option) if other != option)
                 raise UsageError(
                     f"{option.flag} is required",
-                    f"pass {option.flag} {option.metavar} or set {option.variable}; '{self.prog} --help' shows an "
-                    "example",
+                    f"pass {option.flag} {option.metavar} or set {option.variable}{others}; '{self.prog} --help' shows "
+                    "an example",
                 )
             else:
                 value = option.default if option.read else False
             setattr(found, option.dest, value)
         return found
 
+    def _alternatives(self, option: Option) -> list[Option]:
+        return [other for other in self.options if option.choice and other.choice == option.choice]
+
     def _chosen(self, option: Option, typed: Sequence[Option], environ: Mapping[str, str]) -> Option:
         """Return the alternative to ``option`` that is in use, or else ``option`` itself."""
-        alternatives = [other for other in self.options if option.choice and other.choice == option.choice]
+        alternatives = self._alternatives(option)
         given = [other for other in alternatives if other in typed]
         if len(given) > 1:
             raise UsageError(f"{given[0].flag} and {given[1].flag} cannot be used together", "pass only one of them")

@@ -13,9 +13,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from tenure.cluster.client.admin.node_status import query_nodes
 
 import tenure
+from tenure.cli.group.access import census_of
+from tenure.cli.main import actions_of, make_parser
 from tenure.cluster import delay, shared_node
 from tenure.core.runtime.processes import can_monitor, find_running_descendant, origin_of
 from tests.cluster.group.support import WITHIN_S, Fleet
@@ -133,6 +134,8 @@ def test_node_beside_busy_threads_names_the_option(
             thread.start()
         try:
             eventually(lambda: "node_process=True" in caplog.text, WITHIN_S)
-            assert query_nodes([address])[address]["delay_ms"] > 0
+            parser = make_parser("status", actions_of("status")[""], "tenure")
+            options = parser.finish(parser.parse_args(["--connect", address, "--timeout", str(WITHIN_S)]))
+            assert census_of(options).answers[address]["delay_ms"] > 0
         finally:
             done.set()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -79,6 +80,9 @@ def test_servers_form_a_group_and_hand_over_their_votes_on_sigterm(project: Path
         def replicas(*, voter: bool) -> set[str]:
             return {member.node_id for member in client.members.list() if member.voter == voter and member.connected}
 
+        def is_only_spare(address: str) -> bool:
+            return replicas(voter=False) == {address}
+
         lines = {
             api: f"uvicorn api:app --port {api_port.partition(':')[2]}",
             django: f"TENURE_LISTEN={django} gunicorn wsgi --workers 2 --preload -b {web_port}",
@@ -91,7 +95,7 @@ def test_servers_form_a_group_and_hand_over_their_votes_on_sigterm(project: Path
         servers.start(f"TENURE_LISTEN={worker} python manage.py tenure work")
         spare = worker
         for address in (django, flask, api):
-            eventually(lambda spare=spare: replicas(voter=False) == {spare}, WITHIN_S, f"{spare} is a spare")
+            eventually(partial(is_only_spare, spare), WITHIN_S, f"{spare} is a spare")
             running[address].terminate()
             running[address].wait(WITHIN_S)
             assert replicas(voter=True) == set(addresses) - {address}

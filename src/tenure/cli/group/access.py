@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from tenure._coordinator import Coordinator
     from tenure.cluster.client.link.connector import TcpConnector
     from tenure.cluster.group.census import Census
+    from tenure.cluster.platform.env import RealEnv
     from tenure.core.runtime.io_thread import IoThread
 
 
@@ -29,7 +30,7 @@ def _connector(args: argparse.Namespace) -> TcpConnector:
 
 
 @contextmanager
-def direct_access(args: argparse.Namespace) -> Iterator[tuple[IoThread, TcpConnector, list[str]]]:
+def direct_access(args: argparse.Namespace) -> Iterator[tuple[IoThread[RealEnv], TcpConnector, list[str]]]:
     """Yield what is needed to ask single nodes, and the addresses that the options stand for."""
     from tenure.cluster.platform.env import RealEnv
     from tenure.core.runtime.io_thread import IoThread

@@ -31,7 +31,7 @@ def _show(args: argparse.Namespace, coordinator: Coordinator, done: str = "") ->
     for member in members:
         log = (None, None) if member.role == "spare" else (member.match_index, member.lag)
         rows.append((member.node_id, member.role, yes_no(member.voter), yes_no(member.connected), *log, member.zone))
-    head = ("member", "role", "votes", "connected", "match", "lag", "zone")
+    head: tuple[str, ...] = ("member", "role", "votes", "connected", "match", "lag", "zone")
     if not any(member.zone for member in members):
         head = head[:-1]
     emit(f"{done}\n\n" if done else "")
