@@ -21,7 +21,6 @@ from tenure.cluster.client.operations import Operation, nothing
 from tenure.cluster.client.record_watch import RecordFeed, RecordListing
 from tenure.cluster.client.renewal import Sessions
 from tenure.cluster.client.replies import Reply
-from tenure.cluster.client.rows import cluster_status
 from tenure.cluster.client.watch_requests import lease_events
 from tenure.cluster.client.witness import Witness
 from tenure.cluster.platform.env import RealEnv
@@ -93,7 +92,7 @@ class RaftBackend(Backend):
         role: ``"client"``, or ``"admin"`` to allow administrative operations.
 
     Attributes:
-        is_settled: returns whether the replica that this process belongs to has taken its place in the group.
+        is_settled: if this process belongs to a replica, a function that returns whether that has taken its place in the group.
 
     Raises:
         UsageError: ``timeout`` or ``node_id`` is invalid.
@@ -123,7 +122,7 @@ class RaftBackend(Backend):
             env = io.env
         shown = node_id if node_id is not None else default_node_id()
         self.promises = replace(PROMISES, store=store)
-        self.is_settled: Callable[[], bool] = lambda: True
+        self.is_settled: Callable[[], bool] | None = None
         self._id = env.entropy(16)
         dispatcher = self.dispatcher = Dispatcher(env, connector, Hello(role, shown[:NODE_ID_MAX_BYTES], self._id))
         held = _RaftLeases(dispatcher)
@@ -263,12 +262,11 @@ class RaftBackend(Backend):
     # Raft group administration.
 
     def ready(self, timeout_s: float) -> Call[bool]:
-        settled = self.is_settled
-
-        def read(reply: Reply) -> bool:
-            return cluster_status(reply).has_quorum and settled()
-
-        return self.request(Operation("ready", operations.STATUS.frame, read, anywhere=True), timeout_s)
+        if self.is_settled is None:
+            return self.request(operations.READY, timeout_s)
+        if not self.is_settled():
+            return self.request(operations.NOT_READY, timeout_s)
+        return self.request(operations.LEADER_READY, min(timeout_s, operations.ELECTION_WAIT_S))
 
     def status(self, timeout_s: float) -> Call[ClusterStatus]:
         return self.request(operations.STATUS, timeout_s)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, Generic, TypeVar
 
 from tenure.cluster.client import replies
@@ -79,6 +79,12 @@ class OperationRequest(CallerRequest):
             self.finish(None, replies.refusal(reply, self.about))
 
 
+class _FalseWithoutReply(OperationRequest):
+    def on_deadline(self, unknown: bool) -> float | None:
+        self.finish(False)
+        return None
+
+
 @dataclass(slots=True)
 class Operation(Generic[T]):
     """One operation with its validated arguments.
@@ -105,6 +111,11 @@ def nothing(reply: Reply) -> None:
 
 
 STATUS: Final = Operation("status", (int(Op.STATUS),), cluster_status, anywhere=True)
+READY: Final = Operation("ready", STATUS.frame, lambda reply: cluster_status(reply).has_quorum, anywhere=True)
+# A replica asks the leader, and waits out an election, so that it does not become unready because another one died.
+LEADER_READY: Final = replace(READY, anywhere=False, request=_FalseWithoutReply)
+ELECTION_WAIT_S: Final = 3.0
+NOT_READY: Final = replace(READY, read=lambda reply: False, request=_FalseWithoutReply)
 RECORDS_USED: Final = Operation("records_used", STATUS.frame, lambda reply: records_share(dict(reply[1])))
 MEMBERS: Final = Operation("members", (int(Op.REPLICAS),), member_infos)
 

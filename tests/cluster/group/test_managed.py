@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from concurrent import futures
+
 import pytest
 
 import tenure
@@ -52,8 +54,7 @@ def test_voter_waits_for_a_spare_if_a_running_replica_needs_it(fleet: Fleet, cap
     fleet.close(first)
     closing = fleet.pool.submit(fleet.close, second)
     eventually(lambda: f"node.draining node={second}" in caplog.text, WITHIN_S)
-    with pytest.raises(TimeoutError):
-        closing.exception(timeout=3)
+    assert not futures.wait([closing], timeout=3).done
     new = fleet.start()
     closing.result(WITHIN_S)
     assert fleet.voters() >= {third, new}
@@ -141,8 +142,8 @@ def test_last_of_several_closing_processes_hands_the_vote_over(fleet: Fleet) -> 
 
 
 def test_new_replica_is_not_ready_while_a_dead_voter_awaits_replacement(fleet: Fleet) -> None:
-    first, second, _ = fleet.form()
-    fleet.kill(first)
+    fleet.form()
+    fleet.kill(fleet.leader())
+    assert all(replica.ready() for replica in fleet.running.values())
     with pytest.raises(tenure.Unavailable, match="a voter is being replaced"):
-        fleet.start(ready_timeout=2)
-    assert fleet.running[second].ready()
+        fleet.start(ready_timeout=5)

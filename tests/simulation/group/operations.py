@@ -134,7 +134,9 @@ async def drain(world: World) -> None:
     await world.form(spares=0)
     await world.sleep(SETTLE_S)
     leader = world.leading_machine()
-    closing, *wiped = world.rng.sample([each for each in world.voters() if each is not leader], k=world.config.voters // 2 + 1)
+    closing, *wiped = world.rng.sample(
+        [each for each in world.voters() if each is not leader], k=world.config.voters // 2 + 1
+    )
     for machine in wiped:
         machine.crash()
         machine.wipe()
