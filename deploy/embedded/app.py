@@ -29,7 +29,7 @@ def refresh_prices(due):
 
 def is_ready():
     try:
-        return coordinator.ready(timeout=1)
+        return coordinator.ready(timeout=3)
     except tenure.CoordinationError:
         return False
 

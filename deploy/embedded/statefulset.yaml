@@ -53,7 +53,7 @@ spec:
           readinessProbe:
             httpGet: {path: /ready, port: http}
             periodSeconds: 2
-            timeoutSeconds: 2
+            timeoutSeconds: 5
           livenessProbe:
             httpGet: {path: /live, port: http}
             periodSeconds: 10
