@@ -34,7 +34,7 @@ class Survey(NamedTuple):
     led: Collection[bytes] = ()
 
 
-class Decision(NamedTuple):
+class FormingDecision(NamedTuple):
     """What to do next. Exactly one of the first four attributes is set.
 
     Attributes:
@@ -52,19 +52,19 @@ class Decision(NamedTuple):
     sees: bytes = b""
 
 
-def decide(me: Report, survey: Survey) -> Decision:
+def decide(me: Report, survey: Survey) -> FormingDecision:
     """Return the next step for the replica ``me``."""
     reports = list(survey.reports.values())
     if groups := current_groups(reports):
         return _choose_group(groups, survey.led)
     for report in reports:
         if (me.address, me.incarnation) in report.founders:
-            return Decision(formed=report.founders)
+            return FormingDecision(formed=report.founders)
     found = {report.incarnation: report for address, report in survey.reports.items() if address in survey.listed}
     sees = _digest(found.values())
     if waiting := _incomplete(me, survey, found) or _disagreement(me, reports, sees):
-        return Decision(waiting=waiting, sees=sees)
-    return Decision(founders=_founders(found.values(), me.wanted_voters), sees=sees)
+        return FormingDecision(waiting=waiting, sees=sees)
+    return FormingDecision(founders=_founders(found.values(), me.wanted_voters), sees=sees)
 
 
 def current_groups(reports: Collection[Report]) -> dict[bytes, Report]:
@@ -73,13 +73,13 @@ def current_groups(reports: Collection[Report]) -> dict[bytes, Report]:
     return {each.cluster_id: each for each in reports if each.cluster_id and each.cluster_id not in replaced}
 
 
-def _choose_group(groups: Mapping[bytes, Report], led: Collection[bytes]) -> Decision:
+def _choose_group(groups: Mapping[bytes, Report], led: Collection[bytes]) -> FormingDecision:
     candidates = [report for cluster_id, report in groups.items() if cluster_id in led] or list(groups.values())
     if len(candidates) == 1:
-        return Decision(adopt=candidates[0])
+        return FormingDecision(adopt=candidates[0])
     where = " and ".join(f"{report.cluster_id.hex()} at {report.address}" for report in candidates[:2])
     hint = "stop the replicas of the wrong group and delete their data, or choose a group with cluster_id="
-    return Decision(waiting=Unavailable(f"discovery leads to more than one Raft group: {where}", hint))
+    return FormingDecision(waiting=Unavailable(f"discovery leads to more than one Raft group: {where}", hint))
 
 
 def _digest(reports: Iterable[Report]) -> bytes:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from tenure.cluster.group import policy
 from tenure.cluster.group.messages import GroupView, Offer, read_message, voting_members
-from tenure.cluster.group.policy import GroupState, Spare, Step, Voter
+from tenure.cluster.group.policy import PolicyInput, Spare, Voter, VoterChange
 from tenure.cluster.node import Node
 from tenure.cluster.platform.ports import ChangeOutcome, Connection, Env
 from tenure.cluster.protocol.codec import unpack
@@ -77,7 +77,7 @@ class Manager:
         self._progress: dict[str, _Progress] = {}
         self._failed_at: dict[str, float] = {}
         self._evictions: dict[str, Responder] = {}
-        self._step: Step | None = None
+        self._step: VoterChange | None = None
         self._retry_at = -inf
         self._dominant_zone = ""
         self._timer: Timer | None = None
@@ -170,7 +170,7 @@ class Manager:
         }
         current = {address: each.offer for address, each in self._offers.items() if each.is_current(now)}
         spares = self._spares(status, current)
-        group = GroupState(
+        group = PolicyInput(
             self._voters(status, members, current, now), self._without_failed(spares, now), self._raft.node_id,
             now - self._began, status["voters"], self._replace_after_s,
         )  # fmt: skip
@@ -237,7 +237,7 @@ class Manager:
                     silent[address] = now - progress.kept_up_at
         return silent
 
-    def _settle_evictions(self, group: GroupState) -> None:
+    def _settle_evictions(self, group: PolicyInput) -> None:
         can_replace = group.spares or self._step is not None or len(group.voters) > group.target
         for address in list(self._evictions):
             if not self._raft.involves(address):
@@ -247,7 +247,7 @@ class Manager:
                 text, hint = f"there is no spare to replace {address}", "start another replica, and try again"
                 self._evictions.pop(address)(replies.refused(text, hint, again=True))
 
-    def _act(self, group: GroupState, status: dict[str, Any], current: dict[str, Offer]) -> None:
+    def _act(self, group: PolicyInput, status: dict[str, Any], current: dict[str, Offer]) -> None:
         if self._step is not None:
             self._cancel_if_withdrawn(self._step, status, current)
             return
@@ -265,14 +265,14 @@ class Manager:
         else:
             self._raft.change_members(step.action == "add", step.address, self._env.entropy(16), settled, step.replaces)
 
-    def _cancel_if_withdrawn(self, step: Step, status: dict[str, Any], current: dict[str, Offer]) -> None:
+    def _cancel_if_withdrawn(self, step: VoterChange, status: dict[str, Any], current: dict[str, Offer]) -> None:
         """Stop waiting for a spare that is closing or gone, because it blocks all other changes."""
         offer = current.get(step.address)
         connected = any(row["node_id"] == step.address and row["connected"] for row in status["members"])
         if step.action == "add" and (not connected if offer is None else offer.closing_s >= 0):
             self._raft.cancel_change(f"{step.address} no longer offers to vote")
 
-    def _step_ended(self, step: Step, outcome: ChangeOutcome) -> None:
+    def _step_ended(self, step: VoterChange, outcome: ChangeOutcome) -> None:
         self._step, now = None, self._env.clock()
         if outcome.kind == "refused":
             logger.warning("group.step_failed action=%s replica=%s reason=%s", step.action, step.address, outcome.text)
@@ -281,7 +281,7 @@ class Manager:
                 self._failed_at[step.address] = now
         self._review_within(REVIEW_SOON_S)
 
-    def _warn_about_zones(self, group: GroupState) -> None:
+    def _warn_about_zones(self, group: PolicyInput) -> None:
         if len(group.voters) == group.target and all(voter.is_staying and voter.can_lead for voter in group.voters):
             zone, before = policy.dominant_zone([voter.zone for voter in group.voters]), self._dominant_zone
             self._dominant_zone = zone
@@ -292,7 +292,7 @@ class Manager:
                     zone,
                 )
 
-    def _answer(self, group: GroupState, status: dict[str, Any], current: dict[str, Offer]) -> None:
+    def _answer(self, group: PolicyInput, status: dict[str, Any], current: dict[str, Offer]) -> None:
         unsettled = group.leading_s < policy.SETTLE_S
         can_replace = bool(group.spares) or any(voter.stranded for voter in group.voters)
         in_progress = self._step is not None or 0 < group.target < len(group.voters)
@@ -312,7 +312,7 @@ class Manager:
                 )  # fmt: skip
                 respond(replies.encode(Status.OK, tuple(view)))
 
-    def _is_removed(self, address: str, offer: Offer, group: GroupState) -> bool:
+    def _is_removed(self, address: str, offer: Offer, group: PolicyInput) -> bool:
         """Return whether the group no longer counts on the data that the replica at ``address`` holds."""
         if not offer.data_of or not group.target:
             return False

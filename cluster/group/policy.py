@@ -51,7 +51,7 @@ class Voter:
 
 
 @dataclass(frozen=True, slots=True)
-class GroupState:
+class PolicyInput:
     """Everything that the policy decides on.
 
     Attributes:
@@ -67,7 +67,7 @@ class GroupState:
     replace_after_s: float
 
 
-class Step(NamedTuple):
+class VoterChange(NamedTuple):
     """One change. With ``replaces``, that voter is removed after ``address`` has caught up and before it is added."""
 
     action: Literal["add", "remove", "transfer"]
@@ -76,7 +76,7 @@ class Step(NamedTuple):
     replaces: str = ""
 
 
-def next_step(group: GroupState) -> Step | None:
+def next_step(group: PolicyInput) -> VoterChange | None:
     """Return the next change, or None if the group should stay as it is for now."""
     voters, settled = group.voters, group.leading_s >= SETTLE_S
     staying = [voter for voter in voters if voter.is_staying]
@@ -85,20 +85,26 @@ def next_step(group: GroupState) -> Step | None:
     followers_leaving = [voter for voter in leaving if voter.address != group.leader]
 
     if len(followers_leaving) < len(leaving) and (successors := [voter for voter in staying if voter.can_lead]):
-        return Step("transfer", min(successors, key=_seniority).address, "the leader is closing")
+        return VoterChange("transfer", min(successors, key=_seniority).address, "the leader is closing")
     if len(voters) > group.target:
         if dead or followers_leaving:
-            return Step("remove", (dead or followers_leaving)[0].address, "it was replaced")
-        return Step("remove", _most_dispensable(group).address, "too many voters") if settled and not leaving else None
+            return VoterChange("remove", (dead or followers_leaving)[0].address, "it was replaced")
+        return (
+            VoterChange("remove", _most_dispensable(group).address, "too many voters")
+            if settled and not leaving
+            else None
+        )
     spare = best_spare(group.spares, {voter.zone for voter in staying})
     if spare is None:
         stranded = next((voter for voter in dead if voter.stranded), None)
-        return None if stranded is None else Step("remove", stranded.address, "its data is on a replica that waits")
+        return (
+            None if stranded is None else VoterChange("remove", stranded.address, "its data is on a replica that waits")
+        )
     if dead:
-        return Step("add", spare.address, f"{dead[0].address} is gone", replaces=dead[0].address)
+        return VoterChange("add", spare.address, f"{dead[0].address} is gone", replaces=dead[0].address)
     if leaving:
-        return Step("add", spare.address, f"{leaving[0].address} is closing")
-    return Step("add", spare.address, "too few voters") if len(voters) < group.target else None
+        return VoterChange("add", spare.address, f"{leaving[0].address} is closing")
+    return VoterChange("add", spare.address, "too few voters") if len(voters) < group.target else None
 
 
 def _is_dead(voter: Voter, replace_after_s: float, settled: bool) -> bool:
@@ -110,7 +116,7 @@ def _seniority(replica: Spare | Voter) -> tuple[float, str]:
     return replica.started_at, replica.address
 
 
-def _most_dispensable(group: GroupState) -> Voter:
+def _most_dispensable(group: PolicyInput) -> Voter:
     zones = Counter(voter.zone for voter in group.voters)
     followers = (voter for voter in group.voters if voter.address != group.leader)
     return max(followers, key=lambda voter: (not voter.is_staying, zones[voter.zone], _seniority(voter)))

@@ -14,7 +14,7 @@ from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.client.link.direct import LINK_ERRORS, DirectLink, NodeAnswers, ask_nodes
 from tenure.cluster.group import forming
 from tenure.cluster.group.absences import report_absences
-from tenure.cluster.group.forming import Decision, Survey
+from tenure.cluster.group.forming import FormingDecision, Survey
 from tenure.cluster.group.messages import GroupView, Report, read_message
 from tenure.cluster.group.replica import Replica
 from tenure.cluster.group.survivor import serve_recovery
@@ -235,7 +235,7 @@ class Tracker:
         self._seen = dict.fromkeys([*survey.reports, *self._seen][:REMEMBERED_MAX])
         decision = forming.decide(replica.report(), survey)
         if lookup_problem and decision.adopt is None and not decision.formed:
-            decision = Decision(waiting=self._discovery_error(lookup_problem))
+            decision = FormingDecision(waiting=self._discovery_error(lookup_problem))
         self._wait(decision.waiting)
         if decision.adopt is not None:
             replica.adopt(decision.adopt)
@@ -246,7 +246,7 @@ class Tracker:
         else:
             self._begin_attempt(decision)
 
-    def _begin_attempt(self, decision: Decision) -> None:
+    def _begin_attempt(self, decision: FormingDecision) -> None:
         replica, now = self._replica, self._env.clock()
         replica.sees = decision.sees
         if not decision.founders:
@@ -258,7 +258,7 @@ class Tracker:
             self._agreed_since = self._disagreed_since = None
             replica.try_to_form(decision.founders)
 
-    def _continue_attempt(self, decision: Decision) -> None:
+    def _continue_attempt(self, decision: FormingDecision) -> None:
         replica, now = self._replica, self._env.clock()
         if decision.founders == replica.founders and decision.sees == replica.sees:
             self._disagreed_since = None

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tenure.cluster.group.forming import Decision, Survey, decide
+from tenure.cluster.group.forming import FormingDecision, Survey, decide
 from tenure.cluster.group.messages import Report
 
 pytestmark = pytest.mark.quick
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.quick
 OLD, NEW = b"o" * 16, b"n" * 16
 
 
-def decision(listed: str, answering: str | None = None, led: bytes = b"", **changes: dict[str, Any]) -> Decision:
+def decision(listed: str, answering: str | None = None, led: bytes = b"", **changes: dict[str, Any]) -> FormingDecision:
     """Return the decision of ``a``. The replicas are empty and have found ``listed``, unless ``changes`` differ."""
 
     def reports(sees: bytes) -> dict[str, Report]:
@@ -50,7 +50,7 @@ def test_oldest_replicas_in_different_zones_are_the_founders() -> None:
         (decision("abc", b={"cluster_id": OLD}, c={"cluster_id": NEW}), "more than one Raft group"),
     ],
 )
-def test_replica_waits_and_says_why(found: Decision, reason: str) -> None:
+def test_replica_waits_and_says_why(found: FormingDecision, reason: str) -> None:
     assert (found.founders, found.adopt) == ((), None)
     assert reason in str(found.waiting)
 
@@ -65,13 +65,13 @@ def test_replica_waits_and_says_why(found: Decision, reason: str) -> None:
     ],
     ids=["others silent", "no longer listed", "recovered", "only one has a leader"],
 )
-def test_existing_group_is_used(found: Decision) -> None:
+def test_existing_group_is_used(found: FormingDecision) -> None:
     assert found.adopt is not None
     assert found.adopt.cluster_id == NEW
 
 
 def test_attempt_is_resumed_only_with_the_same_data_directory() -> None:
-    def formed_with(incarnation: bytes) -> Decision:
+    def formed_with(incarnation: bytes) -> FormingDecision:
         return decision("abcd", b={"has_data": True, "founders": (("a", incarnation), ("b", b"b"), ("d", b"d"))})
 
     assert formed_with(b"a").founders == ("a", "b", "d")

@@ -10,7 +10,7 @@ import pytest
 from tenure.cluster.group.policy import (
     CLOSING_DELAY_S,
     SETTLE_S,
-    GroupState,
+    PolicyInput,
     Spare,
     Voter,
     dominant_zone,
@@ -27,13 +27,13 @@ S, T = Spare("s", "zone-s", 100.0), Spare("t", "zone-t", 101.0)
 
 def group(
     names: str = "abc", spares: tuple[Spare, ...] = (T, S), target: int = 3, leading_s: float = SETTLE_S, **voters: Any
-) -> GroupState:
+) -> PolicyInput:
     """Each voter has its own zone, and is older than the next. ``voters`` has further attributes, by name."""
     listed = [
         Voter(**{"address": name, "zone": f"zone-{name}", "started_at": float(age), **voters.get(name, {})})
         for age, name in enumerate(names)
     ]
-    return GroupState(listed, spares, "a", leading_s, target, REPLACE_AFTER_S)
+    return PolicyInput(listed, spares, "a", leading_s, target, REPLACE_AFTER_S)
 
 
 CASES = {
@@ -83,7 +83,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("state", "expected"), CASES.values(), ids=CASES)
-def test_next_step(state: GroupState, expected: str | None) -> None:
+def test_next_step(state: PolicyInput, expected: str | None) -> None:
     step = next_step(state)
     assert (step and f"{step.action} {step.address}{step.replaces and f' for {step.replaces}'}") == expected
 

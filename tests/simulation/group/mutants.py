@@ -12,7 +12,7 @@ from typing import Any
 from tenure.cluster import drain
 from tenure.cluster.group import forming, manager, policy, recover, survivor, tracker
 from tenure.cluster.group.manager import Manager
-from tenure.cluster.group.policy import GroupState, Step
+from tenure.cluster.group.policy import PolicyInput, VoterChange
 from tenure.cluster.group.replica import Replica
 from tenure.cluster.group.tracker import Tracker
 from tenure.cluster.node import Node
@@ -56,7 +56,7 @@ def _views(**changes: Any) -> Patch:
     return _arguments(Tracker, "_accept", lambda own, view: (own, view._replace(**changes)))
 
 
-def _steps(change: Callable[[Step | None, GroupState], Step | None]) -> Patch:
+def _steps(change: Callable[[VoterChange | None, PolicyInput], VoterChange | None]) -> Patch:
     return _result(policy, "next_step", change)
 
 
@@ -133,15 +133,15 @@ def _never_closing(own: Manager, status: Any, current: dict[str, Any]) -> tuple[
     return own, status, {address: offer._replace(closing_s=-1.0) for address, offer in current.items()}
 
 
-def _remove_dead(step: Step | None, group: GroupState) -> Step | None:
+def _remove_dead(step: VoterChange | None, group: PolicyInput) -> VoterChange | None:
     dead = [voter for voter in group.voters if (voter.silent_s or 0.0) > group.replace_after_s]
-    return step or (Step("remove", dead[0].address, "") if dead else None)
+    return step or (VoterChange("remove", dead[0].address, "") if dead else None)
 
 
-def _spread_votes(step: Step | None, group: GroupState) -> Step | None:
+def _spread_votes(step: VoterChange | None, group: PolicyInput) -> VoterChange | None:
     zones = [voter.zone for voter in group.voters]
     better = [spare for spare in group.spares if spare.zone not in zones]
-    return step or (Step("add", better[0].address, "") if better and group.leading_s > policy.SETTLE_S else None)
+    return step or (VoterChange("add", better[0].address, "") if better and group.leading_s > policy.SETTLE_S else None)
 
 
 def _set_aside_without_leader(_: None, own: Tracker, survey: object) -> None:
