@@ -349,7 +349,7 @@ class Replica:
 
     def offer(self) -> Offer:
         connected = () if self.node is None else (self.address, *self.node.net.connected())
-        members = self._view.members if self._view is not None and self.address in self._view.members else []
+        members = [] if self._view is None else self._view.members
         holds_data = self.has_data or not self.storage.empty
         return Offer(
             self.meta.cluster_id, self._zone, self.processes.state.started_at,

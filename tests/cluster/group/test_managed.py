@@ -7,6 +7,8 @@ from concurrent import futures
 import pytest
 
 import tenure
+from tenure.cluster.group.messages import Offer
+from tenure.cluster.group.replica import Replica
 from tests.cluster.group.support import WITHIN_S, Fleet
 from tests.support import eventually
 
@@ -147,3 +149,16 @@ def test_new_replica_is_not_ready_while_a_dead_voter_awaits_replacement(fleet: F
     assert all(replica.ready() for replica in fleet.running.values())
     with pytest.raises(tenure.Unavailable, match="a voter is being replaced"):
         fleet.start(ready_timeout=5)
+
+
+def test_spare_does_not_claim_to_be_connected_to_the_voters(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A closing leader would transfer its leadership right after adding the spare, which would lose the election."""
+    voters, offers, make_offer = fleet.form(), {}, Replica.offer
+
+    def recorded(replica: Replica) -> Offer:
+        offers[replica.address] = offer = make_offer(replica)
+        return offer
+
+    monkeypatch.setattr(Replica, "offer", recorded)
+    spare = fleet.start()
+    eventually(lambda: spare in offers and set(offers[spare].unreached) == set(voters), WITHIN_S, "the spare says so")
