@@ -92,7 +92,7 @@ class RaftBackend(Backend):
         role: ``"client"``, or ``"admin"`` to allow administrative operations.
 
     Attributes:
-        is_settled: if this process belongs to a replica, a function that returns whether that has taken its place in the group.
+        is_settled: in a process of a replica, returns whether the replica has taken its place in the group.
 
     Raises:
         UsageError: ``timeout`` or ``node_id`` is invalid.

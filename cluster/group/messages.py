@@ -23,6 +23,7 @@ class Report(NamedTuple):
         founders: the incarnation of each replica with which it formed the group, by address.
         sees: while it looks for a group, a digest of the replicas that it has found.
         closing: its last process is closing.
+        wanted_id: the ``cluster_id`` in its settings, or empty.
     """
 
     address: str = ""
@@ -39,6 +40,7 @@ class Report(NamedTuple):
     founders: tuple[tuple[str, bytes], ...] = ()
     sees: bytes = b""
     closing: bool = False
+    wanted_id: bytes = b""
 
 
 class Offer(NamedTuple):

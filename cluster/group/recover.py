@@ -113,7 +113,7 @@ class Recovery:
             left[address] = read_message(Report, status["replica"])
             progress(f"{report.address} has left the old group")
         source = Survivors(left, ()).source
-        earlier = [each for report in left.values() for each in (*report.predecessors, report.cluster_id) if each]
+        earlier = [each for one in left.values() for each in (*one.predecessors, one.cluster_id or one.wanted_id)]
         predecessors = b"".join(list(dict.fromkeys(earlier))[-PREDECESSORS_MAX:])
         progress(f"starting the new group from {left[source].address}")
         (cluster_id,) = await self._call(source, Op.RECOVER, longest_ms, not survivors.holders, predecessors)
@@ -154,7 +154,7 @@ class Recovery:
 
 
 def _check(survivors: Survivors) -> None:
-    if not any(report.cluster_id or report.has_data for report in survivors.reports.values()):
+    if not any(report.cluster_id or report.wanted_id or report.has_data for report in survivors.reports.values()):
         raise UsageError("these replicas have never formed a Raft group", "see 'tenure status' for what they wait for")
     groups = {report.cluster_id: report.address for report in survivors.holders.values() if report.cluster_id}
     if len(groups) > 1:

@@ -365,7 +365,7 @@ class Replica:
             self.address, meta.incarnation, meta.cluster_id, meta.predecessors, meta.voters,
             0 if self.config.discover is None else self.config.voters, self._zone, self.processes.state.started_at,
             self.has_data, self.is_passive, last, tuple(meta.formed.items()) if meta.joined else (), self.sees,
-            self.closing_since is not None,
+            self.closing_since is not None, self.config.cluster_id,
         )  # fmt: skip
 
     def _complete_status(self, status: dict[str, Any]) -> dict[str, Any]:

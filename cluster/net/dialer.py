@@ -82,7 +82,7 @@ class Dialer:
             self._attempt_failed("", "")
         else:
             self.refused = refused
-            self._attempt_failed("handshake.refused", f"{refused.text} hint={refused.hint}", refused.code)
+            self._attempt_failed("handshake.refused", f"{refused.text} hint={refused.hint}", refused)
 
     def _call(self) -> None:
         self._timer = None
@@ -115,7 +115,7 @@ class Dialer:
             self._attempt_failed("peer.unreachable", reason)
         pending.close(reason, abort=True)
 
-    def _attempt_failed(self, event: str, reason: str, code: str = "") -> None:
+    def _attempt_failed(self, event: str, reason: str, refused: Refused | None = None) -> None:
         """Schedule the next attempt, and log the reason if it differs from the previous one."""
         self._task = self._pending = None
         if self._timer is not None:
@@ -123,7 +123,8 @@ class Dialer:
             self._timer = None
         if reason and reason != self._problem:
             level = logging.INFO if event == "peer.unreachable" else logging.WARNING
-            logger.log(level, "%s peer=%s code=%s reason=%s", event, self.peer, code or "-", reason)
+            level, code = (level, "-") if refused is None else (refused.log_level, refused.code)
+            logger.log(level, "%s peer=%s code=%s reason=%s", event, self.peer, code, reason)
         self._problem = reason or self._problem
         longest = min(RETRY_MAX_S, RETRY_MIN_S * 2 ** min(self._misses, 10))
         self._misses += 1

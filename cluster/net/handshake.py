@@ -25,6 +25,7 @@ all other fields of the first two messages.
 from __future__ import annotations
 
 import hmac
+import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Final
@@ -76,10 +77,8 @@ _CODES: Final[Mapping[str, tuple[type[CoordinationError], str]]] = {
     "cluster": (AuthenticationError, "check the addresses; the two sides belong to different clusters"),
     "duplicate": (AuthenticationError, "give each node its own address, and list each address once"),
     "identity": (AuthenticationError, "list each node under the address that it advertises"),
-    "member": (
-        AuthenticationError,
-        "use the same list of advertised addresses on all nodes; a node that is not in it works as a client",
-    ),
+    "member": (AuthenticationError, "use the same list of advertised addresses on all nodes"),
+    "client": (AuthenticationError, "no action is needed; a replica that is not a member works as a client"),
     "removed": (
         AuthenticationError,
         "this node was removed from its Raft group; to add it again, start it with an empty data directory",
@@ -101,6 +100,7 @@ class Refused(Exception):
         self.code = code
         self.text = text
         self.error_message = pack(["error", code, text[:ERROR_TEXT_MAX]]) if tell else None
+        self.log_level = logging.INFO if code == "client" else logging.WARNING
         self._kind, self.hint = _CODES.get(code, _CODES["protocol"])
 
     def error(self) -> CoordinationError:

@@ -181,7 +181,7 @@ class NodeNetwork(Mesh):
         elif refused.code in ROUTINE_CODES:
             logger.debug("handshake.redundant who=%s code=%s", name, refused.code)
         else:
-            level = logging.WARNING if self._log_throttle.should_log((refused.code, name)) else logging.DEBUG
+            level = refused.log_level if self._log_throttle.should_log((refused.code, name)) else logging.DEBUG
             logger.log(
                 level,
                 "handshake.refused who=%s code=%s reason=%s hint=%s",

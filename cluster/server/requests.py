@@ -111,7 +111,7 @@ class RequestHandler(RequestHandlerFields):
             return replies.OK
         if code == Op.STATUS:
             # The list grows with the group, so it is not sent to the spares, which all ask during an election.
-            listed = {"replicas": context.known_replicas()} if client.connection.hello.role == "admin" else {}
+            listed = {} if client.connection.hello.role == "replica" else {"replicas": context.known_replicas()}
             return replies.encode(Status.OK, {**context.status(), **listed})
         if code == Op.BACKUP:
             return self._backup(client, rid, *arguments)

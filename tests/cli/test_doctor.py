@@ -52,6 +52,7 @@ def test_a_healthy_group_has_no_findings() -> None:
         ({"memory_bytes": 128 << 20}, "warning", "has 128 MiB of memory"),
         ({"records": 2_600_000}, "warning", "records use 62% of the available space"),
         ({"record_bytes": 240 << 20}, "warning", "records use 94% of the available space"),
+        ({"delay_ms": 20}, "warning", "delay node 10.0.0.3:7101 by 20 ms"),
         ({"tls": False}, "warning", "without TLS"),
     ],
 )

@@ -131,6 +131,16 @@ def test_empty_recovery_needs_consent_and_the_admin_role_and_is_a_loss(fleet: Fl
     assert loss.since == 0
 
 
+def test_replicas_with_a_cluster_id_start_again_after_losing_all_disks(fleet: Fleet, tmp_path: Path) -> None:
+    addresses = fleet.form(ephemeral=True)
+    token, cluster_id = use(fleet.running[addresses[0]]), fleet.running[addresses[0]].status().cluster_id
+    fleet.kill(*addresses)
+    first, *others = (fleet.start(ephemeral=True, cluster_id=cluster_id) for _ in addresses)
+    run(tmp_path, f"recover --connect {first} --empty --longest-lease 1 --yes")
+    fleet.await_voters(first, *others)
+    check_recovered(fleet.running[others[0]], token, None)
+
+
 def test_backup_is_restored_into_one_replica(fleet: Fleet, tmp_path: Path) -> None:
     old = fleet.form()
     token, old_id = use(fleet.running[old[0]]), fleet.running[old[0]].status().cluster_id

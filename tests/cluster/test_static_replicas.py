@@ -94,6 +94,7 @@ def test_further_replica_works_as_a_client(fleet: StaticFleet, caplog: pytest.Lo
     assert extra.acquire("work", lease_time=0.1) is not None
     assert [member["node_id"] for member in extra.status().members] == sorted(peers)
     assert "members add" not in caplog.text
+    assert not [each for each in caplog.records if each.levelname == "WARNING" and "handshake" in each.message]
 
 
 def test_nodes_with_a_cluster_id_form_no_new_group(fleet: StaticFleet) -> None:

@@ -41,12 +41,6 @@ jobs = Tenure({settings!r})
 app = fastapi.FastAPI(lifespan=jobs.lifespan)
 app.add_route("/readyz", jobs.readyz)
 """
-TEST_CLIENT = """
-from fastapi.testclient import TestClient
-from api import app
-with TestClient(app) as client:
-    print("readyz", client.get("/readyz").status_code)
-"""
 
 
 def files(project: Path, for_django: object, for_flask: object, for_fastapi: object) -> dict[str, str]:
@@ -108,13 +102,11 @@ def test_servers_form_a_group_and_hand_over_their_votes_on_sigterm(project: Path
 def test_short_lived_processes_are_clients(project: Path, tenure_group: NodeGroup) -> None:
     tenure_group.start()
     settings = {"LISTEN": f"{HOST}:{free_ports(1)[0]}", "PEERS": tenure_group.endpoints, "DATA_DIR": "node"}
-    written = {**files(project, settings, settings, settings), "try_api.py": TEST_CLIENT, "test_web.py": "import web"}
+    written = files(project, settings, settings, settings)
     with Servers(project, written, DJANGO_SETTINGS_MODULE="settings") as servers:
         assert "stock imported" in servers.run("python manage.py import_stock")
         assert "tenure.W001" not in servers.run("python manage.py check --deploy")
         assert "kind          static" in servers.run("flask --app web tenure status")
-        assert "readyz 200" in servers.run("python try_api.py")
-        assert "no tests ran" in servers.run("python -m pytest -p no:django test_web.py", 5)
     assert not (project / "node").exists()
 
 

@@ -198,8 +198,8 @@ class BaseCoordinator(CandidateApi):
         """Return whether the backend can currently grant leases, according to the server this client is connected to.
 
         This is meant for readiness probes. After ``join``, it also stays False until the replica has taken its place:
-        it votes if it is a member, and no replacement of a voter is pending. That paces a rollout. From then on, it waits
-        up to 3 seconds for a Raft leader, so that an election does not make the replica unready.
+        it votes if it is a member, and no replacement of a voter is pending. That paces a rollout. From then on, it
+        waits up to 3 seconds for a Raft leader, so that an election does not make the replica unready.
 
         Raises the same errors as ``state``.
         """

@@ -26,7 +26,6 @@ from tenure.electors.callables import check_async, check_sync
 from tenure.electors.options import ElectionOptions
 from tenure.integrations._environment import Settings, connect_as_configured, embeds_node, join_as_configured
 from tenure.integrations._leader import Leader, in_thread
-from tenure.integrations._workers import under_test
 from tenure.jobs.decorators import AsyncJob, IsLoop_co, Job, decorator, definition_of, is_async
 from tenure.jobs.definition import DEFAULT_ZONE, Definition, JobSettings, LoopSettings, ScheduleSettings, takes
 from tenure.jobs.signatures import typed_for_loops
@@ -257,7 +256,7 @@ class Application(ABC):
 
         def open_to_serve() -> Coordinator:
             # Only this starts an embedded node. Every other use of the coordinator opens a client.
-            if embeds_node(settings := self._settings()) and not under_test():
+            if embeds_node(settings := self._settings()):
                 # A client that was opened while the application loaded stays open, because it may hold leases.
                 client = self.coordinator._backends.switch_to(join_as_configured(settings)._backend)
                 earlier.extend([] if client is None else [client])

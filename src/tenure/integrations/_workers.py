@@ -7,11 +7,9 @@ import sys
 import traceback
 from collections.abc import Callable
 from types import FrameType
-from typing import Any, Final
+from typing import Any
 
 from tenure.core.errors import UsageError
-
-_TEST_RUNNERS: Final = ("_pytest.main", "unittest.main", "unittest.suite", "starlette.testclient")
 
 
 def in_each_worker(start: Callable[[], object]) -> None:
@@ -82,12 +80,6 @@ def _start_after_gunicorn_fork(start: Callable[[], object]) -> None:
         config.set("post_worker_init", lambda worker: (previous_hook(worker), start()))
 
     os.register_at_fork(after_in_child=forked)
-
-
-def under_test() -> bool:
-    """Return whether pytest, unittest or Starlette's test client is running in this process."""
-    frames = (frame for top in sys._current_frames().values() for frame, _ in traceback.walk_stack(top))
-    return any(frame.f_globals.get("__name__") in _TEST_RUNNERS for frame in frames)
 
 
 def caller(module: str, function: str) -> FrameType | None:

@@ -74,5 +74,5 @@ def test_attempt_is_resumed_only_with_the_same_data_directory() -> None:
     def formed_with(incarnation: bytes) -> FormingDecision:
         return decision("abcd", b={"has_data": True, "founders": (("a", incarnation), ("b", b"b"), ("d", b"d"))})
 
-    assert formed_with(b"a").founders == ("a", "b", "d")
-    assert not formed_with(b"earlier").founders
+    assert dict(formed_with(b"a").formed).keys() == {"a", "b", "d"}
+    assert not formed_with(b"earlier").formed

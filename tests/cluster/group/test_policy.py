@@ -21,6 +21,7 @@ pytestmark = pytest.mark.quick
 
 REPLACE_AFTER_S = 30.0
 CLOSING = {"closing_s": CLOSING_DELAY_S}
+UNCONNECTED = {"can_lead": False}
 DEAD = {"silent_s": REPLACE_AFTER_S}
 S, T = Spare("s", "zone-s", 100.0), Spare("t", "zone-t", 101.0)
 
@@ -48,13 +49,13 @@ CASES = {
     "to be replaced on request": (group(c={"closing_s": inf}), "add s"),
     "leader closing": (group(a=CLOSING), "transfer b"),
     "leader closing, without a spare": (group(a=CLOSING, spares=()), "transfer b"),
-    "leader closing, oldest not connected": (group(a=CLOSING, b={"can_lead": False}), "transfer c"),
+    "leader closing, oldest not connected": (group(a=CLOSING, b=UNCONNECTED), "transfer c"),
     "leader closing, oldest about to": (group(a=CLOSING, b={"closing_s": 0.0}), "transfer c"),
     "all closing": (group(a=CLOSING, b=CLOSING, c=CLOSING), "add s"),
     "all closing, and a spare votes": (group("abcd", a=CLOSING, b=CLOSING, c=CLOSING), "transfer d"),
     "all closing, without a spare": (group(a=CLOSING, b=CLOSING, c=CLOSING, spares=()), None),
     "leader closing, nobody can lead yet": (
-        group("abcd", a=CLOSING, **{name: {"can_lead": False} for name in "bcd"}),
+        group("abcd", a=CLOSING, b=UNCONNECTED, c=UNCONNECTED, d=UNCONNECTED),
         None,
     ),
     # A voter is unreachable.
@@ -78,7 +79,7 @@ CASES = {
     # Zones.
     "oldest spare in a voter's zone": (group(c=DEAD, b={"zone": "zone-s"}), "add t for c"),
     "oldest spare in the dead voter's zone": (group(c={**DEAD, "zone": "zone-s"}), "add s for c"),
-    "all voters in one zone": (group(**{name: {"zone": "one"} for name in "abc"}), None),
+    "all voters in one zone": (group(b={"zone": "zone-a"}, c={"zone": "zone-a"}), None),
 }
 
 

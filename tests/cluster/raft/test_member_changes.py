@@ -197,7 +197,7 @@ def test_non_member_is_rejected() -> None:
     hello = other["X"].hello()
     code, text = w["A"].raft.rejection_reason(hello) or ("", "")
     assert code == "member"
-    assert "add it with 'members add X'" in text
+    assert "X is not a member" in text
 
 
 # Outcomes reported to the operator.

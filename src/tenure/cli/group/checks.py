@@ -178,6 +178,13 @@ def _disks(state: GroupState) -> Iterator[Finding]:
             )
 
 
+def _delays(state: GroupState) -> Iterator[Finding]:
+    for address, node in state.nodes.items():
+        if node.get("delay_ms"):
+            text = f"busy threads of its application delay node {address} by {node['delay_ms']} ms at each step"
+            yield Finding("warning", text, "pass node_process=True to tenure.join")
+
+
 def _clocks(state: GroupState) -> Iterator[Finding]:
     clocks = sorted((node["clock_ahead_s"], address) for address, node in state.nodes.items())
     if clocks and clocks[-1][0] - clocks[0][0] > CLOCK_SKEW_MAX_S:
@@ -290,6 +297,7 @@ CHECKS: Final[tuple[Callable[[GroupState], Iterator[Finding]], ...]] = (
     _settings,
     _machines,
     _disks,
+    _delays,
     _clocks,
     _limits,
     _records,

@@ -78,7 +78,7 @@ async def _recover(
     leader, status = await recovery.run(survivors, longest_ms, lambda text: say("progress", text))
     wait_s = status["grants_in_ms"] / 1000
     say("cluster id", f"{status['cluster_id']} (new; --cluster-id also accepts the old one)")
-    say("first grant", f"in {duration(wait_s)}, because earlier holders may run until then")
+    say("first grant", f"in {duration(wait_s)}, because earlier holders may run until then" if wait_s else "now")
     result = {"source": status["node_id"], "cluster_id": status["cluster_id"], "wait": wait_s}
     if status["voters"]:
         say("next", f"nothing; the other replicas join by themselves, until the group has {status['voters']} voters")
