@@ -349,7 +349,7 @@ class Replica:
 
     def offer(self) -> Offer:
         connected = () if self.node is None else (self.address, *self.node.net.connected())
-        members = self._view.members if self._view is not None and self.address in self._view.members else []
+        members = [] if self._view is None else self._view.members
         holds_data = self.has_data or not self.storage.empty
         return Offer(
             self.meta.cluster_id, self._zone, self.processes.state.started_at,
@@ -365,7 +365,7 @@ class Replica:
             self.address, meta.incarnation, meta.cluster_id, meta.predecessors, meta.voters,
             0 if self.config.discover is None else self.config.voters, self._zone, self.processes.state.started_at,
             self.has_data, self.is_passive, last, tuple(meta.formed.items()) if meta.joined else (), self.sees,
-            self.closing_since is not None,
+            self.closing_since is not None, self.config.cluster_id,
         )  # fmt: skip
 
     def _complete_status(self, status: dict[str, Any]) -> dict[str, Any]:

@@ -11,6 +11,7 @@ import pytest
 import tenure
 import tenure.types
 from tenure.cli.group.checks import CHECKS, GroupState
+from tenure.cluster.group.messages import Report
 from tests.cli.support_cli import tenure as command
 from tests.support.nodes import NodeGroup
 
@@ -25,6 +26,7 @@ HEALTHY: dict[str, Any] = {
     "descriptors_max": 11_000,
     "memory_bytes": 4 << 30,
     "tls": True,
+    "replica": tuple(Report()),
 }
 ADDRESSES = ["10.0.0.1:7101", "10.0.0.2:7101", "10.0.0.3:7101"]
 
@@ -48,8 +50,9 @@ def test_a_healthy_group_has_no_findings() -> None:
         ({"clock_ahead_s": 90.0}, "warning", "10.0.0.3:7101 is 90.0 s ahead"),
         ({"descriptors_max": 1024}, "notice", "limited to 1024 file descriptors"),
         ({"memory_bytes": 128 << 20}, "warning", "has 128 MiB of memory"),
-        ({"records": 650_000}, "warning", "records use 62% of the available space"),
-        ({"record_bytes": 60 << 20}, "warning", "records use 94% of the available space"),
+        ({"records": 2_600_000}, "warning", "records use 62% of the available space"),
+        ({"record_bytes": 240 << 20}, "warning", "records use 94% of the available space"),
+        ({"delay_ms": 20}, "warning", "delay node 10.0.0.3:7101 by 20 ms"),
         ({"tls": False}, "warning", "without TLS"),
     ],
 )

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from concurrent import futures
+
 import pytest
 
 import tenure
+from tenure.cluster.group.messages import Offer
+from tenure.cluster.group.replica import Replica
 from tests.cluster.group.support import WITHIN_S, Fleet
 from tests.support import eventually
 
@@ -52,8 +56,7 @@ def test_voter_waits_for_a_spare_if_a_running_replica_needs_it(fleet: Fleet, cap
     fleet.close(first)
     closing = fleet.pool.submit(fleet.close, second)
     eventually(lambda: f"node.draining node={second}" in caplog.text, WITHIN_S)
-    with pytest.raises(TimeoutError):
-        closing.exception(timeout=3)
+    assert not futures.wait([closing], timeout=3).done
     new = fleet.start()
     closing.result(WITHIN_S)
     assert fleet.voters() >= {third, new}
@@ -141,8 +144,21 @@ def test_last_of_several_closing_processes_hands_the_vote_over(fleet: Fleet) -> 
 
 
 def test_new_replica_is_not_ready_while_a_dead_voter_awaits_replacement(fleet: Fleet) -> None:
-    first, second, _ = fleet.form()
-    fleet.kill(first)
+    fleet.form()
+    fleet.kill(fleet.leader())
+    assert all(replica.ready() for replica in fleet.running.values())
     with pytest.raises(tenure.Unavailable, match="a voter is being replaced"):
-        fleet.start(ready_timeout=2)
-    assert fleet.running[second].ready()
+        fleet.start(ready_timeout=5)
+
+
+def test_spare_does_not_claim_to_be_connected_to_the_voters(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A closing leader would transfer its leadership right after adding the spare, which would lose the election."""
+    voters, offers, make_offer = fleet.form(), {}, Replica.offer
+
+    def recorded(replica: Replica) -> Offer:
+        offers[replica.address] = offer = make_offer(replica)
+        return offer
+
+    monkeypatch.setattr(Replica, "offer", recorded)
+    spare = fleet.start()
+    eventually(lambda: spare in offers and set(offers[spare].unreached) == set(voters), WITHIN_S, "the spare says so")

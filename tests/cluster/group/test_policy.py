@@ -10,7 +10,7 @@ import pytest
 from tenure.cluster.group.policy import (
     CLOSING_DELAY_S,
     SETTLE_S,
-    GroupState,
+    PolicyInput,
     Spare,
     Voter,
     dominant_zone,
@@ -21,19 +21,20 @@ pytestmark = pytest.mark.quick
 
 REPLACE_AFTER_S = 30.0
 CLOSING = {"closing_s": CLOSING_DELAY_S}
+UNCONNECTED = {"can_lead": False}
 DEAD = {"silent_s": REPLACE_AFTER_S}
 S, T = Spare("s", "zone-s", 100.0), Spare("t", "zone-t", 101.0)
 
 
 def group(
     names: str = "abc", spares: tuple[Spare, ...] = (T, S), target: int = 3, leading_s: float = SETTLE_S, **voters: Any
-) -> GroupState:
+) -> PolicyInput:
     """Each voter has its own zone, and is older than the next. ``voters`` has further attributes, by name."""
     listed = [
         Voter(**{"address": name, "zone": f"zone-{name}", "started_at": float(age), **voters.get(name, {})})
         for age, name in enumerate(names)
     ]
-    return GroupState(listed, spares, "a", leading_s, target, REPLACE_AFTER_S)
+    return PolicyInput(listed, spares, "a", leading_s, target, REPLACE_AFTER_S)
 
 
 CASES = {
@@ -48,13 +49,13 @@ CASES = {
     "to be replaced on request": (group(c={"closing_s": inf}), "add s"),
     "leader closing": (group(a=CLOSING), "transfer b"),
     "leader closing, without a spare": (group(a=CLOSING, spares=()), "transfer b"),
-    "leader closing, oldest not connected": (group(a=CLOSING, b={"can_lead": False}), "transfer c"),
+    "leader closing, oldest not connected": (group(a=CLOSING, b=UNCONNECTED), "transfer c"),
     "leader closing, oldest about to": (group(a=CLOSING, b={"closing_s": 0.0}), "transfer c"),
     "all closing": (group(a=CLOSING, b=CLOSING, c=CLOSING), "add s"),
     "all closing, and a spare votes": (group("abcd", a=CLOSING, b=CLOSING, c=CLOSING), "transfer d"),
     "all closing, without a spare": (group(a=CLOSING, b=CLOSING, c=CLOSING, spares=()), None),
     "leader closing, nobody can lead yet": (
-        group("abcd", a=CLOSING, **{name: {"can_lead": False} for name in "bcd"}),
+        group("abcd", a=CLOSING, b=UNCONNECTED, c=UNCONNECTED, d=UNCONNECTED),
         None,
     ),
     # A voter is unreachable.
@@ -78,12 +79,12 @@ CASES = {
     # Zones.
     "oldest spare in a voter's zone": (group(c=DEAD, b={"zone": "zone-s"}), "add t for c"),
     "oldest spare in the dead voter's zone": (group(c={**DEAD, "zone": "zone-s"}), "add s for c"),
-    "all voters in one zone": (group(**{name: {"zone": "one"} for name in "abc"}), None),
+    "all voters in one zone": (group(b={"zone": "zone-a"}, c={"zone": "zone-a"}), None),
 }
 
 
 @pytest.mark.parametrize(("state", "expected"), CASES.values(), ids=CASES)
-def test_next_step(state: GroupState, expected: str | None) -> None:
+def test_next_step(state: PolicyInput, expected: str | None) -> None:
     step = next_step(state)
     assert (step and f"{step.action} {step.address}{step.replaces and f' for {step.replaces}'}") == expected
 
