@@ -167,7 +167,7 @@ async def _too_few(world: World) -> None:
         world.add()
     await world.sleep(0.1)
     listeners, address = world.network.listeners, world.machines[0].address
-    listeners[f"alias-{address}"] = (world.machines[0].host, lambda: listeners[address][1]())
+    listeners[f"alias-{address}"] = listeners[address]
     world.answer = lambda asker: [*world.names(), f"alias-{world.names()[0]}"]
     await _end_after(world, 4.5)
 
