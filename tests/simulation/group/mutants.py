@@ -250,12 +250,11 @@ RECOVERY = {
     ),
     "survivors stay in the old group": _mutant(
         _arguments(recover.Recovery, "run", _only_the_source),
-        "recovery",
+        "partitioned-recovery",
         SAFETY + "with the help of a survivor",
-        seed=28,
     ),
     "predecessors are not recorded": _mutant(
-        patched(survivor, "split_ids", lambda _: (bytes(16),)), "recovery", UNSETTLED, seed=2
+        patched(survivor, "split_ids", lambda _: (bytes(16),)), "recovery", UNSETTLED, seed=3
     ),
 }
 

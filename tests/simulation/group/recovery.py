@@ -1,10 +1,11 @@
-"""The profile in which a group loses its majority, and an operator recovers it."""
+"""Profiles in which a group loses its majority, and an operator recovers it."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
 from contextlib import suppress
+from dataclasses import replace
 
 from tenure.cluster.client.link.connector import TcpConnector
 from tenure.cluster.group.recover import Recovery
@@ -42,25 +43,31 @@ async def _interrupted_recovery(world: World) -> None:
     await world.sleep(0.1, 2.0)
 
 
+async def _fall_behind(world: World, voter: Machine) -> None:
+    """Stop a voter, and wait until a write has been confirmed without it."""
+    voter.crash()
+    writes = world.counts["writes"]
+    await world.expect("the others go on", lambda: world.counts["writes"] > writes + 1, 10.0)
+
+
 async def _lose_voters(world: World) -> list[Machine]:
     """Take a majority of the voters away, and return them. One of the survivors may be behind the others."""
     rng, voters = world.rng, world.rng.sample(world.voters(), world.config.voters)
     missing = voters[: len(voters) // 2 + 1]
-    voters[-1].host.pause()
-    await world.sleep(0.0, 0.8)
+    if len(voters) - len(missing) > 1:
+        await _fall_behind(world, voters[-1])
     world.checks.majority_destroyed(world.nodes([each for each in voters if each not in missing]))
     for machine in missing:
         world.destroy(machine)
-    voters[-1].host.resume()
+    voters[-1].start()
     for machine in missing[: rng.randint(0, len(missing))]:
         world.add(machine.host.name if rng.random() < 0.3 else "")
     return missing
 
 
 async def _permute_addresses(world: World) -> None:
-    """Restart all machines, so that none has its old address. One of the voters may be behind the others."""
-    world.rng.choice(world.voters()).host.pause()
-    await world.sleep(0.0, 0.8)
+    """Restart all machines, so that none has its old address. One of the voters is behind the others."""
+    await _fall_behind(world, world.rng.choice(world.voters()))
     names = world.names()
     shift = world.rng.randrange(1, len(names))
     for machine in world.machines:
@@ -70,8 +77,12 @@ async def _permute_addresses(world: World) -> None:
         machine.start()
 
 
-async def _recover_behind_partitions(world: World, missing: list[Machine]) -> None:
+async def partitioned_survivors(world: World) -> None:
     """The survivors do not hear of the new group, and a minority of the old voters returns to them."""
+    world.config, world.target = replace(world.config, voters=5), {5}
+    await world.form(spares=0)
+    missing = await _lose_voters(world)
+    await world.sleep(1.0)
     for link in itertools.permutations(world.names(), 2):
         world.network.cut(*link)
     await _recover(world)
@@ -84,10 +95,11 @@ async def _recover_behind_partitions(world: World, missing: list[Machine]) -> No
     serving = [node for node in world.nodes(world.machines) if node.server.batcher.serving]
     if serving != world.nodes([new]):
         world.checks.unsafe("the old group elected a leader with the help of a survivor")
-    world.network.heal()
+    await world.finish()
 
 
 async def lost_majority(world: World) -> None:
+    """The majority is destroyed or has new addresses. The command may be interrupted, and old voters may return."""
     rng, groups = world.rng, world.checks.groups
     await world.form(spares=rng.randint(0, 3))
     await world.sleep(0.3, 1.5)
@@ -103,8 +115,6 @@ async def lost_majority(world: World) -> None:
     await world.sleep(0.2, rng.choice([1.0, 5.0]))
     if rng.random() < 0.5:
         await _interrupted_recovery(world)
-    elif missing and rng.random() < 0.7:
-        await _recover_behind_partitions(world, missing)
     if len(groups) == 1 or world.leader() is None:
         try:
             await _recover(world)

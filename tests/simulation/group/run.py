@@ -28,6 +28,7 @@ PROFILES = {
     "resize": operations.resize,
     "reboot": operations.reboot,
     "recovery": recovery.lost_majority,
+    "partitioned-recovery": recovery.partitioned_survivors,
 }
 
 
