@@ -52,7 +52,7 @@ class Faults:
             return True
         lists = [each for node in world.nodes(world.machines) for each in node.raft._members.lists]
         intact = {machine.address for machine in others if machine.can_vote}
-        return len(self._busy) == 1 and all(
+        return all(
             len(intact.intersection(each.names)) > len(each.names) // 2
             for each in (committed, *(each for each in lists if each.index > committed.index))
         )
@@ -166,7 +166,7 @@ async def random_faults(world: World) -> None:
     faults = Faults(world)
     kinds = [
         faults.crash, faults.crash, faults.pause, faults.partition, faults.partition, faults.destroy, faults.wipe,
-        faults.move, faults.add, faults.add, faults.close, faults.close, faults.close_all_voters, faults.remove,
+        faults.move, faults.move, faults.add, faults.add, faults.close, faults.close, faults.close_all_voters, faults.remove,
         faults.resize, faults.bad_discovery, faults.stall_disk,
     ]  # fmt: skip
     running = []

@@ -206,8 +206,8 @@ class World(SimWorld):
 
     def close(self) -> None:
         self.loop.set_exception_handler(lambda loop, context: None)
-        for each in (*self.machines, *self.clients, self.admin):
-            each.host.life += 1
+        for host in [each.host for each in self.machines] + [each.host for each in (*self.clients, self.admin)]:
+            host.life += 1
         if pending := asyncio.all_tasks(self.loop):
             for task in pending:
                 task.cancel()
