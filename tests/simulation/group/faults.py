@@ -166,8 +166,8 @@ async def random_faults(world: World) -> None:
     faults = Faults(world)
     kinds = [
         faults.crash, faults.crash, faults.pause, faults.partition, faults.partition, faults.destroy, faults.wipe,
-        faults.move, faults.move, faults.add, faults.add, faults.close, faults.close, faults.close_all_voters, faults.remove,
-        faults.resize, faults.bad_discovery, faults.stall_disk,
+        faults.move, faults.move, faults.add, faults.add, faults.close, faults.close, faults.close_all_voters,
+        faults.remove, faults.resize, faults.bad_discovery, faults.stall_disk,
     ]  # fmt: skip
     running = []
     for _ in range(world.rng.randint(3, 8)):
