@@ -111,7 +111,7 @@ class Manager:
                     "node_id": address, "role": "spare", "voter": False, "connected": True, "match_index": 0, "lag": 0,
                     "level": offered.connection.hello.level,
                 }  # fmt: skip
-            if address in rows:
+            if address in rows and status["voters"]:
                 rows[address]["zone"] = offered.offer.zone
         respond(replies.encode(Status.OK, {**status, "members": [rows[address] for address in sorted(rows)]}))
 
