@@ -61,9 +61,10 @@ def _draw_counts(plot: Any, trial: Trial, start: float) -> None:
 def _draw_gaps(plot: Any, trial: Trial, start: float) -> None:
     changes = [pair for post in POSTS for pair in pairwise(trial.shop.ledger.succession(post))]
     vacancies = [(old.last - start, new.first - old.last) for old, new in changes]
-    plot.plot(*zip(*vacancies, strict=True), ".", color=ORANGE, markersize=3, label="between leaders")
+    plot.plot(*zip(*vacancies, strict=True), ".", color=ORANGE, markersize=3, label="between lease holders")
     gaps = [(at - start, length) for at, length in trial.gaps() if length > SHORTEST_GAP_S]
     plot.vlines([at for at, _ in gaps], SHORTEST_GAP_S, [length for _, length in gaps], color=NAVY, label="in grants")
-    plot.set(yscale="log", ylabel="gap in seconds", ylim=(SHORTEST_GAP_S, max(10, 1.5 * trial.longest_gap(start))))
+    longest = max((length for _, length in (*gaps, *vacancies)), default=0)
+    plot.set(yscale="log", ylabel="gap in seconds", ylim=(SHORTEST_GAP_S, max(10, 1.5 * longest)))
     plot.yaxis.set_major_formatter("{x:g}")
     plot.grid(axis="y", alpha=0.4)
