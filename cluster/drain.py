@@ -72,7 +72,8 @@ class NodeDrain:
     def begin(self) -> None:
         """Tell the leader if this process is the replica's last, so that the vote moves while the work finishes."""
         replica = self._replica
-        closing = not replica.processes.has_successor()
+        # The successor of an ephemeral node starts without its data.
+        closing = replica.config.ephemeral or not replica.processes.has_successor()
         if closing != (replica.closing_since is not None):
             replica.closing_since = self._env.clock() if closing else None
             replica.on_change()

@@ -1,8 +1,9 @@
-"""Lets the processes that use one data directory act as one replica, through three lock files in that directory.
+"""Lets the processes that use one data directory act as one replica, through lock files in that directory.
 
 - Every process holds a shared lock on ``lock.replica``, which contains their settings and their ``ReplicaState``. A
   process that finds it unlocked is the first of a new start of the replica.
-- Every process holds a shared lock on ``lock.successors`` until it starts to close.
+- Every process holds a shared lock on ``lock.successors`` until it starts to close. Whoever tests that lock holds
+  ``lock.probe`` meanwhile, so that two tests cannot mistake each other for successors.
 - The process that runs the node holds an exclusive lock on ``lock.node``.
 
 The system releases the locks of a process that dies. An ephemeral replica has no data directory, and keeps these files
@@ -32,9 +33,10 @@ logger = logs.Logger(__name__)
 
 REPLICA: Final = "lock.replica"
 SUCCESSORS: Final = "lock.successors"
+PROBE: Final = "lock.probe"
 NODE: Final = "lock.node"
 # The file keeps its size, so that rewriting it needs no space on a full disk.
-NOTE_BYTES: Final = 4096
+NOTE_BYTES: Final = 8192
 _TEXT_MAX: Final = 600
 _ERRORS: Final = {
     kind.__name__: kind for kind in (CoordinationError, UsageError, Unavailable, AuthenticationError, ProtocolError)
@@ -56,7 +58,15 @@ def shared_directory(config: NodeConfig) -> str:
         return config.directory
     # Containers may share the temporary directory although each has its own ports.
     name = hashlib.sha256(f"{config.listen} {machine.network_namespace()}".encode()).hexdigest()[:16]
-    return os.path.join(tempfile.gettempdir(), f"tenure-{os.getuid()}-{name}")
+    return os.path.join(_temporary_directory(), f"tenure-{os.getuid()}-{name}")
+
+
+def _temporary_directory() -> str:
+    try:
+        return tempfile.gettempdir()
+    except FileNotFoundError:
+        # A container with a read-only root file system still has this one.
+        return "/dev/shm"
 
 
 def _settings(config: NodeConfig) -> dict[str, str]:
@@ -66,6 +76,8 @@ def _settings(config: NodeConfig) -> dict[str, str]:
         "listen": config.listen, "advertise": config.address, "peers": sorted(config.peers), "single": config.single,
         "discover": discover, "voters": config.voters, "replace_after": config.replace_after_s, "zone": config.zone,
         "durability": config.durability, "election": config.election_min_s,
+        # Two containers with one volume are two replicas, although their settings are the same.
+        "network namespace": machine.network_namespace(),
     }  # fmt: skip
     return {name: hashlib.sha256(repr(value).encode()).hexdigest()[:8] for name, value in settings.items()}
 
@@ -88,6 +100,7 @@ class ReplicaFiles(Processes):
         self._settings = _settings(config)
         self._locks: dict[str, LockedFile] = {}
         self._note = b""
+        self._had_successor = False
         try:
             with guarded(self._directory):
                 self._enter()
@@ -132,6 +145,7 @@ class ReplicaFiles(Processes):
             self.state = ReplicaState(
                 fields["started_at"], fields["address"], bytes.fromhex(fields["cluster_id"]), fields["ready"],
                 fields["problem"] and decode_error(fields["problem"]), fields["drained"],
+                tuple(map(bytes.fromhex, fields["predecessors"])),
             )  # fmt: skip
         except (OSError, ValueError, KeyError):
             # The file is being written, or could not be written.
@@ -145,6 +159,7 @@ class ReplicaFiles(Processes):
         fields = {
             "pid": process_id(), "settings": self._settings, "started_at": state.started_at, "address": state.address,
             "cluster_id": state.cluster_id.hex(), "ready": state.ready, "drained": state.drained,
+            "predecessors": [each.hex() for each in state.predecessors],
             "problem": state.problem and encode_error(state.problem),
         }  # fmt: skip
         note = json.dumps(fields, ensure_ascii=False).encode(errors="replace").ljust(NOTE_BYTES)
@@ -169,11 +184,18 @@ class ReplicaFiles(Processes):
             lock.close()
 
     def has_successor(self) -> bool:
-        try:
-            LockedFile(self._path(SUCCESSORS)).close()
-        except OSError as error:
-            return isinstance(error, BlockingIOError)
-        return False
+        # If the test is not possible now, its last result stands.
+        with contextlib.suppress(OSError), contextlib.closing(LockedFile(self._path(PROBE))):
+            try:
+                LockedFile(self._path(SUCCESSORS)).close()
+                self._had_successor = False
+            except BlockingIOError:
+                self._had_successor = True
+        return self._had_successor
+
+    @property
+    def is_closing(self) -> bool:
+        return SUCCESSORS not in self._locks
 
     def restore(self) -> None:
         """Lock the files again if they were deleted, as the cleaners of temporary directories do."""

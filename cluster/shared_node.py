@@ -140,9 +140,10 @@ class SharedNode:
             self._blocked_since = self._failure = None
             self._settle()
             return LOCK_RETRY_S
-        if self.files.state.drained and not self.files.has_successor():
+        if self.files.state.drained and self._finished_at is not None:
             return LOCK_RETRY_S
-        self.files.publish(drained=False)
+        # An ephemeral node starts without data, so it must catch up again.
+        self.files.publish(drained=False, ready=self.files.state.ready and not self._config.ephemeral)
         runner = self._new_runner()
         try:
             await runner.start()
@@ -172,6 +173,8 @@ class SharedNode:
         self.runner, self._failure, delay = runner, None, DelayMeter(self._env)
         logger.info("shared_node.started node=%s pid=%d", self._config.address, process_id())
         self._settle()
+        if self.files.is_closing:
+            runner.begin_drain()
         try:
             while runner.failure is None:
                 self._refresh()
@@ -206,6 +209,9 @@ class SharedNode:
         self.files.release(SUCCESSORS)
         if self.runner is not None:
             self.runner.begin_drain()
+
+    def is_needed_at_exit(self) -> bool:
+        return self._config.discover is not None
 
     def finished(self) -> bool:
         self.begin()
@@ -256,6 +262,8 @@ class SharedConnector(TcpConnector):
         self, env: Env, address: str, hello: Hello, server_name: str | None = None
     ) -> tuple[Connection, Welcome]:
         config, state, runner = self._config, self._shared.files.state, self._shared.runner
+        if state.cluster_id and config.cluster_id not in (b"", state.cluster_id, *state.predecessors):
+            raise ConnectionRefusedError(f"not used, because this replica has the cluster id {state.cluster_id.hex()}")
         if address in (config.address, state.address):
             if runner is not None and runner.node is not None:
                 return await runner.node.open_client(hello)

@@ -45,6 +45,7 @@ class ReplicaState:
         ready: the replica has taken its place in the group. This stays true, whatever happens to other replicas.
         problem: why the replica is not ready, or why its node has stopped.
         drained: the replica has closed, so no further process needs to run its node.
+        predecessors: the ids of the groups from which that group was recovered.
     """
 
     started_at: float
@@ -53,6 +54,7 @@ class ReplicaState:
     ready: bool = False
     problem: CoordinationError | None = None
     drained: bool = False
+    predecessors: tuple[bytes, ...] = ()
 
 
 class Processes:
@@ -136,18 +138,31 @@ class Replica:
         self.spawn(self._await_readiness(), "tenure-readiness")
 
     def _check_directory(self) -> None:
-        meta, wanted = self.meta, self.config.cluster_id
-        if wanted and meta.cluster_id and wanted not in (meta.cluster_id, *meta.predecessors):
-            raise UsageError(
-                f"cluster_id is {wanted.hex()}, but the data directory belongs to the group {meta.cluster_id.hex()}",
-                "correct the setting, or use another data directory",
-            )
+        meta, state = self.meta, self.processes.state
+        if not self.is_managed and (mismatch := self.mismatch()):
+            raise mismatch
         if self.config.ephemeral:
             # A process that takes over from another must not form a new group while the old one's leases are held.
-            meta.save(cluster_id=self.processes.state.cluster_id)
+            meta.save(cluster_id=state.cluster_id, predecessors=state.predecessors)
         elif not meta.cluster_id and not meta.joined:
             # An earlier attempt to form a group came to nothing, and the settings may have changed since.
             self._save(voters=0)
+
+    def mismatch(self) -> UsageError | None:
+        """Return an error if ``cluster_id`` names another group than the stored one.
+
+        A managed replica then waits, because that group may turn out to have been recovered from the stored one.
+        """
+        meta, wanted = self.meta, self.config.cluster_id
+        if not meta.cluster_id or wanted in (b"", meta.cluster_id, *meta.predecessors):
+            return None
+        return UsageError(
+            f"cluster_id is {wanted.hex()}, but the data directory belongs to the group {meta.cluster_id.hex()}",
+            "correct the setting, or use another data directory",
+        )
+
+    def _publish_group(self) -> None:
+        self.processes.publish(cluster_id=self.meta.cluster_id, predecessors=self.meta.predecessors)
 
     async def _start_node(self) -> None:
         part, meta = self._part, self.meta
@@ -161,7 +176,8 @@ class Replica:
         node.server.complete_status, node.server.predecessors = self._complete_status, meta.predecessors
         node.server.known_replicas = lambda: [*self.known_members(), *self.discovered, *self.config.peers]
         manage(self.env, node, self.config.replace_after_s, 2 * self.config.election_max_s)
-        self.processes.publish(address=part.address if self.is_placed else "", cluster_id=meta.cluster_id)
+        self.processes.publish(address=part.address if self.is_placed else "")
+        self._publish_group()
         for call in self.on_node:
             call(node)
         self._started.set()
@@ -169,7 +185,7 @@ class Replica:
 
     def _learned(self, save: Callable[[bytes], None], cluster_id: bytes) -> None:
         save(cluster_id)
-        self.processes.publish(cluster_id=cluster_id)
+        self._publish_group()
         self.on_change()
 
     async def running(self) -> Node:
@@ -256,7 +272,8 @@ class Replica:
             return replace(config, forms=forms, passive=meta.standing == "left")
         address = self._choose_address()
         moved = meta.joined and meta.address not in ("", str(address))
-        passive = meta.standing == "left" or meta.is_restored or moved or address.host in ANY_HOSTS
+        unusable = meta.standing == "left" or meta.is_restored or moved or self.mismatch() is not None
+        passive = unusable or address.host in ANY_HOSTS
         return replace(
             config, advertise=address, peers=self.founders, single=False, forms=bool(self.founders), passive=passive
         )
@@ -286,7 +303,7 @@ class Replica:
     def update(self, *, reopen: bool = False, **changes: Any) -> None:
         """Save changes of the meta file, and restart the node if its part has changed or ``reopen`` is true."""
         self._save(**changes)
-        self.processes.publish(cluster_id=self.meta.cluster_id)
+        self._publish_group()
         discarded = self.meta.standing == "discarded"
         if not (reopen or discarded or self._choose_part() != self._part):
             self.on_change()
@@ -410,8 +427,8 @@ class Replica:
         if node is None:
             return Unavailable("the node is restarting", "try again")
         if view is None and (self.is_managed or self.is_passive):
-            if self.waiting is not None:
-                return self.waiting
+            if known := self.mismatch() or self.waiting:
+                return known
             if self.is_passive or not (self.founders or self.meta.joined):
                 return Unavailable("no Raft leader was found yet", "start a majority of the voters")
             return node.problem() or Unavailable("the Raft leader has not responded yet", "try again")

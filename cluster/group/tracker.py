@@ -179,6 +179,8 @@ class Tracker:
 
     def _why_no_leader(self, survey: Survey) -> CoordinationError | None:
         replica, wanted = self._replica, self._replica.config.cluster_id
+        if mismatch := replica.mismatch():
+            return mismatch
         if self._discovery is not None and self._discovery.problem and not survey.listed:
             return self._discovery_error(self._discovery.problem)
         for address, error in survey.errors.items():
@@ -289,7 +291,7 @@ class Tracker:
     def _needs_leader(self) -> bool:
         replica, meta = self._replica, self._replica.meta
         if replica.is_managed:
-            return replica.is_placed and bool(meta.cluster_id or meta.joined)
+            return replica.is_placed and bool(meta.cluster_id or meta.joined) and replica.mismatch() is None
         return not meta.joined
 
     def _raft_leader(self) -> str:

@@ -16,6 +16,9 @@ from tenure.core.runtime.address import Address
 logger = logs.Logger(__name__)
 
 LOOKUP_TIMEOUT_S: Final = 2.0
+CALL_TIMEOUT_S: Final = 10.0
+CALLS_MAX: Final = 4
+"""The function is not called again while this many calls are hanging, because each has its own thread."""
 
 Discover = str | Iterable[str] | Callable[[], Iterable[str]] | None
 """The type of the ``discover`` argument: ``"name:port"``, several of those, or a function that returns them."""
@@ -47,6 +50,14 @@ def parse_names(given: object) -> tuple[Address, ...]:
     return names
 
 
+async def _call_safely(env: Env, function: Callable[[], object]) -> tuple[Address, ...] | str:
+    """Return the function's addresses, or why there are none."""
+    try:
+        return await env.call_blocking(lambda: parse_names(function())) or "the discover function returned no address"
+    except Exception as error:
+        return f"the discover function failed: {type(error).__name__}: {error}"
+
+
 class Discovery:
     """Looks up the replicas. When a lookup fails, its last answer stays in use.
 
@@ -64,6 +75,7 @@ class Discovery:
         self._tls = tls
         self._ipv6 = (":" in listen_host) if is_numeric(listen_host) else None
         self._answers: dict[Address, list[str]] = {}
+        self._calls: list[asyncio.Task[tuple[Address, ...] | str]] = []
         self.addresses: list[str] = []
         self.problem = ""
         self._use(() if callable(source) else source)
@@ -87,10 +99,17 @@ class Discovery:
         self.problem = problem
 
     async def _call(self, env: Env, function: Callable[[], object]) -> str:
-        try:
-            self._use(await env.call_blocking(lambda: parse_names(function())))
-        except Exception as error:
-            return f"the discover function failed: {type(error).__name__}: {error}"
+        hanging = f"the discover function has not returned within {CALL_TIMEOUT_S:g} s"
+        self._calls = [call for call in self._calls if not call.done()]
+        if len(self._calls) >= CALLS_MAX:
+            return hanging
+        call = env.spawn(_call_safely(env, function), "tenure-discover")
+        self._calls.append(call)
+        await asyncio.wait({call}, timeout=CALL_TIMEOUT_S)
+        found = call.result() if call.done() else hanging
+        if isinstance(found, str):
+            return found
+        self._use(found)
         return ""
 
     async def _resolve(self, env: Env, name: Address) -> str:
@@ -100,4 +119,6 @@ class Discovery:
             return str(error)
         usable = [host for host in hosts if self._ipv6 in (None, ":" in host)]
         self._answers[name] = sorted(str(Address(host, name.port)) for host in usable)
-        return "" if usable else f"{name.host} has no IPv{6 if self._ipv6 else 4} address, which listen= requires"
+        if usable or is_numeric(name.host):
+            return ""
+        return f"{name.host} has no IPv{6 if self._ipv6 else 4} address, which listen= requires"

@@ -78,7 +78,8 @@ def test_one_command_brings_the_applications_back_after_two_voters_are_lost(flee
     assert new_id != old_id
 
 
-def test_clients_never_return_to_the_old_group(fleet: Fleet, tmp_path: Path) -> None:
+def test_clients_never_return_to_the_old_group(fleet: Fleet, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tenure.cluster.client.link.leader_link.ADOPT_AFTER_S", 0.0)
     survivor, *lost = fleet.form()
     client = fleet.connect()
     token = use(client)
@@ -90,6 +91,14 @@ def test_clients_never_return_to_the_old_group(fleet: Fleet, tmp_path: Path) -> 
     fleet.await_ready(*map(fleet.start, lost))
     with pytest.raises(tenure.Unavailable):
         client.records.get("key", timeout=2)
+
+
+def test_old_voter_returns_with_the_new_cluster_id(fleet: Fleet, tmp_path: Path) -> None:
+    survivor, *lost = fleet.form()
+    fleet.kill(*lost)
+    result = json.loads(run(tmp_path, f"recover --connect {survivor} --yes --json"))
+    fleet.start(lost[0], cluster_id=result["cluster_id"])
+    fleet.await_voters(survivor, lost[0])
 
 
 def test_recovery_after_a_restart_with_permuted_addresses(fleet: Fleet, tmp_path: Path) -> None:

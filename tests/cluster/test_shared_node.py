@@ -161,6 +161,14 @@ def test_closed_node_hands_over_to_a_sibling(site: Site) -> None:
         assert site.node() == other.pid
 
 
+def test_closing_process_takes_over_while_it_still_has_work(site: Site) -> None:
+    with site.joined() as node, site.joined() as busy:
+        busy._stop_new_runs()
+        busy.status()
+        node.close()
+        busy.records.put("result", b"saved", timeout=BACK_WITHIN_S)
+
+
 def test_lease_expires_normally_across_a_takeover(site: Site) -> None:
     other = site.start()
     with site.joined() as coordinator:

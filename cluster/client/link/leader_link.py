@@ -102,7 +102,7 @@ class LeaderLink:
         self._leaderless = False
         self.cluster_id = b""
         self._cluster_seen_at = 0.0
-        # The clusters that this client has left, or that a recovery has replaced.
+        # The clusters that a recovery has replaced.
         self._former_clusters: set[bytes] = set()
         self._discovering: asyncio.Task[None] | None = None
         self._discover_at = float("-inf")
@@ -403,7 +403,6 @@ class LeaderLink:
             if now - self._cluster_seen_at < ADOPT_AFTER_S:
                 return False
             logger.warning("link.cluster_changed old=%s new=%s", self.cluster_id.hex(), welcome.cluster_id.hex())
-            self._former_clusters.add(self.cluster_id)
             self._owner.cluster_changed()
         self.cluster_id = welcome.cluster_id
         self._cluster_seen_at = now

@@ -219,7 +219,7 @@ def test_another_cluster_under_the_same_addresses_ends_all_leases() -> None:
         for address in world.cluster.addresses:
             world.cluster.kill(address)
         world.cluster.up.update(world.cluster.addresses)
-        world.cluster.cluster_id = b"d" * 16
+        original, world.cluster.cluster_id = world.cluster.cluster_id, b"d" * 16
         world.cluster.lead("n2:1")
         with pytest.raises(Unavailable, match="another cluster"):
             await world.aio.state("job", timeout=2)
@@ -227,6 +227,13 @@ def test_another_cluster_under_the_same_addresses_ends_all_leases() -> None:
         await world.advance(6)
         assert lease.lost.is_set()
         assert (await world.aio.state("job")).waiters == 0
+        # The original group may return, for example because its nodes had been started without their volumes.
+        for address in world.cluster.addresses:
+            world.cluster.kill(address)
+        world.cluster.up.update(world.cluster.addresses)
+        world.cluster.cluster_id = original
+        world.cluster.lead("n2:1")
+        await world.aio.state("job", timeout=20)
 
     simulate(scenario)
 

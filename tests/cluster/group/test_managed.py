@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from concurrent import futures
 
 import pytest
@@ -11,6 +13,7 @@ from tenure.cluster.group.messages import Offer
 from tenure.cluster.group.replica import Replica
 from tests.cluster.group.support import WITHIN_S, Fleet
 from tests.support import eventually
+from tests.support.nodes import free_ports
 
 
 @pytest.mark.quick
@@ -162,3 +165,22 @@ def test_spare_does_not_claim_to_be_connected_to_the_voters(fleet: Fleet, monkey
     monkeypatch.setattr(Replica, "offer", recorded)
     spare = fleet.start()
     eventually(lambda: spare in offers and set(offers[spare].unreached) == set(voters), WITHIN_S, "the spare says so")
+
+
+def test_program_that_exits_without_closing_hands_its_vote_over(fleet: Fleet) -> None:
+    """The master process of ``gunicorn --preload`` does that."""
+    addresses = fleet.form(3)
+    fleet.listed.append(leaving := f"127.0.0.1:{free_ports(1)[0]}")
+    program = f"import sys, tenure; tenure.join({leaving!r}, discover={addresses}, ephemeral=True); sys.stdin.read()"
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE):
+        fleet.close(addresses[0])
+        fleet.await_voters(*addresses[1:], leaving)
+        fleet.await_ready(spare := fleet.start())
+    assert fleet.voters() == {*addresses[1:], spare}
+
+
+def test_ephemeral_voter_hands_its_vote_over_although_a_sibling_remains(fleet: Fleet) -> None:
+    *voters, spare = fleet.form(4, ephemeral=True)
+    fleet.join(voters[0], ephemeral=True)
+    fleet.close(voters[0])
+    assert fleet.voters() == {*voters[1:], spare}

@@ -47,7 +47,10 @@ def test_wrong_setting_is_named_and_the_replica_joins_once_it_is_corrected(fleet
     fleet.join(address, secret=SECRET, cluster_id=cluster_id, ready_timeout=WITHIN_S).close()
     assert stored_cluster_id(fleet.directory / address) == cluster_id
     with pytest.raises(tenure.UsageError, match=f"belongs to the group {cluster_id}"):
-        fleet.join(address, secret=SECRET, cluster_id="ab" * 16)
+        fleet.join(address, secret=SECRET, cluster_id="ab" * 16, ready_timeout=0.5)
+    assert stored_cluster_id(fleet.directory / address) == cluster_id
+    with fleet.join(first, secret=SECRET, cluster_id="ab" * 16) as sibling:
+        assert f"has the cluster id {cluster_id}" in failure_of(sibling)
 
 
 def failure_of(replica: tenure.Coordinator) -> str:

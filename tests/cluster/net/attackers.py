@@ -15,7 +15,7 @@ from tenure.cluster.net.handshake import NONCE_BYTES, DialerHandshake
 from tenure.cluster.platform.ports import Hello
 from tenure.cluster.protocol.codec import frame, pack, unpack
 from tenure.cluster.protocol.codes import Op
-from tenure.cluster.protocol.limits import FRAME_MAX_BYTES
+from tenure.cluster.protocol.limits import FRAME_MAX_BYTES, PROTOCOL_VERSION
 from tenure.core.runtime.address import Address
 
 TIMEOUT_S = 30.0
@@ -85,7 +85,7 @@ def _exactly(caller: socket.socket, size: int) -> bytes:
 def messages(bomb: Path, rng: random.Random) -> list[bytes]:
     """Return malicious payloads to send in place of a handshake."""
     pickles = [pickle.dumps(Bomb(bomb), protocol) for protocol in (0, 2, 5)]
-    hello = ["tenure", 3, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1]
+    hello = ["tenure", PROTOCOL_VERSION, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1]
     payloads = [*pickles, *map(frame, pickles), *(frame(pack([*hello[:7], {"info": bad}])) for bad in pickles)]
     payloads += [frame(b"\xc7" + bytes([len(bad) & 0xFF]) + b"\x01" + bad) for bad in pickles]
     payloads += [
@@ -96,7 +96,11 @@ def messages(bomb: Path, rng: random.Random) -> list[bytes]:
         frame(b"\x91" * 3000),
     ]
     payloads += [frame(pack(hello)) * 20]
-    payloads += [frame(pack(["tenure", 3, "peer", *hello[3:]])), b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x40\0" * 100]
+    payloads += [
+        frame(pack(["tenure", PROTOCOL_VERSION, "peer", *hello[3:]])),
+        b"GET / HTTP/1.1\r\n\r\n",
+        b"\x16\x03\x01\x40\0" * 100,
+    ]
     return payloads + [rng.randbytes(rng.choice((1, 5, 100, 5000))) for _ in range(20)]
 
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from tenure.cluster.protocol.codec import frame, pack
+from tenure.cluster.protocol.limits import PROTOCOL_VERSION
 from tenure.core.runtime.env import boot_clock
 from tests.cluster.net.attackers import call
 
@@ -98,7 +99,7 @@ class ConnectionFlood:
 
     def drip(self, address: str, count: int) -> None:
         """Keep ``count`` connections open that each send their hello one byte at a time."""
-        hello = frame(pack(["tenure", 3, "client", b"", "x" * 200, b"I" * 16, b"N" * 32, {}, 1]))
+        hello = frame(pack(["tenure", PROTOCOL_VERSION, "client", b"", "x" * 200, b"I" * 16, b"N" * 32, {}, 1]))
 
         def work() -> None:
             callers: dict[socket.socket, int] = {}

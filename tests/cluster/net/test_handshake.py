@@ -23,7 +23,7 @@ from tenure.cluster.net.handshake import (
 from tenure.cluster.net.secrets import Secret, Secrets
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import pack, unpack
-from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES
+from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES, PROTOCOL_VERSION
 from tenure.core.errors import AuthenticationError, CoordinationError, ProtocolError, UsageError
 from tests.cluster.net.support import quick
 
@@ -176,7 +176,7 @@ def test_acceptor_checks_cluster_id_independently() -> None:
 def test_handshake_matches_documentation() -> None:
     """The messages are built by hand from docs/protocol.md, without the handshake module's helpers."""
     two = acceptor()
-    hello = ["tenure", 3, "client", b"", "web-1:4711", b"K" * 16, nonce(1), {}, 1]
+    hello = ["tenure", PROTOCOL_VERSION, "client", b"", "web-1:4711", b"K" * 16, nonce(1), {}, 1]
     challenge = unpack(two.receive(pack(hello)) or b"")
     node_id, cluster_id, incarnation, their_nonce, proof, info, level = challenge
     assert (node_id, cluster_id, incarnation, their_nonce) == (NODE.node_id, b"C" * 16, b"N" * 16, nonce(2))
@@ -192,8 +192,8 @@ def test_client_may_use_same_id_as_node() -> None:
 
 
 def test_protocol_version_is_checked_first() -> None:
-    future = pack(["tenure", 4, {"whatever": "comes"}])
-    with pytest.raises(Refused, match=r"version '4'.*upgrade the side with the lower version") as caught:
+    future = pack(["tenure", 99, {"whatever": "comes"}])
+    with pytest.raises(Refused, match=r"version '99'.*upgrade the side with the lower version") as caught:
         acceptor().receive(future)
     assert caught.value.code == "version"
     assert isinstance(caught.value.error(), ProtocolError)
@@ -239,7 +239,9 @@ def test_dialer_rejects_reflected_proof() -> None:
     challenge = unpack(acceptor(secret=b"unknown to the attacker").receive(one.start()) or b"")
     # The attacker does not know the secret, so it connects to the victim and reflects the victim's own proof.
     victim = acceptor(HIGHER_PEER, number=5)
-    theirs = unpack(victim.receive(pack(["tenure", 3, "client", b"", "x", b"X" * 16, nonce(1), {}, 1])) or b"")
+    theirs = unpack(
+        victim.receive(pack(["tenure", PROTOCOL_VERSION, "client", b"", "x", b"X" * 16, nonce(1), {}, 1])) or b""
+    )
     challenge[4] = theirs[4]
     with pytest.raises(Refused, match="different secrets"):
         one.receive(pack(challenge))

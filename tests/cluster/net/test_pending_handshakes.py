@@ -16,7 +16,7 @@ from tenure.cluster.net.secrets import Secrets
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Hello, Welcome
 from tenure.cluster.protocol.codec import frame, pack, unpack
-from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES
+from tenure.cluster.protocol.limits import HANDSHAKE_MAX_BYTES, PROTOCOL_VERSION
 from tenure.core.runtime.address import Address
 from tests.cluster.net.support import Node, Raw, addresses, client, mesh, run, until
 from tests.cluster.net.test_clients import opened
@@ -46,7 +46,7 @@ HOSTILE = {
     "wide": frame(b"\xdd\xff\xff\xff\xff"),
     "extension": frame(b"\xd6\xff\0\0\0\0"),
     "another version": frame(pack(["tenure", 99])),
-    "two hellos": frame(pack(["tenure", 3, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])) * 2,
+    "two hellos": frame(pack(["tenure", PROTOCOL_VERSION, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])) * 2,
 }
 
 
@@ -62,7 +62,19 @@ def test_unauthenticated_hello_uses_bounded_memory(role: str) -> None:
 
     waiting = [accepting() for _ in range(10)]
     hello = Hello(role, "10.0.0.1:7101", b"I" * 16, info={"peers": [[] for _ in range(11_000)]})
-    payload = pack(["tenure", 3, role, b"", hello.node_id, hello.incarnation, b"n" * NONCE_BYTES, dict(hello.info), 1])
+    payload = pack(
+        [
+            "tenure",
+            PROTOCOL_VERSION,
+            role,
+            b"",
+            hello.node_id,
+            hello.incarnation,
+            b"n" * NONCE_BYTES,
+            dict(hello.info),
+            1,
+        ]
+    )
     tracemalloc.start()
     try:
         for handshake in waiting:
@@ -126,7 +138,7 @@ def test_hello_sent_byte_by_byte_is_accepted() -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
-        hello = frame(pack(["tenure", 3, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1]))
+        hello = frame(pack(["tenure", PROTOCOL_VERSION, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1]))
         for number in range(len(hello)):
             await raw.send(hello[number : number + 1])
         challenge = unpack(await raw.frame())
@@ -164,7 +176,7 @@ def test_stalled_handshake_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1)
         raw = Raw(node.address)
-        await raw.send(frame(pack(["tenure", 3, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])))
+        await raw.send(frame(pack(["tenure", PROTOCOL_VERSION, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])))
         await raw.frame()
         assert await raw.read() == b""
         raw.close()

@@ -19,7 +19,7 @@ from tenure.cluster.net.tls import Credentials, Tls, TlsFailure
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Connection, Hello
 from tenure.cluster.protocol.codec import frame, pack, unpack
-from tenure.cluster.protocol.limits import TLS_HANDSHAKE_MAX_BYTES
+from tenure.cluster.protocol.limits import PROTOCOL_VERSION, TLS_HANDSHAKE_MAX_BYTES
 from tenure.core.errors import AuthenticationError, CoordinationError, UsageError
 from tenure.core.runtime.address import Address
 from tests.cluster.net.support import SECRET, Node, Raw, addresses, client, formed, mesh, run, until
@@ -136,7 +136,9 @@ def test_client_without_certificate_is_rejected(
                 socket.create_connection((at.host, at.port), timeout=10) as raw,
                 context.wrap_socket(raw, server_hostname=at.host) as secure,
             ):
-                secure.sendall(frame(pack(["tenure", 3, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])))
+                secure.sendall(
+                    frame(pack(["tenure", PROTOCOL_VERSION, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1]))
+                )
                 return secure.recv(100)
 
         with pytest.raises((ssl.SSLError, ConnectionError)):
@@ -321,7 +323,7 @@ def test_plaintext_client_gets_readable_tls_error(credentials: dict[str, Credent
     async def work(env: RealEnv) -> None:
         (node,) = await mesh(env, 1, tls=credentials["node"])
         raw = Raw(node.address)
-        await raw.send(frame(pack(["tenure", 3, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])))
+        await raw.send(frame(pack(["tenure", PROTOCOL_VERSION, "client", b"", "x", b"I" * 16, b"N" * 32, {}, 1])))
         assert unpack(await raw.frame())[:2] == ["error", "tls"]
         raw.close()
         await node.stop()

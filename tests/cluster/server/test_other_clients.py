@@ -25,6 +25,7 @@ QUERIES: list[list[Any]] = [
     [Op.LEASES, b"", b"", 0, 10],
     [Op.STATUS],
     [Op.MEMBERS],
+    [Op.REPLICAS],
     [Op.RECORD_GET, NAME],
     [Op.RECORDS, b"", b"", 10],
     [Op.RECORD_WATCH, OTHER, b"", 0],
@@ -43,6 +44,11 @@ NO_DATA_REPLIES = {
     Op.CLIENT_ENDED,
     Op.NODE_ENDED,
     Op.REVOKE_TOKEN,
+    Op.RESIZE,
+    Op.LEAVE,
+    # These two reply only to the peer secret and the admin secret, and say nothing about leases.
+    Op.OFFER,
+    Op.RECOVER,
 }
 
 

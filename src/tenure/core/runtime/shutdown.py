@@ -28,6 +28,9 @@ class Drain(Protocol):
     def begin(self) -> None:
         """Called on the I/O thread, possibly several times, as soon as the application starts to shut down."""
 
+    def is_needed_at_exit(self) -> bool:
+        """Return whether to drain even if the program exits without closing. Safe to call from any thread."""
+
     def finished(self) -> bool:
         """Return whether the backend may stop. Polled on the I/O thread once the backend's own work has finished."""
 
@@ -100,9 +103,11 @@ class Shutdown(ExitHook):
 
     def on_exit(self) -> None:
         """Flush pending releases at interpreter exit. Leases that are still held are not released."""
-        waiter = ThreadWaiter()
-        if self.begin(0.0, lambda: waiter.finish(None), notify_holders=False):
-            waiter.wait_for(EXIT_S)
+        waiter, drain = ThreadWaiter(), self.drain
+        # The master process of a prefork server usually exits like this, and is the last process of its replica.
+        drain_s = drain.timeout_s if drain is not None and drain.is_needed_at_exit() else 0.0
+        if self.begin(CLOSE_POLL_S if drain_s else 0.0, lambda: waiter.finish(None), notify_holders=False):
+            waiter.wait_for(EXIT_S + drain_s)
 
     def end_when_idle(self) -> None:
         """Shut down a garbage-collected backend as soon as it has no leases and no calls in flight."""
