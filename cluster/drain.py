@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tenure.cluster.client.link.direct import LINK_ERRORS, DirectLink
-from tenure.cluster.group.messages import GroupView, Report, read_message
+from tenure.cluster.group.messages import GroupView, report_of
 from tenure.cluster.group.replica import Replica
 from tenure.cluster.group.tracker import ReplicaConnector
 from tenure.cluster.group.wakeup import sleep
@@ -65,6 +65,7 @@ class NodeDrain:
         self._created_at = self._env.clock()
         self._began: float | None = None
         self._leases_seen_at = self._notified_at = 0.0
+        self._worker_seen_at = float("-inf")
         self._view: GroupView | None = None
         self._announcing: dict[str, asyncio.Task[None]] = {}
         self._announced: dict[str, _Announced] = {}
@@ -87,6 +88,8 @@ class NodeDrain:
             return True
         if self._began is None or node.server.table.lease_count:
             self._leases_seen_at = now
+        if node.server.table.lease_count and node.server.table.session_count:
+            self._worker_seen_at = now
         voters = node.voters()
         peers = {peer: hello for peer, hello in node.net.hellos().items() if peer in voters}
         for peer in peers.keys() - self._announcing.keys():
@@ -142,9 +145,8 @@ class NodeDrain:
             # The other replicas would be left without a quorum, so wait for a spare.
             return ""
         # Processes without a node of their own may still be working. A worker renews its leases through a session.
-        table = node.server.table
         others_closing = not working and all(peer in announced and announced[peer].replica_closing for peer in peers)
-        if closing and others_closing and not (table.lease_count and table.session_count):
+        if closing and others_closing and now - self._worker_seen_at >= IDLE_S:
             return "all_closing"
         return "no_leases" if now - self._leases_seen_at >= IDLE_S else ""
 
@@ -158,7 +160,7 @@ class NodeDrain:
                     if link is None or not link.is_open:
                         link = await DirectLink.open(self._env, connector, peer, hello)
                     _, status = await link.call(RESPONSE_TIMEOUT_S, Op.STATUS)
-                    report = read_message(Report, status["replica"])
+                    report = report_of(status)
                     self._announced[peer] = _Announced(link, status["member"], report.closing)
                 except (*LINK_ERRORS, ValueError) as error:
                     logger.debug("node.announce_failed node=%s peer=%s reason=%s", node.address, peer, error)

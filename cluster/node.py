@@ -13,6 +13,7 @@ from tenure.cluster.net.secrets import NO_SECRETS, Secrets
 from tenure.cluster.net.tls import Credentials, Tls
 from tenure.cluster.platform import machine
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
+from tenure.cluster.protocol.codes import VOTING_ROLES
 from tenure.cluster.protocol.limits import (
     ELECTION_TIMEOUT_MAX_S,
     ELECTION_TIMEOUT_MIN_S,
@@ -78,6 +79,10 @@ class NodeConfig:
     @property
     def directory(self) -> str:
         return self.data_dir or f"tenure-data/{self.address}".replace("unix:", "")
+
+    def accepts(self, cluster_id: bytes, predecessors: tuple[bytes, ...]) -> bool:
+        """Return whether the ``cluster_id`` setting allows this group. An empty id stands for no group."""
+        return not cluster_id or self.cluster_id in (b"", cluster_id, *predecessors)
 
     def open_storage(self, env: Env) -> Storage:
         """Open the data directory. Raises the errors of ``storage.open_storage``."""
@@ -168,7 +173,6 @@ class Node:
         self._closed = False
         self.failure: CoordinationError | None = None
         self.address = config.address
-        self.tls = tls
         self.others = () if config.passive else tuple(peer for peer in config.peers if peer != self.address)
         self.server = Server(
             env, new_cluster_id=lambda: storage.meta.cluster_id or env.entropy(16), peers_wall_s=self._peers_wall_s
@@ -294,7 +298,7 @@ class Node:
         return {
             member["node_id"]: member["connected"]
             for member in self.raft.status()["members"]
-            if member["role"] in ("leader", "follower", "candidate")
+            if member["role"] in VOTING_ROLES
         }
 
     def warn_if_needed_for_majority(self) -> None:

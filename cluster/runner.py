@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from tenure.cluster.client.link.dispatcher import Dispatcher
@@ -11,14 +13,30 @@ from tenure.cluster.client.witness import Witness
 from tenure.cluster.drain import NodeDrain
 from tenure.cluster.group.replica import Processes, Replica
 from tenure.cluster.group.tracker import ReplicaConnector, start_replica
-from tenure.cluster.group.wakeup import sleep
+from tenure.cluster.group.wakeup import completed, sleep
 from tenure.cluster.node import Node, NodeConfig
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.ports import Env, Hello
+from tenure.cluster.storage import Storage
 from tenure.core.errors import CoordinationError
 from tenure.core.runtime.processes import can_monitor
 
 POLL_S: Final = 0.01
+
+
+async def _open_storage(env: Env, config: NodeConfig) -> Storage:
+    """Read the data directory on another thread, because the event loop also renews this process's leases."""
+    opened: list[Storage] = []
+    reading = completed(partial(env.on_work_thread, lambda: opened.append(config.open_storage(env))))
+    try:
+        await asyncio.shield(reading)
+    except asyncio.CancelledError:
+        # The thread cannot be interrupted, and the directory must not stay locked.
+        with contextlib.suppress(CoordinationError):
+            await reading
+            opened[0].close()
+        raise
+    return opened[0]
 
 
 class NodeRunner:
@@ -41,8 +59,8 @@ class NodeRunner:
         return self.replica.failure
 
     async def start(self) -> None:
-        """Raises the errors of ``Replica.start``."""
-        await start_replica(self.replica)
+        """Raises the errors of ``NodeConfig.open_storage`` and ``Replica.start``."""
+        await start_replica(self.replica, await _open_storage(self.replica.env, self.replica.config))
 
     def close(self) -> None:
         self._close()

@@ -262,7 +262,7 @@ class SharedConnector(TcpConnector):
         self, env: Env, address: str, hello: Hello, server_name: str | None = None
     ) -> tuple[Connection, Welcome]:
         config, state, runner = self._config, self._shared.files.state, self._shared.runner
-        if state.cluster_id and config.cluster_id not in (b"", state.cluster_id, *state.predecessors):
+        if not config.accepts(state.cluster_id, state.predecessors):
             raise ConnectionRefusedError(f"not used, because this replica has the cluster id {state.cluster_id.hex()}")
         if address in (config.address, state.address):
             if runner is not None and runner.node is not None:

@@ -12,15 +12,11 @@ from typing import Any
 
 from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import NodeAnswers, ask_nodes
-from tenure.cluster.group.messages import Report, read_message, voting_members
+from tenure.cluster.group.messages import report_of, voting_members
 from tenure.cluster.platform.ports import Env
 from tenure.core.errors import CoordinationError, Unavailable
 
 NodeStatus = dict[str, Any]
-
-
-def report_of(status: Mapping[str, Any]) -> Report:
-    return read_message(Report, status["replica"])
 
 
 def leads(status: NodeStatus) -> bool:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, NamedTuple, TypeVar
+
+from tenure.cluster.protocol.codes import VOTING_ROLES
 
 M = TypeVar("M", "Report", "Offer", "GroupView")
 
@@ -87,7 +90,12 @@ class GroupView(NamedTuple):
 
 def voting_members(status: dict[str, Any]) -> list[str]:
     """Return the members in a node's status, without nodes that are joining, leaving or spares."""
-    return [row["node_id"] for row in status["members"] if row["role"] in ("leader", "follower", "candidate")]
+    return [row["node_id"] for row in status["members"] if row["role"] in VOTING_ROLES]
+
+
+def report_of(status: Mapping[str, Any]) -> Report:
+    """Return the report in a node's status. Raises ValueError if it is missing or invalid."""
+    return read_message(Report, status.get("replica"))
 
 
 def read_message(kind: type[M], fields: object) -> M:

@@ -16,7 +16,7 @@ from tenure.cluster.client.link.connector import Connector
 from tenure.cluster.client.link.direct import LINK_ERRORS, ask_nodes, call_node
 from tenure.cluster.group.census import explore
 from tenure.cluster.group.forming import current_groups
-from tenure.cluster.group.messages import Report, read_message, voting_members
+from tenure.cluster.group.messages import Report, report_of, voting_members
 from tenure.cluster.group.wakeup import sleep
 from tenure.cluster.platform.ports import Env
 from tenure.cluster.protocol.codes import Op, Status
@@ -85,7 +85,7 @@ class Recovery:
                     "see 'tenure status'; nothing was changed",
                 )
             await sleep(self._env, POLL_S)
-        reports = {address: read_message(Report, status["replica"]) for address, status in statuses.items()}
+        reports = {address: report_of(status) for address, status in statuses.items()}
         distinct = {report.incarnation: (address, report) for address, report in reports.items()}
         # A node without data knows only the members in its settings.
         informed = [status for address, status in statuses.items() if reports[address].has_data] or statuses.values()
@@ -110,7 +110,7 @@ class Recovery:
         for address, report in leaving.items():
             await self._call(address, Op.LEAVE)
             status = await self._await(address, "leave the old group", lambda status: status["left"])
-            left[address] = read_message(Report, status["replica"])
+            left[address] = report_of(status)
             progress(f"{report.address} has left the old group")
         source = Survivors(left, ()).source
         earlier = [each for one in left.values() for each in (*one.predecessors, one.cluster_id or one.wanted_id)]
@@ -126,7 +126,7 @@ class Recovery:
         cluster_id = (await self._await(leader, "lead", lambda status: status["serving"]))["cluster_id"]
 
         def is_empty(status: dict[str, Any]) -> bool:
-            report = read_message(Report, status["replica"])
+            report = report_of(status)
             return not report.has_data and report.cluster_id.hex() in ("", cluster_id)
 
         status = await self._await(address, "set its data aside", is_empty)

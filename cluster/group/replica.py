@@ -118,14 +118,14 @@ class Replica:
 
     # Starting and stopping.
 
-    async def start(self) -> None:
-        """Open the data directory and start the node. On failure, nothing is left open.
+    async def start(self, storage: Storage) -> None:
+        """Start the node on the opened data directory. On failure, nothing is left open.
 
         Raises:
-            UsageError: an address or the directory cannot be used, or the directory belongs to another group.
+            UsageError: an address cannot be used, or the directory belongs to another group.
             CoordinationError: the data is damaged. The message names the file.
         """
-        self.storage = self.config.open_storage(self.env)
+        self.storage = storage
         try:
             self._check_directory()
             self._part = self._choose_part()
@@ -154,7 +154,7 @@ class Replica:
         A managed replica then waits, because that group may turn out to have been recovered from the stored one.
         """
         meta, wanted = self.meta, self.config.cluster_id
-        if not meta.cluster_id or wanted in (b"", meta.cluster_id, *meta.predecessors):
+        if self.config.accepts(meta.cluster_id, meta.predecessors):
             return None
         return UsageError(
             f"cluster_id is {wanted.hex()}, but the data directory belongs to the group {meta.cluster_id.hex()}",
@@ -399,7 +399,6 @@ class Replica:
             **status,
             "replica": tuple(self.report()),
             "left": self.is_passive and self.meta.standing == "left",
-            "ready": self.processes.state.ready,
             "problem": "" if problem is None else str(problem),
             "second_group": self.second_group,
         }

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -12,6 +11,7 @@ from tenure.cluster import recovery
 from tenure.cluster._table import LeaseTable
 from tenure.cluster.backup import ID_BYTES, Backup, NewGroupState, new_group_state
 from tenure.cluster.group.replica import Replica
+from tenure.cluster.group.wakeup import completed
 from tenure.cluster.node import Node
 from tenure.cluster.platform.ports import Connection
 from tenure.cluster.protocol.codes import Op, Status
@@ -24,8 +24,6 @@ from tenure.core.errors import CoordinationError
 from tenure.core.runtime import logs
 
 logger = logs.Logger(__name__)
-
-Done = Callable[[BaseException | None], None]
 
 
 def serve_recovery(replica: Replica, node: Node) -> None:
@@ -72,11 +70,11 @@ async def _found(replica: Replica, respond: Responder, longest_ms: int, empty: b
     voters = meta.voters or (replica.config.voters if replica.config.discover is not None else 0)
     built: list[NewGroupState] = []
     try:
-        await _call(partial(replica.env.on_work_thread, lambda: built.append(_new_state(replica, longest_ms))))
+        await completed(partial(replica.env.on_work_thread, lambda: built.append(_new_state(replica, longest_ms))))
         (new,) = built
         meta.save(term=new.term, voted_for=None)
         content = encode_snapshot(new.index, new.term, new.members, new.state, voters)
-        await _call(partial(storage.snapshots.save, new.index, new.term, content))
+        await completed(partial(storage.snapshots.save, new.index, new.term, content))
     except (CoordinationError, OSError) as error:
         respond(replies.refused(f"the replica at {replica.address} cannot be recovered: {error}", "", again=False))
         return
@@ -100,19 +98,3 @@ def _new_state(replica: Replica, longest_ms: int) -> NewGroupState:
         backup = Backup(env.entropy(ID_BYTES), 0, address, 0, 0, (), LeaseTable().snapshot())
     index = max(backup.index, replica.report().position[1], storage.snapshots.index) + 1
     return new_group_state(replace(backup, index=index, term=storage.meta.term + 1), [address], longest_ms)
-
-
-def _call(start: Callable[[Done], object]) -> Awaitable[None]:
-    """Start an operation that takes a completion callback, and return its outcome as a future."""
-    outcome: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    def done(error: BaseException | None) -> None:
-        if outcome.done():
-            return
-        if error is None:
-            outcome.set_result(None)
-        else:
-            outcome.set_exception(error)
-
-    start(done)
-    return outcome

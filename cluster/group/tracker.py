@@ -15,7 +15,7 @@ from tenure.cluster.client.link.direct import LINK_ERRORS, DirectLink, NodeAnswe
 from tenure.cluster.group import forming
 from tenure.cluster.group.absences import report_absences
 from tenure.cluster.group.forming import FormingDecision, Survey
-from tenure.cluster.group.messages import GroupView, Report, read_message
+from tenure.cluster.group.messages import GroupView, read_message, report_of
 from tenure.cluster.group.replica import Replica
 from tenure.cluster.group.survivor import serve_recovery
 from tenure.cluster.group.wakeup import Wakeup, sleep
@@ -23,6 +23,7 @@ from tenure.cluster.net.discovery import Discovery
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op, Status
+from tenure.cluster.storage import Storage
 from tenure.core.errors import CoordinationError, Unavailable
 from tenure.core.runtime import logs
 
@@ -144,7 +145,7 @@ class Tracker:
             try:
                 if isinstance(answer, Exception):
                     raise answer
-                report = reports[address] = read_message(Report, answer.get("replica"))
+                report = reports[address] = report_of(answer)
             except Exception as error:
                 errors[address] = error
                 continue
@@ -358,11 +359,11 @@ class Tracker:
             logger.info("replica.client node=%s this address is not a member, so it works as a client", address)
 
 
-async def start_replica(replica: Replica) -> None:
+async def start_replica(replica: Replica, storage: Storage) -> None:
     """Start a replica and its tracker. Raises the errors of ``Replica.start``."""
     tracker = Tracker(replica)
     replica.on_node.append(lambda node: serve_recovery(replica, node))
-    await replica.start()
+    await replica.start(storage)
     replica.spawn(tracker.look(), "tenure-look")
     replica.spawn(tracker.report(), "tenure-report")
     replica.spawn(report_absences(replica), "tenure-absences")

@@ -1,10 +1,13 @@
-"""A sleep that can be interrupted, on the timers of an ``Env``."""
+"""Lets a coroutine wait for the timers and threads of an ``Env``."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from tenure.cluster.platform.ports import Env
+
+Done = Callable[[BaseException | None], None]
 
 
 class Wakeup:
@@ -28,3 +31,19 @@ class Wakeup:
 
 async def sleep(env: Env, seconds: float) -> None:
     await Wakeup(env).sleep(seconds)
+
+
+def completed(start: Callable[[Done], object]) -> asyncio.Future[None]:
+    """Start an operation that takes a completion callback, and return its outcome as a future."""
+    outcome: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def done(error: BaseException | None) -> None:
+        if outcome.done():
+            return
+        if error is None:
+            outcome.set_result(None)
+        else:
+            outcome.set_exception(error)
+
+    start(done)
+    return outcome

@@ -119,6 +119,9 @@ class Push(IntEnum):
 # A closing node connects to its peers with a client id that starts with this prefix. See ``drain.py``.
 CLOSING_NODE_PREFIX: Final = b"closing:"
 
+# The roles of the members in a node's status. The other rows are nodes that are joining or leaving, and spares.
+VOTING_ROLES: Final = ("leader", "follower", "candidate")
+
 
 class RowFlag(IntEnum):
     REVOKED = 1

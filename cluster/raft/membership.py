@@ -409,7 +409,8 @@ class Membership:
             members.set_other(other.node_id, GUEST)
             self._runtime.later(GUEST_TIMEOUT_S, self._drop_guest, other.node_id)
             return None
-        code = "spare" if members.target else "member" if other.info.get("joined") is True else "client"
+        managed = members.target or self._meta.voters
+        code = "spare" if managed else "member" if other.info.get("joined") is True else "client"
         return code, f"node {other.node_id} is not a member of the Raft group of {me}"
 
     def _is_guest(self, other: Hello, theirs: list[str]) -> bool:

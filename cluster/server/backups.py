@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from tenure.cluster.backup import ID_BYTES, Backup, encode
 from tenure.cluster.platform.ports import Content, Env
-from tenure.cluster.protocol.codes import Status
+from tenure.cluster.protocol.codes import VOTING_ROLES, Status
 from tenure.cluster.protocol.limits import BACKUP_PIECE_BYTES
 from tenure.cluster.server import replies
 from tenure.core.runtime import logs
@@ -75,11 +75,7 @@ class Backups:
         self._data, self._waiting = None, reply
         # Exclude nodes that are joining or leaving.
         members = tuple(
-            sorted(
-                str(member["node_id"])
-                for member in status["members"]
-                if member["role"] in ("leader", "follower", "candidate")
-            )
+            sorted(str(member["node_id"]) for member in status["members"] if member["role"] in VOTING_ROLES)
         )
         encoded: list[bytes] = []
 

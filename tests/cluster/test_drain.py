@@ -211,6 +211,7 @@ def test_workers_are_not_paused_if_another_process_will_take_over_the_shared_nod
     first, second, busy = group.start(drain_timeout=2)
     successor = group.join(1)
     hold(busy)
+    eventually(lambda: leases_known_to(second), 30, "the node has applied the lease")
     first.close(limit=0)
     group.close(second).result(30)
     group.logged("node.drain_timeout", 1)

@@ -12,6 +12,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Coroutine, Iterator
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ import pytest
 import tenure
 import tenure.types
 from tenure.cluster import replica_files, shared_node
+from tenure.cluster.node import NodeConfig
 from tenure.cluster.platform.env import RealEnv
 from tenure.cluster.platform.files import LockedFile
 from tenure.core.runtime.env import boot_clock
@@ -127,6 +129,30 @@ def test_sibling_takes_over_and_keeps_its_leases(site: Site) -> None:
         later = coordinator.acquire("plain", lease_time=30)
         assert later is not None
         assert later.token > plain.token
+
+
+def test_process_uses_the_group_while_it_reads_the_data_for_a_takeover(
+    sites: list[Site], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for site in sites:
+        site.peers = ",".join(each.listen for each in sites)
+    for site, process in [(site, site.begin()) for site in sites]:
+        site.wait_joined(process)
+    reading, finish, open_storage = threading.Event(), threading.Event(), NodeConfig.open_storage
+
+    def open_slowly(config: NodeConfig, env: RealEnv) -> Any:
+        reading.set()
+        finish.wait(30)
+        return open_storage(config, env)
+
+    monkeypatch.setattr(NodeConfig, "open_storage", open_slowly)
+    with sites[0].joined() as coordinator, contextlib.ExitStack() as cleanup:
+        cleanup.callback(finish.set)
+        lease = coordinator.acquire("kept", lease_time=20, timeout=30)
+        assert lease is not None
+        sites[0].processes[0].kill()
+        assert reading.wait(30)
+        assert isinstance(lease.extend(60), tenure.types.Extended)
 
 
 def test_group_keeps_serving_during_a_takeover_on_one_machine(sites: list[Site]) -> None:

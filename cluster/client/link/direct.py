@@ -28,10 +28,9 @@ class DirectLink:
         on_news: called when the node pushes a message, and when the connection closes.
     """
 
-    def __init__(self, env: Env, connection: Connection, address: str, epoch: int) -> None:
+    def __init__(self, env: Env, connection: Connection, epoch: int) -> None:
         self._env = env
         self._connection = connection
-        self.address = address
         self._epoch = epoch
         self._number = 0
         self._received = bytearray()
@@ -42,7 +41,7 @@ class DirectLink:
     @classmethod
     async def open(cls, env: Env, connector: Connector, address: str, hello: Hello) -> DirectLink:
         connection, welcome = await connector.open(env, address, hello)
-        return cls(env, connection, address, welcome.epoch)
+        return cls(env, connection, welcome.epoch)
 
     @property
     def is_open(self) -> bool:

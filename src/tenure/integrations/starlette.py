@@ -27,7 +27,9 @@ if TYPE_CHECKING:
 
 __all__ = ["Tenure"]
 
-READY_TIMEOUT_S: Final = 1.0
+LOOKUP_TIMEOUT_S: Final = 1.0
+# Long enough for a Raft election.
+READY_TIMEOUT_S: Final = 3.0
 
 
 class Tenure(Application):
@@ -162,7 +164,7 @@ class Tenure(Application):
 
     async def _leader_url(self, name: str) -> str | None:
         try:
-            found = (await self.coordinator.aio.state(name, timeout=READY_TIMEOUT_S)).leader
+            found = (await self.coordinator.aio.state(name, timeout=LOOKUP_TIMEOUT_S)).leader
         except CoordinationError:
             return None
         return found.node_id if found is not None and found.node_id.startswith(("http://", "https://")) else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 
 import pytest
@@ -50,6 +51,8 @@ def test_function_is_called_again_unless_too_many_calls_hang(
                 assert "has not returned" in source.problem
         await source.refresh(env)
         assert source.addresses == expected
+        over.set()
+        await asyncio.gather(*source._calls)
 
     try:
         run(work)

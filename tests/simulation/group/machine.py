@@ -102,7 +102,7 @@ class Machine:
         replica.on_failure = stopped
         checks.watch(self, replica)
         try:
-            await start_replica(replica)
+            await start_replica(replica, self.config.open_storage(replica.env))
         except Crash:
             return
         except Exception as error:

@@ -11,8 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding, utc
 from tenure.cli.group.access import census_of, open_at
 from tenure.cluster.client.rows import records_share
-from tenure.cluster.group.census import report_of
-from tenure.cluster.group.messages import voting_members
+from tenure.cluster.group.messages import report_of, voting_members
 from tenure.cluster.group.policy import dominant_zone
 from tenure.cluster.protocol.limits import (
     CLIENTS_INPUT_MAX_BYTES,

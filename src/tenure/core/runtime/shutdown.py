@@ -102,7 +102,7 @@ class Shutdown(ExitHook):
             self._io.stop()
 
     def on_exit(self) -> None:
-        """Flush pending releases at interpreter exit. Leases that are still held are not released."""
+        """Flush pending releases at interpreter exit, and hand over a vote. Leases that are still held remain."""
         waiter, drain = ThreadWaiter(), self.drain
         # The master process of a prefork server usually exits like this, and is the last process of its replica.
         drain_s = drain.timeout_s if drain is not None and drain.is_needed_at_exit() else 0.0
