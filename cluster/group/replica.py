@@ -72,6 +72,12 @@ class Processes:
         return False
 
 
+def _out_of_date(row: dict[str, Any]) -> dict[str, Any]:
+    """Return a member's row from the leader's last reply, without what may have changed since."""
+    role = "follower" if row["role"] == "leader" else row["role"]
+    return {**row, "role": role, "connected": False, "match_index": None, "lag": None}
+
+
 class Replica:
     """Runs a replica's node on the event loop of ``env``. ``tracker.start_replica`` creates one.
 
@@ -391,7 +397,8 @@ class Replica:
         if self.is_passive or not (status["member"] or (view is not None and self.address in view.members)):
             if view is not None:
                 status.update(view.status, role=role, has_quorum=self.view is not None)
-                status["leader"] = status["leader"] if status["has_quorum"] else None
+                if not status["has_quorum"]:
+                    status.update(leader=None, members=[_out_of_date(row) for row in status["members"]])
             elif self.is_passive or (self.is_managed and not self.founders):
                 status.update(role=role, members=[], cluster_id=self.meta.cluster_id.hex())
         problem = None if status["has_quorum"] else self._problem()

@@ -20,6 +20,7 @@ from tenure.cluster.group.replica import Replica
 from tenure.cluster.group.survivor import serve_recovery
 from tenure.cluster.group.wakeup import Wakeup, sleep
 from tenure.cluster.net.discovery import Discovery
+from tenure.cluster.node import Node
 from tenure.cluster.platform.ports import Connection, Env, Hello, Welcome
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op, Status
@@ -37,6 +38,8 @@ RESTART_S: Final = 0.2
 LOOK_S: Final = 0.5
 LOOK_AGAIN_S: Final = 5.0
 """The interval between two looks at other replicas while the leader responds."""
+LEADER_LOOK_S: Final = 1.0
+"""The same for the leader. It is shorter than ``FORM_AFTER_S``, so that new replicas hear from it before they form."""
 SAMPLE: Final = 3
 """How many replicas one look asks, so that its cost does not grow with the group."""
 ASK_ALL_UP_TO: Final = 16
@@ -92,11 +95,13 @@ class Tracker:
         self._offer_due = Wakeup(self._env)
         self._leader = ""
         self._seen: dict[str, None] = {}
+        self._callers: set[str] = set()
         self._agreed_since: float | None = None
         self._disagreed_since: float | None = None
         self._waiting_since = 0.0
         self._warned: set[str] = set()
         replica.on_change = self._offer_due.wake
+        replica.on_node.append(self._note_callers)
 
     # Looking at other replicas.
 
@@ -105,10 +110,12 @@ class Tracker:
         while True:
             node = await replica.running()
             turned_away = node.raft.leader is None and (node.net.refusals() or not replica.meta.joined)
-            due = replica.view is None or self._env.clock() - looked_at >= LOOK_AGAIN_S
+            interval_s = LEADER_LOOK_S if node.raft.is_leader else LOOK_AGAIN_S
+            due = replica.view is None or self._env.clock() - looked_at >= interval_s
             if due and (replica.is_managed or replica.is_passive or turned_away):
                 looked_at = self._env.clock()
                 await self._look_once()
+                await self._ask_callers()
             await sleep(self._env, LOOK_S)
 
     async def _look_once(self) -> None:
@@ -128,6 +135,29 @@ class Tracker:
         self._consider(survey)
         if replica.view is None:
             self._wait(self._why_no_leader(survey))
+
+    def _note_callers(self, node: Node) -> None:
+        accept = node.net.on_client
+
+        def note(connection: Connection) -> None:
+            if connection.hello.role == "replica" and len(self._callers) < REMEMBERED_MAX:
+                self._callers.add(connection.hello.node_id)
+            accept(connection)
+
+        node.net.on_client = note
+
+    async def _ask_callers(self) -> None:
+        """Look for a group among the replicas that have connected to this one, but that discovery does not list.
+
+        After a blue-green switch, discovery lists only the new replicas, so only the old ones can find the others.
+        """
+        replica = self._replica
+        callers = sorted(self._callers.difference(replica.discovered))
+        self._callers.clear()
+        if callers and self._discovery is not None and not (replica.meta.cluster_id or replica.has_data):
+            survey = await self._survey((), callers, until_led=True)
+            if not replica.has_data and survey.led:
+                self._consider(survey)
 
     def _sample(self, addresses: list[str]) -> list[str]:
         return self._env.random.sample(addresses, min(SAMPLE, len(addresses)))

@@ -258,6 +258,10 @@ class SocketListener:
             logger.log(self._level, "listener.resumed address=%s", self.address)
 
     async def _receive(self, accepted: socket.socket) -> None:
+        if not self._sockets:
+            # The listener was closed in the meantime, so nobody would close this connection.
+            accepted.close()
+            return
         try:
             await self._loop.connect_accepted_socket(self._factory, accepted)
         except OSError as error:

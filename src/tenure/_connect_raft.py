@@ -66,7 +66,7 @@ def join(
             the list works as a client.
         discover: where to find the replicas of a managed group: a ``"name:port"`` whose A and AAAA records are the
             replicas, a list or comma-separated string of such names or addresses, or a function that returns such a
-            list. The function runs in a background thread.
+            list. The function runs in a background thread, up to twice a second.
         voters: how many replicas of a new managed group vote: 3, 5 or 7. Change it later with ``members.resize``.
         replace_after: seconds (1 to 1 day) after which a spare replaces a voter that does not respond.
         zone: the replica's failure domain, such as an availability zone. New voters are preferably taken from zones

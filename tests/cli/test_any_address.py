@@ -102,7 +102,9 @@ def test_status_says_what_a_replica_waits_for(fleet: Fleet, tmp_path: Path) -> N
 
 
 def test_doctor_reports_a_second_group(fleet: Fleet, tmp_path: Path) -> None:
-    first = fleet.form()
-    fleet.listed.clear()
-    second = fleet.form()
-    assert findings(tmp_path, f"{first[0]},{second[0]}")[0].startswith("error: there is a second Raft group")
+    other = Fleet(tmp_path / "other")
+    try:
+        both = f"{fleet.form()[0]},{other.form()[0]}"
+        assert findings(tmp_path, both)[0].startswith("error: there is a second Raft group")
+    finally:
+        other.stop()

@@ -26,7 +26,7 @@ HEALTHY: dict[str, Any] = {
     "descriptors_max": 11_000,
     "memory_bytes": 4 << 30,
     "tls": True,
-    "replica": tuple(Report()),
+    "replica": tuple(Report(has_data=True)),
 }
 ADDRESSES = ["10.0.0.1:7101", "10.0.0.2:7101", "10.0.0.3:7101"]
 
@@ -64,7 +64,7 @@ def test_each_node_problem_is_found(changes: dict[str, Any], severity: str, text
 
 def test_advice_without_a_quorum_names_the_node_to_recover_from() -> None:
     survivor = {**HEALTHY, "has_quorum": False}
-    state = GroupState(ADDRESSES, {ADDRESSES[0]: {**survivor, "cluster_id": ""}, ADDRESSES[1]: survivor}, [])
+    state = GroupState(ADDRESSES, {ADDRESSES[0]: {**survivor, "replica": tuple(Report())}, ADDRESSES[1]: survivor}, [])
     report = " ".join(f"{each.text} {each.remedy}" for check in CHECKS for each in check(state))
     assert f"node {ADDRESSES[0]} has no data" in report
     assert f"keep the data directory of {ADDRESSES[1]} and" in report

@@ -131,7 +131,7 @@ def test_empty_recovery_needs_consent_and_the_admin_role_and_is_a_loss(fleet: Fl
     assert "no secret for the role admin" in run(tmp_path, f"{line} client --empty --longest-lease 1", 2)
     assert "secret" in run(tmp_path, f"{line} guessed --empty --longest-lease 1", 1)
     for options in ("", "--empty"):
-        assert "pass --empty --longest-lease" in run(tmp_path, f"{line} admin {options}", 2)
+        assert "--longest-lease" in run(tmp_path, f"{line} admin {options}", 2)
     result = json.loads(run(tmp_path, f"{line} admin --empty --longest-lease 2 --json"))
     assert result["wait"] > 1
     check_recovered(application, token, None)

@@ -9,8 +9,10 @@ from concurrent import futures
 import pytest
 
 import tenure
+from tenure.cluster.group import tracker
 from tenure.cluster.group.messages import Offer
 from tenure.cluster.group.replica import Replica
+from tenure.cluster.group.tracker import FORM_AFTER_S
 from tests.cluster.group.support import WITHIN_S, Fleet
 from tests.support import eventually
 from tests.support.nodes import free_ports
@@ -44,6 +46,29 @@ def test_spares_replace_dead_voters_oldest_first(fleet: Fleet) -> None:
     fleet.await_voters(second, third, older)
     fleet.kill(second)
     fleet.await_voters(third, older, newer)
+
+
+@pytest.mark.parametrize("pinned", [False, True], ids=["no cluster_id", "cluster_id"])
+def test_new_replicas_join_the_old_group_after_a_blue_green_switch(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, pinned: bool
+) -> None:
+    blue = fleet.form()
+    monkeypatch.setattr(tracker, "FORM_AFTER_S", FORM_AFTER_S)
+    fleet.running[blue[0]].records.put("key", b"value")
+    settings = {"cluster_id": fleet.running[blue[0]].status().cluster_id} if pinned else {}
+    fleet.listed.clear()
+    green = fleet.form(**settings)
+    fleet.close(*blue)
+    assert fleet.voters() == set(green)
+    assert fleet.running[green[0]].records.get("key") is not None
+
+
+def test_spare_does_not_report_dead_voters_as_connected(fleet: Fleet) -> None:
+    *voters, spare = fleet.form(4)
+    fleet.kill(*voters)
+    eventually(lambda: not fleet.running[spare].status().has_quorum, WITHIN_S)
+    members = {each["node_id"]: (each["role"], each["connected"]) for each in fleet.running[spare].status().members}
+    assert [members[voter] for voter in voters] == [("follower", False)] * 3
 
 
 def test_voter_that_closed_without_a_spare_is_replaced_as_soon_as_one_appears(fleet: Fleet) -> None:

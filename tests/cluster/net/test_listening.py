@@ -295,6 +295,22 @@ def test_port_zero_takes_a_free_one() -> None:
     run(work)
 
 
+def test_connection_accepted_just_before_the_node_stops_is_closed() -> None:
+    async def work(env: RealEnv) -> None:
+        (name,) = addresses(1)
+        node = Node(env, name)
+        await node.net.start()
+        listener, address = node.net._listeners[0], Address.parse(name)
+        with socket.create_connection((address.host, address.port)) as late:
+            listener._accept(listener._sockets[0])  # type: ignore[attr-defined]
+            node.net.close()
+            late.setblocking(False)
+            assert await asyncio.wait_for(asyncio.get_running_loop().sock_recv(late, 1), 2) == b""
+        await node.stop()
+
+    run(work)
+
+
 @pytest.mark.full
 def test_a_listener_closed_during_a_shortage_stays_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work(env: RealEnv) -> None:

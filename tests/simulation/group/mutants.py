@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 from typing import Any
+from unittest import mock
 
 from tenure.cluster import drain
 from tenure.cluster.group import forming, manager, policy, recover, survivor, tracker
@@ -114,7 +115,10 @@ FORMING = {
         _arguments(Replica, "_check_directory", _ignore_cluster_id), "split", SECOND_GROUP, seed=4
     ),
     "replicas stop looking": _mutant(
-        patched(tracker, "LOOK_AGAIN_S", 1000000.0), "split", LIVENESS + "each group reports the other", seed=13
+        lambda: mock.patch.multiple(tracker, LOOK_AGAIN_S=1e6, LEADER_LOOK_S=1e6),
+        "split",
+        LIVENESS + "each group reports the other",
+        seed=13,
     ),
 }
 

@@ -95,12 +95,18 @@ def _missing(state: GroupState) -> Iterator[Finding]:
             # Removing a member requires a quorum.
             remove = f", or if it is permanently lost, run: tenure members remove {address}" if has_quorum else ""
             if has_quorum and state.voters:
-                remove = ", or keep a spare running, which replaces it after --replace-after"
+                spare = "wait for a spare" if state.others else "start a spare"
+                remove = f", or {spare}, which replaces it after --replace-after"
             yield Finding("error", f"node {address} is not responding", f"start it{remove}")
     if has_quorum:
         return
-    remedy = "start the nodes that are down, and check the network between them"
-    if survivors := [address for address, node in state.nodes.items() if node["cluster_id"]]:
+    for address, node in state.others.items():
+        if report_of(node).has_data:
+            yield Finding("error", f"{address} is waiting: {node['problem']}", "keep its data directory")
+    remedy = "check the network between the nodes"
+    if len(state.nodes) < len(state.members):
+        remedy = "start the nodes that are down, and check the network between them"
+    if survivors := [address for address, node in state.nodes.items() if report_of(node).has_data]:
         remedy += (
             f". If a majority has permanently lost its data, keep the data directory of {', '.join(survivors)} and see "
             "'tenure recover --help'"
@@ -148,7 +154,8 @@ def _zones(state: GroupState) -> Iterator[Finding]:
     zones = [report_of(state.nodes[address]).zone if address in state.nodes else "" for address in state.members]
     if state.voters and (zone := dominant_zone(zones)):
         text = f"a majority of the voters is in the zone {zone}, so the group loses its quorum if that fails"
-        yield Finding("warning", text, "spread the replicas, and move a vote with 'tenure members remove HOST:PORT'")
+        remedy = "spread the replicas (by default, a zone is a machine), and move a vote with 'tenure members remove'"
+        yield Finding("warning", text, remedy)
 
 
 def _machines(state: GroupState) -> Iterator[Finding]:

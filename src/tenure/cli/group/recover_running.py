@@ -29,7 +29,7 @@ def execute(args: argparse.Namespace) -> int:
             head = ("address", "data", "term", "index")
             emit(table(("survivor", *head[1:]), [[row[key] for key in head] for row in result["survivors"]]) + "\n")
         _check_empty(args, survivors)
-        say("not responding", ", ".join(result["missing"]) or "no voter that the survivors know of")
+        say("not responding", ", ".join(result["missing"]) or "none of the known voters")
         say("starts from", result["source"] + (", without data" if args.empty else ""))
         say("may be lost", result["may_be_lost"])
         if args.yes:
@@ -64,7 +64,12 @@ def _check_empty(args: argparse.Namespace, survivors: Survivors) -> None:
             f"--empty would discard the data of {survivors.reports[survivors.source].address}",
             "run the command without --empty",
         )
-    if not survivors.holders and not (args.empty and args.longest_lease):
+    if args.empty and not args.longest_lease:
+        raise UsageError(
+            "--empty needs --longest-lease, because nothing else says how long the old leases last",
+            "pass the longest lease time that your applications use, in seconds",
+        )
+    if not survivors.holders and not args.empty:
         raise UsageError(
             "no survivor has data, so nothing says how long the old leases last",
             "start a replica that has data, or see 'snapshot restore --help'; to start again without any records, pass "
@@ -81,7 +86,7 @@ async def _recover(
     say("first grant", f"in {duration(wait_s)}, because earlier holders may run until then" if wait_s else "now")
     result = {"source": status["node_id"], "cluster_id": status["cluster_id"], "wait": wait_s}
     if status["voters"]:
-        say("next", f"nothing; the other replicas join by themselves, until the group has {status['voters']} voters")
+        say("next", f"keep at least {status['voters']} replicas running; they join the new group by themselves")
         return result
     members, not_added = [status["node_id"]], []
     for address, report in survivors.reports.items():
