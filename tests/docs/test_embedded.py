@@ -71,7 +71,7 @@ def test_example_application_forms_hands_over_its_vote_and_is_recovered(tmp_path
             replica.end(signal.SIGKILL)
         eventually(lambda: probe(http[0], ready) == 503, 30, "the survivor is not ready without a quorum")
         assert probe(http[0], live) == 200
-        reader.run(typed("docs/embedded.md", "tenure recover"))
+        reader.run(typed("docs/embedded.md", "tenure recover").replace("shop:", "127.0.0.1:"))
         eventually(lambda: probe(http[0], ready) == 200, 30, "the survivor is ready again")
 
 

@@ -60,7 +60,7 @@ def needs(program: str, package: str = "prometheus") -> str:
 
 def test_every_alert_has_a_severity_and_a_runbook() -> None:
     rules = re.findall(r"- alert: (\w+)\n(.*?)(?=\n\n|\Z)", f"{read(RULES)}\n{read(JOB_RULES)}", re.DOTALL)
-    assert len(rules) == 24
+    assert len(rules) == 25
     for name, rule in rules:
         page, _, anchor = re.search(r"runbook: (\S+)", rule).group(1).partition("#")  # type: ignore[union-attr]
         assert anchor == name.lower()

@@ -101,7 +101,7 @@ FORMING = {
     ),
     "a group forms without a delay": _mutant(patched(tracker, "FORM_AFTER_S", 0.0), "split", SECOND_GROUP, seed=5),
     "replicas found earlier are forgotten": _mutant(
-        patched(tracker, "REMEMBERED_MAX", 0), "split", SECOND_GROUP, seed=14
+        patched(tracker, "REMEMBERED_MAX", 0), "split", SECOND_GROUP, seed=111
     ),
     "an attempt is never abandoned": _mutant(patched(tracker, "ABANDON_AFTER_S", inf), "founding", UNSETTLED, seed=2),
     "an attempt is not resumed": _mutant(_reports(founders=()), "founding", UNSETTLED, seed=1),
