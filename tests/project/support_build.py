@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import subprocess
 import sys
@@ -36,15 +37,18 @@ class Built:
 
 def build(directory: Path) -> Built:
     """Build the sdist, and then the wheel from the sdist, so that a file missing from the sdist is noticed."""
-    result = subprocess.run(
-        [sys.executable, "-m", "build", "--no-isolation", "--outdir", str(directory), str(ROOT)],
-        capture_output=True,
-        text=True,
-        cwd=directory,
-        # This compiles four times faster. All other tests use the optimized modules.
-        env={**os.environ, "CFLAGS": "-O0"},
-        check=False,
-    )
+    # Setuptools assembles the sdist inside the checkout, so parallel tests must take turns.
+    with (ROOT / "setup.py").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        result = subprocess.run(
+            [sys.executable, "-m", "build", "--no-isolation", "--outdir", str(directory), str(ROOT)],
+            capture_output=True,
+            text=True,
+            cwd=directory,
+            # This compiles four times faster. All other tests use the optimized modules.
+            env={**os.environ, "CFLAGS": "-O0"},
+            check=False,
+        )
     assert result.returncode == 0, (result.stdout + result.stderr)[-4000:]
     (sdist,) = directory.glob("*.tar.gz")
     (wheel,) = directory.glob("*.whl")
