@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable
+from concurrent.futures import Future
 from functools import partial
 from typing import Final
 
@@ -26,17 +26,14 @@ POLL_S: Final = 0.01
 
 async def _open_storage(env: Env, config: NodeConfig) -> Storage:
     """Read the data directory on another thread, because the event loop also renews this process's leases."""
-    opened: list[Storage] = []
-    reading = completed(partial(env.on_work_thread, lambda: opened.append(config.open_storage(env))))
+    opened: Future[Storage] = Future()
     try:
-        await asyncio.shield(reading)
+        await completed(partial(env.on_work_thread, lambda: opened.set_result(config.open_storage(env))))
     except asyncio.CancelledError:
-        # The thread cannot be interrupted, and the directory must not stay locked.
-        with contextlib.suppress(CoordinationError):
-            await reading
-            opened[0].close()
+        # The thread cannot be interrupted, and may outlive the loop. The directory must not stay locked.
+        opened.add_done_callback(lambda _: opened.result().close())
         raise
-    return opened[0]
+    return opened.result()
 
 
 class NodeRunner:

@@ -125,7 +125,8 @@ class SharedNode:
                 logger.error(
                     "shared_node.takeover_failed node=%s reason=%s", self._config.address, error, exc_info=not known
                 )
-                self._failure = error if isinstance(error, CoordinationError) else None
+                unexpected = Unavailable(f"the node could not start: {error!r}", "see the log")
+                self._failure = error if isinstance(error, CoordinationError) else unexpected
                 pause_s = self._back_off()
             finally:
                 self.files.release(NODE)

@@ -147,16 +147,16 @@ class Tracker:
         node.net.on_client = note
 
     async def _ask_callers(self) -> None:
-        """Look for a group among the replicas that have connected to this one, but that discovery does not list.
+        """Look for the group and its leader among the replicas that connected here, but are not listed by discovery.
 
         After a blue-green switch, discovery lists only the new replicas, so only the old ones can find the others.
         """
         replica = self._replica
         callers = sorted(self._callers.difference(replica.discovered))
         self._callers.clear()
-        if callers and self._discovery is not None and not (replica.meta.cluster_id or replica.has_data):
+        if callers and self._discovery is not None and replica.view is None:
             survey = await self._survey((), callers, until_led=True)
-            if not replica.has_data and survey.led:
+            if not (replica.meta.cluster_id or replica.has_data):
                 self._consider(survey)
 
     def _sample(self, addresses: list[str]) -> list[str]:

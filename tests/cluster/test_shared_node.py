@@ -155,6 +155,24 @@ def test_process_uses_the_group_while_it_reads_the_data_for_a_takeover(
         assert isinstance(lease.extend(60), tenure.types.Extended)
 
 
+def test_closing_during_a_takeover_leaves_the_directory_unlocked(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    opened, finish, open_storage = threading.Event(), threading.Event(), NodeConfig.open_storage
+
+    def open_slowly(config: NodeConfig, env: RealEnv) -> Any:
+        storage = open_storage(config, env)
+        opened.set()
+        finish.wait(30)
+        return storage
+
+    first = site.start()
+    monkeypatch.setattr(NodeConfig, "open_storage", open_slowly)
+    with site.joined():
+        first.kill()
+        assert opened.wait(30)
+    finish.set()
+    assert site.start().pid == site.node()
+
+
 def test_group_keeps_serving_during_a_takeover_on_one_machine(sites: list[Site]) -> None:
     for site in sites:
         site.peers = ",".join(each.listen for each in sites)

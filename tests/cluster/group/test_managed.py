@@ -57,10 +57,26 @@ def test_new_replicas_join_the_old_group_after_a_blue_green_switch(
     fleet.running[blue[0]].records.put("key", b"value")
     settings = {"cluster_id": fleet.running[blue[0]].status().cluster_id} if pinned else {}
     fleet.listed.clear()
-    green = fleet.form(**settings)
+    green = fleet.form(3, **settings)
+    fleet.close(*green)
+    fleet.await_ready(*[fleet.start(address, **settings) for address in green])
     fleet.close(*blue)
     assert fleet.voters() == set(green)
     assert fleet.running[green[0]].records.get("key") is not None
+
+
+def test_blue_green_switch_forms_no_group_beside_one_without_a_quorum(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    survivor, *lost = fleet.form()
+    monkeypatch.setattr(tracker, "FORM_AFTER_S", FORM_AFTER_S)
+    cluster_id = fleet.running[survivor].status().cluster_id
+    fleet.kill(*lost)
+    eventually(lambda: not fleet.running[survivor].status().has_quorum, WITHIN_S)
+    fleet.listed.clear()
+    green, *_ = [fleet.running[fleet.start()] for _ in range(3)]
+    eventually(lambda: green.status().cluster_id, WITHIN_S)
+    assert green.status().cluster_id == cluster_id
 
 
 def test_spare_does_not_report_dead_voters_as_connected(fleet: Fleet) -> None:
@@ -202,6 +218,34 @@ def test_program_that_exits_without_closing_hands_its_vote_over(fleet: Fleet) ->
         fleet.await_voters(*addresses[1:], leaving)
         fleet.await_ready(spare := fleet.start())
     assert fleet.voters() == {*addresses[1:], spare}
+
+
+HOLDER = """
+import sys, tenure
+coordinator = tenure.join({address!r}, discover={listed}, ephemeral=True, ready_timeout=30)
+sys.stdin.readline()
+lease = coordinator.acquire("work", lease_time=3, auto_extend=True, timeout=30)
+lease.lost.on_set(lambda *_: print("told to stop", flush=True))
+"""
+
+
+def test_lease_is_renewed_and_its_holder_is_told_while_the_exit_waits_for_a_spare(fleet: Fleet) -> None:
+    first, second, third = addresses = fleet.form()
+    fleet.listed.append(leaving := f"127.0.0.1:{free_ports(1)[0]}")
+    command = [sys.executable, "-c", HOLDER.format(address=leaving, listed=addresses)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as program:
+        assert program.stdin is not None
+        assert program.stdout is not None
+        fleet.close(first)
+        fleet.await_voters(second, third, leaving)
+        fleet.close(second)
+        program.stdin.close()
+        assert program.stdout.readline() == "told to stop\n"
+        expiring = fleet.running[third].acquire("timer", lease_time=4, timeout=WITHIN_S)
+        assert expiring is not None
+        assert expiring.lost.wait(WITHIN_S)
+        assert fleet.running[third].state("work", consistent=True).leader is not None
+        program.kill()
 
 
 def test_ephemeral_voter_hands_its_vote_over_although_a_sibling_remains(fleet: Fleet) -> None:

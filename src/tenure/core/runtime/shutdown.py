@@ -59,6 +59,7 @@ class Shutdown(ExitHook):
         self.drain: Drain | None = None
         self._timer: Timer | None = None
         self._close_by = float("inf")
+        self._renews_during_drain = False
         self._on_stopped: list[Callable[[], object]] = []
         at_exit(self)
 
@@ -106,7 +107,9 @@ class Shutdown(ExitHook):
         waiter, drain = ThreadWaiter(), self.drain
         # The master process of a prefork server usually exits like this, and is the last process of its replica.
         drain_s = drain.timeout_s if drain is not None and drain.is_needed_at_exit() else 0.0
-        if self.begin(CLOSE_POLL_S if drain_s else 0.0, lambda: waiter.finish(None), notify_holders=False):
+        # Daemon threads keep working during the drain, so their leases must not expire.
+        self._renews_during_drain = bool(drain_s)
+        if self.begin(CLOSE_POLL_S if drain_s else 0.0, lambda: waiter.finish(None), notify_holders=bool(drain_s)):
             waiter.wait_for(EXIT_S + drain_s)
 
     def end_when_idle(self) -> None:
@@ -155,7 +158,7 @@ class Shutdown(ExitHook):
         # below.
         callers_busy = loop.callers_busy
         if not flush_until and (not (callers_busy or held.leases) or now >= self._close_by):
-            if held.leases:
+            if held.leases and not self._renews_during_drain:
                 logger.warning("client.closed_with_leases count=%d: they are left to expire", len(held.leases))
                 held.remove_all()
             flush_until = now + FLUSH_S
