@@ -30,11 +30,11 @@ def work():
     # In production, every=60 is enough.
     @tenure.scheduled(coordinator, "watch", every=0.5, timeout=30)
     def watch(due):
-        problems = [problem for problem in coordinator.jobs.problems() if problem.job != "watch"]
+        problems = [problem for problem in coordinator.jobs.problems() if problem.subject != "watch"]
         for problem in problems:
-            chat.submit(f"{problem.id}:{due.date()}", f"{problem.job}: {problem.message}")
+            chat.submit(f"{problem.id}:{due.date()}", f"{problem.subject}: {problem.message}")
         # The heartbeat stops if all workers are down, the backend is down, or chat messages cannot be delivered.
-        if not any(problem.job == "chat" for problem in problems):
+        if not any(problem.subject == "chat" for problem in problems):
             post(HEARTBEAT_URL, "ok")
 
     @tenure.job(coordinator, "export")

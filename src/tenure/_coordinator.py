@@ -5,12 +5,30 @@ The jobs package is imported on first use, so that applications without jobs do 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from tenure.core.coordinator import AsyncBaseCoordinator, BaseCoordinator
+from tenure.core.limits import JOB_REGISTRATIONS
+from tenure.core.problems import Problem
+from tenure.core.runtime.steps import settled, without_loop
+from tenure.health.check import AnyCoordinator, find_problems
 
 if TYPE_CHECKING:
     from tenure.jobs.admin import AsyncJobs, Jobs
+
+
+async def _job_problems(coordinator: AnyCoordinator) -> list[Problem]:
+    backend = coordinator._backend
+    first_page = backend.records(JOB_REGISTRATIONS.encode(), None, backend.timeout_s)
+    registered, more = await settled(coordinator._run(first_page))
+    if not any(registered) and more is None:
+        return []
+    from tenure.jobs.admin import job_problems
+
+    return await job_problems(coordinator)
+
+
+_AREAS: Final = (_job_problems,)
 
 
 class Coordinator(BaseCoordinator):
@@ -36,6 +54,17 @@ class Coordinator(BaseCoordinator):
         from tenure.jobs.admin import Jobs
 
         return Jobs(self)
+
+    def problems(self) -> list[Problem]:
+        """Return everything that needs an operator's attention: in the backend, then in elections, then in jobs.
+
+        An empty list means that all is well. If the backend is unreachable or has no quorum, this method does not
+        raise. It returns that problem within about the coordinator's timeout, and omits whatever follows from it.
+
+        Raises:
+            UsageError: the coordinator is closed.
+        """
+        return without_loop(find_problems(self, *_AREAS))
 
 
 class AsyncCoordinator(AsyncBaseCoordinator):
@@ -66,3 +95,7 @@ class AsyncCoordinator(AsyncBaseCoordinator):
         from tenure.jobs.admin import AsyncJobs
 
         return AsyncJobs(self)
+
+    async def problems(self) -> list[Problem]:
+        """See ``Coordinator.problems``."""
+        return await find_problems(self, *_AREAS)

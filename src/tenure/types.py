@@ -3,6 +3,7 @@
 from tenure._coordinator import AsyncCoordinator
 from tenure.core.lease import AsyncLease
 from tenure.core.lease_set import AsyncLeaseSet, LeaseSet
+from tenure.core.problems import Problem
 from tenure.core.promises import Promises
 from tenure.core.records import AsyncRecords, Records
 from tenure.core.values import (
@@ -40,6 +41,7 @@ __all__ = [
     "LeaseSet",
     "NotHeld",
     "Outcome",
+    "Problem",
     "Promises",
     "Record",
     "RecordWatch",

@@ -38,7 +38,7 @@ def stable_problem(fake: FakeCoordinator, advance: Callable[[float], object], id
     (before,) = fake.jobs.problems()
     advance(7)
     (after,) = fake.jobs.problems()
-    assert (before.id, after.id, f"{after.job}:{after.kind}", after.since) == (id, id, id, before.since)
+    assert (before.id, after.id, f"{after.subject}:{after.kind}", after.since) == (id, id, id, before.since)
     return after.message
 
 

@@ -196,7 +196,7 @@ def test_exit_status_dashboard_and_gauges_agree(
     tenure.job(tenure_fake, "other")(lambda run: None).run("a")
     with ExitStack() as stack:
         arrange(tenure_fake, stack)
-        problems = [(each.job, each.kind, each.message) for each in tenure_fake.jobs.problems()]
+        problems = [(each.subject, each.kind, each.message) for each in tenure_fake.jobs.problems()]
         assert [(job, kind) for job, kind, _ in problems] == [(NAME, kind) for kind in expected]
 
         for arguments in ((), (NAME,), (NAME, "--state", "done")):
@@ -204,7 +204,7 @@ def test_exit_status_dashboard_and_gauges_agree(
             assert status == bool(problems)
             assert all(message in text for _, _, message in problems)
         listed = json.loads(jobs_list("--json")[1])["problems"]
-        assert [(each["job"], each["kind"], each["message"]) for each in listed] == problems
+        assert [(each["subject"], each["kind"], each["message"]) for each in listed] == problems
         assert jobs_list("other")[0] == 0
 
         overview, details = dashboard.get("/api/jobs").json(), dashboard.get(f"/api/job?name={NAME}").json()

@@ -14,9 +14,9 @@ from tenure.cli.action import Action
 from tenure.cli.output import duration, emit, emit_json, moment, printable, table
 from tenure.core.errors import UsageError
 from tenure.core.plain import plain
+from tenure.core.problems import Problem
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import health, status
-from tenure.jobs.health import Problem
 from tenure.jobs.records import State, StoredRun
 from tenure.jobs.status import Doubt, JobState, RunState, ScheduledRun
 from tenure.jobs.storage import JobStorage
@@ -149,7 +149,7 @@ def _calls_table(calls: Sequence[Doubt]) -> str:
 
 
 def _problems_table(problems: Sequence[Problem]) -> str:
-    rows = [(each.job, each.kind, moment(each.since), each.message) for each in problems]
+    rows = [(each.subject, each.kind, moment(each.since), each.message) for each in problems]
     return table(("job", "problem", "since", "details"), rows)
 
 

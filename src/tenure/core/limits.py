@@ -31,3 +31,6 @@ FIRST_PAGE: Final = 64
 
 # The largest assumed difference between the rates of two clocks (1%).
 CLOCK_DRIFT: Final = 0.01
+
+# The key prefix of the jobs' registrations. The health check looks there before it loads the jobs package.
+JOB_REGISTRATIONS: Final = "job/about/"

@@ -1,10 +1,10 @@
 """Durable jobs that survive worker crashes, and functions that run on a schedule."""
 
+from tenure.core.problems import Problem
 from tenure.jobs.admin import AsyncJobs, Jobs
 from tenure.jobs.attempt.handles import AsyncRun, Run
 from tenure.jobs.decorators import AsyncJob, Job, job, scheduled
 from tenure.jobs.errors import NonRetryableError, NotDone
-from tenure.jobs.health import Problem
 from tenure.jobs.status import Doubt, JobState, RunFailure, RunState, ScheduledRun, SkippedTimes
 
 __all__ = [

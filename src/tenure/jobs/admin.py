@@ -13,12 +13,13 @@ from tenure.core import arguments
 from tenure.core.arguments import Seconds
 from tenure.core.coordinator import AsyncBaseCoordinator, BaseCoordinator
 from tenure.core.errors import CoordinationError, Unavailable, UsageError, VersionConflictError
+from tenure.core.problems import Problem
 from tenure.core.runtime.steps import without_loop
+from tenure.health.check import AnyCoordinator, find_problems
 from tenure.jobs import health, states, status
 from tenure.jobs.client import add_run, new_run, not_submittable
 from tenure.jobs.definition import version_of
 from tenure.jobs.executor import LEASE_WAIT_S, has_ended
-from tenure.jobs.health import Problem
 from tenure.jobs.records import (
     PAUSES_KEPT,
     RESULT_MAX_BYTES,
@@ -45,6 +46,13 @@ REGISTRATION_RETRY_DELAYS_S: Final = (0.02, 0.08, 0.2, 0.7)
 # ``retry`` sleeps for these intervals while a worker holds the run, because the worker may be about to release it.
 OWNER_WAIT_S: Final = (0.05, 0.15, 0.3, 0.5, 1.0)
 CANCELLING_KEPT: Final = 100
+
+
+async def job_problems(coordinator: AnyCoordinator) -> list[Problem]:
+    storage = JobStorage(coordinator)
+    # Take the time before reading, so that a slow read does not make runs look overdue.
+    now = storage.now()
+    return health.problems(await status.read_status(storage), now)
 
 
 class AsyncJobs:
@@ -77,13 +85,8 @@ class AsyncJobs:
         raise _unknown(name)
 
     async def problems(self) -> list[Problem]:
-        """Return all problems that need an operator's attention, most urgent first.
-
-        An empty list means that all jobs are healthy. The dashboard, the metrics, the alerts and the exit status of
-        ``tenure jobs list`` are all based on this list.
-        """
-        jobs = await status.read_status(self._storage)
-        return health.problems(jobs, self._storage.now())
+        """Return the problems of the backend and of all jobs. ``Coordinator.problems`` also covers elections."""
+        return await find_problems(self._storage.coordinator, job_problems)
 
     async def run(self, name: str, id: RunId) -> RunState:
         """Return the state of one run, whether or not it has finished. Raises UsageError if it does not exist."""

@@ -7,10 +7,9 @@ oldest unfinished work, regardless of what else is running. This module does no 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from datetime import datetime
 from typing import Final, Literal, NamedTuple, get_args
 
+from tenure.core.problems import Problem, problem
 from tenure.jobs import states
 from tenure.jobs.records import StoredRun
 from tenure.jobs.status import JobStatus, moment
@@ -40,25 +39,6 @@ CURSOR_AHEAD_MAX_S: Final = 60.0
 _BLOCKED_HINT: Final = "Check whether another process holds the lease on the job's name or one of its resources."
 
 
-@dataclass(frozen=True, slots=True)
-class Problem:
-    """A problem with a job that needs an operator's attention.
-
-    Attributes:
-        id: ``JOB:KIND``. It stays the same for as long as the problem lasts.
-        kind: ``"failed"``, ``"in_doubt"``, ``"retrying"`` (failing for over a minute), ``"no_worker"``, ``"overdue"``,
-            ``"too_long"``, ``"duplicate"`` or ``"unreadable"``.
-        since: when the oldest affected run entered this state.
-        message: a short description of what is wrong and what to do.
-    """
-
-    id: str
-    job: str
-    kind: ProblemKind
-    since: datetime
-    message: str
-
-
 class Diagnosis(NamedTuple):
     """A problem with extra details: the number of ``affected`` runs or calls, and the oldest affected open ``run``."""
 
@@ -72,11 +52,11 @@ class Diagnosis(NamedTuple):
 def problems(jobs: Sequence[JobStatus], now: float) -> list[Problem]:
     """Return the problems of all jobs, sorted by urgency and then by job name."""
     found = [
-        Problem(f"{job.name}:{each.kind}", job.name, each.kind, moment(each.since), each.message)
+        problem("job", job.name, each.kind, moment(each.since), each.message)
         for job in jobs
         for each in findings(job, now)
     ]
-    return sorted(found, key=lambda each: (PROBLEM_KINDS.index(each.kind), each.job))
+    return sorted(found, key=lambda each: (PROBLEM_KINDS.index(each.kind), each.subject))
 
 
 def findings(job: JobStatus, now: float) -> list[Diagnosis]:

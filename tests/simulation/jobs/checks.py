@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 import tenure
 from tenure.core.errors import CoordinationError, UsageError
-from tenure.jobs.health import OVERDUE_S, Problem
+from tenure.core.problems import Problem
+from tenure.jobs.health import OVERDUE_S
 from tenure.jobs.status import RunState
 from tenure.jobs.storage import JobStorage, is_queued
 from tenure.jobs.times import ms_of, run_id
@@ -166,12 +167,12 @@ class Observer:
 
     def _check_health(self, left: dict[Run, float], problems: list[Problem]) -> None:
         for (name, id), since in left.items():
-            if self._is_stuck(name, since) and not any(each.job == name for each in problems):
+            if self._is_stuck(name, since) and not any(each.subject == name for each in problems):
                 self.hidden.append(f"at {self._timeline.now:.0f} {name} {id} is stuck, but its job has no problem")
 
     async def _handle_problem(self, problem: Problem) -> None:
         """Handle a problem with only the actions that an operator is expected to take."""
-        name, jobs = problem.job, self._jobs
+        name, jobs = problem.subject, self._jobs
         if problem.kind == "duplicate":
             self.listed |= {each.key for each in await jobs.duplicates(name)}
             await jobs.dismiss_duplicates(name)

@@ -30,6 +30,7 @@ from typing import Final, NamedTuple
 
 from tenure.core import arguments
 from tenure.core.errors import UsageError
+from tenure.core.limits import JOB_REGISTRATIONS
 from tenure.jobs.records import Control, Cursor, JobHistory, Registration, StoredRun, Swept
 
 ID_MAX_CHARACTERS: Final = 255
@@ -48,7 +49,7 @@ _is_plain_id: Final = re.compile(r"[A-Za-z0-9_\-:./]{1,63}").fullmatch
 _entry_key: Final = re.compile(r"job/(?:later/|\w+/([^/]+)/)(\d+)\.(\d+)\.\w+(?:/([^/]+))?").fullmatch
 
 FOLDERS: Final[dict[type, str]] = {
-    Registration: "job/about/",
+    Registration: JOB_REGISTRATIONS,
     Control: CONTROL,
     Cursor: "job/cursor/",
     JobHistory: "job/history/",
