@@ -40,6 +40,8 @@ class DelayMeter:
         delay_s = statistics.median_low(self._samples)
         delayed = delay_s > DELAY_MAX_S and machine.cpu_s() - self._cpu_s > BUSY_SHARE * (now - self._began)
         node.delay_ms = round(delay_s * 1000) if delayed else 0
+        if not delayed or node.delayed_since is None:
+            node.delayed_since = self._began if delayed else None
         if delayed and now - self._warned_at >= WARN_EVERY_S:
             self._warned_at = now
             logger.warning(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from typing import Any
 
 from tenure.cluster import metrics
 from tenure.cluster._wire import is_valid_name
@@ -31,6 +32,7 @@ logger = logs.Logger(__name__)
 
 DURABILITIES: tuple[Durability, ...] = ("fsync", "process")
 REPLACE_AFTER_S = 30.0
+DISK_CHECK_S = 10.0
 ANY_HOSTS = ("0.0.0.0", "::", "*")
 
 
@@ -153,7 +155,8 @@ class NodeConfig:
 class Node:
     """A running node. Create it with ``Node.start``, on the event loop of its ``Env``.
 
-    ``failure`` is the error that forced the node to stop, or None. ``delay_ms`` is set by ``delay.DelayMeter``.
+    ``failure`` is the error that forced the node to stop, or None. ``delay.DelayMeter`` sets ``delay_ms``, and
+    ``delayed_since`` on the clock of the ``Env``.
     """
 
     def __init__(
@@ -180,6 +183,7 @@ class Node:
         self.server.on_cluster_id = self._learn_cluster_id
         host_info = {**machine.describe(), "tls": tls is not None, "ephemeral": config.ephemeral}
         self.delay_ms = 0
+        self.delayed_since: float | None = None
         self.server.host_info = lambda: {**host_info, "delay_ms": self.delay_ms, **(tls.status() if tls else {})}
         self.net = NodeNetwork(
             env,
@@ -326,10 +330,27 @@ class Node:
 
     def metrics(self) -> str:
         """Return this node's metrics in the Prometheus text format."""
-        # Measure free space in the background and report the previous value, so that a hung disk cannot block the node.
-        self._env.on_disk_thread(self._measure_disk, lambda error: None)
         status = {**self.server.status(), "disk_free_bytes": self._disk_free}
         return metrics.text(status, self._holders.read(), self._env.wall())
+
+    def details(self) -> dict[str, Any]:
+        """Return the facts that the health check needs in addition to the status."""
+        raft, now = self.raft, self._env.clock()
+        followers = [member for member in self.voters() if member != self.address] if raft.is_leader else []
+        return {
+            "silent_ms": {member: int(raft.silent_s(member) * 1000) for member in followers},
+            "leaderless_ms": int(raft.leaderless_s() * 1000),
+            "replace_after_ms": int(self._config.replace_after_s * 1000),
+            "delayed_ms": 0 if self.delayed_since is None else int((now - self.delayed_since) * 1000),
+            "disk_free_bytes": self._disk_free,
+        }
+
+    def watch_disk(self) -> None:
+        """Keep measuring the free space. That is done in the background, so that a hung disk cannot block the node."""
+        if not (self._closed or self._config.ephemeral):
+            self._env.on_disk_thread(
+                self._measure_disk, lambda error: self._env.call_later(DISK_CHECK_S, self.watch_disk)
+            )
 
     def _rejection_reason(self, other: Hello) -> tuple[str, str] | None:
         if other.role != "peer":

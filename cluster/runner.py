@@ -44,6 +44,7 @@ class NodeRunner:
     ) -> None:
         self.replica = Replica(env, config, processes)
         self.replica.on_failure = on_failure
+        self.replica.on_node.append(Node.watch_disk)
         drain = NodeDrain(self.replica, drain_s)
         self.begin_drain, self.is_drained, self._close = drain.begin, drain.finished, drain.close
 

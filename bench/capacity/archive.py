@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 import tenure
 from tenure.cluster.protocol.limits import RECORDS_MAX_BYTES
+from tenure.core.limits import FULL_THRESHOLD
 from tenure.jobs import Run
-from tenure.jobs.capacity import FULL_THRESHOLD
 from tenure.jobs.storage.keys import ARCHIVE_BUCKETS
 from tenure.jobs.sweep import ARCHIVE_AFTER_ATTEMPTS, DETAILS_KEPT
 from tenure.testing import NodeGroup, eventually

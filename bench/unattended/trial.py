@@ -149,7 +149,7 @@ class Trial:
     def _unexpected(self, coordinator: tenure.Coordinator) -> tuple[list[Problem], list[RunState]]:
         """The problems and the open orders, apart from receipts whose call was interrupted."""
         jobs = coordinator.jobs
-        problems = [problem for problem in jobs.problems() if problem.id != "orders:in_doubt"]
+        problems = [problem for problem in jobs.problems() if problem.area == "job" and problem.id != "orders:in_doubt"]
         return problems, [run for run in jobs.runs("orders") if not _is_interrupted_receipt(run)]
 
     def evaluate(self) -> tuple[dict[str, int], list[str]]:

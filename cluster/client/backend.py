@@ -12,6 +12,7 @@ from tenure.cluster.client.election.candidacy import KeepCandidateRequest, regis
 from tenure.cluster.client.election.candidates import encoded, read_candidate_poll
 from tenure.cluster.client.election.elected_acquire import ElectedAcquire
 from tenure.cluster.client.election.registrations import Registrations
+from tenure.cluster.client.facts import CensusCall, facts_of, group_facts
 from tenure.cluster.client.group_info import GroupInfoCache
 from tenure.cluster.client.lease_history import HistoryListing
 from tenure.cluster.client.lease_requests import ExtendRequest, ReleaseRequest, VerifyRequest
@@ -31,7 +32,8 @@ from tenure.core import arguments
 from tenure.core.arguments import AcquireSpec
 from tenure.core.backend import TIMEOUT_S, Backend, EventPage, Grants, Loss, Page, Steps, Write
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
-from tenure.core.errors import LossReason
+from tenure.core.errors import CoordinationError, LossReason, Unavailable
+from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import LeaseSession, LeaseState
 from tenure.core.limits import NODE_ID_MAX_BYTES
@@ -123,6 +125,7 @@ class RaftBackend(Backend):
         shown = node_id if node_id is not None else default_node_id()
         self.promises = replace(PROMISES, store=store)
         self.is_settled: Callable[[], bool] | None = None
+        self._env, self._connector, self._role = env, connector, role
         self._id = env.entropy(16)
         dispatcher = self.dispatcher = Dispatcher(env, connector, Hello(role, shown[:NODE_ID_MAX_BYTES], self._id))
         held = _RaftLeases(dispatcher)
@@ -267,6 +270,22 @@ class RaftBackend(Backend):
         if not self.is_settled():
             return self.request(operations.NOT_READY, timeout_s)
         return self.request(operations.LEADER_READY, min(timeout_s, operations.ELECTION_WAIT_S))
+
+    def facts(self, timeout_s: float) -> Steps[BackendFacts]:
+        if self.promises.store == "local":
+            # A test coordinator's clock stands still, so a request would not time out during a simulated outage.
+            if outage := self._connector.problem():
+                raise Unavailable(outage, "wait until it ends")
+            return facts_of((yield self.request(operations.LEADER_STATUS, timeout_s)))
+        try:
+            leader = yield self.request(operations.LEADER_STATUS, min(timeout_s, operations.ELECTION_WAIT_S))
+        except CoordinationError:
+            census = yield CensusCall(self._env, self.dispatcher, self._connector, self._role, None)
+            if census is None or census.group["has_quorum"]:
+                raise
+            return facts_of(census.group, group_facts(census, None))
+        census = yield CensusCall(self._env, self.dispatcher, self._connector, self._role, leader)
+        return facts_of(leader, group_facts(census, leader))
 
     def status(self, timeout_s: float) -> Call[ClusterStatus]:
         return self.request(operations.STATUS, timeout_s)

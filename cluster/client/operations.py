@@ -118,6 +118,7 @@ ELECTION_WAIT_S: Final = 3.0
 NOT_READY: Final = replace(READY, read=lambda reply: False, request=_FalseWithoutReply)
 RECORDS_USED: Final = Operation("records_used", STATUS.frame, lambda reply: records_share(dict(reply[1])))
 MEMBERS: Final = Operation("members", (int(Op.REPLICAS),), member_infos)
+LEADER_STATUS: Final = Operation("status", MEMBERS.frame, lambda reply: dict(reply[1]))
 
 
 def state(name: bytes, consistent: bool, wall: Callable[[], float]) -> Operation[LeaderGroupState]:

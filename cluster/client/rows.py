@@ -5,12 +5,23 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from tenure.cluster.protocol.codes import RowFlag
+from tenure.cluster.protocol.codes import VOTING_ROLES, RowFlag
 from tenure.cluster.protocol.limits import FIRST_FORMAT_LEVEL, RECORDS_MAX, RECORDS_MAX_BYTES
 from tenure.core.arguments import read_metadata
-from tenure.core.values import ClusterStatus, LeaderGroupState, LeaderInfo, LeaseInfo, MemberInfo
+from tenure.core.values import (
+    ClusterStatus,
+    LeaderGroupState,
+    LeaderInfo,
+    LeaseInfo,
+    MemberInfo,
+    MembershipChange,
+    moment,
+)
+
+# A member that has been silent for this many minimum election timeouts is not counted on, even if it is connected.
+SILENT_ELECTION_TIMEOUTS: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +146,22 @@ def cluster_status(reply: list[Any]) -> ClusterStatus:
         ephemeral=bool(fields.get("ephemeral", False)),
         format_level=int(fields.get("format_level", FIRST_FORMAT_LEVEL)),
         voters=int(fields.get("voters", 0)),
+        tolerates=_tolerated_failures(fields) if fields.get("has_quorum") else 0,
+        changes=tuple(MembershipChange(moment(ms / 1000), *change) for ms, *change in fields.get("changes", ())),
     )
+
+
+def is_responsive(status: Mapping[str, Any], member: Mapping[str, Any]) -> bool:
+    """Return whether a member is connected and, if the status is the leader's, has responded recently."""
+    silent_ms = status.get("silent_ms", {}).get(member["node_id"], 0)
+    return bool(member["connected"]) and silent_ms <= SILENT_ELECTION_TIMEOUTS * status.get("election_min_ms", 0)
+
+
+def _tolerated_failures(status: Mapping[str, Any]) -> int:
+    voters = [row for row in status.get("members", ()) if row["role"] in VOTING_ROLES]
+    # Only the leader knows that a member is still catching up. The other nodes report None.
+    working = sum(is_responsive(status, row) and row["voter"] is not False for row in voters)
+    return max(0, working - (len(voters) // 2 + 1))
 
 
 def records_share(status: Mapping[str, Any]) -> float:

@@ -30,20 +30,26 @@ async def explore(
     addresses: Sequence[str],
     timeout_s: float,
     enough: Callable[[NodeStatus], bool] = lambda status: False,
+    most: int | None = None,
 ) -> dict[str, NodeStatus]:
     """Ask these addresses and all that their answers name, until an answer is ``enough``. Returns the answers.
+
+    With ``most``, only that many of the given addresses are asked, and that many of the named ones, voters first.
 
     Raises:
         Unavailable, AuthenticationError, ProtocolError: no node could be asked.
     """
     answers: NodeAnswers = {}
     statuses: dict[str, NodeStatus] = {}
-    while unasked := [address for address in addresses if address not in answers]:
+    while unasked := [address for address in addresses[:most] if address not in answers]:
         answers.update(await ask_nodes(env, connector, role, "operator", unasked, timeout_s, enough))
         statuses = {address: answer for address, answer in answers.items() if isinstance(answer, dict)}
         if any(map(enough, statuses.values())):
             break
-        addresses = [each for status in statuses.values() for each in (*voting_members(status), *status["replicas"])]
+        voters = [each for status in statuses.values() for each in voting_members(status)]
+        addresses = list(
+            dict.fromkeys([*voters, *(each for status in statuses.values() for each in status["replicas"])])
+        )
     if statuses:
         return statuses
     for error in answers.values():

@@ -113,7 +113,8 @@ class Manager:
                 }  # fmt: skip
             if address in rows and status["voters"]:
                 rows[address]["zone"] = offered.offer.zone
-        respond(replies.encode(Status.OK, {**status, "members": [rows[address] for address in sorted(rows)]}))
+        members = [rows[address] for address in sorted(rows)]
+        respond(replies.encode(Status.OK, {**status, **self._server.details(), "members": members}))
 
     def resize(self, connection: Connection, operation: list[Any], respond: Responder) -> None:
         voters = operation[1]

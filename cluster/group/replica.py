@@ -9,10 +9,11 @@ then restarts the node.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from tenure.cluster.group.history import VoterHistory
 from tenure.cluster.group.manager import manage
 from tenure.cluster.group.messages import GroupView, Offer, Report, voting_members
 from tenure.cluster.group.wakeup import sleep
@@ -116,6 +117,7 @@ class Replica:
         self._zone = config.zone or machine.describe()["machine"] or machine.host_name()
         self._view: GroupView | None = None
         self._view_at = float("-inf")
+        self._history = VoterHistory()
         self._started = asyncio.Event()
         self._closed = False
         self._tasks: set[asyncio.Task[None]] = set()
@@ -180,7 +182,8 @@ class Replica:
         learn = node.server.on_cluster_id
         node.server.on_cluster_id = lambda cluster_id: self._learned(learn, cluster_id)
         node.server.complete_status, node.server.predecessors = self._complete_status, meta.predecessors
-        node.server.known_replicas = lambda: [*self.known_members(), *self.discovered, *self.config.peers]
+        node.server.details = lambda: self._details(node)
+        node.raft.on_members(lambda members: self._members_changed(node, members))
         manage(self.env, node, self.config.replace_after_s, 2 * self.config.election_max_s)
         self.processes.publish(address=part.address if self.is_placed else "")
         self._publish_group()
@@ -193,6 +196,12 @@ class Replica:
         save(cluster_id)
         self._publish_group()
         self.on_change()
+
+    def _members_changed(self, node: Node, members: Sequence[str]) -> None:
+        node.server.members_changed(members)
+        # In a managed group, the leader's replies are used instead, because they also reach a spare.
+        if not self.is_managed:
+            self._history.note(members, self.env.wall())
 
     async def running(self) -> Node:
         """Wait until the node is not restarting, and return it."""
@@ -359,6 +368,8 @@ class Replica:
     def set_view(self, view: GroupView | None) -> None:
         """Record the leader's reply, or with None that contact with the leader was lost."""
         self._view, self._view_at = view or self._view, float("-inf") if view is None else self.env.clock()
+        if view is not None and self.is_managed:
+            self._history.note(view.members, self.env.wall())
         if self.node is not None:
             follows_raft = view is None or (self.address in view.members and not self.is_passive)
             self.node.server.redirect_to("" if view is None or follows_raft else view.status["leader"])
@@ -409,6 +420,11 @@ class Replica:
             "problem": "" if problem is None else str(problem),
             "second_group": self.second_group,
         }
+
+    def _details(self, node: Node) -> dict[str, Any]:
+        # The list of replicas lets a recovery find all survivors from any of them.
+        replicas = [*self.known_members(), *self.discovered, *self.config.peers]
+        return {**node.details(), "replicas": replicas, "changes": list(self._history.changes)}
 
     def _metrics(self) -> str:
         assert self._last_node is not None

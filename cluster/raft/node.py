@@ -364,6 +364,10 @@ class RaftNode:
         since = self._leader.leading_since if peer.connected else peer.lost_at
         return self._runtime.clock() - (peer.answered if peer.answered > -inf else since)
 
+    def leaderless_s(self) -> float:
+        """Return how long this node has not known a leader, at most since it started."""
+        return self._runtime.clock() - self._leader_seen_at if self._started and self.leader is None else 0.0
+
     def status(self) -> dict[str, Any]:
         """Return this node's term, role, leader, members, log indexes and quorum state.
 

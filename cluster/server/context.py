@@ -37,7 +37,7 @@ class ServerContext(ABC):
         refused: the number of requests rejected as overloaded, by the name of the limit.
         handlers: additional request handlers by operation code, with which a replica manages its group.
         redirect: on a node that does not vote, the leader to which clients are sent.
-        known_replicas: returns the addresses of other replicas, so that a recovery finds all survivors from any one.
+        details: returns the fields of STATUS that only operators and the health check need.
     """
 
     log: ReplicatedLog
@@ -53,7 +53,7 @@ class ServerContext(ABC):
         self.refused: dict[str, int] = {}
         self.handlers: dict[int, Callable[[Connection, list[Any], Responder], None]] = {}
         self.redirect = ""
-        self.known_replicas: Callable[[], list[str]] = list
+        self.details: Callable[[], dict[str, Any]] = lambda: {"replicas": []}
 
     @abstractmethod
     def status(self) -> dict[str, Any]:

@@ -110,9 +110,9 @@ class RequestHandler(RequestHandlerFields):
                 context.notify_draining()
             return replies.OK
         if code == Op.STATUS:
-            # The list grows with the group, so it is not sent to the spares, which all ask during an election.
-            listed = {} if client.connection.hello.role == "replica" else {"replicas": context.known_replicas()}
-            return replies.encode(Status.OK, {**context.status(), **listed})
+            # The details grow with the group, so they are not sent to the spares, which all ask during an election.
+            details = {} if client.connection.hello.role == "replica" else context.details()
+            return replies.encode(Status.OK, {**context.status(), **details})
         if code == Op.BACKUP:
             return self._backup(client, rid, *arguments)
         if code == Op.NODE_ENDED:

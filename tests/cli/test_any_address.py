@@ -98,13 +98,13 @@ def test_status_says_what_a_replica_waits_for(fleet: Fleet, tmp_path: Path) -> N
     alone = fleet.start()
     eventually(lambda: "needs 3 replicas" in run(tmp_path, f"status --connect {alone}", 69), WITHIN_S)
     (finding,) = findings(tmp_path, alone)
-    assert finding.startswith(f"error: no Raft group has formed, and {alone} is waiting: a new Raft group needs 3")
+    assert finding.startswith(f"error: No Raft group has formed, and {alone} is waiting: a new Raft group needs 3")
 
 
 def test_doctor_reports_a_second_group(fleet: Fleet, tmp_path: Path) -> None:
     other = Fleet(tmp_path / "other")
     try:
         both = f"{fleet.form()[0]},{other.form()[0]}"
-        assert findings(tmp_path, both)[0].startswith("error: there is a second Raft group")
+        assert findings(tmp_path, both)[0].startswith("error: There is a second Raft group")
     finally:
         other.stop()

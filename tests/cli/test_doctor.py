@@ -50,9 +50,6 @@ def test_a_healthy_group_has_no_findings() -> None:
         ({"clock_ahead_s": 90.0}, "warning", "10.0.0.3:7101 is 90.0 s ahead"),
         ({"descriptors_max": 1024}, "notice", "limited to 1024 file descriptors"),
         ({"memory_bytes": 128 << 20}, "warning", "has 128 MiB of memory"),
-        ({"records": 2_600_000}, "warning", "records use 62% of the available space"),
-        ({"record_bytes": 240 << 20}, "warning", "records use 94% of the available space"),
-        ({"delay_ms": 20}, "warning", "delay node 10.0.0.3:7101 by 20 ms"),
         ({"tls": False}, "warning", "without TLS"),
     ],
 )
@@ -60,15 +57,6 @@ def test_each_node_problem_is_found(changes: dict[str, Any], severity: str, text
     ((reported, what),) = found(changes)
     assert reported == severity
     assert text in what
-
-
-def test_advice_without_a_quorum_names_the_node_to_recover_from() -> None:
-    survivor = {**HEALTHY, "has_quorum": False}
-    state = GroupState(ADDRESSES, {ADDRESSES[0]: {**survivor, "replica": tuple(Report())}, ADDRESSES[1]: survivor}, [])
-    report = " ".join(f"{each.text} {each.remedy}" for check in CHECKS for each in check(state))
-    assert f"node {ADDRESSES[0]} has no data" in report
-    assert f"keep the data directory of {ADDRESSES[1]} and" in report
-    assert "members remove" not in report
 
 
 def test_too_few_members_are_reported() -> None:
@@ -104,11 +92,12 @@ def test_doctor_examines_a_real_group(tmp_path: Path) -> None:
         ]
         assert short is not None
         assert all(holders)
-        killed = group.followers()[0]
+        killed, second = group.followers()
         killed.kill()
         output = "\n".join(texts())
-        assert f"node {killed.address} is not responding" in output
+        assert f"node {killed.address} did not respond" in output
         assert "short: the lease time is shorter than 3 s" in output
         assert "pool is held by workers with different versions: 1.4.1, 1.4.2" in output
+        second.kill()
         shown = command(["doctor", "--connect", group.endpoints], tmp_path).stdout
-        assert f"error: node {killed.address} is not responding\n    start it" in shown
+        assert shown.startswith("error: The Raft group has no quorum, so it cannot grant leases\n    Start ")

@@ -46,9 +46,7 @@ def test_every_node_serves_its_metrics_and_one_leads(group: MeteredGroup) -> Non
     assert all(first["member_connected", node.address] == 1 for node in group.nodes)
     assert {key[0] for key in first} >= {"journal_bytes", "raft_term", "waiters", "pauses_total", "member_lag_entries"}
     assert not any("secret" in label for samples in found.values() for _, label in samples)
-    eventually(
-        lambda: ("disk_free_bytes", "") in group.scrape()[str(leader)], 20.0, "the disk is measured at the first scrape"
-    )
+    eventually(lambda: ("disk_free_bytes", "") in group.scrape()[str(leader)], 20.0, "the disk is measured")
 
 
 def test_metrics_show_current_and_previous_holder(group: MeteredGroup) -> None:

@@ -15,8 +15,9 @@ from typing import Any
 
 from tenure._coordinator import Coordinator
 from tenure.core.arguments import AcquireSpec, read_metadata
-from tenure.core.backend import TIMEOUT_S, Backend, Write
+from tenure.core.backend import TIMEOUT_S, Backend, Steps, Write
 from tenure.core.errors import CoordinationError, LossReason, closing_error, fenced_error, lost_error, version_error
+from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import LeaseState, local_deadline
 from tenure.core.promises import Promises
@@ -221,6 +222,10 @@ class PlainBackend(Backend):
 
     def ready(self, timeout_s: float) -> Step:
         return Step(self.loop, lambda: True)
+
+    def facts(self, timeout_s: float) -> Steps[BackendFacts]:
+        yield self.ready(timeout_s)
+        return BackendFacts(self.loop.wall())
 
 
 def plain() -> Coordinator:

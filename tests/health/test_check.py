@@ -9,7 +9,11 @@ import sys
 import pytest
 
 import tenure
+from tenure.cluster.client import rows
+from tenure.core.facts import BackendFacts, GroupFacts, NodeFacts
+from tenure.health.backend import backend_problems
 from tenure.testing import FakeCoordinator
+from tenure.types import Promises
 
 pytestmark = pytest.mark.quick
 
@@ -26,3 +30,37 @@ def test_the_problems_of_jobs_are_included(tenure_fake: FakeCoordinator) -> None
 def test_an_application_without_jobs_does_not_load_them() -> None:
     program = "import sys, tenure; print(tenure.local().problems(), 'tenure.jobs' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[] False\n"
+
+
+def test_a_simulated_outage_is_reported_without_advancing_the_clock(tenure_fake: FakeCoordinator) -> None:
+    tenure.job(tenure_fake, "mail")(lambda run: None).submit("a")
+    with tenure_fake.outage():
+        assert [each.id for each in tenure_fake.problems()] == ["backend/local:unreachable"]
+    tenure_fake.clock.advance(1)
+    assert [each.id for each in tenure_fake.problems()] == ["mail:no_worker"]
+
+
+def test_a_closed_coordinator_raises(tenure_local: tenure.Coordinator) -> None:
+    tenure_local.close()
+    with pytest.raises(tenure.UsageError, match="closed"):
+        tenure_local.problems()
+
+
+def test_records_that_fill_the_backend_are_reported(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rows, "RECORDS_MAX", 10)
+    for number in range(7):
+        assert tenure_local.problems() == []
+        tenure_local.records.put(f"filler/{number}", b"")
+    assert [each.id for each in tenure_local.problems()] == ["backend/local:storage_nearly_full"]
+    tenure_local.records.delete("filler/0")
+    tenure_local.records.delete("filler/1")
+    assert tenure_local.problems() == []
+
+
+def test_advice_without_a_quorum_names_the_node_to_recover_from() -> None:
+    group = GroupFacts(("a:1", "b:1", "c:1"), (NodeFacts("a:1", has_data=False), NodeFacts("b:1")), leaderless_s=9.0)
+    (found,) = backend_problems(Promises("raft"), BackendFacts(100.0, group=group))
+    assert found.since.timestamp() == 91
+    assert all(words in found.message for words in ("Start c:1,", "a:1 has no data", "data directory of b:1 and"))

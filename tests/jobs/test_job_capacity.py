@@ -12,7 +12,7 @@ import pytest
 import tenure
 from tenure.cluster._table import TABLE_LIMITS
 from tenure.cluster.client import rows
-from tenure.core.limits import RECORD_VALUE_MAX_BYTES
+from tenure.core.limits import FULL_THRESHOLD, RECORD_VALUE_MAX_BYTES
 from tenure.jobs import Job, capacity, sweep
 from tenure.jobs.storage import JobStorage, keys
 from tenure.testing import FakeCoordinator, JobDriver
@@ -170,7 +170,7 @@ def test_busy_worker_archives_without_waiting_for_the_next_sweep(
         assert not any(job.submit(str(number)) for number in range(10))
 
 
-@pytest.mark.parametrize("filled", [capacity.FULL_THRESHOLD - 0.005, pytest.param(0.0, marks=pytest.mark.campaign)])
+@pytest.mark.parametrize("filled", [FULL_THRESHOLD - 0.005, pytest.param(0.0, marks=pytest.mark.campaign)])
 @pytest.mark.full
 def test_submit_is_refused_while_open_runs_can_still_finish_and_be_cancelled(
     tenure_local: tenure.Coordinator, filled: float

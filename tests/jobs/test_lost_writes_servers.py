@@ -77,7 +77,9 @@ def check_keyed_steps_continue(
         assert {run.job for run in stuck} == {"unkeyed", "unkeyed-loop", "unkeyed-nightly"}
         assert {run.id for run in stuck if run.job == "unkeyed-loop"} == {f"new:{item}" for item in ITEMS}
         assert all(run.suspect_since and "may have lost writes since" in str(run.error) for run in stuck)
-        assert {problem.id for problem in shop.coordinator.jobs.problems()} == {f"{run.job}:in_doubt" for run in stuck}
+        assert {problem.id for problem in shop.coordinator.jobs.problems() if problem.area == "job"} == {
+            f"{run.job}:in_doubt" for run in stuck
+        }
         settle_doubts(shop)
         assert shop.skip_reasons() == {"lost_writes"}
 

@@ -139,6 +139,11 @@ class LeaderLink:
             self._search.begin(self._env.clock())
             self._search_now()
 
+    @property
+    def addresses(self) -> list[str]:
+        """The addresses at which this client looks for the Raft leader."""
+        return list(self._search.addresses)
+
     def failure_info(self) -> FailureInfo:
         """Return why requests get no reply, for use in error messages."""
         connected = self.connection.address if self.connection is not None else ""

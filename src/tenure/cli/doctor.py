@@ -1,4 +1,4 @@
-"""``tenure doctor``: check a Raft group or a store for configuration problems."""
+"""``tenure doctor``: report the problems of the health check, and advise on the configuration of the backend."""
 
 from __future__ import annotations
 
@@ -7,13 +7,16 @@ from collections.abc import Iterator
 from typing import Final
 
 from tenure._options import CLIENT, JSON, Parser
-from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding, utc
+from tenure.cli import health
+from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding
 from tenure.cli.output import emit, emit_json, printable
 from tenure.core.errors import UsageError
 from tenure.core.plain import plain
+from tenure.health.backend import utc
 
 DESCRIPTION = """
-Check the backend for configuration problems, and suggest a fix for each one.
+Check the configuration of the backend, and suggest a fix for each finding. The problems that the
+health command lists are included as errors.
 
 For a Raft group, pass the address of any node. The command checks all nodes, their machines and the
 current leases. For a store, pass its URL. The command checks the store's settings and its clock.
@@ -39,6 +42,7 @@ def execute(args: argparse.Namespace) -> int:
         from tenure.cli.group import checks
 
         findings = checks.examine(args)
+    findings[:0] = _check_health(args)
     findings.sort(key=lambda finding: ("error", "warning", "notice").index(finding.severity))
     if args.json:
         emit_json({"findings": plain(findings)})
@@ -47,6 +51,15 @@ def execute(args: argparse.Namespace) -> int:
             emit(f"{finding.severity}: {printable(finding.text)}\n    {printable(finding.remedy)}\n")
         emit(f"{len(findings)} finding{'' if len(findings) == 1 else 's'}\n")
     return int(any(finding.severity != "notice" for finding in findings))
+
+
+def _check_health(args: argparse.Namespace) -> Iterator[Finding]:
+    problems, grants_in_s = health.check(args)
+    for each in problems:
+        text, _, remedy = each.message.partition(". ")
+        yield Finding("error", text if each.area == "backend" else f"{each.area} {each.subject}: {text}", remedy)
+    if grants_in_s:
+        yield Finding("notice", health.countdown(grants_in_s), "wait until it ends, or on a new store run tenure init")
 
 
 _CAUSES: Final = {
@@ -59,19 +72,15 @@ _CAUSES: Final = {
 
 def _check_store(url: str, timeout_s: float) -> Iterator[Finding]:
     from tenure.stores import connect, lookup
+    from tenure.stores.rules.losses import last_loss
 
     if not lookup.is_url(url):
         raise UsageError(f"doctor cannot check {url}", "pass the addresses of Raft nodes or the URL of a store")
     target = lookup.find(url)
-    promises, grants_in_s, ahead_s, root = connect.examine(target, timeout_s)
+    promises, _, ahead_s, root = connect.examine(target, timeout_s)
     for warning in promises.warnings:
         text, _, remedy = warning.partition(". ")
         yield Finding("warning", text, remedy)
-    if grants_in_s:
-        remedy = "wait until it ends" + ("" if root.cause else ", or run tenure init if the store is new")
-        yield Finding(
-            "warning", f"the store is in its grace period and grants no leases for another {grants_in_s:.0f} s", remedy
-        )
     if abs(ahead_s) > CLOCK_SKEW_MAX_S + target.provider.clock_step:
         yield Finding(
             "warning",
@@ -80,9 +89,7 @@ def _check_store(url: str, timeout_s: float) -> Iterator[Finding]:
         )
     if root.cause is not None:
         since = f"since {utc(root.suspect_since)}" if root.suspect_since else "before that"
-        if any(each.trust == "lost" for each in root.incidents) or any(
-            each.until >= root.began for each in root.losses
-        ):
+        if (loss := last_loss(root)) is not None and loss[1] >= root.began:
             outcome = f"writes {since} may have been lost"
         elif root.incidents:
             outcome = "tenure will determine whether any writes were lost when the grace period ends"

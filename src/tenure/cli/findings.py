@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import datetime, timezone
 from typing import Final, Literal
 
 CLOCK_SKEW_MAX_S: Final = 1.0
@@ -18,8 +17,3 @@ class Finding:
     severity: Severity
     text: str
     remedy: str
-
-
-def utc(seconds: float) -> str:
-    """Format a Unix time for a finding."""
-    return f"{datetime.fromtimestamp(seconds, timezone.utc):%Y-%m-%d %H:%M:%S} UTC"

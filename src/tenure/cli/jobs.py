@@ -12,6 +12,7 @@ from tenure._options import CLIENT, JSON, Parser, open_coordinator
 from tenure.cli import job_runs
 from tenure.cli.action import Action
 from tenure.cli.output import duration, emit, emit_json, moment, printable, table
+from tenure.core import values
 from tenure.core.errors import UsageError
 from tenure.core.plain import plain
 from tenure.core.problems import Problem
@@ -248,7 +249,7 @@ def _list(coordinator: Coordinator, args: argparse.Namespace) -> int:
         else:
             emit(_runs_table(runs))
         if not coordinator.ready():
-            emit("\nThe backend is not granting leases at the moment, so runs may wait. 'tenure doctor' shows why.\n")
+            emit("\nThe backend is not granting leases at the moment, so runs may wait. 'tenure health' shows why.\n")
         _section("Problems", problems and _problems_table(problems))
         _section("Runs that have failed or are in doubt", overview and runs and _runs_table(runs, ROWS_MAX))
         _section("Calls that may have happened twice", duplicates and _calls_table(duplicates))
@@ -301,7 +302,7 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
         emit(f"'tenure jobs list {printable(run.job)}' shows those that are still unfinished.\n")
     _section("Steps that have started", begun and table(("item", "step", "outcome"), begun))
     for failure in record.failures[-1:]:
-        title = f"Last failed attempt, at {moment(status.moment(failure.at))}"
+        title = f"Last failed attempt, at {moment(values.moment(failure.at))}"
         _section(title, job_runs.traceback_text(record.traceback, failure.error))
         if record.current.open_step() and len(record.failures) > 1:
             emit("This error may come from a later attempt than the call whose outcome is unknown.\n")

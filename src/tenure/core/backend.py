@@ -16,6 +16,7 @@ from tenure.core import arguments
 from tenure.core.arguments import AcquireSpec
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
 from tenure.core.errors import LossReason, UsageError, closed_error
+from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import LeaseState
 from tenure.core.limits import NODE_ID_MAX_BYTES
@@ -260,6 +261,9 @@ class Backend(ABC):
     def records(self, prefix: bytes, cursor: Any, timeout_s: float) -> Call[Page[tuple[str, Record]]]: ...
     @abstractmethod
     def ready(self, timeout_s: float) -> Call[bool]: ...
+    @abstractmethod
+    def facts(self, timeout_s: float) -> Steps[BackendFacts]:
+        """Gather the facts for the health check. Raises CoordinationError if the backend is unreachable."""
 
     # Operations that the job engine uses. The defaults are suitable for an in-process backend.
 

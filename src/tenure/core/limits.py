@@ -34,3 +34,5 @@ CLOCK_DRIFT: Final = 0.01
 
 # The key prefix of the jobs' registrations. The health check looks there before it loads the jobs package.
 JOB_REGISTRATIONS: Final = "job/about/"
+# On a backend with limited capacity, new runs are rejected above this usage, so that existing runs can finish.
+FULL_THRESHOLD: Final = 0.7

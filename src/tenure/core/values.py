@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timezone
 from enum import IntEnum
 from typing import Any, Final, Literal
 
@@ -159,6 +159,15 @@ class Record:
 
 
 @dataclass(frozen=True, slots=True)
+class MembershipChange:
+    """A node became a voter or stopped being one. ``at`` is when the reporting node saw it."""
+
+    at: datetime
+    node_id: str
+    kind: Literal["added", "removed"]
+
+
+@dataclass(frozen=True, slots=True)
 class ClusterStatus:
     """One node's view of the Raft group.
 
@@ -169,6 +178,8 @@ class ClusterStatus:
         ephemeral: whether this node keeps its data only in memory.
         format_level: the version of the data format that the group writes.
         voters: the number of voters that a managed group keeps, or 0 for a static group.
+        tolerates: how many more voters can fail before the group loses its quorum. It is 0 without a quorum.
+        changes: the last 20 changes of the voters that this node has seen since it started, newest first.
     """
 
     cluster_id: str
@@ -185,6 +196,8 @@ class ClusterStatus:
     ephemeral: bool = False
     format_level: int = 1
     voters: int = 0
+    tolerates: int = 0
+    changes: tuple[MembershipChange, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -295,3 +308,8 @@ class LeasePeriod:
     over: bool
     end: Literal["", "released", "expired", "revoked"]
     reason: str = ""
+
+
+def moment(seconds: float) -> datetime:
+    """Convert a stored timestamp to a ``datetime``, clamping out-of-range values written by a faulty clock."""
+    return datetime.fromtimestamp(min(max(seconds, 0.0), 2.5e11), timezone.utc)

@@ -7,26 +7,39 @@ not suspend, so it passes the result of each call through ``settled``.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from datetime import datetime, timezone
+from typing import Final
 
 from tenure.core.coordinator import AsyncBaseCoordinator, BaseCoordinator
 from tenure.core.errors import CoordinationError, UsageError
-from tenure.core.problems import Problem, problem
+from tenure.core.facts import BackendFacts
+from tenure.core.problems import Problem
 from tenure.core.runtime.steps import settled
+from tenure.health.backend import backend_problems, unreachable
+
+OUTAGES: Final = ("unreachable", "no_quorum")
+"""The kinds of problem during which elections and jobs cannot be checked."""
 
 AnyCoordinator = BaseCoordinator | AsyncBaseCoordinator
 AreaCheck = Callable[[AnyCoordinator], Awaitable[list[Problem]]]
 
 
+async def read_facts(coordinator: AnyCoordinator) -> BackendFacts:
+    """Raises CoordinationError if the backend is unreachable."""
+    backend, timeout_s = coordinator._open("problems", None)
+    facts: BackendFacts = await settled(coordinator._run_steps(backend.facts(timeout_s)))
+    return facts
+
+
 async def find_problems(coordinator: AnyCoordinator, *areas: AreaCheck) -> list[Problem]:
-    """Return the problems of the backend and of ``areas``. During an outage, return only the outage."""
-    found: list[Problem] = []
+    """Return the problems of the backend and of ``areas``. During an outage, the areas are not checked."""
     try:
-        await settled(coordinator.ready())
-        for area in areas:
-            found += await area(coordinator)
+        facts = await read_facts(coordinator)
+        found = backend_problems(coordinator.promises, facts)
+        if not any(each.kind in OUTAGES for each in found):
+            for area in areas:
+                found += await area(coordinator)
     except UsageError:
         raise
     except CoordinationError as error:
-        return [problem("backend", coordinator.promises.store, "unreachable", datetime.now(timezone.utc), str(error))]
+        return [unreachable(coordinator.promises, error, coordinator._backend.loop.wall())]
     return found

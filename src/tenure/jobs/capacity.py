@@ -5,14 +5,13 @@ from __future__ import annotations
 from typing import Final
 
 from tenure.core.errors import Unavailable
+from tenure.core.limits import FULL_THRESHOLD
 from tenure.core.runtime import logs
 from tenure.jobs.states import RetryPolicy
 from tenure.jobs.storage import JobStorage
 
 log = logs.Logger(__name__)
 
-# New runs are rejected above this usage, so that existing runs can finish.
-FULL_THRESHOLD: Final = 0.7
 # Above this usage, workers also slow down jobs whose attempts fail.
 BACKPRESSURE_THRESHOLD: Final = 0.8
 # Above this usage, only a successful retry resets the backoff, because first attempts also succeed in a partial outage.

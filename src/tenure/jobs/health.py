@@ -10,9 +10,10 @@ from collections.abc import Iterator, Sequence
 from typing import Final, Literal, NamedTuple, get_args
 
 from tenure.core.problems import Problem, problem
+from tenure.core.values import moment
 from tenure.jobs import states
 from tenure.jobs.records import StoredRun
-from tenure.jobs.status import JobStatus, moment
+from tenure.jobs.status import JobStatus
 from tenure.jobs.times import run_id
 
 ProblemKind = Literal["unreadable", "failed", "no_worker", "overdue", "in_doubt", "duplicate", "too_long", "retrying"]

@@ -7,10 +7,11 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from datetime import datetime, timezone
+from datetime import datetime
 from typing import Final, Literal
 
 from tenure.core.errors import Unavailable
+from tenure.core.values import moment
 from tenure.jobs import states
 from tenure.jobs.codec import S, Unreadable
 from tenure.jobs.records import (
@@ -397,11 +398,6 @@ async def _with_pending_changes(storage: JobStorage, runs: list[StoredRun]) -> l
 
 
 # Conversion to the public dataclasses.
-
-
-def moment(seconds: float) -> datetime:
-    """Convert a stored timestamp to a ``datetime``, clamping out-of-range values written by a faulty clock."""
-    return datetime.fromtimestamp(min(max(seconds, 0.0), 2.5e11), timezone.utc)
 
 
 def _doubt(job: str, id: str, step: str, key: str, call: Intent) -> Doubt:

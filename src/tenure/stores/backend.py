@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 from tenure.core.arguments import AcquireSpec
 from tenure.core.backend import Backend, Election, EventPage, Feed, Grants, Loss, Page, Steps, Write
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
+from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
 from tenure.core.lease_state import LeaseState
 from tenure.core.promises import Promises
@@ -35,6 +36,7 @@ from tenure.stores.rules import candidates
 from tenure.stores.rules.documents import ROOT, Documents
 from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.leases import LeaseRules
+from tenure.stores.rules.losses import last_loss
 from tenure.stores.rules.records import read_record
 from tenure.stores.rules.requests import OutboxCall, Rule
 from tenure.stores.rules.sweep import IDLE_S, Sweep
@@ -159,6 +161,20 @@ class StoreBackend(Backend):
             return not (yield from self.grace.left())
 
         return self.task("connect", rule, timeout_s)
+
+    def facts(self, timeout_s: float) -> Steps[BackendFacts]:
+        def rule(task: Task[BackendFacts]) -> Rule[BackendFacts]:
+            yield from self.documents.read(ROOT)
+            grants_in_s = yield from self.grace.left()
+            if self.loop.store.used:
+                # The usage of a store that has a limit may be from long ago.
+                yield from self._monitor.refresh()
+            return BackendFacts(
+                self.documents.store_time(), grants_in_s, self.loop.store.used, last_loss(self.grace.root)
+            )
+
+        facts: BackendFacts = yield self.task("connect", rule, timeout_s)
+        return facts
 
     # Methods that implement ``coordinator.records``.
 

@@ -34,9 +34,9 @@ class Monitor:
             loop.post(self._spawn_refresh)
 
     def _spawn_refresh(self) -> None:
-        self._holding.spawn("refresh the promises", self._refresh).background = True
+        self._holding.spawn("refresh the promises", lambda _: self.refresh()).background = True
 
-    def _refresh(self, task: Task[None]) -> Rule[None]:
+    def refresh(self) -> Rule[None]:
         if (promises := (yield Refresh())) is None:
             self._refresh_at = float("inf")
         else:

@@ -149,6 +149,8 @@ class Store(ABC):
         durability: which failures an acknowledged write survives. Set it in ``open`` and ``refresh``. Any value other
             than ``"none"`` lets tenure conclude that a crash or failover lost no writes, provided that
             ``describe_epoch`` reports ``last_write``, ``database`` and ``timeline``.
+        used: the fraction of the store's capacity that is in use, if it has a limit at which it rejects writes. Set it
+            in ``open`` and ``refresh``. The health check reports a store that is nearly full.
         max_connections: the user's connection limit, which tenure sets before ``open``. tenure never makes more
             concurrent calls than this, including ``listen``. If your client library has its own pool, pass the limit to
             it.
@@ -162,6 +164,7 @@ class Store(ABC):
     batches: bool = False
     fences_transactions: bool = False
     durability: Durability = "none"
+    used: float = 0.0
     max_connections: int = MAX_CONNECTIONS
 
     def __init__(self, url: str, namespace: str) -> None:

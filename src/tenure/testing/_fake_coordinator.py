@@ -53,6 +53,9 @@ class _BlockableConnector(LocalConnector):
         self._connections.add(connection)
         return connection, welcome
 
+    def problem(self) -> str:
+        return "simulated outage" if self._outages else ""
+
     async def block(self) -> None:
         self._outages += 1
         self._reachable.clear()

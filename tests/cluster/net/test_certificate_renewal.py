@@ -14,9 +14,9 @@ import trustme
 import tenure
 from tenure.cluster.net.tls import Credentials, Tls
 from tenure.cluster.platform.env import RealEnv
-from tests.cli.support_cli import tenure as command
 from tests.cluster.net.support import run
 from tests.cluster.support_metrics import MeteredGroup
+from tests.health.support import await_problems
 from tests.support import eventually
 from tests.support.certificates import HOST, Authority, options
 
@@ -65,9 +65,6 @@ def test_nodes_and_clients_switch_to_renewed_certificates(tmp_path: Path) -> Non
     def metric(name: str) -> list[float]:
         return [samples[name, ""] for samples in group.scrape().values()]
 
-    def doctor() -> str:
-        return command(["doctor", "--connect", group.endpoints, *options(client_files)], tmp_path).stdout
-
     with group, tenure.connect(group.endpoints, tls=client_files, timeout=20.0) as coordinator:
         lease = coordinator.acquire("job", lease_time=60.0)
         assert lease is not None
@@ -75,12 +72,13 @@ def test_nodes_and_clients_switch_to_renewed_certificates(tmp_path: Path) -> Non
             eventually(lambda node=node: "tls.expiring" in node.log(), 20.0, "the node warns")  # type: ignore[misc]
         assert metric("certificate_expiring") == [1, 1, 1]
         assert metric("certificate_expiry_timestamp_seconds") == [pytest.approx(time.time() + 3600, abs=120)] * 3
-        assert doctor().count(f"{node_files.cert} that is valid only until") == 3
+        expiring = await_problems(coordinator, *sorted((node.address, "certificate_expiring") for node in group.nodes))
+        assert f"{node_files.cert} that is valid only until" in expiring[0].message
 
         mount(tmp_path / "node", new.issue("node", HOST))
         mount(tmp_path / "client", new.issue("client"))
         eventually(lambda: metric("certificate_expiring") == [0, 0, 0], 20.0, "the nodes have read the new files")
-        assert "valid only until" not in doctor()
+        await_problems(coordinator)
         group.leader().restart()
         assert lease.release()
         eventually(lambda: all(each.connected for each in coordinator.members.list()), 20.0, "the nodes reconnect")

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import tenure
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.problems import Problem
+from tenure.jobs.admin import job_problems
 from tenure.jobs.health import OVERDUE_S
 from tenure.jobs.status import RunState
 from tenure.jobs.storage import JobStorage, is_queued
@@ -84,9 +85,9 @@ class Observer:
         left = await self._unfinished()
         if not world.calm:
             if any(self._is_stuck(name, since) for (name, _), since in left.items()):
-                self._check_health(left, await self._jobs.problems())
+                self._check_health(left, await job_problems(self._coordinator))
             return ["the faults have not ended"]
-        problems = await self._jobs.problems()
+        problems = await job_problems(self._coordinator)
         self._check_health(left, problems)
         for problem in problems:
             await self._handle_problem(problem)

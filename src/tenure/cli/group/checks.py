@@ -1,4 +1,4 @@
-"""The checks that ``doctor`` runs on a Raft group."""
+"""The advice that ``doctor`` gives on the configuration of a Raft group. Its problems come from the health check."""
 
 from __future__ import annotations
 
@@ -8,9 +8,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding, utc
+from tenure.cli.findings import CLOCK_SKEW_MAX_S, Finding
 from tenure.cli.group.access import census_of, open_at
-from tenure.cluster.client.rows import records_share
 from tenure.cluster.group.messages import report_of, voting_members
 from tenure.cluster.group.policy import dominant_zone
 from tenure.cluster.protocol.limits import (
@@ -20,7 +19,6 @@ from tenure.cluster.protocol.limits import (
     VOTER_COUNTS,
 )
 from tenure.core.runtime.address import Address
-from tenure.jobs.capacity import FULL_THRESHOLD
 
 if TYPE_CHECKING:
     from tenure.core.values import LeaseInfo
@@ -31,8 +29,6 @@ MEMORY_MIN_BYTES: Final = CLIENTS_INPUT_MAX_BYTES + CLIENTS_OUTPUT_MAX_BYTES + (
 LEASE_TIMEOUTS_MIN: Final = 5
 # Warn when a lease without automatic renewal has used up this fraction of its lease time.
 USED_MAX: Final = 0.8
-# Warn before record storage is so full that new runs are rejected.
-RECORDS_USED_MAX: Final = FULL_THRESHOLD - 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +41,6 @@ class GroupState:
         leases: the leases that are currently held.
         voters: the number of voters that a managed group keeps, or 0 for a static group.
         others: the status of each replica that responded but is no member, by address.
-        second_group: an address at which there is another group, or an empty string.
     """
 
     members: Sequence[str]
@@ -53,7 +48,6 @@ class GroupState:
     leases: Sequence[LeaseInfo]
     voters: int = 0
     others: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
-    second_group: str = ""
 
 
 def examine(args: argparse.Namespace) -> list[Finding]:
@@ -73,49 +67,13 @@ def _gather(args: argparse.Namespace) -> GroupState:
     members = voting_members(census.group)
     found = {node["node_id"]: node for node in census.nodes.values()}
     nodes = {address: found.pop(address) for address in members if address in found}
-    return GroupState(members, nodes, leases, census.voters, found, census.second_group)
+    return GroupState(members, nodes, leases, census.voters, found)
 
 
-def _second_group(state: GroupState) -> Iterator[Finding]:
-    if state.second_group:
-        text = f"there is a second Raft group at {state.second_group}, and both may grant the same leases"
-        yield Finding("error", text, "stop the replicas of one group, delete their data, and set --cluster-id on all")
-
-
-def _missing(state: GroupState) -> Iterator[Finding]:
-    replicas = {**state.nodes, **state.others}
-    if state.voters and not any(report_of(node).cluster_id for node in replicas.values()):
-        for address, node in replicas.items():
-            text = f"no Raft group has formed, and {address} is waiting: {node['problem']}"
-            yield Finding("error", text, "the group forms by itself once that is resolved")
-        return
-    has_quorum = any(node["has_quorum"] for node in state.nodes.values())
+def _unchecked(state: GroupState) -> Iterator[Finding]:
     for address in state.members:
         if address not in state.nodes:
-            # Removing a member requires a quorum.
-            remove = f", or if it is permanently lost, run: tenure members remove {address}" if has_quorum else ""
-            if has_quorum and state.voters:
-                spare = "wait for a spare" if state.others else "start a spare"
-                remove = f", or {spare}, which replaces it after --replace-after"
-            yield Finding("error", f"node {address} is not responding", f"start it{remove}")
-    if has_quorum:
-        return
-    for address, node in state.others.items():
-        if report_of(node).has_data:
-            yield Finding("error", f"{address} is waiting: {node['problem']}", "keep its data directory")
-    remedy = "check the network between the nodes"
-    if len(state.nodes) < len(state.members):
-        remedy = "start the nodes that are down, and check the network between them"
-    if survivors := [address for address, node in state.nodes.items() if report_of(node).has_data]:
-        remedy += (
-            f". If a majority has permanently lost its data, keep the data directory of {', '.join(survivors)} and see "
-            "'tenure recover --help'"
-        )
-        for address in sorted(state.nodes.keys() - survivors):
-            yield Finding("error", f"node {address} has no data, so it cannot vote", "check its data directory")
-    elif state.voters:
-        remedy += ". If a majority of the voters is permanently lost, see 'tenure recover --help'"
-    yield Finding("error", "the Raft group has no quorum, so it cannot grant leases", remedy)
+            yield Finding("notice", f"node {address} did not respond, so it was not checked", "start it if it is down")
 
 
 def _number_of_members(state: GroupState) -> Iterator[Finding]:
@@ -184,13 +142,6 @@ def _disks(state: GroupState) -> Iterator[Finding]:
             )
 
 
-def _delays(state: GroupState) -> Iterator[Finding]:
-    for address, node in state.nodes.items():
-        if node.get("delay_ms"):
-            text = f"busy threads of its application delay node {address} by {node['delay_ms']} ms at each step"
-            yield Finding("warning", text, "pass node_process=True to tenure.join")
-
-
 def _clocks(state: GroupState) -> Iterator[Finding]:
     clocks = sorted((node["clock_ahead_s"], address) for address, node in state.nodes.items())
     if clocks and clocks[-1][0] - clocks[0][0] > CLOCK_SKEW_MAX_S:
@@ -222,15 +173,6 @@ def _limits(state: GroupState) -> Iterator[Finding]:
             yield Finding("warning", text, "give its machine or container more memory")
 
 
-def _records(state: GroupState) -> Iterator[Finding]:
-    used = max(map(records_share, state.nodes.values()), default=0)
-    if used > RECORDS_USED_MAX:
-        text = f"records use {used:.0%} of the available space, and new runs are rejected above {FULL_THRESHOLD:.0%}"
-        yield Finding(
-            "warning", text, "set a shorter retention= on your jobs, or delete records that you no longer need"
-        )
-
-
 def _exposed(state: GroupState) -> Iterator[Finding]:
     for address, node in state.nodes.items():
         if not node["tls"] and not Address.parse(address).is_loopback:
@@ -239,18 +181,6 @@ def _exposed(state: GroupState) -> Iterator[Finding]:
                 "modify leases and records"
             )
             yield Finding("warning", text, "start every node with --tls-cert, --tls-key and --tls-ca")
-
-
-def _certificates(state: GroupState) -> Iterator[Finding]:
-    for address, node in state.nodes.items():
-        if node.get("certificate_expiring"):
-            text = (
-                f"node {address} uses a certificate in {node['certificate_file']} that is valid only until "
-                f"{utc(node['certificate_expires_at'])}, and new connections fail after that"
-            )
-            yield Finding(
-                "warning", text, "replace the files; if you already have, search its log for tls.reload_failed"
-            )
 
 
 def _short_leases(state: GroupState) -> Iterator[Finding]:
@@ -296,19 +226,15 @@ def _names(leases: Sequence[LeaseInfo]) -> str:
 
 
 CHECKS: Final[tuple[Callable[[GroupState], Iterator[Finding]], ...]] = (
-    _second_group,
-    _missing,
+    _unchecked,
     _number_of_members,
     _zones,
     _settings,
     _machines,
     _disks,
-    _delays,
     _clocks,
     _limits,
-    _records,
     _exposed,
-    _certificates,
     _short_leases,
     _nearly_expired,
     _mixed_versions,

@@ -50,6 +50,7 @@ def execute(args: argparse.Namespace) -> int:
         f"kind          {_kind(census.voters)}\n"
         f"Raft leader   {status.leader or 'none'} (term {status.term})\n"
         f"quorum        {'yes' if status.has_quorum else 'no'}\n"
+        f"tolerates     {status.tolerates} more failure{'' if status.tolerates == 1 else 's'}\n"
         f"cluster time  {duration(status.cluster_time)}\n"
         f"format level  {status.format_level}\n"
         f"log           committed {status.commit_index}, applied {status.applied_index}\n"

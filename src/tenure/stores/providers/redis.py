@@ -56,9 +56,19 @@ def _seen(stored: bytes, now: float, epoch: str) -> Seen:
     return Seen(stored[ID_BYTES:], stored[:ID_BYTES].decode(), now, epoch) if stored else Seen(None, None, now, epoch)
 
 
+def _settings(info: str) -> dict[str, str]:
+    return dict(line.partition(":")[::2] for line in info.splitlines())
+
+
+def _memory_used(info: str) -> float:
+    """Return the fraction of ``maxmemory`` in use, or 0 for a server that evicts keys, which is meant to be full."""
+    settings = _settings(info)
+    limit = int(settings.get("maxmemory", "0")) if settings.get("maxmemory_policy") == "noeviction" else 0
+    return int(settings.get("used_memory", "0")) / limit if limit else 0.0
+
+
 def _promises(info: str) -> Promises:
-    settings = dict(line.partition(":")[::2] for line in info.splitlines())
-    warnings = []
+    settings, warnings = _settings(info), []
     if settings.get("maxmemory", "0") != "0" and settings.get("maxmemory_policy", "").startswith("allkeys"):
         warnings.append(
             "Eviction can delete all leases and records. Set maxmemory-policy to noeviction, or to a volatile- policy"
@@ -102,6 +112,7 @@ class RedisStore(Store):
         if b"cluster_enabled:1" in info:
             # Remember the replicas, because one of them takes over if this node fails and the URL may not list them.
             self._servers.remember((host, int(port)) for host, port in _REPLICA.findall(info.decode()))
+        self.used = _memory_used(info.decode())
         return _promises(info.decode())
 
     def describe_epoch(self, timeout: float) -> EpochInfo:

@@ -69,6 +69,12 @@ def _close(root: RootBody, incident: Incident) -> None:
         root.losses = with_loss(root.losses, incident.loss)
 
 
+def last_loss(root: RootBody) -> tuple[float, float] | None:
+    """Return the latest period whose writes may have been lost. Events that are still being judged do not count."""
+    losses = [*root.losses, *(each.loss for each in root.incidents if each.trust == "lost")]
+    return (losses[-1].since, losses[-1].until) if losses else None
+
+
 def report_emptied(root: RootBody, created: float) -> None:
     """Record a data loss if the root document has been deleted and recreated since this process last saw it.
 

@@ -1,0 +1,137 @@
+"""Gathers the facts about a Raft group for the health check.
+
+The leader knows how long each voter has been silent. What only a node itself knows, such as the state of its disk, is
+asked of that node directly. Without a leader, the nodes' own answers are all there is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any, Final
+
+from tenure.cluster.client.link.connector import Connector
+from tenure.cluster.client.link.direct import ask_nodes
+from tenure.cluster.client.link.dispatcher import Dispatcher
+from tenure.cluster.client.link.request import Request
+from tenure.cluster.client.rows import is_responsive, records_share
+from tenure.cluster.group.census import Census, NodeStatus, explore
+from tenure.cluster.group.messages import report_of, voting_members
+from tenure.cluster.platform.ports import Env
+from tenure.core.errors import CoordinationError, closing_error
+from tenure.core.facts import BackendFacts, GroupFacts, NodeFacts
+
+# The check asks at most this many nodes, voters first, so that its cost does not grow with the number of spares.
+NODES_ASKED_MAX: Final = 16
+ANSWER_TIMEOUT_S: Final = 2.0
+
+
+class CensusCall(Request):
+    """Asks the nodes for their status. The result is a ``Census``, or None if no node has responded.
+
+    Args:
+        leader: the leader's reply to REPLICAS, or None if there was none.
+    """
+
+    def __init__(
+        self, env: Env, dispatcher: Dispatcher, connector: Connector, role: str, leader: NodeStatus | None
+    ) -> None:
+        self._env = env
+        self._dispatcher = dispatcher
+        self._connector = connector
+        self._role = role
+        self._leader = leader
+        self._task: asyncio.Task[None] | None = None
+
+    def begin(self) -> None:
+        if self._dispatcher.closing:
+            self.on_stopped()
+        else:
+            self._dispatcher.open_calls[self] = None
+            self._task = self._env.spawn(self._run(), "tenure-census")
+
+    async def _run(self) -> None:
+        try:
+            self.finish(await (self._without_leader() if self._leader is None else self._with_leader(self._leader)))
+        except Exception as error:
+            self.finish(None, error)
+        finally:
+            self._dispatcher.open_calls.pop(self, None)
+
+    async def _with_leader(self, leader: NodeStatus) -> Census:
+        rows = sorted(leader["members"], key=lambda row: row["role"] == "spare")
+        silent = {row["node_id"] for row in rows if not is_responsive(leader, row)}
+        # The client's own addresses may lead to a second group.
+        given = list(self._connector.endpoints)
+        wanted = dict.fromkeys([*voting_members(leader), *given, *(row["node_id"] for row in rows)])
+        addresses = [address for address in wanted if address not in (leader["node_id"], *silent)][:NODES_ASKED_MAX]
+        answers = await ask_nodes(self._env, self._connector, self._role, "operator", addresses, ANSWER_TIMEOUT_S)
+        statuses = {address: answer for address, answer in answers.items() if isinstance(answer, dict)}
+        return Census([leader["node_id"], *given], {leader["node_id"]: leader, **statuses})
+
+    async def _without_leader(self) -> Census | None:
+        addresses = self._dispatcher.link.addresses
+        try:
+            statuses = await explore(
+                self._env, self._connector, self._role, addresses, ANSWER_TIMEOUT_S, most=NODES_ASKED_MAX
+            )
+        except CoordinationError:
+            return None
+        return Census(self._connector.endpoints, statuses)
+
+    def give_up(self) -> None:
+        self._dispatcher.open_calls.pop(self, None)
+        if self._task is not None:
+            self._task.cancel()
+
+    def close(self) -> None:
+        self.give_up()
+        self.on_stopped()
+
+    def on_stopped(self) -> None:
+        self.finish(None, closing_error("problems"))
+
+
+def facts_of(status: NodeStatus, group: GroupFacts | None = None) -> BackendFacts:
+    """Return the facts in the status of the node that knows the backend best."""
+    losses = [(since / 1000, until / 1000) for since, until, _ in status["restores"] if until]
+    last_loss = losses[-1] if losses else None
+    return BackendFacts(
+        status["wall_ms"] / 1000, status["grants_in_ms"] / 1000, records_share(status), last_loss, group
+    )
+
+
+def group_facts(census: Census, leader: NodeStatus | None) -> GroupFacts:
+    status = leader or census.group
+    # A node may have answered at several addresses.
+    nodes = list({node["node_id"]: node for node in census.nodes.values()}.values())
+    voters = voting_members(status)
+    return GroupFacts(
+        voters=tuple(voters),
+        nodes=tuple(map(_node_facts, nodes)),
+        managed=census.voters > 0,
+        has_spare=any(row["role"] in ("spare", "joining") for row in status["members"]),
+        formed=any(report_of(node).cluster_id for node in nodes),
+        leaderless_s=None if leader else _leaderless_s(nodes),
+        silent_s={} if leader is None else {address: ms / 1000 for address, ms in leader["silent_ms"].items()},
+        replace_after_s=status["replace_after_ms"] / 1000,
+        second_group=census.second_group,
+    )
+
+
+def _leaderless_s(nodes: Sequence[NodeStatus]) -> float:
+    """Return the longest time that a voter has been without a leader, because one that has restarted knows less."""
+    return max((int(node["leaderless_ms"]) for node in nodes if node["member"]), default=0) / 1000
+
+
+def _node_facts(status: dict[str, Any]) -> NodeFacts:
+    expiring = status.get("certificate_expiring")
+    return NodeFacts(
+        address=status["node_id"],
+        has_data=report_of(status).has_data,
+        delay_ms=status["delay_ms"],
+        delayed_s=status["delayed_ms"] / 1000,
+        disk_free_bytes=status["disk_free_bytes"],
+        expiring_certificate=(status["certificate_file"], status["certificate_expires_at"]) if expiring else None,
+        waiting=status["problem"],
+    )

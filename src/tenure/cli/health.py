@@ -1,0 +1,64 @@
+"""``tenure health``: list everything that needs an operator's attention."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import math
+
+from tenure._options import CLIENT, JSON, Parser, client_arguments
+from tenure.cli.output import emit, emit_json, moment, printable
+from tenure.core.errors import CoordinationError
+from tenure.core.plain import plain
+from tenure.core.problems import Problem
+from tenure.core.runtime.steps import without_loop
+
+DESCRIPTION = """
+List everything that needs an operator's attention: in the backend, in elections and in jobs. Each
+problem says what to do. The dashboard, its metrics and the alerts show the same list.
+
+If the backend is unreachable or has no quorum, that is the problem, and elections and jobs are not
+checked. A grace period is shown with its remaining time, and is not a problem. For advice on the
+configuration, run the doctor command.
+
+exit status: 0 if there are no problems; 1 if there are any, including an unreachable backend.
+"""
+EXAMPLE = """
+examples:
+  {prog} health --connect 127.0.0.1:7101
+  {prog} health --connect 127.0.0.1:7101 --json
+"""
+
+
+def declare(parser: Parser) -> None:
+    parser.add_options((*CLIENT, JSON))
+
+
+def check(args: argparse.Namespace) -> tuple[list[Problem], float]:
+    """Return the problems, and the seconds left in the backend's grace period."""
+    from tenure._connect import connect
+    from tenure.health.check import OUTAGES, read_facts
+
+    with connect(args.connect, wait=False, **client_arguments(args)) as coordinator:
+        problems, grants_in_s = coordinator.problems(), 0.0
+        if not any(each.kind in OUTAGES for each in problems):
+            with contextlib.suppress(CoordinationError):
+                grants_in_s = without_loop(read_facts(coordinator)).grants_in_s
+    return problems, grants_in_s
+
+
+def countdown(grants_in_s: float) -> str:
+    return f"the backend is in its grace period and grants no leases for another {math.ceil(grants_in_s)} s"
+
+
+def execute(args: argparse.Namespace) -> int:
+    problems, grants_in_s = check(args)
+    if args.json:
+        emit_json({"problems": plain(problems), "grants_in": grants_in_s})
+        return int(bool(problems))
+    for each in problems:
+        title = f"{each.area} {each.subject}: {each.kind}, since {moment(each.since)}"
+        emit(f"{printable(title)}\n    {printable(each.message)}\n")
+    count = f"{len(problems) or 'no'} problem{'' if len(problems) == 1 else 's'}"
+    emit(f"{count}; {countdown(grants_in_s)}\n" if grants_in_s else f"{count}\n")
+    return int(bool(problems))

@@ -1,0 +1,68 @@
+"""What a backend tells the health check about itself. The rules that judge it are in ``health/backend.py``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+
+@dataclass(frozen=True, slots=True)
+class NodeFacts:
+    """What one node of a Raft group reports about itself.
+
+    Attributes:
+        delay_ms, delayed_s: by how much the application's threads delay each of its steps, and for how long they have.
+        disk_free_bytes: None if the node has no disk.
+        expiring_certificate: the file and the Unix time of its expiry, if a certificate is due for renewal.
+        waiting: why it has no leader, or an empty string.
+    """
+
+    address: str
+    has_data: bool = True
+    delay_ms: int = 0
+    delayed_s: float = 0.0
+    disk_free_bytes: int | None = None
+    expiring_certificate: tuple[str, float] | None = None
+    waiting: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class GroupFacts:
+    """A Raft group, according to its leader or else to the node with the most recent data.
+
+    Attributes:
+        nodes: the voters and other replicas that responded.
+        formed: whether any of them has seen a group.
+        leaderless_s: how long there has been no leader, or None if there is a quorum.
+        silent_s: for each voter, how long it has not responded to the leader. Empty without a quorum.
+        second_group: an address at which there is another group, or an empty string.
+    """
+
+    voters: tuple[str, ...]
+    nodes: tuple[NodeFacts, ...] = ()
+    managed: bool = False
+    has_spare: bool = False
+    formed: bool = True
+    leaderless_s: float | None = None
+    silent_s: Mapping[str, float] = field(default_factory=dict)
+    replace_after_s: float = 0.0
+    second_group: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class BackendFacts:
+    """The state of a backend that has responded.
+
+    Attributes:
+        now: the server's Unix time.
+        grants_in_s: the seconds left in the grace period, or 0.
+        used: the fraction of its capacity that is in use, or 0 if that is unlimited or unknown.
+        last_loss: the Unix times between which writes may last have been lost. The first is 0 if it is unknown.
+        group: None unless the backend is a Raft group.
+    """
+
+    now: float
+    grants_in_s: float = 0.0
+    used: float = 0.0
+    last_loss: tuple[float, float] | None = None
+    group: GroupFacts | None = None

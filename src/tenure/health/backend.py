@@ -1,0 +1,160 @@
+"""The rules that decide whether a backend needs an operator's attention. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, Literal, NamedTuple, get_args
+
+from tenure.core.errors import CoordinationError
+from tenure.core.facts import BackendFacts, GroupFacts
+from tenure.core.limits import FULL_THRESHOLD
+from tenure.core.problems import Problem, problem
+from tenure.core.promises import Promises
+from tenure.core.values import moment
+
+BackendKind = Literal[
+    "second_group", "unreachable", "no_quorum", "storage_nearly_full", "voter_missing", "writes_lost", "node_stalling",
+    "certificate_expiring",
+]  # fmt: skip
+BACKEND_KINDS: Final[tuple[BackendKind, ...]] = get_args(BackendKind)
+"""All kinds of backend problem, most urgent first."""
+
+# A voter is missing once it has been silent this much longer than ``replace_after``, in which a spare would replace it.
+MISSING_MARGIN_S: Final = 15.0
+# A shorter burst of work in the application needs nobody's attention.
+STALLING_S: Final = 30.0
+# Records are reported before they are so full that new runs are rejected.
+RECORDS_USED_MAX: Final = 0.6
+STORE_USED_MAX: Final = 0.9
+DISK_FREE_MIN_BYTES: Final = 10**9
+# Lost writes do not come back, so they are reported for this long after the grace period that follows the loss.
+LOSS_REPORTED_S: Final = 3600.0
+
+
+class _Found(NamedTuple):
+    """A problem of the node at ``address``, or of the whole backend if that is empty."""
+
+    kind: BackendKind
+    message: str
+    for_s: float = 0.0
+    address: str = ""
+
+
+def unreachable(promises: Promises, error: CoordinationError, now: float) -> Problem:
+    hint = error.hint or "check the backend"
+    message = f"The backend cannot be used: {error.detail}. {hint[0].upper()}{hint[1:]}."
+    return problem("backend", promises.store, "unreachable", moment(now), message)
+
+
+def backend_problems(promises: Promises, facts: BackendFacts) -> list[Problem]:
+    """Return the problems of a backend that has responded, most urgent first."""
+    found = [*_storage(promises, facts), *_lost_writes(promises, facts)]
+    if (group := facts.group) is not None:
+        found += [*_second_group(group), *_no_quorum(group), *_missing_voters(group), *_nodes(group)]
+    found.sort(key=lambda each: (BACKEND_KINDS.index(each.kind), each.address))
+    return [
+        problem("backend", each.address or promises.store, each.kind, moment(facts.now - each.for_s), each.message)
+        for each in found
+    ]
+
+
+def utc(seconds: float) -> str:
+    """Format a Unix time for a message."""
+    return f"{moment(seconds):%Y-%m-%d %H:%M:%S} UTC"
+
+
+def _storage(promises: Promises, facts: BackendFacts) -> Iterator[_Found]:
+    if promises.raft_group and facts.used > RECORDS_USED_MAX:
+        yield _Found(
+            "storage_nearly_full",
+            f"Records use {facts.used:.0%} of the available space, and new runs are rejected above "
+            f"{FULL_THRESHOLD:.0%}. Let the backlog finish, shorten retention=, or delete records.",
+        )
+    elif facts.used > STORE_USED_MAX:
+        yield _Found(
+            "storage_nearly_full",
+            f"The store uses {facts.used:.0%} of its capacity, and rejects writes when it is full. "
+            "Raise its limit, or delete data.",
+        )
+
+
+def _lost_writes(promises: Promises, facts: BackendFacts) -> Iterator[_Found]:
+    if facts.last_loss is not None:
+        since, until = facts.last_loss
+        if facts.now < (reported_until := until + promises.grace + LOSS_REPORTED_S):
+            period = f"between {utc(since)} and {utc(until)}" if since else f"before {utc(until)}"
+            yield _Found(
+                "writes_lost",
+                f"Writes {period} may have been lost in a crash, failover or restore. Submit the runs and write the "
+                f"records of that period again. This is reported until {utc(reported_until)}.",
+                facts.now - until,
+            )
+
+
+def _second_group(group: GroupFacts) -> Iterator[_Found]:
+    if group.second_group:
+        yield _Found(
+            "second_group",
+            f"There is a second Raft group at {group.second_group}, and both may grant the same leases. "
+            "Stop the replicas of one group, delete their data, and set cluster_id on all.",
+        )
+
+
+def _no_quorum(group: GroupFacts) -> Iterator[_Found]:
+    if group.leaderless_s is None:
+        return
+    if group.managed and not group.formed:
+        node = group.nodes[0]
+        message = f"No Raft group has formed, and {node.address} is waiting: {node.waiting}."
+        yield _Found("no_quorum", f"{message} The group forms by itself once that is resolved.")
+        return
+    has_data = {node.address: node.has_data for node in group.nodes}
+    down = [voter for voter in group.voters if voter not in has_data]
+    empty = [voter for voter in group.voters if has_data.get(voter) is False]
+    survivors = [address for address in has_data if has_data[address]]
+    sentences = [
+        "The Raft group has no quorum, so it cannot grant leases.",
+        f"Start {', '.join(down)}, or check the network." if down else "Check the network between the nodes.",
+        *(f"{voter} has no data, so it cannot vote." for voter in empty if survivors),
+        *(
+            f"{node.address} is waiting: {node.waiting}."
+            for node in group.nodes
+            if node.has_data and node.address not in group.voters
+        ),
+    ]
+    if group.formed:
+        keep = f"keep the data directory of {', '.join(survivors)} and " if survivors else ""
+        sentences.append(f"If a majority is permanently lost, {keep}see 'tenure recover --help'.")
+    yield _Found("no_quorum", " ".join(sentences), group.leaderless_s)
+
+
+def _missing_voters(group: GroupFacts) -> Iterator[_Found]:
+    for address, silent_s in group.silent_s.items():
+        if silent_s > group.replace_after_s + MISSING_MARGIN_S:
+            if not group.managed:
+                remedy = f"if it is permanently lost, replace it with 'tenure members add' and 'remove {address}'"
+            elif group.has_spare:
+                remedy = "search the Raft leader's log for group.step_failed to see why no spare has replaced it"
+            else:
+                remedy = "start another replica, which replaces it"
+            message = f"Voter {address} has not responded for {silent_s:.0f} s, so the group tolerates fewer failures."
+            yield _Found("voter_missing", f"{message} Start it, or {remedy}.", silent_s, address)
+
+
+def _nodes(group: GroupFacts) -> Iterator[_Found]:
+    for node in group.nodes:
+        address, votes = node.address, node.address in group.voters
+        if votes and node.disk_free_bytes is not None and node.disk_free_bytes < DISK_FREE_MIN_BYTES:
+            message = f"The disk of node {address} has {node.disk_free_bytes >> 20} MiB left, and the node stops when"
+            yield _Found("storage_nearly_full", f"{message} it is full. Free up space.", address=address)
+        if votes and node.delayed_s > STALLING_S:
+            message = f"Busy threads of its application delay node {address} by {node.delay_ms} ms at each step."
+            yield _Found("node_stalling", f"{message} Pass node_process=True to tenure.join.", node.delayed_s, address)
+        if node.expiring_certificate is not None:
+            file, expires_at = node.expiring_certificate
+            yield _Found(
+                "certificate_expiring",
+                f"Node {address} uses a certificate in {file} that is valid only until {utc(expires_at)}, and new "
+                "connections fail after that. Replace the files, or if you have, search its log for tls.reload_failed.",
+                address=address,
+            )

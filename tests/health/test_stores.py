@@ -1,0 +1,45 @@
+"""Each problem of a store is provoked on a real Redis server, and clears when its cause ends."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+import tenure
+from tenure.health import backend
+from tests.cli.test_any_address import run
+from tests.health.support import await_problems
+from tests.stores.support_servers import Redis
+
+
+def test_an_outage_is_followed_by_a_report_of_lost_writes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with Redis().running() as server:
+        url = f"{server.url}?grace=2"
+        run(tmp_path, f"init --connect {url}")
+        with tenure.connect(url, timeout=1) as coordinator:
+            coordinator.records.put("key", b"value", timeout=30)
+            await_problems(coordinator)
+            server.stop()
+            await_problems(coordinator, ("redis", "unreachable"))
+            assert "redis: unreachable" in run(tmp_path, f"health --connect {url} --timeout 0.2", 1)
+            server.start()
+            await_problems(coordinator, ("redis", "writes_lost"))
+            assert "redis: writes_lost" in run(tmp_path, f"health --connect {url}", 1)
+            monkeypatch.setattr(backend, "LOSS_REPORTED_S", 0.0)
+            await_problems(coordinator)
+
+
+def test_a_grace_period_is_a_countdown_and_a_full_store_is_a_problem(tmp_path: Path) -> None:
+    with Redis("maxmemory 16mb").running() as server, tenure.connect(url := f"{server.url}?grace=600") as coordinator:
+        shown = json.loads(run(tmp_path, f"health --connect {url} --json"))
+        assert (shown["problems"], 0 < shown["grants_in"] <= 600) == ([], True)
+        assert run(tmp_path, f"health --connect {url}").startswith("no problems; the backend is in its grace period")
+        for number in range(1000):
+            if coordinator.problems():
+                break
+            server.execute("SET", number, "x" * 200_000)
+        await_problems(coordinator, ("redis", "storage_nearly_full"))
+        server.execute("DEL", *range(number))
+        await_problems(coordinator)
