@@ -8,7 +8,7 @@ TABLE_LIMITS: Final[dict[str, int]]
 _Row = tuple[bytes, int, int, bytes, int, int, int, int, int, int, bytes]
 
 # node_id, info, registered, last_start, last_completion, successes, failures
-_Candidate = tuple[bytes, bytes, int, int | None, int | None, int, int]
+_Candidate = tuple[bytes, bytes, int, int | None, int | None, int, int, int | None]
 
 def join_large(parts: list[bytes]) -> bytes: ...
 

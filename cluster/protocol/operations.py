@@ -96,6 +96,7 @@ FIELDS: Final[dict[str, Field]] = {
     "count": _UINT,
     "place": Field("uint", 0, CANDIDATES_PER_NAME_MAX - 1),
     "claim_ms": Field("uint", 0, LEASE_MAX_MS),
+    "passed": Field("bytes", 0, CANDIDATES_PER_NAME_MAX // 8),
     # Arguments of requests that are never written to the log.
     "consistent": _FLAG,
     "prefix": _PREFIX,
@@ -145,7 +146,7 @@ ARGUMENTS: Final[dict[Op, tuple[str, ...]]] = {
         Op.CANDIDATE_REFRESH: "name candidate ttl_ms",
         Op.CANDIDATE_UNREGISTER: "name candidate",
         Op.CANDIDATE_REFRESH_ALL: "names candidate ttl_ms",
-        Op.ELECT: f"acq_id name {_GRANT} revision count place claim_ms",
+        Op.ELECT: f"acq_id name {_GRANT} revision count place claim_ms passed",
         Op.CANDIDATE_ADD: "name candidate ttl_ms info",
         Op.RESTORE: "longest_ms",
         Op.PING: "",

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from tenure.cluster._table import LeaseTable
 from tenure.cluster.platform.ports import ChangeOutcome, ReplicatedLog
 from tenure.cluster.protocol.codec import pack, unpack
-from tenure.cluster.protocol.codes import Op, Status
+from tenure.cluster.protocol.codes import Op, RowFlag, Status
 from tenure.cluster.protocol.limits import (
     CANDIDATE_REPLIES_UNSENT_MAX_BYTES,
     LEASES_PAGE_MAX,
@@ -98,15 +99,22 @@ class CandidateHandler:
     def _candidates(self, client: ClientConnection, name: bytes) -> bytes:
         if client.connection.unsent() > CANDIDATE_REPLIES_UNSENT_MAX_BYTES:
             return replies.overloaded("CANDIDATE_REPLIES_UNSENT_MAX_BYTES")
-        table = self._context.table
-        now_ms = self._context.cluster_clock.stamp()
-        revision, last_token, candidates = table.candidates(name, now_ms)
-        free_in_ms = max(0, table.next_free(name, 1, now_ms) - now_ms)
-        # During the grace period after a restore, even a free lock cannot be acquired. Report this separately, so that
-        # the client does not mistake it for contention.
-        grants_in_ms = max(0, table.grants_from - now_ms)
-        event = table.next_event - 1
-        return replies.encode(Status.OK, now_ms, revision, last_token, free_in_ms, grants_in_ms, event, candidates)
+        return replies.encode(
+            Status.OK, *election_state(self._context.table, name, self._context.cluster_clock.stamp())
+        )
+
+
+def election_state(table: LeaseTable, name: bytes, now_ms: int) -> list[Any]:
+    """Return the fields of a CANDIDATES reply."""
+    revision, last_token, candidates = table.candidates(name, now_ms)
+    slots = [
+        [None if flags & RowFlag.DEAD else node_id, remaining_ms, max_leaders]
+        for _, _, _, node_id, remaining_ms, _, _, max_leaders, _, flags, _ in table.rows(name, now_ms)
+    ]
+    # During the grace period after a restore, even a free lock cannot be acquired. Report this separately, so that the
+    # client does not mistake it for contention.
+    grants_in_ms = max(0, table.grants_from - now_ms)
+    return [now_ms, revision, last_token, slots, grants_in_ms, table.next_event - 1, candidates]
 
 
 class EndedClientHandler:

@@ -306,7 +306,7 @@ cdef class LeaseTable:
 
         Returns:
             ``(revision, last_token, candidates)``, or ``(0, 0, [])`` if there are none. Each candidate is ``(node_id,
-            info, registered, last_start, last_completion, successes, failures)``. Times are cluster time in
+            info, registered, last_start, last_completion, successes, failures, seen)``. Times are cluster time in
             milliseconds, or None.
         """
         cdef Text text = name_in(&self.table, name)

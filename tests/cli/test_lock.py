@@ -71,6 +71,23 @@ def coordinator(group: NodeGroup) -> Iterator[api.Coordinator]:
         yield coordinator
 
 
+def test_command_is_stopped_before_a_better_process_takes_over(locks: Locks, tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    options = ("preferred", "--wait", "120", "--strategy", "ranked", "--preempt-after", "0.2")
+    script = f"trap 'sleep 0.3; echo stopped >> {log}; exit 0' TERM; echo worse >> {log}; sleep 600 & wait"
+    worse = locks.start(*options, "--rank", "2", "--", "sh", "-c", script)
+    eventually(log.exists, 60.0, "the only candidate leads")
+    assert locks.run(*options, "--rank", "1", "--", "sh", "-c", f"echo better >> {log}").returncode == 0
+    assert "a better candidate is waiting" in worse.communicate(timeout=60)[1]
+    assert (worse.returncode, log.read_text().split()) == (75, ["worse", "stopped", "better"])
+
+
+@pytest.mark.parametrize("options", ["--rank 1", "--strategy random --preempt-after 5", "--strategy fifo --metadata 1"])
+def test_invalid_strategy_options_are_refused(locks: Locks, options: str) -> None:
+    refused = locks.run("preferred", *options.split(), "--", "true")
+    assert (refused.returncode, "see --strategy" in refused.stderr) == (2, True)
+
+
 def holder_token(coordinator: api.Coordinator, name: str) -> int | None:
     leader = coordinator.state(name).leader
     return None if leader is None else int(leader.token)

@@ -7,6 +7,7 @@ import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -14,6 +15,7 @@ from tenure.cli import lock
 from tenure.core.errors import LeaseLostError
 from tenure.core.lease import AsyncLease
 from tenure.core.values import Outcome
+from tenure.electors.campaign import Campaign, Preference
 
 pytestmark = pytest.mark.quick
 
@@ -49,7 +51,9 @@ def test_command_is_not_started_under_expired_lease(tmp_path: Path, known: bool)
     )
 
     async def run() -> int:
-        return await lock.run_under_lease(cast("AsyncLease", lease), args, asyncio.Queue())
+        return await lock.run_under_lease(
+            Campaign(Mock(), "job", Preference()), cast("AsyncLease", lease), args, asyncio.Queue()
+        )
 
     assert asyncio.run(run()) == 1
     assert lease.released

@@ -120,6 +120,52 @@ def test_runner_up_acquires_lease_after_claim_timeout(pair: CoordinatorPair, for
     form.on(lease, "release")
 
 
+def test_candidate_that_let_its_turn_pass_is_passed_over_until_it_renews(
+    pair: CoordinatorPair, form: Form, name: str
+) -> None:
+    def acquire(**more: Any) -> Any:
+        return form.call(pair.other, "acquire_elected", name, FifoStrategy(), node_id="me", **more)
+
+    for node_id in ("silent", "me", "worse"):
+        form.call(pair.one, "register_candidate", name, CandidateInfo(node_id), 600)
+    form.on(acquire(wait_time=30, claim_timeout=0.05), "release")
+    assert [info.node_id for info in form.call(pair.one, "candidates", name) if info.seen_at is None] == ["silent"]
+    form.on(acquire(claim_timeout=600), "release")
+    form.call(pair.one, "register_candidate", name, CandidateInfo("silent"), 600)
+    assert acquire(claim_timeout=600) is None
+
+
+@pytest.mark.shows("F4")
+def test_free_slots_go_to_the_best_candidates_that_hold_none(pair: CoordinatorPair, form: Form, name: str) -> None:
+    def acquire(node_id: str) -> Any:
+        return form.call(
+            pair.other, "acquire_elected", name, RankedStrategy(), node_id=node_id, max_leaders=2, claim_timeout=600
+        )
+
+    for rank, node_id in enumerate("abc"):
+        form.call(pair.one, "register_candidate", name, CandidateInfo(node_id, rank=rank), 600)
+    assert acquire("c") is None
+    b = acquire("b")
+    assert (acquire("b"), acquire("c")) == (None, None), "the other slot is kept for a"
+    a = acquire("a")
+    assert (b.slot, a.slot, acquire("c")) == (0, 1, None)
+    assert [info.leading for info in form.call(pair.one, "candidates", name)] == [True, True, False]
+    form.call(pair.one, "unregister_candidate", name, "b")
+    form.on(b, "release")
+    assert acquire("a") is None, "one slot each"
+    form.on(acquire("c"), "release")
+    form.on(a, "release")
+
+
+def test_candidate_whose_process_ended_is_passed_over(pair: CoordinatorPair, form: Form, name: str) -> None:
+    for node_id in ("dead", "me"):
+        form.call(pair.one, "register_candidate", name, CandidateInfo(node_id), 600)
+    form.on(
+        form.call(pair.one, "acquire_elected", name, FifoStrategy(), node_id="dead"), "release", Outcome.PROCESS_ENDED
+    )
+    form.on(form.call(pair.other, "acquire_elected", name, FifoStrategy(), node_id="me", claim_timeout=600), "release")
+
+
 def test_candidacy_is_renewed_until_closed(pair: CoordinatorPair, form: Form, name: str) -> None:
     with form.call(pair.one, "keep_candidate", name, CandidateInfo("a"), 0.3) as candidacy:
         began = form.call(pair.other, "candidates", name).cluster_time

@@ -84,7 +84,7 @@ def test_replies_have_as_many_fields_as_described() -> None:
         Op.RECORD_DELETE: [b"d" * 16, b"key", b"", 0, None, None],
         Op.CANDIDATE_ADD: [b"claimed", b"host", 1_000, b""],
         Op.CANDIDATE_REFRESH: [b"claimed", b"host", 1_000],
-        Op.ELECT: [*acquire(b"claimed", 3, node=b"host")[1:], claimed, 1, 0, 0],
+        Op.ELECT: [*acquire(b"claimed", 3, node=b"host")[1:], claimed, 1, 0, 0, b""],
         Op.CANDIDATE_UNREGISTER: [b"claimed", b"host"],
         Op.RELEASE: [*holder, 1],
         Op.ABANDON: holder[:2],

@@ -117,7 +117,6 @@ def test_latches_share_the_slots_of_a_name(tenure_local: Coordinator) -> None:
 def test_max_leaders_above_one_is_rejected_by_single_leader_apis(tenure_local: Coordinator) -> None:
     options = ElectionOptions(max_leaders=2)
     makers: list[Any] = [
-        lambda: tenure.StrategicLeaderElector(tenure_local, options),
         lambda: tenure.recipes.MigrationGate(tenure_local, options),
         lambda: tenure.recipes.Supervisor(tenure_local, list, print, options=options),
     ]

@@ -270,16 +270,12 @@ def test_node_id_callable_is_called_once(coordinator: tenure.Coordinator) -> Non
         assert [elector.run_if_leader_result("job", int).node_id for _ in range(2)] == ["one", "one"]  # type: ignore[union-attr]
 
 
-@pytest.mark.parametrize("place", [-1, 1, 10**6, 2**70, 0.0, True, "first"])
-def test_invalid_place_from_strategy_is_rejected_without_affecting_others(form: Form, place: Any) -> None:
+def test_invalid_result_from_strategy_is_rejected_without_affecting_others(form: Form) -> None:
     class Strange:
         def elect(self, candidates: Any) -> Any:
             return self
 
-        def place_of(self, node_id: str) -> Any:
-            return place
-
-    with pytest.raises(UsageError, match="Strange returned the invalid place"):
+    with pytest.raises(UsageError, match="elect returned Strange"):
         form.run(form.elector("a", strategy=Strange()), "job")
     assert isinstance(form.run(form.elector("b", rank=-1, claim_timeout=0), "job"), Elected)
 

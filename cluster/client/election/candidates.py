@@ -40,29 +40,36 @@ class CandidatePoll(NamedTuple):
 
     Attributes:
         view: the registered candidates.
-        free_in: seconds until the lock is free, or 0 if it is free now.
+        limits: the ``max_leaders`` of each occupied slot.
+        ends_in: seconds until the first occupied slot becomes free, unless it is renewed.
         grants_in: seconds until a restored group grants leases again, or 0 if it does now.
         event: the sequence number of the latest event.
     """
 
     view: Candidates
-    free_in: float
+    limits: list[int]
+    ends_in: float
     grants_in: float
     event: int
 
 
 def read_candidate_poll(name: str, reply: Reply) -> CandidatePoll:
     """Parse a CANDIDATES reply. Raises ValueError if it is malformed."""
-    infos = tuple(map(_read_candidate, reply[7]))
+    slots = reply[4]
+    if type(slots) is not list or any(type(slot) is not list or len(slot) != 3 for slot in slots):
+        raise ValueError("malformed slots")
+    leaders = {slot[0] for slot in slots if type(slot[0]) is bytes}
+    infos = tuple(_read_candidate(row, leaders) for row in reply[7])
     view = Candidates(name, number(reply, 2), number(reply, 1) / 1000, number(reply, 3), infos)
-    return CandidatePoll(view, number(reply, 4) / 1000, number(reply, 5) / 1000, number(reply, 6))
+    ends_in = min((number(slot, 1) for slot in slots), default=0) / 1000
+    return CandidatePoll(view, [number(slot, 2) for slot in slots], ends_in, number(reply, 5) / 1000, number(reply, 6))
 
 
-def _read_candidate(row: Any) -> CandidateInfo:
-    if type(row) is not list or len(row) != 7 or type(row[0]) is not bytes or type(row[1]) is not bytes:
+def _read_candidate(row: Any, leaders: set[bytes]) -> CandidateInfo:
+    if type(row) is not list or len(row) != 8 or type(row[0]) is not bytes or type(row[1]) is not bytes:
         raise ValueError("malformed candidate")
     weight, rank, metadata = _read_info(row[1])
-    started, completed = (None if row[at] is None else number(row, at) / 1000 for at in (3, 4))
+    started, completed, seen = (None if row[at] is None else number(row, at) / 1000 for at in (3, 4, 7))
     return CandidateInfo(
         row[0].decode("utf-8", "replace"),
         weight,
@@ -73,6 +80,8 @@ def _read_candidate(row: Any) -> CandidateInfo:
         completed,
         number(row, 5),
         number(row, 6),
+        seen,
+        row[0] in leaders,
     )
 
 

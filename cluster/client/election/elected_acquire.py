@@ -21,8 +21,9 @@ from tenure.cluster.client.watch_requests import WatchRequest, lease_events
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.core import arguments
 from tenure.core.backend import EventPage, Grants, Steps
-from tenure.core.candidates import Strategy, place_in
+from tenure.core.candidates import Strategy
 from tenure.core.errors import closing_error
+from tenure.core.ranking import free_slots, turn_of
 from tenure.core.runtime.env import Timer
 from tenure.core.runtime.waiters import Waiter
 from tenure.core.values import WatchGap
@@ -45,6 +46,7 @@ class ElectRequest(NamedTuple):
     size: int
     place: int
     claim_ms: int
+    passed: bytes
 
 
 class ClaimRequest(AcquireRequest):
@@ -178,6 +180,7 @@ class ElectedAcquire:
         self._until = self._clock() + spec.wait_ms / 1000
         # All requests share one deadline: the wait time plus the timeout.
         self._limit = self._until + timeout_s
+        self._choice = ""
         self._conflicts = 0
         self._hint_s = POLL_S
         self._grants_in_ms = 0
@@ -191,6 +194,7 @@ class ElectedAcquire:
             if claim is not None:
                 leases: Grants = yield claim
                 if leases is not None:
+                    leases[0].choice = self._choice
                     return leases
                 self.refused(claim.refused)
             pause = self.pause()
@@ -218,17 +222,23 @@ class ElectedAcquire:
         """Run the strategy and return the claim to send, or None if this candidate cannot claim the lease now."""
         self._hint_s = POLL_S
         self._grants_in_ms = round(poll.grants_in * 1000)
-        self._watch_after = poll.event if poll.free_in else None
-        if poll.free_in:
-            self._hint_s = min(poll.free_in, HELD_POLL_S)
+        free = free_slots(self._spec.max_leaders, poll.limits)
+        leading = any(info.leading and info.node_id == self._node_id for info in poll.view)
+        blocked_s = poll.grants_in or (poll.ends_in if leading or not free else 0.0)
+        self._watch_after = poll.event if blocked_s else None
+        if blocked_s:
+            self._hint_s = min(blocked_s, HELD_POLL_S)
             return None
         if all(info.node_id != self._node_id for info in poll.view):
             self._dispatcher.post(self._registrations.lapsed, self._spec.names[0], self._spec.node_id)
             return None
-        place = place_in(self._strategy, poll.view, self._node_id)
-        if place is None:
+        turn = turn_of(self._strategy, poll.view, self._node_id, free)
+        if turn is None:
             return None
-        claim = ElectRequest(poll.view.revision, len(poll.view), place, self._claim_ms)
+        self._choice = turn.choice
+        passed = sum(1 << index for index, info in enumerate(poll.view) if info.node_id in turn.passed)
+        bitmap = passed.to_bytes((passed.bit_length() + 7) // 8, "little")
+        claim = ElectRequest(poll.view.revision, len(poll.view), turn.place, self._claim_ms, bitmap)
         return ClaimRequest(self._sessions, self._registrations, self._spec, claim, self._remaining_s())
 
     def refused(self, reply: Reply) -> None:

@@ -200,6 +200,8 @@ cdef void acquire(Table *t, const Operation *o) noexcept nogil:
     if ref == 0:
         t.no_memory = True
         return
+    if o.code == ELECT:
+        note_passed_turns(t, o)
     if session:
         renew(t, session_at(&t.arena, session))
     reply_grant(t, lease_at(&t.arena, ref))

@@ -8,7 +8,8 @@
 #
 # Each client runs the election strategy on its own view of the roster. When a client claims the lease, the table checks
 # atomically that the view is still current and that it is the client's turn. Different views therefore cannot produce
-# two holders, and a winner that never claims the lease only delays the runner-up by a fixed time.
+# two holders, and a winner that never claims the lease only delays the runner-up by a fixed time. It is then
+# marked as silent until its next refresh, so that clients can pass it over in later elections.
 
 
 cdef enum:
@@ -19,6 +20,7 @@ cdef struct Candidate:
     uint64_t number  # registration number, from the token counter
     int64_t deadline
     int64_t registered  # time of registration
+    int64_t seen  # time of its last refresh or grant, or NEVER if it has let its turn pass or died since then
     int64_t last_start  # time of its last grant, or NEVER
     int64_t last_completion  # time of its last release after running the action, or NEVER
     uint64_t successes
@@ -233,7 +235,7 @@ cdef uint32_t add_candidate(
         return 0
     c.number = 0
     c.deadline = deadline
-    c.registered = t.time_ms
+    c.registered = c.seen = t.time_ms
     c.last_start = c.last_completion = NEVER
     c.successes = c.failures = 0
     c.next = 0
@@ -269,6 +271,7 @@ cdef int check_candidate_limits(
 
 cdef inline void prolong_candidate(Table *t, Candidate *c, uint64_t ttl_ms) noexcept nogil:
     cdef int64_t deadline = t.time_ms + <int64_t>ttl_ms
+    c.seen = t.time_ms
     if deadline > c.deadline:
         c.deadline = deadline
 
@@ -404,6 +407,20 @@ cdef bint may_claim(Table *t, const Operation *o) noexcept nogil:
     return True
 
 
+cdef void note_passed_turns(Table *t, const Operation *o) noexcept nogil:
+    """After a claim is granted, mark the candidates in ``o.passed``, a bitmap over the live candidates, as silent."""
+    cdef uint32_t ref = roster_at(&t.arena, find_roster(t, &o.name).ref).first
+    cdef uint32_t i = 0
+    cdef Candidate *c
+    while ref and i < 8 * o.passed.size:
+        c = candidate_at(&t.arena, ref)
+        if c.deadline > t.time_ms:
+            if o.passed.at[i >> 3] >> (i & 7) & 1:
+                c.seen = NEVER
+            i += 1
+        ref = c.next
+
+
 cdef void note_start(Table *t, const Lease *l, const Text *name) noexcept nogil:
     """After a lease is granted, end its election and record the start time in the winner's statistics."""
     cdef Slot *slot = find_roster(t, name)
@@ -417,7 +434,7 @@ cdef void note_start(Table *t, const Lease *l, const Text *name) noexcept nogil:
     s.open_since = NEVER
     ref = find_candidate(t, s, &node)
     if ref:
-        candidate_at(&t.arena, ref).last_start = t.time_ms
+        candidate_at(&t.arena, ref).last_start = candidate_at(&t.arena, ref).seen = t.time_ms
 
 
 cdef void count_outcome(Table *t, const Lease *l, const Text *name, uint64_t outcome) noexcept nogil:
@@ -437,4 +454,6 @@ cdef void count_outcome(Table *t, const Lease *l, const Text *name, uint64_t out
         c.successes += 1
     elif outcome == OUTCOME_FAILED or outcome == OUTCOME_LOST:
         c.failures += 1
+    elif outcome == OUTCOME_PROCESS_ENDED:
+        c.seen = NEVER
     roster_at(&t.arena, slot.ref).revision = take_number(t)

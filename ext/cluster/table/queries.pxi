@@ -211,6 +211,7 @@ cdef tuple roster_of(const Table *t, const Text *name, int64_t now):
             found.append((
                 bytes_of(&node), bytes_of(&info), c.registered, None if c.last_start == NEVER else c.last_start,
                 None if c.last_completion == NEVER else c.last_completion, c.successes, c.failures,
+                None if c.seen == NEVER else c.seen,
             ))
         ref = c.next
     return s.revision, s.last_token, found

@@ -462,7 +462,7 @@ cdef bint load_candidate(SnapshotLoader *g, uint32_t roster, uint32_t *last) noe
         return False
     if not (
         read_limited(c, &read.successes, TOKEN_MAX) and read_limited(c, &read.failures, TOKEN_MAX)
-        and read_text(c, &info)
+        and read_text(c, &info) and read_optional_time(c, &read.seen, read.registered, t.time_ms)
     ):
         return False
     if (
@@ -479,6 +479,7 @@ cdef bint load_candidate(SnapshotLoader *g, uint32_t roster, uint32_t *last) noe
     found = candidate_at(&t.arena, ref)
     found.number = read.number
     found.registered = read.registered
+    found.seen = read.seen
     found.last_start = read.last_start
     found.last_completion = read.last_completion
     found.successes = read.successes

@@ -32,9 +32,9 @@ cdef enum:
     RECORD_BYTES_MAX = 1 + 2 * (2 + 255) + 2 * 9 + 5 + RECORD_VALUE_MAX_BYTES
     WRITE_BYTES_MAX = 1 + 18 + 2 * 9
     ROSTER_ELEMENTS = 5
-    CANDIDATE_ELEMENTS = 9
+    CANDIDATE_ELEMENTS = 10
     ROSTER_BYTES_MAX = 1 + 2 + 3 * 9 + 5  # excluding the name
-    CANDIDATE_BYTES_MAX = 1 + 2 + 7 * 9 + 3  # excluding the node id and info
+    CANDIDATE_BYTES_MAX = 1 + 2 + 8 * 9 + 3  # excluding the node id and info
     MAGIC_BYTES = 12
     DIGIT_BITS = 11
     DIGITS = 5  # 5 digits of 11 bits cover a 53-bit token
@@ -211,6 +211,7 @@ cdef void write_candidate(const Table *t, Buffer *b, const Candidate *c) noexcep
     put_uint(b, c.successes)
     put_uint(b, c.failures)
     put_text(b, info.at, info.size)
+    put_optional_time(b, c.seen)
 
 
 cdef void write_roster(const Table *t, Buffer *b, uint32_t ref) noexcept nogil:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import errno
+import json
 import os
 import shutil
 import signal
@@ -21,13 +22,14 @@ from tenure.cli.guarded_command import GuardedCommand
 from tenure.cli.main import EXIT_FAILURE, EXIT_NOT_GRANTED, Signalled, report_error, report_problem
 from tenure.cli.output import printable
 from tenure.core.errors import CoordinationError, LeaseLostError, UsageError
-from tenure.core.limits import LEASE_MAX_MS, LEASE_MIN_MS, RENEWED_LEASE_S, WAIT_MAX_S
+from tenure.core.limits import LEASE_MAX_MS, LEASE_MIN_MS, RENEWED_LEASE_S, TOKEN_MAX, WAIT_MAX_S
 from tenure.core.runtime.env import boot_clock
 from tenure.core.values import Outcome
 
 if TYPE_CHECKING:
     from tenure._coordinator import AsyncCoordinator
     from tenure.core.lease import AsyncLease
+    from tenure.electors.campaign import Campaign, Preference
 
 T = TypeVar("T")
 
@@ -44,17 +46,22 @@ SIGINT, SIGQUIT, SIGUSR1, SIGUSR2 and SIGWINCH are forwarded to COMMAND. SIGTERM
 forwarded to COMMAND and its children, followed by SIGKILL after --grace seconds. For a worker that
 shuts down its own children, such as Celery, pass --signal-command-only.
 
+With --strategy, a free lease goes to the best process that is waiting for it, instead of the first.
+With --preempt-after, COMMAND is also stopped as if by SIGTERM when a better process has been waiting
+for that long. Use these with --wait, and let a service manager start the command again.
+
 exit status: that of COMMAND (128 + n if it was killed by signal n), or:
   1          COMMAND succeeded, but the lease was lost
   2          usage error
   69         the backend is unavailable
-  75         the lease was not acquired
+  75         the lease was not acquired, or was given up for another process
   126, 127   COMMAND is not executable, or was not found
 """
 EXAMPLE = """
 examples:
   {prog} lock nightly --connect 127.0.0.1:7101 --min-lease-time 60 -- date   # for cron on several machines
   {prog} lock nightly --connect 127.0.0.1:7101 --wait 600 -- sh -c 'echo "I run with token $TENURE_TOKEN"'
+  {prog} lock consumer --connect 127.0.0.1:7101 --wait 600 --strategy ranked --rank 1 --preempt-after 30 -- date
 """
 
 LEASE_TIME = Option(
@@ -74,6 +81,12 @@ KEEP_DAEMONS = Option(
 SIGNAL_COMMAND_ONLY = Option(
     "--signal-command-only", "forward signals only to COMMAND, so that a worker can let its children finish"
 )
+_STRATEGIES = {
+    "fifo": "FifoStrategy",
+    "ranked": "RankedStrategy",
+    "random": "RandomStrategy",
+    "weighted": "WeightedRandomStrategy",
+}
 OPTIONS = (
     *CLIENT,
     replace(
@@ -97,6 +110,22 @@ OPTIONS = (
         count(1, 1024),
         1,
         metavar="N",
+    ),
+    Option(
+        "--strategy",
+        "how to choose among waiting processes; use the same value everywhere",
+        str,
+        metavar="NAME",
+        choices=tuple(_STRATEGIES),
+    ),
+    Option("--rank", "for --strategy ranked; the lowest rank wins", count(-TOKEN_MAX, TOKEN_MAX), 0, metavar="N"),
+    Option("--weight", "for --strategy weighted; the chance to win is proportional to it", float, 1.0, metavar="X"),
+    Option("--metadata", "a JSON object that describes this candidate", json.loads, metavar="JSON"),
+    Option(
+        "--preempt-after",
+        "step down when a better process has been waiting for this many seconds",
+        seconds(0, LEASE_MAX_MS / 1000),
+        metavar="S",
     ),
     Option("--worker-version", "version of COMMAND, shown by 'tenure leases'", str, None, metavar="TEXT"),
     GRACE,
@@ -128,7 +157,19 @@ def execute(args: argparse.Namespace) -> int:
             f"--min-lease-time {args.min_lease_time:g} is longer than --lease-time {args.lease_time:g}",
             "reduce --min-lease-time or increase --lease-time",
         )
-    return check_executable(args.rest, f"lock {args.name}") or asyncio.run(_lock(args))
+    preference = _preference(args)
+    return check_executable(args.rest, f"lock {args.name}") or asyncio.run(_lock(args, preference))
+
+
+def _preference(args: argparse.Namespace) -> Preference:
+    from tenure import strategic
+    from tenure.electors.campaign import Preference
+
+    strategy = None if args.strategy is None else getattr(strategic, _STRATEGIES[args.strategy])()
+    try:
+        return Preference(strategy, args.rank, args.weight, args.metadata, args.preempt_after)
+    except UsageError as error:
+        raise UsageError(error.detail, "see --strategy and its options in 'tenure lock --help'") from None
 
 
 def check_executable(command: list[str] | None, command_prefix: str) -> int:
@@ -144,25 +185,27 @@ def check_executable(command: list[str] | None, command_prefix: str) -> int:
     return 0
 
 
-async def _lock(args: argparse.Namespace) -> int:
+async def _lock(args: argparse.Namespace, preference: Preference) -> int:
     from tenure.core.values import WORKER_VERSION
+    from tenure.electors.campaign import Campaign
 
     signals = listen()
     coordinator = await until_signal(open_coordinator_async(args), signals)
     try:
-        acquiring = coordinator.acquire(
-            args.name,
-            lease_time=args.lease_time,
-            wait_time=args.wait,
-            max_leaders=args.max_leaders,
-            min_lease_time=args.min_lease_time,
-            auto_extend=True,
-            metadata=None if args.worker_version is None else {WORKER_VERSION: args.worker_version},
-        )
-        lease = await until_signal(acquiring, signals)
+        campaign = Campaign(coordinator, args.name, preference)
+        request = {
+            "lease_time": args.lease_time,
+            "wait_time": args.wait,
+            "max_leaders": args.max_leaders,
+            "min_lease_time": args.min_lease_time,
+            "auto_extend": True,
+            "metadata": None if args.worker_version is None else {WORKER_VERSION: args.worker_version},
+            "node_id": None,
+        }
+        lease = await until_signal(campaign.acquire(request), signals)
         if lease is None:
             return await _refused(coordinator, args)
-        return await run_under_lease(lease, args, signals)
+        return await run_under_lease(campaign, lease, args, signals)
     finally:
         await coordinator.close()
 
@@ -259,17 +302,33 @@ async def run_guarded(
         command.close()
 
 
-async def run_under_lease(lease: AsyncLease, args: argparse.Namespace, signals: asyncio.Queue[int]) -> int:
+async def run_under_lease(
+    campaign: Campaign, lease: AsyncLease, args: argparse.Namespace, signals: asyncio.Queue[int]
+) -> int:
     """Run the command, then release the lease. Returns the exit status."""
     command = GuardedCommand()
-    status = await run_guarded(command, lease, args, signals)
+    gave_way = False
+
+    async def give_way() -> None:
+        nonlocal gave_way
+        if await campaign.preempted(lease) and not command.succeeded.done() and not command.interrupted:
+            gave_way = True
+            report_problem(f"a better candidate is waiting for the lease {lease.name!r}", "terminating the command")
+            signals.put_nowait(signal.SIGTERM)
+
+    giving_way = asyncio.ensure_future(give_way())
+    try:
+        status = await run_guarded(command, lease, args, signals)
+    finally:
+        giving_way.cancel()
+        campaign.withdraw()
     # Release the lease only now that all of the command's processes have exited.
     try:
         await lease.release(_outcome(command, status))
     except CoordinationError as error:
         # Report the error, but still exit with the command's status.
         report_problem(error.detail, f"the lease {lease.name!r} will be free when it expires")
-    return status
+    return EXIT_NOT_GRANTED if gave_way and command.interrupted else status
 
 
 def _outcome(command: GuardedCommand, status: int) -> Outcome:

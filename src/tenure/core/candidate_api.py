@@ -121,6 +121,7 @@ class CandidateApi(BlockingApi):
         claim_timeout: arguments.Seconds = CLAIM_TIMEOUT_S,
         lease_time: arguments.Seconds = 60.0,
         wait_time: arguments.Seconds = 0.0,
+        max_leaders: int = 1,
         min_lease_time: arguments.Seconds = 0.0,
         auto_extend: bool = False,
         free_early: bool = True,
@@ -135,7 +136,9 @@ class CandidateApi(BlockingApi):
         The lease is only granted if the candidates have not changed since the strategy ranked them; otherwise the
         election is repeated. The winner may acquire the lease immediately, the runner-up after ``claim_timeout``, the
         third candidate after twice that time, and so on. These delays start when the first candidate tries to acquire
-        the lease. A winner that is dead or idle therefore delays the others, but never blocks them.
+        the lease. A winner that is dead or idle therefore delays the others, but never blocks them. It is then passed
+        over until it renews its registration. With several free slots, that many of the best candidates that hold none
+        may acquire one immediately.
 
         Args:
             strategy: ranks the candidates. Use the same strategy for all candidates of a name; otherwise the winner is
@@ -148,7 +151,7 @@ class CandidateApi(BlockingApi):
         for a notification. While it is free but other candidates rank higher, the client polls every 0.1 seconds.
         """
         spec = arguments.acquire_spec(
-            (arguments.name(name),), lease_time, wait_time, 1, min_lease_time, auto_extend,
+            (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend,
             metadata, node_id, self._backend.node_id, free_early,
         )  # fmt: skip
         election = _election(self, spec, strategy, claim_timeout, timeout)
@@ -181,6 +184,7 @@ class AsyncCandidateApi(AsyncApi):
         claim_timeout: arguments.Seconds = CLAIM_TIMEOUT_S,
         lease_time: arguments.Seconds = 60.0,
         wait_time: arguments.Seconds = 0.0,
+        max_leaders: int = 1,
         min_lease_time: arguments.Seconds = 0.0,
         auto_extend: bool = False,
         free_early: bool = True,
@@ -190,7 +194,7 @@ class AsyncCandidateApi(AsyncApi):
     ) -> AsyncLease | None:
         """See ``Coordinator.acquire_elected``. The strategy runs in the calling task."""
         spec = arguments.acquire_spec(
-            (arguments.name(name),), lease_time, wait_time, 1, min_lease_time, auto_extend,
+            (arguments.name(name),), lease_time, wait_time, max_leaders, min_lease_time, auto_extend,
             metadata, node_id, self._backend.node_id, free_early,
         )  # fmt: skip
         election = _election(self, spec, strategy, claim_timeout, timeout)

@@ -31,6 +31,9 @@ class CandidateInfo:
         last_completion: when the candidate last finished work under the lease, or None if it has not yet.
         success_count: the number of leases under which the work completed.
         failure_count: the number of leases that were lost or under which the work failed.
+        seen_at: the candidate's last sign of life, such as a renewal. None if it has let its turn pass or was found
+            dead since then, in which case the other candidates do not wait for it.
+        leading: whether the candidate holds a slot of the lease.
     """
 
     node_id: str
@@ -42,6 +45,8 @@ class CandidateInfo:
     last_completion: float | None = None
     success_count: int = 0
     failure_count: int = 0
+    seen_at: float | None = field(default=0.0, compare=False)
+    leading: bool = False
 
     @property
     def worker_version(self) -> str | None:
@@ -99,7 +104,11 @@ class ElectionResult:
 
 
 class Strategy(Protocol):
-    """An election strategy. ``elect`` must be deterministic: the same candidates must produce the same result."""
+    """An election strategy. ``elect`` must be deterministic: the same candidates must produce the same result.
+
+    A strategy whose ranking is a random draw should set the attribute ``is_random``. It then fills one slot at a
+    time, and cannot be used with preemption.
+    """
 
     def elect(self, candidates: Candidates, /) -> ElectionResult: ...
 
@@ -112,27 +121,6 @@ def checked_strategy(strategy: object) -> None:
             f"strategy must be an object with an elect method, got {shown}",
             "pass a strategy such as tenure.strategic.FifoStrategy()",
         )
-
-
-def place_in(strategy: Strategy, view: Candidates, node_id: str) -> int | None:
-    """Run the strategy and return the candidate's position in the ranking, or None if it is ineligible.
-
-    Raises UsageError if the strategy returns an invalid result. The strategy's own exceptions propagate.
-    """
-    result = strategy.elect(view)
-    place_of = getattr(result, "place_of", None)
-    if not callable(place_of):
-        raise UsageError(
-            f"{type(strategy).__name__}.elect returned {type(result).__name__}",
-            "return a tenure.strategic.ElectionResult",
-        )
-    place = place_of(node_id)
-    if place is None or (type(place) is int and 0 <= place < len(view)):
-        return place
-    raise UsageError(
-        f"{type(strategy).__name__} returned the invalid place {place!r} for {len(view)} candidates",
-        "place_of must return 0 for the winner, 1 for the runner-up and so on, or None for an ineligible candidate",
-    )
 
 
 def checked(candidate: object) -> CandidateInfo:

@@ -95,9 +95,12 @@ class LeaseState:
         detail: diagnostics about the loss. See ``LostEvent.detail``.
         was_lost: whether the lease was lost rather than released, in which case ``lost`` is set.
         released_by_holder: whether the lease was released, or was never delivered to the application.
+        choice: why a strategy chose this holder, or an empty string.
         handle: a weak reference to the application's handle, used to warn if it is garbage-collected while the lease is
             being renewed.
     """
+
+    choice = ""
 
     def __init__(
         self,

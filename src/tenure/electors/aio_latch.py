@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
 from tenure.core import arguments
+from tenure.core.candidates import Strategy
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.lease import AsyncLease, mark_if_interrupted
 from tenure.core.limits import RENEWED_LEASE_S
@@ -21,6 +22,7 @@ from tenure.core.values import Outcome
 from tenure.electors import context
 from tenure.electors.base import AnyCoordinator
 from tenure.electors.callables import check_async
+from tenure.electors.campaign import Campaign, Preference
 from tenure.electors.cancellation import LossFuture, hide_task, release_and_wait, until_done
 from tenure.electors.options import ElectionOptions
 from tenure.electors.run import ElectorRun
@@ -61,6 +63,11 @@ class AsyncLeaderLatch(AsyncState):
         coordinator: AnyCoordinator,
         options: ElectionOptions | None = None,
         *,
+        strategy: Strategy | None = None,
+        rank: int = 0,
+        weight: float = 1.0,
+        metadata: Mapping[str, Any] | None = None,
+        preempt_after: arguments.Seconds | None = None,
         on_elected: AsyncCallback | None = None,
         on_lost: AsyncCallback | None = None,
         listeners: Iterable[ElectionListener] = (),
@@ -68,11 +75,15 @@ class AsyncLeaderLatch(AsyncState):
         metrics: ElectionListener | None = None,
     ) -> None:
         super().__init__(coordinator, latch_options(options), listeners=listeners, history=history, metrics=metrics)
+        self._preference = Preference(strategy, rank, weight, metadata, preempt_after)
         self._on_elected = checked_callback(on_elected, "on_elected")
         self._on_lost = checked_callback(on_lost, "on_lost")
         self._lease: AsyncLease | None = None
         self._task: asyncio.Task[None] | None = None
         self._closed: asyncio.Future[None] | None = None
+        self._campaign: Campaign | None = None
+        # Completes when the current period of leadership is to end in an orderly way, and the latch to compete again.
+        self._stepping_down: asyncio.Future[None] | None = None
         self._closing = False
         self._over = False
         # One future for each task that is blocked in ``wait``.
@@ -95,15 +106,17 @@ class AsyncLeaderLatch(AsyncState):
         full_name = self._full_name(name)
         self._latch_request()
         self._closed = asyncio.get_running_loop().create_future()
+        self._campaign = Campaign(self._aio, full_name, self._preference)
         self._task = asyncio.get_running_loop().create_task(
-            self._compete(full_name, self._closed), name=f"tenure {full_name}"
+            self._compete(full_name, self._campaign, self._closed), name=f"tenure {full_name}"
         )
 
     async def run(self, name: str, work: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T | None:
         """Await ``work(*args, **kwargs)`` whenever this latch is the leader for ``name``, until the work finishes.
 
-        If the lease is lost, the work is cancelled, and it is restarted when the latch becomes leader again. It runs in
-        its own task, after ``on_elected``. The return value and errors are those of ``LeaderLatch.run``.
+        If the lease is lost or the latch steps down, the work is cancelled, and it is restarted when the latch becomes
+        leader again. It runs in its own task, after ``on_elected``. The return value and errors are those of
+        ``LeaderLatch.run``.
 
         >>> import asyncio, tenure
         >>> async def main() -> str | None:
@@ -129,7 +142,7 @@ class AsyncLeaderLatch(AsyncState):
 
         def on_work_done(lease: AsyncLease, done: asyncio.Task[T]) -> None:
             nonlocal ended
-            if not lease.lost.is_set() and not self._closing:
+            if not lease.lost.is_set() and not self._is_leaving:
                 ended = done
                 error = (
                     RuntimeError("the work was cancelled, but not by the latch")
@@ -174,9 +187,29 @@ class AsyncLeaderLatch(AsyncState):
 
     @property
     def lease(self) -> AsyncLease | None:
-        """The current lease, or None if the latch is not the leader or is being closed."""
+        """The current lease, or None if the latch is not the leader or is stepping down or being closed."""
         lease = self._lease
-        return None if lease is None or lease.lost.is_set() or self._closing else lease
+        return None if lease is None or lease.lost.is_set() or self._is_leaving else lease
+
+    @property
+    def _is_leaving(self) -> bool:
+        stepping_down = self._stepping_down
+        return self._closing or (stepping_down is not None and stepping_down.done())
+
+    def _step_down(self, token: int, aside_s: float) -> None:
+        """Give up the lease with this token at an operator's request. See ``Campaign.stand_aside``."""
+        if self._campaign is not None and self._lease is not None and self._lease.token == token:
+            self._campaign.stand_aside(aside_s)
+            self._begin_step_down("requested")
+
+    def _begin_step_down(self, reason: str) -> None:
+        if self._stepping_down is not None and (lease := self.lease) is not None:
+            log.info("latch.stepping_down name=%s token=%d reason=%s", lease.name, lease.token, reason)
+            self._stepping_down.set_result(None)
+
+    async def _give_way(self, campaign: Campaign, lease: AsyncLease) -> None:
+        if await campaign.preempted(lease):
+            self._begin_step_down("preempted")
 
     @property
     def is_leader(self) -> bool:
@@ -230,6 +263,8 @@ class AsyncLeaderLatch(AsyncState):
 
     def _begin_close(self) -> None:
         self._closing = True
+        if self._campaign is not None:
+            self._campaign.withdraw()
         if self._closed is None:
             self._end()
         elif not self._closed.done():
@@ -258,13 +293,13 @@ class AsyncLeaderLatch(AsyncState):
             if not wakeup.done():
                 wakeup.set_result(None)
 
-    async def _compete(self, full_name: str, closed: asyncio.Future[None]) -> None:
+    async def _compete(self, full_name: str, campaign: Campaign, closed: asyncio.Future[None]) -> None:
         pause_s = PAUSE_S
         try:
             while not self._closing:
                 run: ElectorRun[None] = ElectorRun(full_name, self._listeners)
                 try:
-                    lease = await self._wait_for_lease(full_name, closed)
+                    lease = await self._wait_for_lease(campaign, closed)
                 except UsageError as error:
                     # The coordinator is closed or an option is invalid, so retrying would not help.
                     log.warning("latch.ended name=%s error=%s", full_name, error)
@@ -285,15 +320,16 @@ class AsyncLeaderLatch(AsyncState):
                     continue
                 pause_s = PAUSE_S
                 if lease is not None:
-                    await self._hold(run, lease, closed)
+                    await self._hold(run, campaign, lease, closed)
         except Exception:
             log.exception("latch.failed name=%s", full_name)
         finally:
+            campaign.withdraw()
             self._end()
 
-    async def _wait_for_lease(self, full_name: str, closed: asyncio.Future[None]) -> AsyncLease | None:
+    async def _wait_for_lease(self, campaign: Campaign, closed: asyncio.Future[None]) -> AsyncLease | None:
         """Wait for the lease. Returns None if the latch is closed first."""
-        acquiring = asyncio.get_running_loop().create_task(self._aio.acquire(full_name, **self._latch_request()))
+        acquiring = asyncio.get_running_loop().create_task(campaign.acquire(self._latch_request()))
         hide_task(acquiring)
         try:
             while not acquiring.done():
@@ -314,12 +350,14 @@ class AsyncLeaderLatch(AsyncState):
             arguments.node_id(request["node_id"])
         return {**request, "wait_time": WAIT_S, "auto_extend": True}
 
-    async def _hold(self, run: ElectorRun[None], lease: AsyncLease, closed: asyncio.Future[None]) -> None:
+    async def _hold(
+        self, run: ElectorRun[None], campaign: Campaign, lease: AsyncLease, closed: asyncio.Future[None]
+    ) -> None:
         self._run = run
         run.granted(lease)
         try:
             if not self._closing and run.may_begin():
-                await self._lead(run, lease, closed)
+                await self._lead(run, campaign, lease, closed)
         except GeneratorExit:
             # The coroutine is being closed, so it must not await.
             self._lease = None
@@ -331,14 +369,20 @@ class AsyncLeaderLatch(AsyncState):
         if run.interruption is not None:
             raise run.interruption
 
-    async def _lead(self, run: ElectorRun[None], lease: AsyncLease, closed: asyncio.Future[None]) -> None:
+    async def _lead(
+        self, run: ElectorRun[None], campaign: Campaign, lease: AsyncLease, closed: asyncio.Future[None]
+    ) -> None:
         loss = LossFuture(lease)
         context.push(lease)
+        loop = asyncio.get_running_loop()
+        giving_way = loop.create_task(self._give_way(campaign, lease))
+        hide_task(giving_way)
+        self._stepping_down = stepping_down = loop.create_future()
         self._lease = lease
         self._wake_waiters()
         try:
             await self._call(self._on_elected, lease)
-            await asyncio.wait({loss.future, closed}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({loss.future, closed, stepping_down}, return_when=asyncio.FIRST_COMPLETED)
             run.completed(None)
         except BaseException as error:
             run.failed(error)
@@ -348,6 +392,7 @@ class AsyncLeaderLatch(AsyncState):
             self._lease = None
             self._wake_waiters()
             if not isinstance(run.error, GeneratorExit):
+                giving_way.cancel()
                 await self._call(self._on_lost, lease)
             context.remove(lease)
 

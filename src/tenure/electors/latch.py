@@ -6,11 +6,12 @@ import asyncio
 import contextvars
 import inspect
 import threading
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from concurrent.futures import Future
 from typing import Any, ParamSpec, TypeVar
 
 from tenure.core import arguments
+from tenure.core.candidates import Strategy
 from tenure.core.errors import UsageError
 from tenure.core.lease import AsyncLease, Lease, mark_if_interrupted
 from tenure.core.runtime import logs
@@ -28,6 +29,7 @@ from tenure.electors.aio_latch import (
 from tenure.electors.background import background
 from tenure.electors.base import AnyCoordinator, BlockingState
 from tenure.electors.callables import check_sync
+from tenure.electors.campaign import Preference
 from tenure.electors.options import ElectionOptions
 from tenure.observe.listeners import ElectionListener
 
@@ -64,12 +66,25 @@ class LeaderLatch(BlockingState):
         coordinator: a blocking or asyncio coordinator, for example from ``tenure.connect``.
         options: only ``lease_time``, ``min_lease_time``, ``node_id``, ``worker_version``, ``max_leaders`` and
             ``free_early`` apply, because a latch waits indefinitely. Without options, the lease time is 10 seconds.
+        strategy: gives a free slot to the best waiting latch, instead of the first. See ``tenure.strategic``. Use the
+            same strategy for all latches of a name, and different node ids for those in one process. A ``node_id``
+            function's first result is then kept.
+        rank, weight, metadata: describe this latch to the strategy. They are an integer (lower is better), a finite
+            number of at least 0, and a JSON-serializable mapping.
+        preempt_after: step down when a strictly better candidate has been waiting for this many seconds (0 to 7 days).
+            ``is_leader`` becomes false, and the lease is released once the work and ``on_lost`` have returned. In a
+            group, only the worst leader steps down. If its successor fails or soon dies, the latch then keeps the lease
+            for up to 32 times as long. By default, a leader never gives way.
         on_elected: called with the lease when the latch becomes leader. It may keep running while ``is_leader`` is
             true, and ``close`` waits for it. If it raises, the exception is logged and reported to listeners, and the
             latch remains leader.
-        on_lost: called with the same lease when leadership ends. After ``close`` or a revocation, the lease is not
-            released until this callback returns.
+        on_lost: called with the same lease when leadership ends. After ``close``, a step-down or a revocation, the
+            lease is not released until this callback returns.
         listeners, history, metrics: as for ``LeaderElector``. Each period of leadership is reported as one run.
+
+    Raises:
+        UsageError: an argument is invalid, a strategy option was passed without a strategy, or ``preempt_after`` was
+            passed with a random strategy.
 
     >>> import tenure
     >>> with tenure.local() as coordinator, tenure.LeaderLatch(coordinator) as latch:
@@ -83,6 +98,11 @@ class LeaderLatch(BlockingState):
         coordinator: AnyCoordinator,
         options: ElectionOptions | None = None,
         *,
+        strategy: Strategy | None = None,
+        rank: int = 0,
+        weight: float = 1.0,
+        metadata: Mapping[str, Any] | None = None,
+        preempt_after: arguments.Seconds | None = None,
         on_elected: Callback | None = None,
         on_lost: Callback | None = None,
         listeners: Iterable[ElectionListener] = (),
@@ -90,6 +110,7 @@ class LeaderLatch(BlockingState):
         metrics: ElectionListener | None = None,
     ) -> None:
         super().__init__(coordinator, latch_options(options), listeners=listeners, history=history, metrics=metrics)
+        self._preference = Preference(strategy, rank, weight, metadata, preempt_after)
         self._on_elected = _checked(on_elected, "on_elected")
         self._on_lost = _checked(on_lost, "on_lost")
         self._inner: AsyncLeaderLatch | None = None
@@ -120,8 +141,8 @@ class LeaderLatch(BlockingState):
             on_elected=elected,
             on_lost=lambda lease: self._call(self._on_lost, lease),
         )
-        # The listeners were already validated by this latch's constructor.
-        inner._listeners = self._listeners
+        # These were already validated by this latch's constructor.
+        inner._listeners, inner._preference = self._listeners, self._preference
         if self.tenant is not None:
             inner = inner.for_tenant(self.tenant)
         runner = background()
@@ -205,7 +226,7 @@ class LeaderLatch(BlockingState):
 
     @property
     def lease(self) -> Lease | None:
-        """The current lease, or None if the latch is not the leader or is being closed."""
+        """The current lease, or None if the latch is not the leader or is stepping down or being closed."""
         lease = None if self._inner is None else self._inner.lease
         return None if lease is None else lease._for_threads()
 

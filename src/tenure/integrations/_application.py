@@ -8,7 +8,7 @@ import functools
 import inspect
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from datetime import timezone, tzinfo
@@ -19,10 +19,12 @@ from tenure._coordinator import Coordinator
 from tenure.core import arguments
 from tenure.core.arguments import Seconds
 from tenure.core.backend import Backend
+from tenure.core.candidates import Strategy
 from tenure.core.errors import UsageError
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.runtime.forks import PerProcess
 from tenure.electors.callables import check_async, check_sync
+from tenure.electors.campaign import Preference
 from tenure.electors.options import ElectionOptions
 from tenure.integrations._environment import Settings, connect_as_configured, embeds_node, join_as_configured
 from tenure.integrations._leader import Leader, in_thread
@@ -153,7 +155,18 @@ class Application(ABC):
         self._jobs.append(declared_job)
         return declared_job
 
-    def leader(self, name: str, *, lease_time: Seconds = RENEWED_LEASE_S) -> Callable[[F], F]:
+    def leader(
+        self,
+        name: str,
+        *,
+        lease_time: Seconds = RENEWED_LEASE_S,
+        max_leaders: int = 1,
+        strategy: Strategy | None = None,
+        rank: int = 0,
+        weight: float = 1.0,
+        metadata: Mapping[str, Any] | None = None,
+        preempt_after: Seconds | None = None,
+    ) -> Callable[[F], F]:
         """Run a long-running function in only one process: the one that is elected leader for ``name``.
 
         An ``async def`` function takes no arguments, and is cancelled when the process loses leadership. A ``def``
@@ -165,6 +178,8 @@ class Application(ABC):
         Args:
             lease_time: seconds until another process takes over if the leader's machine dies. The lease is renewed
                 automatically.
+            max_leaders: how many processes run the function at the same time.
+            strategy, rank, weight, metadata, preempt_after: prefer certain processes, as for ``LeaderLatch``.
 
         Raises:
             UsageError: an argument is invalid, or the function has the wrong parameters.
@@ -189,12 +204,13 @@ class Application(ABC):
                     "define it as 'def work(stop)', and loop with 'while not stop.wait(1)'",
                 )
                 wrapped = in_thread(name, wrapped)
-            leader = Leader(name, wrapped, self._options(lease_time))
+            leader = Leader(name, wrapped, replace(self._options(lease_time), max_leaders=max_leaders), preference)
             self._declare(name)
             self._leaders[name] = leader
             return function
 
         _check_name(name, "leader")
+        preference = Preference(strategy, rank, weight, metadata, preempt_after)
         return decorate
 
     def _options(self, lease_time: Seconds) -> ElectionOptions:

@@ -19,6 +19,7 @@ from tenure.electors import context
 from tenure.electors.aio_latch import AsyncLeaderLatch
 from tenure.electors.background import background
 from tenure.electors.callables import check_returned
+from tenure.electors.campaign import Preference
 from tenure.electors.cancellation import until_done
 from tenure.electors.options import ElectionOptions
 
@@ -32,8 +33,10 @@ PAUSE_MAX_S: Final = 30.0
 class Leader:
     """Takes part in the election for one name, and runs the leader function while elected."""
 
-    def __init__(self, name: str, work: Callable[[], Awaitable[object]], options: ElectionOptions) -> None:
-        self._name, self._work, self._options = name, work, options
+    def __init__(
+        self, name: str, work: Callable[[], Awaitable[object]], options: ElectionOptions, preference: Preference
+    ) -> None:
+        self._name, self._work, self._options, self._preference = name, work, options, preference
         self._latch: AsyncLeaderLatch | None = None
 
     @property
@@ -47,6 +50,7 @@ class Leader:
         while True:
             began = clock()
             self._latch = AsyncLeaderLatch(coordinator, self._options)
+            self._latch._preference = self._preference
             running = asyncio.create_task(self._latch.run(self._name, self._run_and_keep_leading))
             cancellation = await until_done(running)
             if cancellation is not None:

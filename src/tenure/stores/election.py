@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import functools
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from tenure.core.arguments import TIMEOUT_MIN_S, AcquireSpec
 from tenure.core.backend import Grants, Steps
-from tenure.core.candidates import Candidacy, Candidates, Strategy, place_in
+from tenure.core.candidates import Candidacy, Candidates, Strategy
 from tenure.core.lease_state import RENEW_AT
+from tenure.core.ranking import free_slots, turn_of
 from tenure.core.runtime.call_loop import LoopListener
 from tenure.core.runtime.env import Timer
 from tenure.stores.holding import NOTIFIED_POLL_S, POLL_MAX_S, Holding
@@ -23,6 +24,14 @@ from tenure.stores.tasks import Task
 FREE_POLL_S: Final = 0.1
 # The limit on immediate retries, so that a constantly changing candidate list cannot cause a busy loop.
 IMMEDIATE_RETRIES_MAX: Final = 3
+
+
+class _Poll(NamedTuple):
+    """The candidates, the number of free slots, and the seconds until the next poll (0 if a claim is possible)."""
+
+    view: Candidates
+    free: int
+    held_s: float
 
 
 @dataclass(slots=True)
@@ -121,19 +130,15 @@ class StoreElection:
         kept, retries, last_rejected = self._key in self._registrations.kept, 0, None
         pause_s = 0.0
         while True:
-            polled: tuple[Candidates, float] = yield self._poll(pause_s)
-            view, held_s = polled
-            position = (
-                None
-                if held_s or all(info.node_id != self._node for info in view)
-                else place_in(self._strategy, view, self._node)
-            )
-            if position is not None:
-                veto = functools.partial(candidates.veto, self._holding.rules, view, position * self._claim_s)
+            polled: _Poll = yield self._poll(pause_s)
+            view, free, held_s = polled
+            if not held_s and (turn := turn_of(self._strategy, view, self._node, free)):
+                veto = functools.partial(candidates.veto, self._holding.rules, view, turn, self._claim_s)
                 self._claim = self._holding.acquire(self._spec, self._timeout_s, veto)
                 self._claim.until += max(0.0, self._until - self._loop.clock())
                 leases: Grants = yield self._claim
                 if leases is not None:
+                    leases[0].choice = turn.choice
                     return leases
                 if (
                     last_rejected != (last_rejected := (view.revision, len(view)))
@@ -151,11 +156,11 @@ class StoreElection:
         if self._claim is not None:
             self._claim.give_up()
 
-    def _poll(self, pause_s: float) -> Task[tuple[Candidates, float]]:
-        """Sleep, then return the candidates and the seconds until the next poll (0 if the lease is free)."""
+    def _poll(self, pause_s: float) -> Task[_Poll]:
+        """Sleep, and then read the state of the election."""
         rules, key, after = self._holding.rules, NAMES + self._name, self._loop.clock() + pause_s
 
-        def rule(task: Task[tuple[Candidates, float]]) -> Rule[tuple[Candidates, float]]:
+        def rule(task: Task[_Poll]) -> Rule[_Poll]:
             if self._loop.clock() < after:
                 task.listen(key, rules.documents.new_id())
                 self._loop.listen()
@@ -166,8 +171,10 @@ class StoreElection:
             if self._key in self._registrations.kept and candidates.find(body, self._node) is None:
                 yield from self._registrations.renewal(self._key)
                 body = yield from rules.names.pruned(self._name)
-            held_s = max(TIMEOUT_MIN_S, self._holding.grants.next_poll_s(body)) if body.holders else 0.0
-            return candidates.view(rules, self._name, body), held_s
+            free = free_slots(self._spec.max_leaders, [each.max_leaders for each in body.holders])
+            blocked = not free or any(each.node == self._node and not each.ended for each in body.holders)
+            held_s = max(TIMEOUT_MIN_S, self._holding.grants.next_poll_s(body)) if blocked else 0.0
+            return _Poll(candidates.view(rules, self._name, body), free, held_s)
 
         task = Task(self._loop, f"acquire {self._name!r}", rule, self._timeout_s, waits=True)
         task.until += max(0.0, self._until - self._loop.clock())

@@ -10,23 +10,22 @@ from math import inf
 from typing import Any, Final
 
 from tenure.core import arguments, candidates
+from tenure.core.candidate_api import CLAIM_TIMEOUT_S, TTL_S
 from tenure.core.candidates import Candidacy, CandidateInfo, ElectionResult, Strategy
 from tenure.core.errors import UsageError
 from tenure.core.lease import AsyncLease, Lease
 from tenure.core.limits import LEASE_MAX_MS
 from tenure.core.runtime.env import boot_clock
 from tenure.core.runtime.forks import PerProcess
-from tenure.core.values import WORKER_VERSION
 from tenure.electors.base import AnyCoordinator, ElectorBase
 from tenure.electors.blocking import LeaderElector
-from tenure.electors.options import ElectionOptions, require_one_leader
+from tenure.electors.campaign import Preference
+from tenure.electors.options import ElectionOptions
 from tenure.electors.run import ElectorRun
 from tenure.electors.tasks import AsyncLeaderElector
 from tenure.observe.listeners import ElectionListener
 from tenure.strategic.strategies import FifoStrategy
 
-TTL_S: Final = 30.0
-CLAIM_TIMEOUT_S: Final = 1.0
 NAMES_KEPT: Final = 128
 SLACK_S: Final = 5.0
 
@@ -107,16 +106,12 @@ class CandidateMixin(ElectorBase):
         metrics: ElectionListener | None = None,
     ) -> None:
         super().__init__(coordinator, options, listeners=listeners, history=history, metrics=metrics)
-        require_one_leader(self.options, "a strategic election")
         strategy = FifoStrategy() if strategy is None else strategy
-        candidates.checked_strategy(strategy)
+        preference = Preference(strategy, rank, weight, metadata)
         node_id = super()._current_node_id()
-        candidate_metadata: Any = {} if metadata is None else metadata
-        if self.options.worker_version is not None and isinstance(candidate_metadata, Mapping):
-            candidate_metadata = {**candidate_metadata, WORKER_VERSION: self.options.worker_version}
         self._has_explicit_node_id = node_id is not None
-        self._info = CandidateInfo(
-            self._coordinator.node_id if node_id is None else node_id, weight, rank, candidate_metadata
+        self._info = preference.candidate(
+            self._coordinator.node_id if node_id is None else node_id, self.options.worker_version
         )
         candidates.checked(self._info)
         arguments.lease_ms(ttl, "ttl")
@@ -150,9 +145,7 @@ class CandidateMixin(ElectorBase):
         self._candidacies.close()
 
     def _request(self) -> dict[str, Any]:
-        request = super()._request()
-        del request["max_leaders"]
-        return {**request, "strategy": self._strategy, "claim_timeout": self._claim_timeout}
+        return {**super()._request(), "strategy": self._strategy, "claim_timeout": self._claim_timeout}
 
     def _current_node_id(self) -> str:
         return self.node_id
@@ -174,7 +167,8 @@ class StrategicLeaderElector(CandidateMixin, LeaderElector):
 
     Args:
         options: ``wait_time`` includes the wait for this candidate's turn. A ``node_id`` function is only called once,
-            by the constructor. Candidates in the same process need different node ids.
+            by the constructor. Candidates in the same process need different node ids. With ``max_leaders``, the free
+            slots go to the best candidates that hold none.
         strategy: chooses the leader, and defaults to ``FifoStrategy()``. Use the same strategy for all candidates of a
             name.
         weight, rank, metadata: describe this candidate to the strategy. They are a finite number of at least 0, an

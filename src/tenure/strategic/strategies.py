@@ -11,7 +11,7 @@ import math
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from operator import itemgetter
-from typing import Final
+from typing import ClassVar, Final
 
 from tenure.core.candidates import CandidateInfo, Candidates
 from tenure.core.candidates import ElectionResult as ElectionResult
@@ -90,6 +90,7 @@ class RandomStrategy(_Scoring):
             draw is derived from the snapshot of candidates, so all processes still agree on it.
     """
 
+    is_random: ClassVar[bool] = True
     seed: int | None = None
 
     def __post_init__(self) -> None:
@@ -109,6 +110,8 @@ class WeightedRandomStrategy(_Scoring):
     The ranking is a weighted sample without replacement (Efraimidis and Spirakis, "Weighted random sampling with a
     reservoir").
     """
+
+    is_random: ClassVar[bool] = True
 
     def _score(self, candidate: CandidateInfo, candidates: Candidates) -> float:
         weight = candidate.weight

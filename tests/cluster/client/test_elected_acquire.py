@@ -52,6 +52,7 @@ def test_a_candidate_that_is_not_elected_waits_for_its_turn() -> None:
         assert lease is not None, "the election must continue across calls"
         assert 2.0 <= world.now - began < 2.1
         await lease.release()
+        await register_candidates(world, "other")
         assert await world.aio.acquire_elected("job", FIFO, claim_timeout=1) is None, "a new election has started"
 
     simulate(scenario)

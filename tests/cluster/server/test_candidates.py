@@ -23,20 +23,20 @@ def register(node_id: bytes = b"test:1", info: bytes = b"info") -> list[Any]:
 
 
 def elect(acq_id: bytes, revision: int, count: int, node_id: bytes = b"test:1") -> list[Any]:
-    return [int(Op.ELECT), acq_id, b"job", 60_000, 1, 0, 0, node_id, b"", revision, count, 0, 0]
+    return [int(Op.ELECT), acq_id, b"job", 60_000, 1, 0, 0, node_id, b"", revision, count, 0, 0, b""]
 
 
 def test_candidates_reply_lists_candidates_and_lease_state() -> None:
     async def scenario(node: LocalNode) -> None:
         raw = await RawClient().open(node, b"T" * 16)
         before = await raw.ask(READ_CANDIDATES)
-        assert (before[2:6], before[7]) == ([0, 0, 0, 0], [])
+        assert (before[2:6], before[7]) == ([0, 0, [], 0], [])
         revision = (await raw.ask(register()))[1]
         token = (await raw.ask(elect(b"t" * 16, revision, 1)))[1]
-        _, now, newest, last_token, free_in, _, event, (row,) = await raw.ask(READ_CANDIDATES)
-        assert (newest, last_token, 59_000 < free_in <= 60_000) == (token, token, True)
+        _, now, newest, last_token, ((holder, free_in, limit),), _, event, (row,) = await raw.ask(READ_CANDIDATES)
+        assert (newest, last_token, holder, 59_000 < free_in <= 60_000, limit) == (token, token, b"test:1", True, 1)
         assert event == before[6] + 1, "the grant adds one event"
-        assert (row[:2], row[4:], 0 <= row[2] <= row[3] <= now) == ([b"test:1", b"info"], [None, 0, 0], True)
+        assert (row[:2], row[4:], 0 <= row[2] <= row[3] <= now) == ([b"test:1", b"info"], [None, 0, 0, row[3]], True)
 
     run_on_node(scenario)
 
@@ -135,7 +135,7 @@ def test_elect_request_with_huge_numbers_is_rejected() -> None:
         revision = (await raw.ask(register()))[1]
         assert await raw.ask(elect(b"c" * 16, U64_MAX, U64_MAX)) == [Status.VERSION_DIFFERS, revision]
         claim = elect(b"c" * 16, revision, 1)
-        assert await raw.ask([*claim[:11], U64_MAX, U64_MAX]) == [Status.INVALID, 11]
+        assert await raw.ask([*claim[:11], U64_MAX, U64_MAX, b""]) == [Status.INVALID, 11]
         assert (await raw.ask(claim))[0] == Status.OK
 
     run_on_node(scenario)

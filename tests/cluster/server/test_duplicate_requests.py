@@ -158,7 +158,7 @@ def test_duplicate_elect_or_acquire_all_waits_for_queued_original(
         if elects:
             registered = first.ask([int(Op.CANDIDATE_REGISTER), NAME, b"test:1", 60_000, b""])
             revision = (await first.answer(registered))[1]
-            operation = [int(Op.ELECT), MINE, NAME, 60_000, 1, 0, 0, b"test:1", b"", revision, 1, 0, 1000]
+            operation = [int(Op.ELECT), MINE, NAME, 60_000, 1, 0, 0, b"test:1", b"", revision, 1, 0, 1000, b""]
         commit = hold_back(node, monkeypatch)
         busy = await Client(node, b"H" * 16).open()
         busy.ask(acquisition(BUSY, b"another"))

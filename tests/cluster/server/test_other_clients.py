@@ -80,7 +80,7 @@ def uses_of(session: int, acq_id: bytes) -> dict[str, list[Any]]:
         "acquire": [int(Op.ACQUIRE), acq_id, b"a", *grant],
         "acquire all": [int(Op.ACQUIRE_ALL), acq_id, [b"b", b"c"], *grant],
         "wait": [int(Op.WAIT), 1_000, [int(Op.ACQUIRE), acq_id, b"d", *grant]],
-        "elect": [int(Op.ELECT), acq_id, b"e", *grant, 0, 0, 0, 0],
+        "elect": [int(Op.ELECT), acq_id, b"e", *grant, 0, 0, 0, 0, b""],
     }
 
 

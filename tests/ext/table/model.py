@@ -199,6 +199,8 @@ class Model(RecordRules, CandidateRules):
             return refusal
         for name in missing:
             self.grant(name, terms)
+            if terms.claim:
+                self.note_passed_turns(name, terms.claim)
         if missing and terms.session:
             self.renew(self.sessions[terms.session])
         held = [self.live(name, terms.acq_id) for name in names]

@@ -24,7 +24,7 @@ SHAPES = {
     1: "bbuuuubb", 2: "bluuuubb", 3: "bbuu", 4: "u", 5: "bbuu", 6: "bb", 7: "bst", 8: "", 9: "u",
     10: "", 11: "bu", 12: "ub", 13: "bbu", 31: "u",
     14: "bbbbuss", 15: "bbbuss",
-    16: "bbub", 17: "bbu", 18: "bb", 19: "bbuuuubbuuuu", 20: "lbu", 22: "bbub",
+    16: "bbub", 17: "bbu", 18: "bb", 19: "bbuuuubbuuuub", 20: "lbu", 22: "bbub",
 }  # fmt: skip
 
 
@@ -108,7 +108,15 @@ def ranges(code: int, arguments: list[Any]) -> list[Any]:
         22: [name, some_node_id, lease_ms, lambda value: len(value) <= limits.CANDIDATE_INFO_MAX_BYTES],
         17: [name, some_node_id, lease_ms],
         18: [name, some_node_id],
-        19: [acq_id, name, *terms, anything, anything, *claim],
+        19: [
+            acq_id,
+            name,
+            *terms,
+            anything,
+            anything,
+            *claim,
+            lambda bitmap: 8 * len(bitmap) <= limits.CANDIDATES_PER_NAME_MAX,
+        ],
         20: [names, some_node_id, lease_ms],
     }
     return table[code]

@@ -10,7 +10,7 @@ from tenure.cluster.protocol import limits
 from tenure.core.limits import TOKEN_MAX
 
 OK, NOT_HELD, LIMIT, VERSION_DIFFERS, NOT_YOUR_TURN = 0, 2, 7, 10, 12
-COMPLETED, FAILED, LOST = 1, 2, 3
+COMPLETED, FAILED, LOST, PROCESS_ENDED = 1, 2, 3, 5
 
 
 @dataclass(eq=False)
@@ -20,6 +20,7 @@ class Candidate:
     deadline: int
     registered: int
     info: bytes
+    seen: int | None
     last_start: int | None = None
     last_completion: int | None = None
     successes: int = 0
@@ -42,6 +43,7 @@ class Claim:
     count: int
     place: int
     claim_ms: int
+    passed: bytes
 
 
 class CandidateRules(ABC):
@@ -87,7 +89,7 @@ class CandidateRules(ABC):
             return limit
         number = self.new_token()
         roster = self.rosters.setdefault(name, Roster())
-        roster.candidates.append(Candidate(node_id, number, self.now + ttl_ms, self.now, info))
+        roster.candidates.append(Candidate(node_id, number, self.now + ttl_ms, self.now, info, self.now))
         roster.revision = number
         return [OK, number]
 
@@ -101,6 +103,7 @@ class CandidateRules(ABC):
 
     def prolong(self, name: bytes, candidate: Candidate, ttl_ms: int) -> list[Any]:
         candidate.deadline = max(candidate.deadline, self.now + ttl_ms)
+        candidate.seen = self.now
         return [OK, self.rosters[name].revision]
 
     def candidate_unregister(self, name: bytes, node_id: bytes) -> list[Any]:
@@ -157,6 +160,11 @@ class CandidateRules(ABC):
     def matches_roster(self, name: bytes, claim: Claim) -> bool:
         return (claim.revision, claim.count) == (self.rosters[name].revision, len(self.live_candidates(name)))
 
+    def note_passed_turns(self, name: bytes, claim: Claim) -> None:
+        for index, candidate in enumerate(self.live_candidates(name)):
+            if int.from_bytes(claim.passed, "little") >> index & 1:
+                candidate.seen = None
+
     def note_start(self, name: bytes, node_id: bytes, token: int) -> None:
         roster = self.rosters.get(name)
         if roster is None:
@@ -164,7 +172,7 @@ class CandidateRules(ABC):
         roster.revision, roster.last_token, roster.open_since = token, token, None
         candidate = self.find_candidate(name, node_id)
         if candidate:
-            candidate.last_start = self.now
+            candidate.last_start = candidate.seen = self.now
 
     def count_outcome(self, name: bytes, node_id: bytes, token: int, outcome: int) -> None:
         candidate = self.counting(name, node_id, token)
@@ -173,6 +181,8 @@ class CandidateRules(ABC):
         candidate.last_completion = self.now
         candidate.successes += outcome == COMPLETED
         candidate.failures += outcome in (FAILED, LOST)
+        if outcome == PROCESS_ENDED:
+            candidate.seen = None
         self.rosters[name].revision = self.new_token()
 
     def counting(self, name: bytes, node_id: bytes, token: int) -> Candidate | None:
@@ -187,7 +197,7 @@ class CandidateRules(ABC):
             [name, roster.revision, roster.last_token, roster.open_since, [
                 [
                     c.node_id, c.number, c.deadline, c.registered, c.last_start, c.last_completion,
-                    c.successes, c.failures, c.info,
+                    c.successes, c.failures, c.info, c.seen,
                 ]
                 for c in roster.candidates
             ]]
@@ -196,6 +206,6 @@ class CandidateRules(ABC):
 
     def restore_candidates(self, state: list[Any]) -> None:
         self.rosters = {
-            row[0]: Roster(row[1], row[2], row[3], [Candidate(c[0], c[1], c[2], c[3], c[8], *c[4:8]) for c in row[4]])
+            row[0]: Roster(row[1], row[2], row[3], [Candidate(*c[:4], *c[8:], *c[4:8]) for c in row[4]])
             for row in state
         }

@@ -52,7 +52,7 @@ def candidates(model: Model, name: bytes, now_ms: int) -> tuple[int, int, list[t
     if roster is None or not find_candidate:
         return 0, 0, []
     rows = [
-        (c.node_id, c.info, c.registered, c.last_start, c.last_completion, c.successes, c.failures)
+        (c.node_id, c.info, c.registered, c.last_start, c.last_completion, c.successes, c.failures, c.seen)
         for c in find_candidate
     ]
     return roster.revision, roster.last_token, rows

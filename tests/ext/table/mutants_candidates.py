@@ -64,7 +64,7 @@ class CandidateCountUnchecked(Model):
 
 class TurnOrderIgnored(Model):
     def claim_refusal(self, name: bytes, node_id: bytes, claim: Claim) -> list[Any] | None:
-        return super().claim_refusal(name, node_id, Claim(claim.revision, claim.count, 0, 0))
+        return super().claim_refusal(name, node_id, Claim(claim.revision, claim.count, 0, 0, claim.passed))
 
 
 class UnregisteredNodeCanClaim(Model):

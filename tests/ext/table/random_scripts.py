@@ -159,7 +159,7 @@ class BatchGenerator:
             return [18, name, node]
         if kind < 13:
             # Release the latest lease early, so that its outcome is counted.
-            return [5, *(self.tokens[-1] if self.tokens else self._holding()), rng.choice([0, 1, 1, 2, 3, 4])]
+            return [5, *(self.tokens[-1] if self.tokens else self._holding()), rng.choice([0, 1, 1, 2, 3, 4, 5])]
         terms = self._terms()
         if rng.randrange(10):
             terms[4] = node
@@ -170,6 +170,7 @@ class BatchGenerator:
             rng.choice([1, 1, 2, 2, 3]),
             place,
             rng.choice([0, 50, 100, 604_800_000, 604_800_001]),
+            rng.choice([b"", b"", b"\x01", b"\x06", b"\xff" * 128, b"\xff" * 129]),
         ]
         return [19, self._id(), name, *terms, *claim]
 

@@ -47,7 +47,14 @@ def unregister(node: bytes, name: bytes = JOB) -> list[Any]:
 
 
 def elect(
-    by: int, node: bytes, revision: int, count: int, place: int = 0, claim_ms: int = 0, **terms: int
+    by: int,
+    node: bytes,
+    revision: int,
+    count: int,
+    place: int = 0,
+    claim_ms: int = 0,
+    passed: bytes = b"",
+    **terms: int,
 ) -> list[Any]:
     lease_ms, session = terms.get("lease_ms", 1_000), terms.get("session", 0)
     return [
@@ -64,6 +71,7 @@ def elect(
         count,
         place,
         claim_ms,
+        passed,
     ]
 
 
@@ -202,6 +210,21 @@ def test_expired_candidate_invalidates_claim(client: TableClient) -> None:
     assert client.one(elect(1, b"b", 2, 1))[0] == OK
 
 
+def test_granted_claim_marks_the_passed_candidates_among_the_live_ones(client: TableClient) -> None:
+    def silent() -> list[bytes]:
+        return [row[0] for row in client.state()[13][0][4] if row[9] is None]
+
+    client.all(register(b"expired", 100), *(register(b"%d" % number) for number in range(10)))
+    client.pass_time(100)
+    assert client.one(elect(1, b"9", 11, 10, 1, 50, b"\x02\x01"))[0] == NOT_YOUR_TURN
+    assert silent() == []
+    client.wait(50)
+    assert client.one(elect(1, b"9", 11, 10, 1, 50, b"\x02\x01"))[0] == OK
+    assert silent() == [b"1", b"8"]
+    client.one(refresh(b"8"))
+    assert silent() == [b"1"]
+
+
 def test_unregistered_node_cannot_claim(client: TableClient) -> None:
     assert client.one(elect(1, b"a", 0, 0)) == [NOT_HELD]
     client.all(register(b"a", 100), register(b"b"))
@@ -331,8 +354,8 @@ def test_reads_omit_candidates_expired_at_read_time() -> None:
     assert table.candidates(JOB, 50) == (0, 0, [])
     client.all(register(b"a", 100, b"info"), register(b"b"))
     token = client.one(elect(1, b"b", 2, 2))[1]
-    b = (b"b", b"", 50, 50, None, 0, 0)
-    assert table.candidates(JOB, 149) == (token, token, [(b"a", b"info", 50, None, None, 0, 0), b])
+    b = (b"b", b"", 50, 50, None, 0, 0, 50)
+    assert table.candidates(JOB, 149) == (token, token, [(b"a", b"info", 50, None, None, 0, 0, 50), b])
     assert table.candidates(JOB, 150) == (token, token, [b])
     assert table.candidates(JOB, 1 << 40) == (0, 0, [])
     assert (table.candidate_count, table.candidate_bytes) == (2, 9)
@@ -349,7 +372,7 @@ GOOD: list[Any] = [
     5,
     4,
     4_000,
-    [[b"a", 2, 6_000, 1_000, 2_000, 3_000, 1, 0, b"info"], [b"b", 3, 4_000, 1_000, None, None, 0, 0, b""]],
+    [[b"a", 2, 6_000, 1_000, 2_000, 3_000, 1, 0, b"info", 2_000], [b"b", 3, 4_000, 1_000, None, None, 0, 0, b"", None]],
 ]
 
 
@@ -383,6 +406,7 @@ def test_rosters_are_restored() -> None:
         lambda row: row[4][0].__setitem__(5, 5_001),
         lambda row: row[4][0].__setitem__(6, TOKEN_MAX + 1),
         lambda row: row[4][0].__setitem__(8, b"i" * (limits.CANDIDATE_INFO_MAX_BYTES + 1)),
+        lambda row: row[4][0].__setitem__(9, 5_001),
     ],
 )
 @pytest.mark.shows("I6")
@@ -395,7 +419,7 @@ def test_invalid_roster_in_snapshot_is_rejected(damage: Callable[[Any], None]) -
 
 @pytest.mark.shows("I6")
 def test_rosters_in_snapshot_must_be_unique_and_ordered() -> None:
-    later: list[Any] = [b"other", 6, 0, None, [[b"a", 6, 6_000, 1_000, None, None, 0, 0, b""]]]
+    later: list[Any] = [b"other", 6, 0, None, [[b"a", 6, 6_000, 1_000, None, None, 0, 0, b"", None]]]
     table = LeaseTable()
     table.restore(pack(state_with(GOOD, later)))
     for wrong in ([later, GOOD], [GOOD, [b"job", *later[1:]]]):

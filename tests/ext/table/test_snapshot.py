@@ -232,7 +232,7 @@ def a_large_state() -> list[Any]:
     state[11] = [[b"k%d" % n, b"", 100 + n, 0, bytes(n if n % 100 else RECORD_VALUE_MAX_BYTES)] for n in range(500)]
     state[12] = [[ident(n), n, 0] for n in range(1, 5_000)]
     info, count = bytes(limits.CANDIDATE_INFO_MAX_BYTES), limits.CANDIDATES_PER_NAME_MAX
-    candidates = [[b"%0255d" % n, n + 1, 5_000, 0, None, None, 0, 0, info] for n in range(count)]
+    candidates = [[b"%0255d" % n, n + 1, 5_000, 0, None, None, 0, 0, info, 0] for n in range(count)]
     state[13] = [[b"roster%d" % n, 2_000 + n, 0, None, candidates] for n in range(2)]
     return state
 

@@ -104,7 +104,10 @@ class FormerHolder(NamedTuple):
 
 
 class Candidate(NamedTuple):
-    """A candidate in a strategic election. ``id`` identifies the registration. Times use the store's clock."""
+    """A candidate in a strategic election. ``id`` identifies the registration. Times use the store's clock.
+
+    See ``CandidateInfo.seen_at`` for ``seen``.
+    """
 
     id: str
     node: str
@@ -117,6 +120,7 @@ class Candidate(NamedTuple):
     last_end: float | None = None
     completed: int = 0
     failed: int = 0
+    seen: float | None = None
 
 
 class StoredEvent(NamedTuple):

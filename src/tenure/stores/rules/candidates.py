@@ -6,12 +6,14 @@ from typing import NamedTuple
 
 from tenure.core import arguments
 from tenure.core.candidates import CandidateInfo, Candidates
+from tenure.core.ranking import Turn
 from tenure.stores.rules.bodies import Candidate, NameBody
 from tenure.stores.rules.documents import WAKE_ALL, Draft
 from tenure.stores.rules.grants import Refusal
 from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.names import GROWTH_MAX_BYTES, check_room
 from tenure.stores.rules.requests import Rule
+from tenure.stores.rules.waiters import has_free_slot
 
 
 class Description(NamedTuple):
@@ -41,16 +43,16 @@ def register(
     def edit(draft: Draft[NameBody]) -> bool:
         body = draft.body
         rules.names.prune(body)
-        found = find(body, node)
+        found, now = find(body, node), documents.time_in(body)
         if found is None:
             check_room(draft, GROWTH_MAX_BYTES)
-            since, stamp = documents.time_in(body), documents.stamp(ttl_s)
-            body.candidates += (Candidate(registration, node, since, stamp, weight, rank, metadata),)
+            stamp = documents.stamp(ttl_s)
+            body.candidates += (Candidate(registration, node, now, stamp, weight, rank, metadata, seen=now),)
         elif only_if_absent:
             return found.id == registration
         else:
             stamp = documents.stamp(max(ttl_s, documents.left(found.stamp)))
-            renewed = found._replace(stamp=stamp, weight=weight, rank=rank, metadata=metadata)
+            renewed = found._replace(stamp=stamp, weight=weight, rank=rank, metadata=metadata, seen=now)
             body.candidates = tuple(renewed if each is found else each for each in body.candidates)
         if found is None or (found.weight, found.rank, found.metadata) != (weight, rank, metadata):
             rules.names.revise(body)
@@ -65,17 +67,18 @@ def unregister(rules: LeaseRules, name: str, node: str) -> Rule[None]:
         if find(body, node):
             body.candidates = tuple(each for each in body.candidates if each.node != node)
             rules.names.revise(body)
-            draft.wake = WAKE_ALL if body.candidates and not body.holders else ""
+            draft.wake = WAKE_ALL if body.candidates and has_free_slot(body) else ""
 
     yield from rules.names.change(name, edit)
 
 
 def view(rules: LeaseRules, name: str, body: NameBody) -> Candidates:
     """Return the candidates in a document. Expired entries must already have been removed."""
+    leaders = {each.node for each in body.holders if not each.ended}
     infos = tuple(
         CandidateInfo(
             each.node, each.weight, each.rank, arguments.read_metadata(each.metadata.encode()), each.since,
-            each.last_start, each.last_end, each.completed, each.failed,
+            each.last_start, each.last_end, each.completed, each.failed, each.seen, each.node in leaders,
         )
         for each in body.candidates
     )  # fmt: skip
@@ -83,11 +86,11 @@ def view(rules: LeaseRules, name: str, body: NameBody) -> Candidates:
     return Candidates(name, revision, rules.documents.time_in(body), elected, infos)
 
 
-def veto(rules: LeaseRules, seen: Candidates, delay_s: float, draft: Draft[NameBody]) -> Refusal | None:
+def veto(rules: LeaseRules, seen: Candidates, turn: Turn, claim_s: float, draft: Draft[NameBody]) -> Refusal | None:
     """Decide whether to reject a candidate's attempt to acquire the lease.
 
     The attempt is rejected if the candidates have changed since the strategy ranked them, or if a higher-ranked
-    candidate still has time to claim the lease.
+    candidate still has time to claim the lease. Otherwise those that let their turn pass are marked.
     """
     body = draft.body
     if (body.revision, len(body.candidates)) != (seen.revision, len(seen)):
@@ -95,5 +98,7 @@ def veto(rules: LeaseRules, seen: Candidates, delay_s: float, draft: Draft[NameB
     now = rules.documents.time_in(body)
     if body.claimed is None:
         body.claimed = now
-    left_s = body.claimed + delay_s - now
-    return Refusal("held", left_s) if left_s > 0 else None
+    if (left_s := body.claimed + turn.place * claim_s - now) > 0:
+        return Refusal("held", left_s)
+    body.candidates = tuple(each._replace(seen=None) if each.node in turn.passed else each for each in body.candidates)
+    return None

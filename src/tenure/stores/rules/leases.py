@@ -304,6 +304,8 @@ class LeaseRules:
             self.names.count(body, entry, "completed")
         elif outcome in (Outcome.FAILED, Outcome.LOST):
             self.names.count(body, entry, "failed")
+        elif outcome is Outcome.PROCESS_ENDED:
+            self.names.count(body, entry, "died")
         waiters.start_next_turn(self.documents, draft)
 
     # Operations on the leases of other processes.

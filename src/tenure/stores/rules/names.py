@@ -35,7 +35,7 @@ NOTES_MAX_BYTES: Final = 172 * 1024
 SETTLE_BATCH_SIZE: Final = 32
 
 T = TypeVar("T")
-Counter = Literal["started", "completed", "failed"]
+Counter = Literal["started", "completed", "failed", "died"]
 
 
 class _Full(Exception):
@@ -133,12 +133,14 @@ class Names:
             body.candidates = tuple(each for each in body.candidates if left(each.stamp) > 0)
 
     def count(self, body: NameBody, entry: StoredHolder, counter: Counter) -> None:
-        """If the holder is a candidate, record that its run has started, completed or failed."""
+        """If the holder is a candidate, record that its run has started, completed or failed, or that it has died."""
         for index, candidate in enumerate(body.candidates):
             if candidate.node == entry.node:
                 now = self._documents.time_in(body)
                 if counter == "started":
-                    counted = candidate._replace(last_start=now)
+                    counted = candidate._replace(last_start=now, seen=now)
+                elif counter == "died":
+                    counted = candidate._replace(last_end=now, seen=None)
                 elif counter == "completed":
                     counted = candidate._replace(last_end=now, completed=candidate.completed + 1)
                 else:

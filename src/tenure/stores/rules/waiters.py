@@ -17,6 +17,10 @@ TURN_S: Final = 2.0
 TURN_AFTER_EXPIRY_S: Final = 0.25
 
 
+def has_free_slot(body: NameBody) -> bool:
+    return all(len(body.holders) < each.max_leaders for each in body.holders)
+
+
 def is_first(body: NameBody, acquisition: str) -> bool:
     return bool(body.waiters) and body.waiters[0].id == acquisition
 
@@ -46,7 +50,7 @@ def start_next_turn(documents: Documents, draft: Draft[NameBody]) -> None:
     The candidates of a strategic election are not queued, so all of them are notified.
     """
     body = draft.body
-    if body.holders and len(body.holders) >= min(each.max_leaders for each in body.holders):
+    if not has_free_slot(body):
         return
     if body.waiters and body.turn is None:
         expired = bool(body.events) and StoredEvent.parse(body.events[-1]).kind in ("expired", "vacated")

@@ -1,0 +1,284 @@
+"""Tests for latches with a strategy: preference, preemption, its backoff, and stepping down on request."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import itertools
+import math
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure import ElectionOptions, UsageError
+from tenure.core.limits import LEASE_MAX_MS
+from tenure.core.values import LeasePeriod, Outcome
+from tenure.electors.background import background
+from tenure.electors.campaign import BACKOFF_MAX, next_backoff
+from tenure.strategic import CandidateInfo, RandomStrategy, RankedStrategy, WeightedRandomStrategy
+from tenure.testing import FakeCoordinator
+from tests.support import eventually
+
+pytestmark = pytest.mark.quick
+
+NAME = "consumer"
+AFTER_S = 30
+
+
+class Election:
+    """Ranked latches on a coordinator with a manual clock."""
+
+    def __init__(self, coordinator: FakeCoordinator, stack: contextlib.ExitStack) -> None:
+        self.coordinator = coordinator
+        self._stack = stack
+
+    def latch(self, rank: int, max_leaders: int = 1, **more: Any) -> tenure.LeaderLatch:
+        options = ElectionOptions(lease_time=10, node_id=f"rank{rank}", max_leaders=max_leaders)
+        more = {"preempt_after": AFTER_S, **more}
+        latch = tenure.LeaderLatch(self.coordinator, options, strategy=RankedStrategy(), rank=rank, **more)
+        return self._stack.enter_context(latch)
+
+    def start(self, rank: int, max_leaders: int = 1, **more: Any) -> tenure.LeaderLatch:
+        latch = self.latch(rank, max_leaders, **more)
+        latch.start(NAME)
+        eventually(lambda: f"rank{rank}" in self.candidates(), what="the latch is a candidate")
+        return latch
+
+    def candidates(self) -> list[str]:
+        return [info.node_id for info in self.coordinator.candidates(NAME)]
+
+    def terms(self) -> list[str]:
+        return [period.node_id for period in reversed(self.coordinator.lease_history(NAME))]
+
+    def pass_time(self, seconds: int) -> None:
+        """Advance the clock a second at a time, and let the latches react after each."""
+        for _ in range(seconds):
+            self.coordinator.clock.advance(1)
+            for _ in range(8):
+                background().wait(self.coordinator.aio.state(NAME))
+
+    def seconds_until(self, condition: Callable[[], object], most: int = 2_000) -> int:
+        for seconds in range(most):
+            if condition():
+                return seconds
+            self.pass_time(1)
+        raise AssertionError(f"not within {most} s; the leaders were {self.terms()}")
+
+
+@pytest.fixture
+def election(tenure_fake: FakeCoordinator) -> Iterator[Election]:
+    with contextlib.ExitStack() as stack:
+        yield Election(tenure_fake, stack)
+
+
+def step_down(latch: tenure.LeaderLatch, aside_s: float) -> None:
+    assert latch._inner is not None
+    assert latch.lease is not None
+    background().call(functools.partial(latch._inner._step_down, latch.lease.token, aside_s))
+
+
+def test_best_waiting_latch_takes_over_but_does_not_preempt_by_default(election: Election) -> None:
+    first = election.start(9, preempt_after=None)
+    assert first.wait(20)
+    election.start(2)
+    best = election.start(1)
+    election.pass_time(3 * AFTER_S)
+    assert first.is_leader
+    first.close()
+    assert best.wait(20)
+    assert election.terms() == ["rank9", "rank1"]
+
+
+@pytest.mark.shows("F4")
+def test_preempted_work_stops_under_a_renewed_lease_and_runs_again_later(election: Election) -> None:
+    worse, may_return, starts = election.latch(2), threading.Event(), []
+
+    def work() -> str:
+        starts.append(tenure.assert_leader().token)
+        may_return.wait(30)
+        return "finished"
+
+    with ThreadPoolExecutor() as pool, worse:
+        running = pool.submit(worse.run, NAME, work)
+        eventually(lambda: starts)
+        better = election.start(1)
+        assert election.seconds_until(lambda: not worse.is_leader) >= AFTER_S
+        election.pass_time(25)
+        assert election.terms() == ["rank2"], "the work has not stopped yet"
+        may_return.set()
+        assert better.wait(20)
+        better.close()
+        election.seconds_until(lambda: len(election.terms()) == 3)
+        assert (running.result(20), len(starts)) == ("finished", 2)
+
+
+def test_preempted_async_work_is_cancelled_before_the_release() -> None:
+    events = []
+
+    async def work(rank: int) -> None:
+        events.append(f"start {rank}")
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.05)
+            events.append(f"stop {rank}")
+
+    async def main() -> None:
+        async with tenure.aio.local() as coordinator:
+            latches, runs = [], []
+            for rank in (2, 1):
+                options = ElectionOptions(lease_time=10, node_id=str(rank))
+                latches.append(
+                    tenure.aio.LeaderLatch(coordinator, options, strategy=RankedStrategy(), rank=rank, preempt_after=0)
+                )
+                runs.append(asyncio.create_task(latches[-1].run(NAME, work, rank)))
+                await asyncio.to_thread(eventually, functools.partial(events.__contains__, f"start {rank}"), 30)
+            assert not runs[0].done()
+            for latch in latches:
+                await latch.close()
+            assert await asyncio.gather(*runs) == [None, None]
+
+    asyncio.run(main())
+    assert events == ["start 2", "stop 2", "start 1", "stop 1"]
+
+
+def test_only_the_worst_leader_of_a_group_steps_down(election: Election) -> None:
+    worst = election.start(3, 2)
+    assert worst.wait(20)
+    assert election.start(2, 2).wait(20)
+    best = election.start(1, 2)
+    election.seconds_until(lambda: not worst.is_leader)
+    assert best.wait(20)
+    election.pass_time(3 * AFTER_S)
+    assert election.terms() == ["rank3", "rank2", "rank1"]
+    assert {each.node_id for each in election.coordinator.group_state(NAME).leaders} == {"rank1", "rank2"}
+
+
+def test_dead_candidate_does_not_preempt(election: Election) -> None:
+    assert election.start(2).wait(20)
+    election.coordinator.register_candidate(NAME, CandidateInfo("dead", rank=1), 600)
+    election.pass_time(3 * AFTER_S)
+    assert election.terms() == ["rank2"]
+
+
+def test_restarts_under_one_node_id_do_not_add_up(election: Election) -> None:
+    assert election.start(2).wait(20)
+    for _ in range(4):
+        # A crashed process leaves its registration behind, and its successor starts before that expires.
+        election.coordinator.register_candidate(NAME, CandidateInfo("rank1", rank=1), 600)
+        election.pass_time(AFTER_S // 2)
+        latch = election.start(1)
+        election.pass_time(AFTER_S - 5)
+        latch.close()
+    assert election.terms() == ["rank2"]
+
+
+def test_leader_keeps_the_lease_much_longer_after_its_successor_failed(election: Election) -> None:
+    worse = election.start(2, preempt_after=2)
+    assert worse.wait(20)
+    with ThreadPoolExecutor() as pool:
+        failing = pool.submit(election.latch(1).run, NAME, lambda: 1 / 0)
+        election.seconds_until(lambda: not worse.is_leader or len(election.terms()) > 1)
+        assert isinstance(failing.exception(30), ZeroDivisionError)
+    election.seconds_until(lambda: worse.is_leader)
+    repaired = election.start(1)
+    assert election.seconds_until(lambda: repaired.is_leader) >= 2 * BACKOFF_MAX - 5
+
+
+@pytest.mark.parametrize(
+    ("backoff", "end", "reason", "held_for", "expected"),
+    [
+        (1, "released", "failed", 100, BACKOFF_MAX),
+        (4, "expired", "", 39, 8),
+        (4, "released", "process_ended", 1, 8),
+        (BACKOFF_MAX, "expired", "", 39, BACKOFF_MAX),
+        (4, "expired", "", 40, 1),
+        (4, "released", "completed", 1, 1),
+        (4, None, "", 0, 8),
+    ],
+)
+def test_backoff(backoff: int, end: Any, reason: str, held_for: float, expected: int) -> None:
+    successor = end and LeasePeriod(NAME, 0, 1, "a", None, None, None, held_for, True, end, reason)
+    assert next_backoff(backoff, successor, 40) == expected
+
+
+def test_best_latch_stays_aside_for_the_requested_time(election: Election) -> None:
+    best = election.start(1)
+    assert best.wait(20)
+    other = election.start(2)
+    step_down(best, 100)
+    assert other.wait(20)
+    assert election.seconds_until(lambda: best.is_leader) >= 100 + AFTER_S
+
+
+def test_latch_that_stands_aside_takes_over_if_nobody_else_can(election: Election) -> None:
+    best = election.start(1)
+    assert best.wait(20)
+    other = election.start(2)
+    step_down(best, 10_000)
+    assert other.wait(20)
+    other.close()
+    election.seconds_until(lambda: best.is_leader, 200)
+
+
+def test_latch_without_a_strategy_steps_down_to_the_back_of_the_queue(tenure_fake: FakeCoordinator) -> None:
+    with tenure.LeaderLatch(tenure_fake) as first, tenure.LeaderLatch(tenure_fake) as second:
+        first.start(NAME)
+        assert first.wait(20)
+        second.start(NAME)
+        eventually(lambda: tenure_fake.state(NAME).waiters)
+        step_down(first, 0)
+        assert second.wait(20)
+        second.close()
+        assert first.wait(20)
+
+
+@pytest.mark.parametrize("kind", [tenure.LeaderLatch, tenure.aio.LeaderLatch])
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"rank": 1}, "rank has no effect without a strategy"),
+        ({"weight": 2}, "weight has no effect"),
+        ({"metadata": {"a": 1}}, "metadata has no effect"),
+        ({"preempt_after": 0}, "preempt_after has no effect"),
+        ({"strategy": RankedStrategy}, "got the class RankedStrategy"),
+        ({"strategy": RankedStrategy(), "rank": 1.5}, "not a valid rank"),
+        ({"strategy": RankedStrategy(), "preempt_after": -0.001}, "out of range"),
+        ({"strategy": RankedStrategy(), "preempt_after": LEASE_MAX_MS / 1000 + 1}, "out of range"),
+        ({"strategy": RandomStrategy(1), "preempt_after": 30}, "cannot be used with RandomStrategy"),
+        ({"strategy": WeightedRandomStrategy(), "preempt_after": 30}, "cannot be used with WeightedRandomStrategy"),
+    ],
+)
+def test_invalid_combination_is_refused(tenure_fake: FakeCoordinator, kind: Any, options: Any, message: str) -> None:
+    kind(tenure_fake, strategy=RankedStrategy(), preempt_after=LEASE_MAX_MS / 1000)
+    with pytest.raises(UsageError, match=message):
+        kind(tenure_fake, **options)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("max_leaders", "shares"), [(1, (1 / 6, 2 / 6, 3 / 6)), (2, (25 / 60, 44 / 60, 51 / 60))])
+def test_granted_leases_follow_the_weights(tenure_fake: FakeCoordinator, max_leaders: int, shares: Any) -> None:
+    """The shares for two slots are those of drawing twice without replacement."""
+    rounds, weights, wins = 600, {"a": 1, "b": 2, "c": 3}, Counter[str]()
+    for node_id, weight in weights.items():
+        tenure_fake.register_candidate(NAME, CandidateInfo(node_id, weight))
+    for _ in range(rounds):
+        leases: list[tenure.Lease] = []
+        for node_id in itertools.cycle(weights):
+            lease = tenure_fake.acquire_elected(
+                NAME, WeightedRandomStrategy(), max_leaders=max_leaders, node_id=node_id
+            )
+            leases += [lease] if lease else []
+            if len(leases) == max_leaders:
+                break
+        wins.update(lease.node_id for lease in leases)
+        for lease in leases:
+            lease.release(Outcome.COMPLETED)
+    for node_id, share in zip(weights, shares, strict=True):
+        assert abs(wins[node_id] - rounds * share) < 5 * math.sqrt(rounds * share * (1 - share)), wins
