@@ -56,6 +56,7 @@ PRINTED: dict[str, dict[str, list[str]]] = {
     "jobs/submitting": {"submit": ["True", "False", "scheduled"]},
     "jobs/timeouts": {"timeout": ["waiting"]},
     "strategic": {
+        "preferred-latches": ["['medium', 'large']"],
         "ranked": ["Skipped(reason='not_elected', holder=None)", "written by big-machine", "written by small-machine"],
         "scored": ["b {'b': 16.0, 'a': 4.0}", "{'c': \"scoring raised KeyError: 'free_gib'\"}"],
     },

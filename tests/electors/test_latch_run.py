@@ -257,12 +257,12 @@ def test_lease_is_released_if_work_thread_cannot_start(monkeypatch: pytest.Monke
 def test_close_warns_while_it_waits_for_the_work(
     tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("tenure.electors.latch.SLOW_CLOSE_S", 0.0)
+    monkeypatch.setattr("tenure.electors.latch.SLOW_STOP_S", 0.0)
     latch = tenure.LeaderLatch(tenure_local)
 
     def work() -> None:
         latch.close()
-        eventually(lambda: "latch.close_delayed name=poller" in caplog.text, 10.0)
+        eventually(lambda: "latch.stop_delayed name=poller" in caplog.text, 10.0)
 
     latch.run("poller", work)
-    assert "latch.close_delayed name=poller" in caplog.text
+    assert "latch.stop_delayed name=poller" in caplog.text

@@ -12,7 +12,7 @@ from tenure.core.candidates import CandidateInfo, Candidates, ElectionResult, St
 from tenure.core.errors import UsageError
 
 
-class Turn(NamedTuple):
+class ClaimTurn(NamedTuple):
     """A candidate's position in the line for the free slots.
 
     Attributes:
@@ -46,7 +46,7 @@ def free_slots(max_leaders: int, occupied: Sequence[int]) -> int:
     return max(0, min([max_leaders, *occupied]) - len(occupied))
 
 
-def turn_of(strategy: Strategy, view: Candidates, node_id: str, free: int) -> Turn | None:
+def turn_of(strategy: Strategy, view: Candidates, node_id: str, free: int) -> ClaimTurn | None:
     """Return a candidate's turn, or None if it is ineligible, not registered or already a leader.
 
     The ``free`` best candidates that hold no slot may claim one immediately, and each of the others one claim timeout
@@ -62,7 +62,7 @@ def turn_of(strategy: Strategy, view: Candidates, node_id: str, free: int) -> Tu
         if info.node_id == node_id:
             ahead = frozenset(each.node_id for each in better if is_standby(each))
             place = max(0, len(ahead) - free + 1)
-            return Turn(place, ahead if place else frozenset(), _choice(strategy, view, info, better, place))
+            return ClaimTurn(place, ahead if place else frozenset(), _choice(strategy, view, info, better, place))
         better.append(info)
     return None
 

@@ -34,6 +34,7 @@ log = logs.Logger(__name__)
 # The backoff after ``acquire`` raises an error. During an outage it does not raise, but keeps waiting.
 PAUSE_S: Final = 1.0
 PAUSE_MAX_S: Final = 8.0
+SLOW_STOP_S: Final = 5.0
 WAIT_S: Final = arguments.WAIT_MAX_MS / 1000
 
 AsyncCallback = Callable[[AsyncLease], object]
@@ -206,6 +207,15 @@ class AsyncLeaderLatch(AsyncState):
         if self._stepping_down is not None and (lease := self.lease) is not None:
             log.info("latch.stepping_down name=%s token=%d reason=%s", lease.name, lease.token, reason)
             self._stepping_down.set_result(None)
+            asyncio.get_running_loop().call_later(SLOW_STOP_S, self._warn_if_still_working, lease)
+
+    def _warn_if_still_working(self, lease: AsyncLease | None) -> None:
+        if lease is not None and lease is self._callback_lease:
+            log.warning(
+                "latch.stop_delayed name=%s hint=the lease is kept until your function or callback returns; "
+                "check latch.is_leader in it, because closing and stepping down do not set lease.lost",
+                lease.name,
+            )
 
     async def _give_way(self, campaign: Campaign, lease: AsyncLease) -> None:
         if await campaign.preempted(lease):

@@ -20,6 +20,7 @@ from tenure.core.runtime.io_thread import on_io_thread, threads_stopped
 from tenure.core.runtime.thread_pool import run_in_pool
 from tenure.electors import context
 from tenure.electors.aio_latch import (
+    SLOW_STOP_S,
     AsyncCallback,
     AsyncLeaderLatch,
     check_not_started,
@@ -34,8 +35,6 @@ from tenure.electors.options import ElectionOptions
 from tenure.observe.listeners import ElectionListener
 
 log = logs.Logger(__name__)
-
-SLOW_CLOSE_S = 5.0
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -276,7 +275,7 @@ class LeaderLatch(BlockingState):
 
     async def _end(self, inner: AsyncLeaderLatch) -> None:
         lease = inner._callback_lease
-        warning = asyncio.get_running_loop().call_later(SLOW_CLOSE_S, _warn_about_slow_close, lease)
+        warning = asyncio.get_running_loop().call_later(SLOW_STOP_S, inner._warn_if_still_working, lease)
         try:
             await inner.close()
         finally:
@@ -314,15 +313,6 @@ class LeaderLatch(BlockingState):
                 self._calling = 0
 
         await run_in_pool(background().latches, call)
-
-
-def _warn_about_slow_close(lease: AsyncLease | None) -> None:
-    if lease is not None:
-        log.warning(
-            "latch.close_delayed name=%s hint=the lease is kept until your function or callback returns; "
-            "check latch.is_leader in it, because closing the latch does not set lease.lost",
-            lease.name,
-        )
 
 
 def _outcome(work: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future[T]:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from tenure.core import arguments
 from tenure.core.candidates import CandidateInfo, Candidates
-from tenure.core.ranking import Turn
+from tenure.core.ranking import ClaimTurn
 from tenure.stores.rules.bodies import Candidate, NameBody
 from tenure.stores.rules.documents import WAKE_ALL, Draft
 from tenure.stores.rules.grants import Refusal
@@ -86,7 +86,9 @@ def view(rules: LeaseRules, name: str, body: NameBody) -> Candidates:
     return Candidates(name, revision, rules.documents.time_in(body), elected, infos)
 
 
-def veto(rules: LeaseRules, seen: Candidates, turn: Turn, claim_s: float, draft: Draft[NameBody]) -> Refusal | None:
+def veto(
+    rules: LeaseRules, seen: Candidates, turn: ClaimTurn, claim_s: float, draft: Draft[NameBody]
+) -> Refusal | None:
     """Decide whether to reject a candidate's attempt to acquire the lease.
 
     The attempt is rejected if the candidates have changed since the strategy ranked them, or if a higher-ranked
