@@ -6,7 +6,6 @@ tests:
   - name: a daily run between two scrapes, whose record expires after ten minutes, alerts only once it stops running
     interval: 5m
     input_series:
-      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x620}
       - {series: 'tenure_leading{job="web", instance="a", name="nightly-report"}', values: 0x620}
       - {series: 'tenure_previous_holder_until_timestamp_seconds{job="web", instance="a", name="nightly-report", reason="completed"}', values: _x12 3600x1 stale _x285 90000x1 stale}
     promql_expr_test:
@@ -24,7 +23,6 @@ tests:
   - name: a periodic lease that is never acquired
     interval: 5m
     input_series:
-      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x312}
       - {series: 'tenure_leading{job="web", instance="a", name="nightly-report"}', values: 0x312}
     promql_expr_test:
       - expr: *firing
@@ -38,7 +36,6 @@ tests:
   - name: a periodic run that lasts for hours alerts, but a long-lived leader does not
     interval: 5m
     input_series:
-      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x80}
       - {series: 'tenure_leading{job="web", instance="a", name="nightly-report"}', values: 1x80}
       - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 1x80}
       - {series: 'tenure_holder_since_timestamp_seconds{job="web", instance="a", name="poll"}', values: 0x80}

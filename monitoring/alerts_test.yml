@@ -5,13 +5,10 @@ tests:
   - name: no alerts for a healthy store with a stable leader and only old errors
     interval: 1m
     input_series:
-      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x120}
       - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 1x120}
       - {series: 'tenure_holder_since_timestamp_seconds{job="web", instance="a", name="poll"}', values: 0x120}
       - {series: 'tenure_leading{job="web", instance="a", name="nightly-report"}', values: 0x120}
-      - {series: 'tenure_elections_total{job="app", instance="w", result="elected"}', values: 3x120}
       - {series: 'tenure_elections_total{job="app", instance="w", result="unavailable"}', values: 3x100 stale 3x19}
-      - {series: 'tenure_action_errors_total{job="app", instance="w"}', values: 3x120}
       - {series: 'tenure_nearly_over_total{job="app", instance="w"}', values: 3x120}
       - {series: 'tenure_lost_total{job="app", instance="w", reason="unreachable"}', values: 3x120}
       - {series: 'tenure_lost_total{job="app", instance="w", reason="revoked"}', values: 0x110 1x10}
@@ -23,65 +20,9 @@ tests:
         eval_time: 120m
         exp_samples: []
 
-  - name: a missing leader alerts, but a takeover within a minute does not
-    interval: 1m
-    input_series:
-      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
-      - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 1x5 0 1x5 0x20}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 7m
-        exp_samples: []
-      - expr: *firing
-        eval_time: 20m
-        exp_samples:
-          - {labels: '{alertname="TenureNobodyLeads", job="web", name="poll"}', value: 1}
-
-  - name: the store is down, recovers, and then the dashboard disappears
-    interval: 1m
-    input_series:
-      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x4 0 1x3 0x9 1x9 stale}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 6m
-        exp_samples: []
-      - expr: *firing
-        eval_time: 15m
-        exp_samples:
-          - {labels: '{alertname="TenureBackendDown", job="web"}', value: 1}
-      - expr: *firing
-        eval_time: 25m
-        exp_samples: []
-      - expr: *firing
-        eval_time: 40m
-        exp_samples:
-          - {labels: '{alertname="TenureBackendDown", job="web"}', value: 1}
-
-  - name: one of two dashboards disappears
-    interval: 1m
-    input_series:
-      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
-      - {series: 'tenure_backend_up{job="web", instance="b"}', values: 1x5 stale}
-      - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 1x60}
-      - {series: 'tenure_leading{job="web", instance="b", name="poll"}', values: 1x5 stale}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 20m
-        exp_samples: []
-
-  - name: nothing is scraped
-    interval: 1m
-    input_series: []
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 5m
-        exp_samples:
-          - {labels: '{alertname="TenureBackendDown"}', value: 1}
-
   - name: errors in a short-lived process
     interval: 1m
     input_series:
-      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
       - {series: 'tenure_elections_total{job="app", instance="w", result="unavailable"}', values: _x30 1x1 stale}
       - {series: 'tenure_nearly_over_total{job="app", instance="w"}', values: _x30 1x1 stale}
       - {series: 'tenure_lost_total{job="app", instance="w", reason="expired"}', values: _x30 1x1 stale}
@@ -102,7 +43,6 @@ tests:
   - name: a restart does not alert, but the first error after it does
     interval: 1m
     input_series:
-      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
       - {series: 'tenure_elections_total{job="app", instance="w", result="unavailable"}', values: 1x29 0x4 1x25}
     promql_expr_test:
       - expr: *firing
@@ -113,46 +53,12 @@ tests:
         exp_samples:
           - {labels: '{alertname="TenureBackendErrors", job="app"}', value: 1}
 
-  - name: a leader function keeps raising
-    interval: 1m
-    input_series:
-      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
-      - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 0x60}
-      - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="poll", reason="failed"}', values: 8x60}
-      - {series: 'tenure_action_errors_total{job="app", instance="w", name="poll"}', values: 0+2x60}
-      - {series: 'tenure_elections_total{job="app", instance="w", name="poll", result="elected"}', values: 0+2x60}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 25m
-        exp_samples:
-          - {labels: '{alertname="TenureNobodyLeads", job="web", name="poll"}', value: 1}
-          - {labels: '{alertname="TenureWorkFails", job="web", name="poll"}', value: 1}
-          - {labels: '{alertname="TenureHolderChangesOften", job="web", name="poll"}', value: 1}
-
-  - name: a latch callback raises long after its election
-    interval: 1m
-    input_series:
-      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
-      - {series: 'tenure_action_errors_total{job="app", instance="w"}', values: 0x29 1x30}
-      - {series: 'tenure_elections_total{job="app", instance="w", result="elected"}', values: 1x60}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 29m
-        exp_samples: []
-      - expr: *firing
-        eval_time: 35m
-        exp_samples:
-          - {labels: '{alertname="TenureWorkFails", job="app"}', value: 1}
-
   - name: frequent short runs on alternating processes, with a few failures
     interval: 1m
     input_series:
-      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
       - {series: 'tenure_leading{job="web", instance="a", name="nightly-report"}', values: 0x60}
       - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="nightly-report", reason="completed"}', values: 7x60}
       - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="nightly-report", reason="failed"}', values: 1x60}
-      - {series: 'tenure_action_errors_total{job="app", instance="w"}', values: 0+1x60}
-      - {series: 'tenure_elections_total{job="app", instance="w", result="elected"}', values: 0+8x60}
     promql_expr_test:
       - expr: *firing
         eval_time: 60m
@@ -161,7 +67,6 @@ tests:
   - name: a killed process fails a periodic run, but is an ordinary takeover for a leader
     interval: 1m
     input_series:
-      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
       - {series: 'tenure_leading{job="web", instance="a", name="nightly-report"}', values: 0x60}
       - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 1x60}
       - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="nightly-report", reason="process_ended"}', values: _x10 1x9 stale}
@@ -175,54 +80,11 @@ tests:
         eval_time: 40m
         exp_samples: []
 
-  - name: a rolling deployment moves the leader many times
-    interval: 1m
-    input_series:
-      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
-      - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 1x60}
-      - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="poll", reason="completed"}', values: 1+1x7 8x5 6 4 2 stale}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 15m
-        exp_samples: []
-      - expr: *firing
-        eval_time: 23m
-        exp_samples: []
-
-  - name: the leader is killed repeatedly
-    interval: 1m
-    input_series:
-      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
-      - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 1x60}
-      - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="poll", reason="expired"}', values: 2x60}
-      - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="poll", reason="process_ended"}', values: 1x60}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 25m
-        exp_samples:
-          - {labels: '{alertname="TenureHolderChangesOften", job="web", name="poll"}', value: 1}
-
-  - name: the holders of a group rarely change, and two dashboards report it
-    interval: 1m
-    input_series:
-      - {series: 'tenure_backend_up{job="web", instance="a"}', values: 1x60}
-      - {series: 'tenure_leading{job="web", instance="a", name="poll"}', values: 2x60}
-      - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="poll", reason="completed"}', values: 4x60}
-      - {series: 'tenure_recent_lease_ends{job="web", instance="b", name="poll", reason="completed"}', values: 4x60}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 25m
-        exp_samples: []
-
   - name: a healthy Raft group
     interval: 1m
     input_series:
       - {series: 'tenure_has_quorum{job="tenure", instance="a"}', values: 1x60}
-      - {series: 'tenure_raft_leader{job="tenure", instance="a"}', values: 1x60}
-      - {series: 'tenure_member_connected{job="tenure", instance="a", member="b"}', values: 1x60}
       - {series: 'tenure_raft_term{job="tenure", instance="a"}', values: 1x20 2x40}
-      - {series: 'tenure_disk_free_bytes{job="tenure", instance="a"}', values: 5000000000x60}
-      - {series: 'tenure_certificate_expiring{job="tenure", instance="a"}', values: 0x60}
       - {series: 'tenure_journal_syncs_total{job="tenure", instance="a"}', values: 0+300x60}
       - {series: 'tenure_journal_sync_seconds_total{job="tenure", instance="a"}', values: 0+0.3x60}
     promql_expr_test:
@@ -234,11 +96,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'tenure_has_quorum{job="tenure", instance="a"}', values: 0x60}
-      - {series: 'tenure_raft_leader{job="tenure", instance="a"}', values: 1x60}
-      - {series: 'tenure_member_connected{job="tenure", instance="a", member="b"}', values: 0x60}
       - {series: 'tenure_raft_term{job="tenure", instance="a"}', values: 0+1x60}
-      - {series: 'tenure_disk_free_bytes{job="tenure", instance="a"}', values: 500000000x60}
-      - {series: 'tenure_certificate_expiring{job="tenure", instance="a"}', values: 1x60}
       - {series: 'tenure_journal_syncs_total{job="tenure", instance="a"}', values: 0+10x60}
       - {series: 'tenure_journal_sync_seconds_total{job="tenure", instance="a"}', values: 0+2x60}
     promql_expr_test:
@@ -246,9 +104,6 @@ tests:
         eval_time: 30m
         exp_samples:
           - {labels: '{alertname="TenureNoQuorum", job="tenure"}', value: 1}
-          - {labels: '{alertname="TenureDiskNearlyFull", job="tenure", instance="a"}', value: 1}
-          - {labels: '{alertname="TenureMemberGone", job="tenure", instance="a", member="b"}', value: 1}
-          - {labels: '{alertname="TenureCertificateExpiring", job="tenure", instance="a"}', value: 1}
           - {labels: '{alertname="TenureLeaderChangesOften", job="tenure"}', value: 1}
           - {labels: '{alertname="TenureDiskSlow", job="tenure", instance="a"}', value: 1}
 
@@ -291,13 +146,3 @@ tests:
             exp_annotations:
               summary: A run of import used over 80% of its lease time without renewing.
               runbook: docs/monitoring.md#tenurerunnearsitslease
-
-  - name: the internal leases of jobs are ignored, even if they are listed
-    interval: 1m
-    input_series:
-      - {series: 'tenure_leading{job="web", instance="a", name="job/mail/order-17"}', values: 0x30}
-      - {series: 'tenure_recent_lease_ends{job="web", instance="a", name="job/mail/order-17", reason="failed"}', values: 8x30}
-    alert_rule_test:
-      - {eval_time: 30m, alertname: TenureNobodyLeads}
-      - {eval_time: 30m, alertname: TenureHolderChangesOften}
-      - {eval_time: 30m, alertname: TenureWorkFails}

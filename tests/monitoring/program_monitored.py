@@ -19,14 +19,6 @@ async def main(url: str, port: int) -> None:
     os.environ["TENURE_CONNECT"] = url
     application = Tenure()
 
-    @application.leader("steady", lease_time=5)
-    async def steady() -> None:
-        await asyncio.Event().wait()
-
-    @application.leader("broken")
-    async def broken() -> None:
-        raise ValueError("broken")
-
     @application.leader("nightly-hangs")
     async def hangs() -> None:
         await asyncio.Event().wait()
@@ -45,6 +37,8 @@ async def main(url: str, port: int) -> None:
         while True:
             with contextlib.suppress(tenure.CoordinationError):
                 await quick.run_if_leader("nightly-quick", asyncio.sleep, 0)
+            with contextlib.suppress(tenure.CoordinationError, ValueError):
+                await quick.run_if_leader("nightly-fails", asyncio.to_thread, int, "broken")
             await asyncio.sleep(0.3)
 
 

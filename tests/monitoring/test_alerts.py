@@ -24,21 +24,23 @@ import tenure
 import tenure.observe
 from tenure.cluster import metrics
 from tenure.core.holder_metrics import NAME_GAUGES
+from tenure.health.backend import BACKEND_KINDS
 from tenure.jobs.health import PROBLEM_KINDS
 from tenure.observe.metrics import COUNTERS, HISTOGRAMS
-from tests.cluster.faults.support_machine import small_disk
 from tests.cluster.support_metrics import MeteredGroup, fetch
-from tests.docs.markdown import anchors, typed
+from tests.docs.markdown import anchors, rows, typed
 from tests.support import eventually
 from tests.support.nodes import free_ports
 from tests.support.project_files import ROOT, read
 
-RULES, JOB_RULES = "monitoring/alerts.yml", "monitoring/job_alerts.yml"
-NODES, PAGE = typed("docs/monitoring.md", "10.0.0.1:9101"), typed("docs/monitoring.md", "tenure-jobs")
+RULES, PROBLEM_RULES = "monitoring/alerts.yml", "monitoring/problem_alerts.yml"
+NODES, PAGE = typed("docs/monitoring.md", "10.0.0.1:9101"), typed("docs/monitoring.md", "tenure-web")
 DASHBOARD = json.loads(read("monitoring/dashboard.json"))
 EXPRESSIONS = [target["expr"] for panel in DASHBOARD["panels"] for target in panel.get("targets", ())]
 QUERIES = [re.sub(r"\$job|\$names", "tenure", query) for query in EXPRESSIONS if re.search(r"\$job|\$names", query)]
-JOB_QUERIES = [query.replace("$page", "tenure-jobs") for query in EXPRESSIONS if "$page" in query]
+JOB_QUERIES = [query.replace("$page", "tenure-web") for query in EXPRESSIONS if "$page" in query]
+
+ELECTION_KINDS = ("failing", "dead", "flapping", "leaderless")
 
 SLOW_SYNC = """
 #include <sys/syscall.h>
@@ -59,8 +61,8 @@ def needs(program: str, package: str = "prometheus") -> str:
 
 
 def test_every_alert_has_a_severity_and_a_runbook() -> None:
-    rules = re.findall(r"- alert: (\w+)\n(.*?)(?=\n\n|\Z)", f"{read(RULES)}\n{read(JOB_RULES)}", re.DOTALL)
-    assert len(rules) == 25
+    rules = re.findall(r"- alert: (\w+)\n(.*?)(?=\n\n|\Z)", f"{read(RULES)}\n{read(PROBLEM_RULES)}", re.DOTALL)
+    assert len(rules) == 14
     for name, rule in rules:
         page, _, anchor = re.search(r"runbook: (\S+)", rule).group(1).partition("#")  # type: ignore[union-attr]
         assert anchor == name.lower()
@@ -69,9 +71,16 @@ def test_every_alert_has_a_severity_and_a_runbook() -> None:
         assert f"### {name}\n\n*{severity.capitalize()}.*" in read(page)
 
 
-def test_every_kind_of_problem_has_an_alert_and_a_panel() -> None:
-    for text in (read(JOB_RULES), "\n".join(JOB_QUERIES)):
-        assert set("|".join(re.findall(r'kind=~?"(.*?)"', text)).split("|")) == set(PROBLEM_KINDS)
+def test_every_kind_of_problem_is_documented_with_the_severity_of_its_alert() -> None:
+    documented = {row[0].strip("`"): row[-1] for row in rows("docs/monitoring.md", "## Problems")}
+    assert set(documented) == {*BACKEND_KINDS, *ELECTION_KINDS, *PROBLEM_KINDS}
+    paged = "|".join(re.findall(r'kind=~?"(.*?)"', read(PROBLEM_RULES))).split("|")
+    assert documented == {kind: "page" if kind in paged else "ticket" for kind in documented}
+    assert set(paged) <= set(documented)
+
+
+def test_every_kind_of_job_problem_has_a_panel() -> None:
+    assert set("|".join(re.findall(r'kind=~?"(.*?)"', "\n".join(JOB_QUERIES))).split("|")) == set(PROBLEM_KINDS)
 
 
 def test_rules_and_dashboard_use_metrics_that_exist() -> None:
@@ -85,8 +94,8 @@ def test_rules_and_dashboard_use_metrics_that_exist() -> None:
     of_jobs = set(re.findall(r"# TYPE tenure_(\w+)", gauges([])))
     of_workers = {*(f"{name}_total" for name in COUNTERS), *HISTOGRAMS}
     assert of_jobs == set(re.findall(r"^\| `tenure_(jobs?_\w+)", read("docs/monitoring.md"), re.MULTILINE)) - of_workers
-    served |= of_jobs
-    rules = re.findall(r"expr:.*|^ {10}\S.*", read(RULES) + read(JOB_RULES), re.MULTILINE)
+    served |= {*of_jobs, "problems", "health_checked"}
+    rules = re.findall(r"expr:.*|^ {10}\S.*", read(RULES) + read(PROBLEM_RULES), re.MULTILINE)
     used = set(re.findall(r"(?<!:)\btenure_(\w+)", "\n".join([*rules, *EXPRESSIONS])))
     assert len(used) > 10
     assert used <= served
@@ -95,8 +104,8 @@ def test_rules_and_dashboard_use_metrics_that_exist() -> None:
 @pytest.mark.parametrize(
     "command",
     [
-        ["check", "rules", "alerts.yml", "job_alerts.yml"],
-        ["test", "rules", "alerts_test.yml", "alerts_slow_test.yml", "job_alerts_test.yml"],
+        ["check", "rules", "alerts.yml", "problem_alerts.yml"],
+        ["test", "rules", "alerts_test.yml", "alerts_slow_test.yml", "problem_alerts_test.yml"],
     ],
 )
 def test_promtool_accepts_the_rules(command: list[str]) -> None:
@@ -122,10 +131,10 @@ class Prometheus:
         return (self.ask("query", query=expression) or {"result": []})["result"]
 
     def alerts(self) -> set[tuple[str, str]]:
-        """Return all pending and firing alerts as (alert name, member or lease name)."""
+        """Return all pending and firing alerts as (alert name, subject or lease name)."""
         found = (self.ask("alerts") or {"alerts": []})["alerts"]
         return {
-            (each["labels"]["alertname"], each["labels"].get("member") or each["labels"].get("name", ""))
+            (each["labels"]["alertname"], each["labels"].get("subject") or each["labels"].get("name", ""))
             for each in found
         }
 
@@ -193,7 +202,7 @@ def test_alerts_for_frequent_elections_and_lost_leases(tmp_path: Path) -> None:
         thread.join()
 
 
-def test_dashboard_has_data_and_alerts_fire_for_dead_nodes_and_free_leases(tmp_path: Path) -> None:
+def test_dashboard_has_data_and_an_alert_fires_without_a_quorum(tmp_path: Path) -> None:
     needs("prometheus")
     with (
         MeteredGroup(tmp_path, names="poll,nightly-report") as group,
@@ -206,17 +215,12 @@ def test_dashboard_has_data_and_alerts_fire_for_dead_nodes_and_free_leases(tmp_p
         queries = [query for query in QUERIES if "refused" not in query]
         eventually(lambda: all(map(server.query, queries)), 60.0, "data")
         eventually(lambda: not server.alerts(), 30.0, "no alerts")
-        with tenure.connect(group.endpoints, role="admin") as operator:
-            operator.revoke("poll", force=True)
-        eventually(lambda: server.alerts() == {("TenureNobodyLeads", "poll")}, 30.0, "a free lock")
-        first, second = group.followers()
-        first.kill()
-        eventually(lambda: ("TenureMemberGone", first.address) in server.alerts(), 30.0, "a member is gone")
-        second.kill()
+        for follower in group.followers():
+            follower.kill()
         eventually(lambda: ("TenureNoQuorum", "") in server.alerts(), 30.0, "no majority")
 
 
-def test_alerts_for_full_disk_slow_disk_and_hung_run(tmp_path: Path) -> None:
+def test_alerts_for_slow_disk_and_hung_run(tmp_path: Path) -> None:
     needs("prometheus")
     library = tmp_path / "slow_sync.so"
     compiler = [needs("cc", "gcc"), "-shared", "-fPIC", "-x", "c", "-", "-o", str(library)]
@@ -226,28 +230,22 @@ def test_alerts_for_full_disk_slow_disk_and_hung_run(tmp_path: Path) -> None:
     group = MeteredGroup(tmp_path, 1, "nightly-report")
     (node,) = group.nodes
     over = threading.Event()
-    with small_disk(node.data_dir, 64 << 20) as disk:
-        node.prefix = disk.prefix
-        node.environ["LD_PRELOAD"] = str(library)
-        node.options = (*node.options, "--durability", "fsync")
-        with (
-            prometheus(tmp_path, list(group.metrics.values()), rules) as server,
-            group,
-            tenure.connect(group.endpoints) as coordinator,
-            tenure.scheduled(coordinator, "nightly-report", every=0.1)(lambda due: over.wait(120)),
-        ):
-            expected = {
-                ("TenureDiskNearlyFull", ""),
-                ("TenureDiskSlow", ""),
-                ("TenureRunWithoutEnd", "nightly-report"),
-            }
-            try:
-                eventually(lambda: server.alerts() == expected, 30.0, "three alerts")
-            finally:
-                over.set()
+    node.environ["LD_PRELOAD"] = str(library)
+    node.options = (*node.options, "--durability", "fsync")
+    with (
+        prometheus(tmp_path, list(group.metrics.values()), rules) as server,
+        group,
+        tenure.connect(group.endpoints) as coordinator,
+        tenure.scheduled(coordinator, "nightly-report", every=0.1)(lambda due: over.wait(120)),
+    ):
+        expected = {("TenureDiskSlow", ""), ("TenureRunWithoutEnd", "nightly-report")}
+        try:
+            eventually(lambda: server.alerts() == expected, 30.0, "two alerts")
+        finally:
+            over.set()
 
 
-def test_job_alerts_and_panels_work_on_a_store(tmp_path: Path) -> None:
+def test_problem_alerts_and_panels_work_on_a_store(tmp_path: Path) -> None:
     needs("prometheus")
     from tests.web.support import serving
     from tests.web.support_shop import shop
@@ -255,13 +253,13 @@ def test_job_alerts_and_panels_work_on_a_store(tmp_path: Path) -> None:
     with shop(f"sqlite:///{tmp_path}/shop.db") as coordinator, ExitStack() as page:
         tenure.job(coordinator, "lost")(print).submit("a")
         address = page.enter_context(serving(coordinator)).removeprefix("http://")
-        with prometheus(tmp_path, [address], read(JOB_RULES), PAGE) as server:
+        with prometheus(tmp_path, [address], read(PROBLEM_RULES), PAGE) as server:
             expected = {
                 ("TenureJobFailed", "exchange-rates"),
-                ("TenureJobInDoubt", "receipts"),
-                ("TenureJobNoWorker", "lost"),
+                ("TenureProblem", "receipts"),
+                ("TenureUrgentProblem", "lost"),
             }
             eventually(lambda: server.alerts() == expected, 60.0, "three alerts")
             assert all(map(server.query, JOB_QUERIES))
             page.close()
-            eventually(lambda: server.alerts() == {("TenureJobsUnknown", "")}, 60.0, "the dashboard is down")
+            eventually(lambda: server.alerts() == {("TenureHealthUnknown", "")}, 60.0, "the dashboard is down")

@@ -191,6 +191,8 @@ def test_backend_outage_is_reported_in_responses_and_metrics() -> None:
         metrics = httpx.get(f"{url}/metrics", auth=VIEWER, timeout=30).text
         assert "\ntenure_jobs_readable 0\n" in metrics
         assert "\ntenure_backend_up 0\n" in metrics
+        gauge = 'tenure_problems{area="backend",subject="raft",kind="unreachable"} 1'
+        eventually(lambda: gauge in httpx.get(f"{url}/metrics", auth=VIEWER, timeout=30).text, 60)
         eventually(lambda: httpx.get(f"{url}/healthz").status_code == 200, 5.0)
 
 
@@ -206,7 +208,8 @@ def test_in_doubt_run_is_shown_counted_and_resolved_by_admin(url: str, admin: te
         ]
 
     eventually(problems, 20)
-    assert 'tenure_job_problems{name="web-mail",kind="in_doubt"} 1\n' in httpx.get(f"{url}/metrics", auth=VIEWER).text
+    gauge = 'tenure_problems{area="job",subject="web-mail",kind="in_doubt"} 1\n'
+    eventually(lambda: gauge in httpx.get(f"{url}/metrics", auth=VIEWER).text, 60)
     answer = {
         "command": "resolve",
         "name": "web-mail",

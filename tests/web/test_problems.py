@@ -214,12 +214,11 @@ def test_exit_status_dashboard_and_gauges_agree(
         assert details["status"] == problems[0][1] if problems else details["status"] not in PROBLEM_KINDS
 
         metrics = dashboard.get("/metrics").text
-        (family,) = (
-            each for each in parser.text_string_to_metric_families(metrics) if each.name == "tenure_job_problems"
-        )
-        assert {(each.labels["name"], each.labels["kind"]): each.value for each in family.samples} == {
-            (job, kind): expected.get(kind, 0) * (job == NAME) for job in (NAME, "other") for kind in PROBLEM_KINDS
-        }
+        samples = [each for family in parser.text_string_to_metric_families(metrics) for each in family.samples]
+        assert [each.labels for each in samples if each.name == "tenure_problems"] == [
+            {"area": "job", "subject": NAME, "kind": kind} for kind in expected
+        ]
+        assert [each["affected"] for each in details["problems"]] == list(expected.values())
         assert 'name="job/' not in metrics, "the leases that jobs use internally are not exported"
 
 
@@ -238,4 +237,4 @@ def test_readable_gauge_does_not_rely_on_an_earlier_reading_during_an_outage(
     tenure_fake.clock.advance(1)
     metrics = dashboard.get("/metrics").text
     assert "\ntenure_jobs_readable 0\n" in metrics
-    assert "tenure_job_problems{" not in metrics
+    assert "tenure_job_runs{" not in metrics

@@ -18,6 +18,7 @@ from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, Us
 from tenure.core.plain import plain
 from tenure.core.runtime import logs
 from tenure.core.runtime.extras import extra
+from tenure.health.metrics import problem_gauges
 from tenure.jobs.codec import Unreadable
 from tenure.jobs.records import error_text
 from tenure.jobs.status import read_open_runs, read_record
@@ -277,7 +278,7 @@ class _Application:
                 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
         except ImportError as error:
             raise HTTPException(501, str(error)) from None
-        gauge_texts = await asyncio.gather(self._job_gauges(), self._backend_gauges())
+        gauge_texts = await asyncio.gather(self._problem_gauges(), self._job_gauges(), self._backend_gauges())
         body = generate_latest() + "".join(gauge_texts).encode(errors="replace")
         return Response(body, media_type=CONTENT_TYPE_LATEST)
 
@@ -287,6 +288,9 @@ class _Application:
         except CoordinationError:
             return backend_gauges(False, {})
         return backend_gauges(ready, holders)
+
+    async def _problem_gauges(self) -> str:
+        return problem_gauges(await self._snapshots.problems.for_scrape(TIMEOUT_S))
 
     async def _job_gauges(self) -> str:
         return gauges(await self._snapshots.jobs_for_scrape(TIMEOUT_S))
@@ -355,6 +359,7 @@ class _Application:
             return _json(await commands.execute(self._coordinator, params))
         finally:
             self._snapshots.jobs.expire()
+            self._snapshots.problems.expire()
 
     async def _transfer(self, request: Request) -> Response:
         params = await _body(request, to=str)

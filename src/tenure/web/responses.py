@@ -28,13 +28,6 @@ _FILTERS: Final[dict[str, Callable[[JobView], object]]] = {
 
 Samples = Iterable[tuple[str, float | None]]
 GAUGES: Final[dict[str, tuple[str, Callable[[JobView], Samples]]]] = {
-    "job_problems": (
-        "Number of runs or calls with this kind of problem.",
-        lambda job: [
-            (f',kind="{kind}"', sum(each.affected for each in job.findings if each.kind == kind))
-            for kind in PROBLEM_KINDS
-        ],
-    ),
     "job_runs": (
         "Open runs by state. A delayed run counts as ready once it is due.",
         lambda job: [

@@ -24,7 +24,7 @@ MIN_AGE_POLL_INTERVALS: Final = 2
 TIME_FRACTION_MAX: Final = 0.1
 # The upper limit for how long a snapshot is cached.
 MAX_AGE_S: Final = 30.0
-# If reading the jobs is too slow for a Prometheus scrape, the previous snapshot is served up to this age.
+# If a read is too slow for a Prometheus scrape, the previous snapshot is served up to this age.
 SCRAPE_MAX_AGE_S: Final = 180.0
 TIMEOUT_S: Final = 1.0
 
@@ -56,6 +56,13 @@ class _Cache(Generic[T]):
             reading.add_done_callback(lambda task: task.cancelled() or task.exception())
         return await asyncio.shield(reading)
 
+    async def for_scrape(self, timeout_s: float) -> T | None:
+        """Like ``get``, but if the read is slow, return the previous value, or None if that is too old."""
+        try:
+            return await asyncio.wait_for(self.get(), timeout_s)
+        except asyncio.TimeoutError:
+            return self.last if self.age_s() < SCRAPE_MAX_AGE_S else None
+
     def expire(self) -> None:
         """Invalidate the cache, including the result of a read that is already in flight."""
         self._valid_until = self._expired_at = self._clock()
@@ -84,6 +91,7 @@ class Snapshots:
         leases: all current leases, sorted by name and slot.
         jobs: the time at which the read started, and all jobs and schedules.
         holders: the current and past holders of each lease in ``names``.
+        problems: the result of the health check.
         ready: whether the backend can grant leases.
     """
 
@@ -93,6 +101,7 @@ class Snapshots:
         self._status = _Cache(coordinator, lambda: coordinator.status(timeout=TIMEOUT_S), 1.0)
         self.ready = _Cache(coordinator, lambda: coordinator.ready(timeout=2 * TIMEOUT_S), 1.0)
         self.jobs = _Cache(coordinator, self._read_jobs, TIME_FRACTION_MAX)
+        self.problems = _Cache(coordinator, coordinator.problems, TIME_FRACTION_MAX)
         self.leases = _Cache(coordinator, self._list, TIME_FRACTION_MAX)
         self.holders = _Cache(coordinator, lambda: read_holders(coordinator, names), TIME_FRACTION_MAX)
         self._failures: tuple[str, _Cache[list[RunFailure]]] | None = None
@@ -115,15 +124,8 @@ class Snapshots:
 
         If the read is slow, the previous snapshot is returned instead, but only while the backend is available.
         """
-
-        async def read() -> tuple[float, list[JobView]] | None:
-            try:
-                return await asyncio.wait_for(self.jobs.get(), timeout_s)
-            except asyncio.TimeoutError:
-                return self.jobs.last if self.jobs.age_s() < SCRAPE_MAX_AGE_S else None
-
         try:
-            found, ready = await asyncio.gather(read(), self.ready.get())
+            found, ready = await asyncio.gather(self.jobs.for_scrape(timeout_s), self.ready.get())
         except CoordinationError:
             return None
         return found[1] if found is not None and ready else None

@@ -1,0 +1,51 @@
+# promtool test rules monitoring/problem_alerts_test.yml
+rule_files: [problem_alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: transient problems, and one of two dashboards has no result
+    interval: 1m
+    input_series:
+      - {series: 'tenure_health_checked{job="web", instance="a"}', values: 1x20}
+      - {series: 'tenure_health_checked{job="web", instance="b"}', values: 0x20}
+      - {series: 'tenure_problems{job="web", instance="a", area="job", subject="mail", kind="failed"}', values: _x17 1x3}
+      - {series: 'tenure_problems{job="web", instance="a", area="job", subject="mail", kind="retrying"}', values: _x17 1x3}
+      - {series: 'tenure_problems{job="web", instance="a", area="backend", subject="raft", kind="no_quorum"}', values: _x19 1x1}
+    promql_expr_test:
+      - expr: &firing count without (alertstate, severity, job, area) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+
+  - name: lasting problems cause one alert each, also with two dashboards, until they end
+    interval: 1m
+    input_series:
+      - {series: 'tenure_health_checked{job="web", instance="a"}', values: 1x60}
+      - {series: 'tenure_problems{job="web", instance="a", area="job", subject="rates", kind="failed"}', values: 1x20 stale}
+      - {series: 'tenure_problems{job="web", instance="b", area="job", subject="rates", kind="failed"}', values: 1x20 stale}
+      - {series: 'tenure_problems{job="web", instance="a", area="job", subject="flaky", kind="failed"}', values: _x10 1 stale 1 stale 1 stale}
+      - {series: 'tenure_problems{job="web", instance="a", area="job", subject="backup", kind="no_worker"}', values: 1x20 stale}
+      - {series: 'tenure_problems{job="web", instance="a", area="job", subject="backup", kind="overdue"}', values: 1x20 stale}
+      - {series: 'tenure_problems{job="web", instance="a", area="job", subject="index", kind="overdue"}', values: 1x20 stale}
+      - {series: 'tenure_problems{job="web", instance="a", area="election", subject="poll", kind="dead"}', values: 1x20 stale}
+      - {series: 'tenure_problems{job="web", instance="a", area="backend", subject="b:1", kind="voter_missing"}', values: 1x20 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="TenureJobFailed", subject="rates", kind="failed"}', value: 1}
+          - {labels: '{alertname="TenureJobFailsOften", subject="flaky", kind="failed"}', value: 1}
+          - {labels: '{alertname="TenureUrgentProblem", subject="backup", kind="no_worker"}', value: 1}
+          - {labels: '{alertname="TenureUrgentProblem", subject="index", kind="overdue"}', value: 1}
+          - {labels: '{alertname="TenureUrgentProblem", subject="poll", kind="dead"}', value: 1}
+          - {labels: '{alertname="TenureProblem", subject="b:1", kind="voter_missing"}', value: 1}
+      - expr: *firing
+        eval_time: 45m
+        exp_samples: []
+
+  - name: the health check has no result, and later the dashboard is down
+    interval: 1m
+    input_series:
+      - {series: 'tenure_health_checked{job="web", instance="a"}', values: 0x5 1x5 stale}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 5m, exp_samples: &unknown [{labels: '{alertname="TenureHealthUnknown"}', value: 1}]}
+      - {expr: *firing, eval_time: 10m, exp_samples: []}
+      - {expr: *firing, eval_time: 20m, exp_samples: *unknown}
