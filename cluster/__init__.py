@@ -9,17 +9,18 @@ from tenure.core.runtime import lazy
 __all__ = [
     "ClusterStatus",
     "MemberInfo",
+    "MembershipChange",
     "Tls",
 ]
 
 if TYPE_CHECKING:
     from tenure.cluster.net.tls import Tls
-    from tenure.core.values import ClusterStatus, MemberInfo
+    from tenure.core.values import ClusterStatus, MemberInfo, MembershipChange
 else:
     __getattr__ = lazy.loader(
         __name__,
         {
             "cluster.net.tls": "Tls",
-            "core.values": "ClusterStatus MemberInfo",
+            "core.values": "ClusterStatus MemberInfo MembershipChange",
         },
     )
