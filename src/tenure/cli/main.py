@@ -36,6 +36,8 @@ COMMANDS: dict[str, str] = {
     "lock": "run a command while holding a lease",
     "once": "run a command only once across all machines, such as a migration",
     "status": "show the members, leader and quorum of a Raft group",
+    "elections": "list elections with their leaders, standbys and last errors",
+    "step-down": "ask a latch's leader to hand over to a standby",
     "leases": "list leases and their holders",
     "jobs": "show jobs and their problems; pause, retry, cancel or resolve runs",
     "health": "list the problems of the backend, of elections and of jobs",
@@ -204,7 +206,7 @@ def _dispatch(argv: list[str], prog: str) -> int:
 def actions_of(command: str) -> dict[str, Action]:
     """Import a command and return its actions by name. A command without subcommands has one action, named ""."""
     module: Any = importlib.import_module(
-        f"tenure.cli.group.{command}" if command in RAFT_COMMANDS else f"tenure.cli.{command}"
+        f"tenure.cli.group.{command}" if command in RAFT_COMMANDS else f"tenure.cli.{command.replace('-', '_')}"
     )
     actions: dict[str, Action] = getattr(module, "ACTIONS", {})
     return actions or {"": Action("", module.DESCRIPTION, module.EXAMPLE, module.declare, module.execute)}

@@ -141,12 +141,12 @@ class BlockingApi(ApiBase):
             except Exception as error:
                 advance = functools.partial(steps.throw, error)
 
-    def _list(self, page_at: Callable[[Any], Call[Page[T]]]) -> Iterator[T]:
+    def _list(self, page_at: Callable[[Any], Call[Page[T]]], shown: Callable[[T], bool] | None = None) -> Iterator[T]:
         cursor = None
         while True:
             self._backends.check_open("the listing")
             items, cursor = self._backend.run(page_at(cursor))
-            yield from items
+            yield from filter(shown, items)
             if cursor is None:
                 return
 
@@ -170,12 +170,14 @@ class AsyncApi(ApiBase):
             except Exception as error:
                 advance = functools.partial(steps.throw, error)
 
-    async def _list(self, page_at: Callable[[Any], Call[Page[T]]]) -> AsyncIterator[T]:
+    async def _list(
+        self, page_at: Callable[[Any], Call[Page[T]]], shown: Callable[[T], bool] | None = None
+    ) -> AsyncIterator[T]:
         cursor = None
         while True:
             self._backends.check_open("the listing")
             items, cursor = await self._backend.run_async(page_at(cursor))
-            for item in items:
+            for item in filter(shown, items):
                 yield item
             if cursor is None:
                 return

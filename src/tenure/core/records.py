@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 from tenure.core import arguments
 from tenure.core.api_base import AsyncApi, BlockingApi, async_listing, async_method
-from tenure.core.backend import Steps, Write
+from tenure.core.backend import Backend, RecordItem, Steps, Write
 from tenure.core.errors import FencedError, LossReason, UsageError, fenced_error, version_error
 from tenure.core.lease import AsyncLease, Lease, LeaseBase
 from tenure.core.lease_state import LeaseState
+from tenure.core.limits import ELECTION_RECORDS
+from tenure.core.runtime.call_loop import Call
 from tenure.core.values import Record
 from tenure.core.watch import AsyncRecordWatch, RecordWatch
 
@@ -54,6 +57,26 @@ def _writer(lease: object) -> LeaseState | None:
     return granted._state
 
 
+def _is_shown(prefix: bytes, item: RecordItem) -> bool:
+    """Hide the records in which processes publish their elections, unless the prefix asks for them."""
+    return not item[0].startswith(ELECTION_RECORDS) or prefix.startswith(ELECTION_RECORDS.encode())
+
+
+class _ShownFeed:
+    def __init__(self, backend: Backend, prefix: bytes) -> None:
+        self._prefix = prefix
+        self._feed = backend.record_feed(prefix)
+
+    def next_call(self) -> Call[Any]:
+        return self._feed.next_call()
+
+    def store(self, page: Any) -> None:
+        self._feed.store(page)
+
+    def take(self) -> RecordItem | None:
+        return next(filter(partial(_is_shown, self._prefix), iter(self._feed.take, None)), None)
+
+
 class Records(BlockingApi):
     """A key-value store for small values such as checkpoints, available as ``coordinator.records``.
 
@@ -62,6 +85,7 @@ class Records(BlockingApi):
 
     Keys follow the same rules as lease names: 1 to 255 characters of ``A-Z a-z 0-9 _ - : . /``, beginning with a letter
     or digit. Keys and lease names do not conflict with each other. A value can have up to 65,536 bytes.
+    Keys that begin with ``tenure.election/`` are reserved, and shorter prefixes do not list or watch them.
     """
 
     def get(self, key: str, *, timeout: arguments.Seconds | None = None) -> Record | None:
@@ -135,7 +159,7 @@ class Records(BlockingApi):
         this call, and possibly later ones. Raises the same errors as ``get``.
         """
         checked, (backend, timeout_s) = arguments.prefix(prefix), self._open("list", timeout)
-        return self._list(lambda cursor: backend.records(checked, cursor, timeout_s))
+        return self._list(lambda cursor: backend.records(checked, cursor, timeout_s), partial(_is_shown, checked))
 
     def watch(self, prefix: str = "") -> RecordWatch:
         """Watch the records whose keys begin with ``prefix``. The watch yields the existing records, then each change.
@@ -143,7 +167,7 @@ class Records(BlockingApi):
         Close the watch when you are done. Raises UsageError if ``prefix`` is invalid or the coordinator is closed.
         """
         backend, _ = self._open("watch", None)
-        return RecordWatch(backend, backend.record_feed(arguments.prefix(prefix)))
+        return RecordWatch(backend, _ShownFeed(backend, arguments.prefix(prefix)))
 
 
 class AsyncRecords(AsyncApi):
@@ -160,4 +184,4 @@ class AsyncRecords(AsyncApi):
     def watch(self, prefix: str = "") -> AsyncRecordWatch:
         """See ``Records.watch``: ``async for key, record in coordinator.records.watch("config/")``."""
         backend, _ = self._open("watch", None)
-        return AsyncRecordWatch(backend, backend.record_feed(arguments.prefix(prefix)))
+        return AsyncRecordWatch(backend, _ShownFeed(backend, arguments.prefix(prefix)))

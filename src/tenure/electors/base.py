@@ -16,6 +16,7 @@ from tenure.core.runtime.env import boot_clock
 from tenure.core.values import LeaderGroupState, LeaderState
 from tenure.electors.observers import Listeners
 from tenure.electors.options import ElectionOptions, acquire_arguments
+from tenure.electors.presence import ElectorUses
 from tenure.electors.run import ElectorRun
 from tenure.observe.listeners import ElectionListener, checked
 
@@ -31,6 +32,8 @@ class ElectorBase:
     """
 
     tenant: str | None = None
+    # False for the latches of a supervisor, which is published as one election.
+    _is_published = True
     # Whether this kind of elector can cancel a running action.
     _cancellable: ClassVar[bool] = False
     _default_options: ClassVar[ElectionOptions] = ElectionOptions()
@@ -76,6 +79,7 @@ class ElectorBase:
         self._options = options
         self._prepared: functools.partial[Lease | None] | None = None
         self._arguments = acquire_arguments(options)
+        self._uses = ElectorUses(options.max_leaders)
 
     def for_tenant(self: Self, tenant_id: str) -> Self:
         """Return a copy of this elector that prefixes every lease name with ``tenant:<tenant_id>:``.
@@ -114,7 +118,7 @@ class ElectorBase:
 
     def _new_run(self, name: str) -> ElectorRun[Any]:
         """Create the state of a new run. Raises UsageError if the name is invalid."""
-        return ElectorRun(self._full_name(name), self._listeners)
+        return ElectorRun(self._full_name(name), self._listeners, self._uses)
 
     def _attempt(self, full_name: str) -> Callable[[str], Lease | None]:
         """Return a function that acquires the lease.

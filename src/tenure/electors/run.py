@@ -20,6 +20,7 @@ from tenure.core.lease import mark_if_interrupted
 from tenure.core.values import Outcome
 from tenure.electors.context import AnyLease
 from tenure.electors.observers import Listeners, RunReport
+from tenure.electors.presence import UNPUBLISHED, RunObserver
 from tenure.electors.results import ActionFailed, Elected, LeaseLost, RunResult, Skipped
 
 T = TypeVar("T")
@@ -36,6 +37,7 @@ class ElectorRun(Generic[T]):
     Args:
         name: the lease name, including any tenant prefix.
         listeners: notified of each event.
+        observer: publishes the run to other processes.
 
     Attributes:
         is_strategic: whether this is a strategic election, in which a run can be skipped even though the lease is free.
@@ -56,14 +58,16 @@ class ElectorRun(Generic[T]):
     error: BaseException | None = None
     _lost: bool | None = None
 
-    def __init__(self, name: str, listeners: Listeners | None = None) -> None:
+    def __init__(self, name: str, listeners: Listeners | None = None, observer: RunObserver = UNPUBLISHED) -> None:
         self.name = name
+        self._observer = observer
         self._report = RunReport(listeners, name) if listeners else None
         self._values: list[T] = []
 
     def granted(self, lease: AnyLease) -> None:
         if self.lease is None:
             self.lease = lease
+            self._observer.elected(lease)
             if self._report is not None:
                 self._report.elected(lease)
 
@@ -75,6 +79,8 @@ class ElectorRun(Generic[T]):
     def acquire_failed(self, error: BaseException) -> None:
         """Record that acquiring the lease raised ``error``."""
         outage = isinstance(error, OUTAGE)
+        if not outage:
+            self._observer.blocked(error)
         if self._report is not None and (outage or not isinstance(error, Exception)):
             self._report.settled("on_unanswered", reason="unavailable" if outage else "given_up", error=error)
 
@@ -93,8 +99,10 @@ class ElectorRun(Generic[T]):
 
     def callback_raised(self, error: BaseException) -> None:
         """Report that a latch callback raised ``error``. The latch remains leader, so the outcome is unaffected."""
-        if self._report is not None and isinstance(error, Exception):
-            self._report.raised(error)
+        if isinstance(error, Exception):
+            self._observer.raised(error)
+            if self._report is not None:
+                self._report.raised(error)
 
     def note_interruption(self, error: BaseException) -> None:
         """Record that the caller was cancelled. Only the first cancellation is kept."""
@@ -113,6 +121,9 @@ class ElectorRun(Generic[T]):
         outcome = self._outcome()
         if self.lease is not None and self.error is not None:
             mark_if_interrupted(self.error, self.lease)
+        observer, self._observer = self._observer, UNPUBLISHED
+        if self.lease is not None:
+            observer.ended(self.lease, outcome, self.result_error or self.error)
         report, self._report = self._report, None
         if report is not None and self.lease is not None:
             error = self.result_error or self.error

@@ -28,6 +28,7 @@ from tenure.electors.base import AnyCoordinator
 from tenure.electors.callables import check_async, check_sync
 from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions, require_one_leader
+from tenure.electors.presence import Participation
 
 log = logs.Logger(__name__)
 
@@ -89,6 +90,8 @@ class _SupervisorBase(ABC, Generic[W]):
         UsageError: an argument is invalid.
     """
 
+    _participation: Participation
+
     def __init__(
         self,
         coordinator: AnyCoordinator,
@@ -143,6 +146,7 @@ class _SupervisorBase(ABC, Generic[W]):
         # stop a worker from waiting for its work to finish.
         leaving: dict[str, _Worker] = {}
         pause_s = self._refresh
+        self._participation = Participation(coordinator, self._name, "supervisor", self._options)
         try:
             while not coordinator.closed:
                 try:
@@ -165,6 +169,7 @@ class _SupervisorBase(ABC, Generic[W]):
                 if await settled(sleep(pause_s)):
                     break
         finally:
+            self._participation.leave()
             if self._membership is not None:
                 self._membership._release_soon()
                 self._membership = None
@@ -203,14 +208,19 @@ class _SupervisorBase(ABC, Generic[W]):
             await settled(lead(f"{self._name}/{key}"))
         except Exception:
             self._failed(key, self._refresh)
+        finally:
+            self._participation.key_cleared(key)
 
     async def _repeat(self, latch: LeaderLatch | AsyncLeaderLatch, key: str, sleep: Callable[[float], object]) -> None:
         # Check the lease on each iteration, because the work may swallow a cancellation or turn it into another error.
         while (lease := latch.lease) is not None:
             try:
                 await self._call(key)
+                self._participation.key_cleared(key)
             except Exception as error:
-                if not latch.is_leader:
+                if latch.is_leader:
+                    self._participation.key_failed(key, error, self._pause)
+                else:
                     mark_if_interrupted(error, lease)
                 self._failed(key, self._pause)
             if latch.is_leader and await settled(sleep(self._pause)):
@@ -279,6 +289,7 @@ class AsyncSupervisor(_SupervisorBase[Callable[[str], Awaitable[object]]]):
 
     def _begin(self, key: str) -> _Worker:
         latch = AsyncLeaderLatch(self._coordinator, self._options)
+        latch._is_published = False
         serving = self._serve(lambda name: latch.run(name, self._repeat, latch, key, asyncio.sleep), key)
         return asyncio.create_task(serving, name=f"tenure {self._name}/{key}")
 
@@ -374,6 +385,7 @@ class _Thread(DaemonThread):
         self._key = key
         self._stopped = threading.Event()
         self._latch = LeaderLatch(supervisor._coordinator, supervisor._options)
+        self._latch._is_published = False
 
     def cancel(self) -> None:
         self._stopped.set()

@@ -1,0 +1,139 @@
+"""``tenure elections``: list the elections, show the details of some, or forget one."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+from tenure._options import CLIENT, JSON, Option, Parser, open_coordinator
+from tenure.cli.main import EXIT_FAILURE, report_problem
+from tenure.cli.output import emit, emit_json, moment, printable, table
+from tenure.core.errors import UsageError
+from tenure.core.plain import plain
+from tenure.core.runtime.steps import without_loop
+
+if TYPE_CHECKING:
+    from tenure.electors.status import ElectionError, ElectionStatus
+
+NODES_IN_TABLE: Final = 3
+ERROR_COLUMNS: Final = 80
+
+DESCRIPTION = """
+List the latches, supervisors and recently used elector names, with their leaders, standbys and last
+errors. With NAME, show the details of each election whose name starts with it, including why a
+strategy chose the leader.
+
+states:
+  led          somebody leads
+  leaderless   a latch has participants, but none of them leads
+  idle         an elector is between its runs, or a supervisor has no keys
+  stopped      the last participants closed in an orderly way
+  dead         the last participants crashed or failed
+
+A crashed process is listed for up to 30 seconds. A stopped or dead election stays until you forget it.
+"""
+EXAMPLE = """
+examples:
+  {prog} elections --connect 127.0.0.1:7101
+  {prog} elections --connect 127.0.0.1:7101 --json
+  {prog} elections consumer --connect 127.0.0.1:7101
+  {prog} elections --forget old-consumer --connect 127.0.0.1:7101
+"""
+
+
+def declare(parser: Parser) -> None:
+    parser.usage = f"{parser.prog} [NAME] --connect URL|HOST:PORT [OPTIONS]"
+    parser.add_argument("name", metavar="NAME", nargs="?", default="", help="an election's name, or its beginning")
+    parser.add_options(
+        (
+            *CLIENT,
+            Option(
+                "--forget",
+                "remove this stopped, dead or idle election from the list and the health check",
+                str,
+                metavar="NAME",
+                named="TENURE_ELECTIONS_FORGET",
+            ),
+            JSON,
+        )
+    )
+
+
+def execute(args: argparse.Namespace) -> int:
+    from tenure.core import arguments
+    from tenure.electors.status import forget_election, read_elections
+
+    arguments.prefix(args.name)
+    if args.forget is not None:
+        if args.name:
+            raise UsageError("--forget cannot be combined with another name", "pass only --forget NAME")
+        arguments.name(args.forget)
+        with open_coordinator(args) as coordinator:
+            without_loop(forget_election(coordinator, args.forget))
+        if args.json:
+            emit_json({"forgotten": args.forget})
+        else:
+            emit(f"{args.forget} is forgotten\n")
+        return 0
+    with open_coordinator(args) as coordinator:
+        found = without_loop(read_elections(coordinator, args.name))
+    if args.json:
+        emit_json({"elections": plain(found)})
+    elif not args.name:
+        emit(_table(found))
+    elif found:
+        emit("\n".join(map(_details, found)))
+    else:
+        return report_problem(f"no election's name starts with {args.name!r}", "omit it to list all", EXIT_FAILURE)
+    return 0
+
+
+def _table(elections: Sequence[ElectionStatus]) -> str:
+    rows = [
+        (
+            each.name,
+            each.kind,
+            each.state,
+            _some(list(dict.fromkeys(leader.node_id for leader in each.leaders))),
+            _some(each.standbys),
+            each.last_error and _error_summary(each.last_error)[:ERROR_COLUMNS],
+        )
+        for each in elections
+    ]
+    text = table(("name", "kind", "state", "leaders", "standbys", "last error"), rows)
+    return text + f"{len(rows)} election{'' if len(rows) == 1 else 's'}\n"
+
+
+def _some(nodes: Sequence[str]) -> str:
+    more = len(nodes) - NODES_IN_TABLE
+    return ", ".join(nodes[:NODES_IN_TABLE]) + (f" and {more} more" if more > 0 else "")
+
+
+def _error_summary(error: ElectionError) -> str:
+    note = "(recovered) " if error.over else f"({error.count} in a row) " if error.count > 1 else ""
+    return note + error.message
+
+
+def _details(election: ElectionStatus) -> str:
+    is_group, error = election.max_leaders > 1, election.last_error
+    places = [f"key {key}, " for key in election.keys] or [
+        f"slot {each.slot}, " * is_group for each in election.leaders
+    ]
+    lines = [
+        ("name", election.name),
+        ("kind", election.kind + f" with up to {election.max_leaders} leaders" * is_group),
+        ("state", election.state),
+        *(
+            ("leader", f"{each.node_id} ({place}token {each.token}, since {moment(each.acquired_at)})")
+            for place, each in zip(places, election.leaders, strict=True)
+        ),
+        ("standbys", ", ".join(election.standbys) or "none"),
+        ("strategy", election.strategy),
+        ("reason", election.choice),
+        ("cannot compete", election.obstacle),
+        ("last error", _error_summary(error) if error else ""),
+        ("failed on", f"{error.node_id} at {moment(error.at)}" if error else ""),
+        ("last active", moment(election.last_active)),
+    ]
+    return "".join(f"{label:<16}{printable(text)}\n" for label, text in lines if text)

@@ -1,0 +1,113 @@
+"""``tenure step-down``: ask a latch's leader to hand over to a standby."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import time
+from typing import TYPE_CHECKING, Final
+
+from tenure._options import CLIENT, JSON, Option, Parser, count, open_coordinator, seconds
+from tenure.cli.output import emit, emit_json, printable
+from tenure.core.errors import CoordinationError
+from tenure.core.plain import plain
+from tenure.core.runtime.steps import without_loop
+
+if TYPE_CHECKING:
+    from tenure._coordinator import Coordinator
+    from tenure.core.values import LeaderInfo
+
+WAIT_S: Final = 60.0
+POLL_S: Final = 0.2
+
+DESCRIPTION = """
+Ask the leader of the latch NAME to step down, and print the new leader. The leader notices within
+about two seconds. It stops its work, releases the lease, and becomes a standby. Unlike with 'revoke',
+the lease is renewed until the work has stopped.
+
+A strategy with preempt_after gives the lease back to a preferred leader. Pass --for to prevent that
+during maintenance.
+
+exit status: 0 if another participant has taken over, and 1 if the request was refused or none has.
+"""
+EXAMPLE = """
+examples:
+  {prog} step-down consumer --connect 127.0.0.1:7101
+  {prog} step-down shards --node web-1:4242 --for 600 --connect 127.0.0.1:7101
+"""
+
+
+def declare(parser: Parser) -> None:
+    parser.usage = f"{parser.prog} NAME --connect URL|HOST:PORT [OPTIONS]"
+    parser.add_argument("name", metavar="NAME", help="the name of the latch")
+    parser.add_options(
+        (
+            *CLIENT,
+            Option(
+                "--slot",
+                "in a group with several leaders, the slot of the one to step down",
+                count(0, 1023),
+                metavar="N",
+                named="TENURE_STEP_DOWN_SLOT",
+            ),
+            Option("--node", "step down only this node id", str, metavar="ID", named="TENURE_STEP_DOWN_NODE"),
+            Option(
+                "--for",
+                "seconds for which a latch with a strategy stays out of the election, unless nobody else is left",
+                seconds(0, 24 * 3600),
+                0.0,
+                metavar="S",
+                named="TENURE_STEP_DOWN_FOR",
+            ),
+            Option(
+                "--wait",
+                "seconds to wait for the new leader",
+                seconds(1, 24 * 3600),
+                WAIT_S,
+                metavar="S",
+                named="TENURE_STEP_DOWN_WAIT",
+            ),
+            JSON,
+        )
+    )
+
+
+def execute(args: argparse.Namespace) -> int:
+    from tenure.core import arguments
+    from tenure.electors.status import request_step_down, withdraw_step_down
+
+    arguments.name(args.name)
+    with open_coordinator(args) as coordinator:
+        old = without_loop(request_step_down(coordinator, args.name, args.slot, vars(args)["for"], node_id=args.node))
+        try:
+            new = _wait_for_successor(coordinator, args.name, old, args.wait)
+        finally:
+            # Otherwise a leader that is frozen now would step down at some unexpected time.
+            with contextlib.suppress(CoordinationError):
+                without_loop(withdraw_step_down(coordinator, args.name, old.token))
+    if args.json:
+        emit_json({"name": args.name, "former": plain(old), "leader": plain(new)})
+    else:
+        emit(printable(f"{old.node_id} stepped down; {new.node_id} now leads {args.name} (token {new.token})") + "\n")
+    return 0
+
+
+def _wait_for_successor(coordinator: Coordinator, name: str, old: LeaderInfo, wait_s: float) -> LeaderInfo:
+    until = coordinator.monotonic() + wait_s
+    while True:
+        leaders = coordinator.group_state(name).leaders
+        holder = next((each for each in leaders if each.slot == old.slot), None)
+        if holder is not None and holder.token > old.token:
+            return holder
+        if coordinator.monotonic() < until:
+            time.sleep(POLL_S)
+        elif holder is None:
+            raise CoordinationError(
+                f"{old.node_id} stepped down, but nobody has taken over {name!r} within {wait_s:g} s",
+                f"see 'tenure elections {name}'",
+            )
+        else:
+            raise CoordinationError(
+                f"{old.node_id} still holds {name!r} after {wait_s:g} s",
+                "if it has seen the request, it releases the lease when its work returns; otherwise try again",
+            )

@@ -1,0 +1,96 @@
+"""The health check's rules for latches and supervisors. An election has at most one problem, its likely root cause."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from datetime import datetime
+from typing import Final
+
+from tenure.core.problems import Problem, problem
+from tenure.core.runtime.steps import settled
+from tenure.electors import reports
+from tenure.electors.base import AnyCoordinator
+from tenure.electors.status import ElectionStatus, election_steps
+
+# A leader's function keeps failing once it has failed this many times in a row.
+FAILURES_IN_A_ROW: Final = 3
+# Failures stop counting after this long if another process leads, as when a broken member has left a group.
+FAILURES_COUNT_S: Final = 120.0
+LEADERLESS_S: Final = 15.0
+# The leader changes often if leadership ends unplanned this many times within ``CHANGES_WITHIN_S``.
+CHANGES: Final = 4
+CHANGES_WITHIN_S: Final = 600.0
+
+Finding = tuple[str, datetime, str]
+
+
+async def check_elections(coordinator: AnyCoordinator) -> list[Problem]:
+    steps = election_steps(*coordinator._open("problems", None), lambda entry: entry.kind != "elector")
+    return election_problems(*await settled(coordinator._run_steps(steps)))
+
+
+def election_problems(elections: Iterable[ElectionStatus], now: float) -> list[Problem]:
+    """Return the problems of ``elections`` at the Unix time ``now`` on the backend's clock."""
+    return [
+        problem("election", each.name, *found)
+        for each in elections
+        if each.kind != "elector" and each.state != "stopped"
+        if (found := _failing(each, now) or _dead(each, now) or _flapping(each, now) or _leaderless(each))
+    ]
+
+
+def _failing(election: ElectionStatus, now: float) -> Finding | None:
+    error = election.last_error
+    if error is None or error.over or error.count < FAILURES_IN_A_ROW:
+        return None
+    leaders = {each.node_id for each in election.leaders}
+    if leaders and error.node_id not in leaders and now - error.at.timestamp() > FAILURES_COUNT_S:
+        return None
+    message = f"The leader's function has failed {error.count} times in a row, last on {error.node_id}: {error.message}"
+    return "failing", error.since or error.at, message
+
+
+def _dead(election: ElectionStatus, now: float) -> Finding | None:
+    # A process that has failed gets as long to be restarted as one that has crashed.
+    if election.state != "dead" or now - election.last_active.timestamp() <= reports.SILENT_S:
+        return None
+    message = (
+        "All participants have died, so nobody does this work. Start one, or run "
+        f"'tenure elections --forget {election.name}' if it is no longer needed."
+    )
+    return "dead", election.last_active, message + _last_error(election)
+
+
+def _flapping(election: ElectionStatus, now: float) -> Finding | None:
+    if len(changes := election.changes[-CHANGES:]) < CHANGES:
+        return None
+    span_s = (changes[-1] - changes[0]).total_seconds()
+    # The problem ends when two more changes should have come at the same pace.
+    if span_s > CHANGES_WITHIN_S or now - changes[-1].timestamp() > max(reports.STEADY_S, 2 * span_s / (CHANGES - 1)):
+        return None
+    message = (
+        f"The leader crashed, failed or lost its lease {CHANGES} times in {span_s:.0f} s. "
+        f"'tenure leases --history {election.name}' shows how each lease ended."
+    )
+    return "flapping", election.changes[0], message + _last_error(election)
+
+
+def _leaderless(election: ElectionStatus) -> Finding | None:
+    # Measure up to the last sign of life, because participants that have just crashed are not waiting.
+    since = election.leaderless_since
+    if since is None or (election.last_active - since).total_seconds() <= LEADERLESS_S:
+        return None
+    if election.obstacle:
+        advice = f"Asking for the lease fails with {election.obstacle}"
+    elif election.strategy:
+        advice = f"Check that {election.strategy} elects one of them."
+    else:
+        advice = "Check their logs, and whether min_lease_time is blocking the name."
+    count = len(election.standbys)
+    waiting = "1 participant is" if count == 1 else f"{count} participants are"
+    return "leaderless", since, f"{waiting} waiting, but nobody leads. {advice}"
+
+
+def _last_error(election: ElectionStatus) -> str:
+    error = election.last_error
+    return "" if error is None or error.over else f" The last error was {error.message}"
