@@ -12,6 +12,7 @@ from tenure.core.limits import JOB_REGISTRATIONS
 from tenure.core.problems import Problem
 from tenure.core.runtime.steps import settled, without_loop
 from tenure.health.check import AnyCoordinator, find_problems
+from tenure.health.elections import check_elections
 
 if TYPE_CHECKING:
     from tenure.jobs.admin import AsyncJobs, Jobs
@@ -28,7 +29,7 @@ async def _job_problems(coordinator: AnyCoordinator) -> list[Problem]:
     return await job_problems(coordinator)
 
 
-_AREAS: Final = (_job_problems,)
+_AREAS: Final = (check_elections, _job_problems)
 
 
 class Coordinator(BaseCoordinator):

@@ -390,7 +390,9 @@ class Presence:
             for each in reports.step_downs_in((yield backend.read_record(reports.STEP_DOWNS, backend.timeout_s))):
                 if on_step_down := self._leading.pop((each.name, each.token), None):
                     log.info("election.step_down name=%s token=%d aside_s=%g", *each)
-                    on_step_down(each.aside_s)
+                    # The leader's event loop may have been closed.
+                    with contextlib.suppress(RuntimeError):
+                        on_step_down(each.aside_s)
 
 
 def _grants_leases(backend: Backend) -> Work[bool]:
