@@ -17,7 +17,7 @@ from tests.support.project_files import ROOT, read
 
 pytestmark = pytest.mark.quick
 
-COMMAND_LINE = re.compile(r"(?:python -m (?:cluster|tenure)|\{prog\}|^ *tenure) (\w+)([^\n]*)", re.MULTILINE)
+COMMAND_LINE = re.compile(r"(?:python -m (?:cluster|tenure)|\{prog\}|^ *tenure) ([\w-]+)([^\n]*)", re.MULTILINE)
 NODE_OPTIONS = re.compile(r"NodeGroup\([^)]*options=(\[[^\]]*\])")
 
 

@@ -68,7 +68,7 @@ def test_documented_files_and_methods_exist() -> None:
 
 
 def test_every_command_is_documented() -> None:
-    assert {command for cells in rows("docs/cli.md") for command in re.findall(r"^\[?`(\w+)", cells[0])} >= set(
+    assert {command for cells in rows("docs/cli.md") for command in re.findall(r"^\[?`([\w-]+)", cells[0])} >= set(
         COMMANDS
     )
 

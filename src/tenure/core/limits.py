@@ -37,6 +37,5 @@ JOB_REGISTRATIONS: Final = "job/about/"
 # On a backend with limited capacity, new runs are rejected above this usage, so that existing runs can finish.
 FULL_THRESHOLD: Final = 0.7
 
-
 # The prefix of the records in which processes publish their elections.
 ELECTION_RECORDS: Final = "tenure.election/"

@@ -26,7 +26,7 @@ from tenure.core.values import Outcome
 from tenure.electors import reports
 from tenure.electors.context import AnyLease
 from tenure.electors.options import ElectionOptions
-from tenure.electors.reports import Entry, Failures, Heading, Kind, Report, Term, TermEnd
+from tenure.electors.reports import ElectionEntry, ElectionReport, Failures, Heading, Kind, Term, TermEnd
 
 log = logs.Logger(__name__)
 
@@ -50,7 +50,7 @@ Work = Generator[Call[Any] | None, Any, T]
 OnStepDown = Callable[[float], object]
 
 
-class _Runner:
+class _Driver:
     """Runs one ``Work`` at a time on the I/O thread, as the ``Waiter`` of its calls."""
 
     reads = False
@@ -103,7 +103,7 @@ class _Runner:
 class _Seat:
     """The participants of one election in this process that share a node id. Times are on the local clock."""
 
-    def __init__(self, entry: Entry) -> None:
+    def __init__(self, entry: ElectionEntry) -> None:
         self.entry = entry
         # For a supervisor, the failures of each key, and the time at which they stop counting.
         self.keys: dict[str, tuple[Failures, float]] = {}
@@ -111,7 +111,7 @@ class _Seat:
     def update(self, **fields: Any) -> None:
         self.entry = self.entry._replace(**fields)
 
-    def join(self, now: float, described: Entry) -> None:
+    def join(self, now: float, described: ElectionEntry) -> None:
         entry = self.entry
         self.update(
             active=entry.active + 1,
@@ -159,7 +159,7 @@ class _Seat:
     def clear_key(self, now: float, key: str) -> None:
         self.keys.pop(key, None)
 
-    def current(self, now: float) -> Entry:
+    def current(self, now: float) -> ElectionEntry:
         """Return the entry, after taking into account the time that has passed without a failure."""
         for term in self.entry.terms:
             if not term.end and now - term.began >= reports.STEADY_S:
@@ -186,10 +186,10 @@ class Presence:
         self._key = reports.PROCESSES + self.loop.entropy(8).hex().encode()
         self._seats: dict[tuple[str, str, str], _Seat] = {}
         self._trim_at = 2 * reports.ENDED_LATCHES_KEPT
-        self.uses: dict[str, Entry] = {}
+        self.uses: dict[str, ElectionEntry] = {}
         self._uses_changed = False
         self._changed = False
-        self._writer = _Runner(self.loop)
+        self._writer = _Driver(self.loop)
         self._timer: Timer | None = None
         self._due = float("inf")
         self._next_write = float("-inf")
@@ -201,14 +201,14 @@ class Presence:
         self._epoch = 0
         self._granting = 0.0
         self._leading: dict[tuple[str, int], OnStepDown] = {}
-        self._poller = _Runner(self.loop)
+        self._poller = _Driver(self.loop)
         self._poll_timer: Timer | None = None
 
     def post(self, work: Callable[..., object], *args: object) -> None:
         if not (self.loop.forked or self.loop.closing):
             self.loop.post(self._apply, work, args)
 
-    def use(self, entry: Entry) -> None:
+    def use(self, entry: ElectionEntry) -> None:
         """Record the use of an elector name. This wakes the I/O thread only once for each write."""
         uses = self.uses
         uses[entry.name] = entry
@@ -227,7 +227,7 @@ class Presence:
             self.loop.open_calls[self] = None
             work(*args)
 
-    def change(self, described: Entry, method: Callable[..., object], *args: object) -> None:
+    def change(self, described: ElectionEntry, method: Callable[..., object], *args: object) -> None:
         """Call a method of the seat that ``described`` identifies, and publish the result."""
         key = described.name, described.kind, described.node_id
         seat = self._seats.get(key) or self._seats.setdefault(key, _Seat(described))
@@ -301,7 +301,7 @@ class Presence:
             self._offset = now - self.loop.clock()
         return now
 
-    def _entries(self) -> Work[list[Entry]]:
+    def _entries(self) -> Work[list[ElectionEntry]]:
         self._changed = self._uses_changed = False
         now, entries = self.loop.clock(), []
         for number, seat in enumerate(list(self._seats.values()), 1):
@@ -345,7 +345,7 @@ class Presence:
                 seat.close(self.loop.clock())
         backend = self._backend()
         if backend is not None and not self._failing and not self.loop.error():
-            _Runner(self.loop).start(self._write_last(backend))
+            _Driver(self.loop).start(self._write_last(backend))
 
     def _write_last(self, backend: Backend) -> Work[None]:
         until = self.loop.clock() + LAST_WRITE_S
@@ -402,12 +402,12 @@ def _grants_leases(backend: Backend) -> Work[bool]:
     return bool((yield backend.ready(backend.timeout_s)))
 
 
-def with_past(past: Any, entries: Iterable[Entry], now: float) -> Generator[None, Any, bytes | None]:
+def with_past(past: Any, entries: Iterable[ElectionEntry], now: float) -> Generator[None, Any, bytes | None]:
     """Return the record of the past with ``entries`` added, or None if this release cannot read that record."""
-    report = None if past is None else Report.of(reports.PAST, past)
+    report = None if past is None else ElectionReport.of(reports.PAST, past)
     if past is not None and report is None:
         return None
-    by_name: dict[str, Entry] = {}
+    by_name: dict[str, ElectionEntry] = {}
     for number, entry in enumerate(chain(report.entries(now) if report else (), entries), 1):
         by_name[entry.name] = reports.merged((by_name[entry.name], entry)) if entry.name in by_name else entry
         if not number % reports.ENTRIES_PER_TURN:
@@ -468,7 +468,7 @@ class ElectorUses(RunObserver):
         presence = _presence_of(backend)
         before = presence.uses.get(name := lease.name)
         presence.use(
-            Entry(
+            ElectionEntry(
                 name, "elector", lease.node_id, presence.loop.clock(), 0, 0.0, 0.0, 0.0, self._max_leaders, 0.0,
                 self._strategy, getattr(lease._state, "choice", ""), (), before and before.failures,
                 before.worked if before else 0.0,
@@ -517,7 +517,7 @@ class Participation(RunObserver):
         # Whatever is wrong with the coordinator, the participant's own next call reports it.
         with contextlib.suppress(Exception):
             if issubclass(type(backend := coordinator._backend), Backend):
-                self._described = Entry(
+                self._described = ElectionEntry(
                     name,
                     kind,
                     options.node_id if isinstance(options.node_id, str) else coordinator.node_id,
@@ -557,12 +557,12 @@ class Participation(RunObserver):
         self._change(_Seat.block, _message(error))
 
     def key_failed(self, key: str, error: BaseException, again_in_s: float) -> None:
-        """Report that a supervisor's work for one key has raised."""
+        """ElectionReport that a supervisor's work for one key has raised."""
         self._failing_keys.add(key)
         self._change(_Seat.fail_key, key, _message(error, f"{key}: "), again_in_s)
 
     def key_cleared(self, key: str) -> None:
-        """Report that a supervisor's work for one key has succeeded, or that another process serves the key."""
+        """ElectionReport that a supervisor's work for one key has succeeded, or that another process serves the key."""
         if key in self._failing_keys:
             self._failing_keys.discard(key)
             self._change(_Seat.clear_key, key)

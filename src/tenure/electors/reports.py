@@ -1,14 +1,14 @@
 """The records through which an election exists between its leases, and how their contents are combined.
 
-================================  ==========================================================================
-``tenure.election/process/ID``    a ``Report`` of one process's latches, supervisors and recent elector names
-``tenure.election/past``          a ``Report`` that combines those of the processes that have ended
-``tenure.election/step-down``     the latest ``StepDown`` requests
-================================  ==========================================================================
+==============================  =================================================================================
+``tenure.election/process/ID``  the report of one process's latches, supervisors and recently used elector names
+``tenure.election/past``        a report that combines those of the processes that have ended
+``tenure.election/step-down``   the latest requests to step down
+==============================  =================================================================================
 
-A report is a line of JSON with its ``Heading``, followed by one compressed line for each ``Entry``. Times are Unix
-timestamps on the backend's clock, and 0 means never. ``merged`` tolerates seeing an entry twice, so moving a report
-into the past needs no transaction.
+A report is a line of JSON with its ``Heading``, followed by compressed lines, one for each ``ElectionEntry``. Times
+are Unix timestamps on the backend's clock, and 0 means never. ``merged`` tolerates seeing an entry twice, so moving a
+report into the past needs no transaction.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class Failures(NamedTuple):
         return self._replace(total=len(times), first=times[0], times=times) if times else None
 
 
-class Entry(NamedTuple):
+class ElectionEntry(NamedTuple):
     """What one process, or several combined, know about an election.
 
     Attributes:
@@ -138,14 +138,14 @@ class StepDown(NamedTuple):
     aside_s: float
 
 
-_ENTRY: Final = Codec(Entry, check_types=True)
+_ENTRY: Final = Codec(ElectionEntry, check_types=True)
 _HEADING: Final = Codec(Heading, check_types=True)
 _STEP_DOWN: Final = Codec(StepDown, check_types=True)
 _dumps: Final = json.JSONEncoder(separators=(",", ":")).encode
 _until_digit: Final = re.compile(r"\d.*").sub
 
 
-class Report(NamedTuple):
+class ElectionReport(NamedTuple):
     """A stored report, whose entries are decoded on demand."""
 
     key: bytes
@@ -154,7 +154,7 @@ class Report(NamedTuple):
     body: bytes
 
     @classmethod
-    def of(cls, key: bytes, record: Record) -> Report | None:
+    def of(cls, key: bytes, record: Record) -> ElectionReport | None:
         """Return the report in a record, or None if this release cannot read it."""
         first, _, body = record.value.partition(b"\n")
         try:
@@ -166,12 +166,12 @@ class Report(NamedTuple):
     def is_over(self, now: float) -> bool:
         return self.heading.ended or now - self.heading.at > SILENT_S
 
-    def entries(self, now: float) -> Iterator[Entry]:
+    def entries(self, now: float) -> Iterator[ElectionEntry]:
         """Yield the readable entries. The participants of a process that has fallen silent count as dead."""
         at, over = self.heading.at, self.is_over(now)
         with contextlib.suppress(zlib.error, *MALFORMED):
             for line in zlib.decompressobj().decompress(self.body, _BODY_MAX_BYTES).splitlines():
-                entry: Entry = _ENTRY.load(json.loads(line))
+                entry: ElectionEntry = _ENTRY.load(json.loads(line))
                 if entry.failures is not None and not entry.failures.times:
                     continue
                 if entry.active:
@@ -179,7 +179,7 @@ class Report(NamedTuple):
                 yield entry
 
 
-def encoded(heading: Heading, entries: Sequence[Entry]) -> Generator[None, Any, bytes]:
+def encoded(heading: Heading, entries: Sequence[ElectionEntry]) -> Generator[None, Any, bytes]:
     """Return a report that fits in a record. Pass the most important entries first. Yields where it may pause."""
     shortened = False
     while True:
@@ -198,13 +198,13 @@ def encoded(heading: Heading, entries: Sequence[Entry]) -> Generator[None, Any, 
             entries, shortened = [*entries[:DETAILED_ENTRIES], *map(_brief, entries[DETAILED_ENTRIES:])], True
 
 
-def _brief(entry: Entry) -> Entry:
+def _brief(entry: ElectionEntry) -> ElectionEntry:
     if (failures := entry.failures) is not None:
         failures = failures._replace(message=failures.message[:BRIEF_MESSAGE_CHARACTERS], times=failures.times[-1:])
     return entry._replace(terms=entry.terms[-1:], failures=failures, choice="", obstacle="")
 
 
-def shifted(entry: Entry, offset: float) -> Entry:
+def shifted(entry: ElectionEntry, offset: float) -> ElectionEntry:
     """Move an entry's times from a process's own clock to the backend's."""
 
     def move(moment: float) -> float:
@@ -226,13 +226,13 @@ def shifted(entry: Entry, offset: float) -> Entry:
     )
 
 
-def merged(entries: Iterable[Entry]) -> Entry:
+def merged(entries: Iterable[ElectionEntry]) -> ElectionEntry:
     """Combine the entries of one election. The description comes from the newest, preferring latches to electors."""
     entries = list(entries)
     forgotten = max(each.forgotten for each in entries)
     known = sorted((each for each in entries if each.active or each.at > forgotten), key=lambda each: each.at)
     if not known:
-        return Entry(entries[0].name, entries[0].kind, at=forgotten, forgotten=forgotten)
+        return ElectionEntry(entries[0].name, entries[0].kind, at=forgotten, forgotten=forgotten)
     if len(known) == 1:
         return known[0]._replace(forgotten=forgotten)
     newest = max(reversed(known), key=lambda each: (bool(each.active), each.kind != "elector"))
@@ -277,7 +277,7 @@ def with_failure(before: Failures | None, worked: float, node_id: str, message: 
     return Failures(node_id, message, before.total + 1, before.first, (*before.times, now)[-FAILURE_TIMES_KEPT:])
 
 
-def worth_keeping(entries: Iterable[Entry]) -> list[Entry]:
+def worth_keeping(entries: Iterable[ElectionEntry]) -> list[ElectionEntry]:
     """Return a bounded selection of entries, the most important first."""
     newest = sorted(entries, key=lambda each: -each.at)
     ended = [each for each in newest if not each.active]
@@ -288,11 +288,11 @@ def worth_keeping(entries: Iterable[Entry]) -> list[Entry]:
     ]
 
 
-def _varied(entries: list[Entry], limit: int) -> list[Entry]:
+def _varied(entries: list[ElectionEntry], limit: int) -> list[ElectionEntry]:
     """Take turns among families of names, so that ``order-1``, ``order-2`` and so on do not displace ``report``."""
     seen = Counter[str]()
 
-    def turn(entry: Entry) -> int:
+    def turn(entry: ElectionEntry) -> int:
         family = _until_digit("", entry.name)
         seen[family] += 1
         return seen[family]
@@ -311,12 +311,12 @@ def encoded_step_downs(requests: Iterable[StepDown]) -> bytes:
     return _dumps([_STEP_DOWN.dump(each) for each in requests]).encode()
 
 
-def list_reports(backend: Backend, timeout_s: float) -> Steps[list[Report]]:
+def list_reports(backend: Backend, timeout_s: float) -> Steps[list[ElectionReport]]:
     """Read the reports of all processes."""
     reports, cursor = [], None
     while True:
         page, cursor = yield backend.records(PROCESSES, cursor, timeout_s)
-        reports += [report for key, record in page if (report := Report.of(key.encode(), record))]
+        reports += [report for key, record in page if (report := ElectionReport.of(key.encode(), record))]
         if cursor is None:
             return reports
 

@@ -22,7 +22,7 @@ from tenure.core.values import LeaderInfo, LeaseInfo, Record
 from tenure.electors import reports
 from tenure.electors.base import AnyCoordinator
 from tenure.electors.presence import with_past
-from tenure.electors.reports import Entry, Heading, Kind, Report, StepDown, Term
+from tenure.electors.reports import ElectionEntry, ElectionReport, Heading, Kind, StepDown, Term
 
 # The leases of all elections are read with at most this many listings, each of a common prefix of their names.
 LEASE_LISTINGS_MAX: Final = 8
@@ -93,8 +93,8 @@ class ElectionStatus:
 class _Election(NamedTuple):
     """An election's combined entry, and the entries of its running participants with their reports' headings."""
 
-    entry: Entry
-    running: list[tuple[Entry, Heading]]
+    entry: ElectionEntry
+    running: list[tuple[ElectionEntry, Heading]]
 
 
 async def read_elections(coordinator: AnyCoordinator, prefix: str = "") -> list[ElectionStatus]:
@@ -105,7 +105,7 @@ async def read_elections(coordinator: AnyCoordinator, prefix: str = "") -> list[
 
 
 def election_steps(
-    backend: Backend, timeout_s: float, wanted: Callable[[Entry], bool]
+    backend: Backend, timeout_s: float, wanted: Callable[[ElectionEntry], bool]
 ) -> Steps[tuple[list[ElectionStatus], float]]:
     """Read the ``wanted`` elections, and the time on the backend's clock."""
     elections, now = yield from _read_reports(backend, timeout_s)
@@ -120,7 +120,7 @@ def election_steps(
     leases.sort(key=lambda lease: (lease.name, lease.slot))
     names = [lease.name for lease in leases]
 
-    def held(entry: Entry) -> list[LeaseInfo]:
+    def held(entry: ElectionEntry) -> list[LeaseInfo]:
         # "0" is the character after "/".
         first, after = ("/", "0") if entry.kind == "supervisor" else ("", "\0")
         return leases[bisect.bisect_left(names, entry.name + first) : bisect.bisect_left(names, entry.name + after)]
@@ -133,8 +133,8 @@ def _read_reports(backend: Backend, timeout_s: float) -> Steps[tuple[dict[str, _
     # Read the past last, because a report is added to it before being deleted.
     past = yield backend.read_record(reports.PAST, timeout_s)
     now = yield from reports.backend_time(backend, timeout_s)
-    by_name: dict[str, list[tuple[Entry, Heading]]] = defaultdict(list)
-    for report in filter(None, [*found, past and Report.of(reports.PAST, past)]):
+    by_name: dict[str, list[tuple[ElectionEntry, Heading]]] = defaultdict(list)
+    for report in filter(None, [*found, past and ElectionReport.of(reports.PAST, past)]):
         for entry in report.entries(now):
             by_name[entry.name].append((entry, report.heading))
     elections = {}
@@ -186,7 +186,7 @@ def _status(election: _Election, leases: Sequence[LeaseInfo], now: float) -> Ele
     )
 
 
-def _state(entry: Entry, is_held: bool) -> ElectionState:
+def _state(entry: ElectionEntry, is_held: bool) -> ElectionState:
     if is_held:
         return "led"
     if entry.kind == "elector":
@@ -332,7 +332,7 @@ def _forget(backend: Backend, timeout_s: float, name: str) -> Steps[None]:
         )
 
     def changed(past: Record | None) -> bytes:
-        work = with_past(past, [Entry(name, entry.kind, at=entry.at, forgotten=entry.at)], now)
+        work = with_past(past, [ElectionEntry(name, entry.kind, at=entry.at, forgotten=entry.at)], now)
         try:
             while True:
                 next(work)
