@@ -25,6 +25,7 @@ from tenure.electors.callables import check_async
 from tenure.electors.campaign import Campaign, Preference
 from tenure.electors.cancellation import LossFuture, hide_task, release_and_wait, until_done
 from tenure.electors.options import ElectionOptions
+from tenure.electors.presence import Participation
 from tenure.electors.run import ElectorRun
 from tenure.electors.tasks import AsyncState
 from tenure.observe.listeners import ElectionListener
@@ -305,9 +306,12 @@ class AsyncLeaderLatch(AsyncState):
 
     async def _compete(self, full_name: str, campaign: Campaign, closed: asyncio.Future[None]) -> None:
         pause_s = PAUSE_S
+        observer = self._observer or Participation(
+            self._aio, full_name, "latch", self.options, self._preference.strategy, self._step_down
+        )
         try:
             while not self._closing:
-                run: ElectorRun[None] = ElectorRun(full_name, self._listeners)
+                run: ElectorRun[None] = ElectorRun(full_name, self._listeners, observer)
                 try:
                     lease = await self._wait_for_lease(campaign, closed)
                 except UsageError as error:
@@ -335,6 +339,8 @@ class AsyncLeaderLatch(AsyncState):
             log.exception("latch.failed name=%s", full_name)
         finally:
             campaign.withdraw()
+            if observer is not self._observer:
+                observer.leave()
             self._end()
 
     async def _wait_for_lease(self, campaign: Campaign, closed: asyncio.Future[None]) -> AsyncLease | None:

@@ -16,7 +16,7 @@ from tenure.core.runtime.env import boot_clock
 from tenure.core.values import LeaderGroupState, LeaderState
 from tenure.electors.observers import Listeners
 from tenure.electors.options import ElectionOptions, acquire_arguments
-from tenure.electors.presence import ElectorUses
+from tenure.electors.presence import ElectorUses, RunObserver
 from tenure.electors.run import ElectorRun
 from tenure.observe.listeners import ElectionListener, checked
 
@@ -32,8 +32,8 @@ class ElectorBase:
     """
 
     tenant: str | None = None
-    # False for the latches of a supervisor, which is published as one election.
-    _is_published = True
+    # A latch publishes itself, unless its owner sets this, as a supervisor and a ``leader`` decorator do.
+    _observer: RunObserver | None = None
     # Whether this kind of elector can cancel a running action.
     _cancellable: ClassVar[bool] = False
     _default_options: ClassVar[ElectionOptions] = ElectionOptions()

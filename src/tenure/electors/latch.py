@@ -142,6 +142,7 @@ class LeaderLatch(BlockingState):
         )
         # These were already validated by this latch's constructor.
         inner._listeners, inner._preference = self._listeners, self._preference
+        inner._observer = self._observer
         if self.tenant is not None:
             inner = inner.for_tenant(self.tenant)
         runner = background()

@@ -9,9 +9,11 @@ before then adds to the past directly. So reports cannot pile up, however briefl
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import weakref
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator
+from functools import partial
 from itertools import chain
 from typing import Any, Final, TypeVar
 
@@ -26,7 +28,7 @@ from tenure.core.values import Outcome
 from tenure.electors import reports
 from tenure.electors.context import AnyLease
 from tenure.electors.options import ElectionOptions
-from tenure.electors.reports import ElectionEntry, ElectionReport, Failures, Heading, Kind, Term, TermEnd
+from tenure.electors.reports import ElectionEntry, Failures, Heading, Kind, Term, TermEnd
 
 log = logs.Logger(__name__)
 
@@ -327,7 +329,7 @@ class Presence:
             with contextlib.suppress(VersionConflictError):
                 past = yield backend.read_record(reports.PAST, timeout_s)
                 entries = chain.from_iterable(each.entries(now) for each in moved)
-                if value := (yield from with_past(past, entries, now)):
+                if value := (yield from reports.with_past(past, entries, now)):
                     yield backend.write_record(Write(reports.PAST, value, None, past.version if past else 0), timeout_s)
                     for each in moved:
                         yield backend.write_record(Write(each.key, None, None, each.version, purge=True), timeout_s)
@@ -362,7 +364,7 @@ class Presence:
                 past = yield backend.read_record(reports.PAST, left_s())
                 now = yield from self._read_clock(backend, left_s())
                 with contextlib.suppress(VersionConflictError):
-                    if added := (yield from with_past(past, (yield from self._entries()), now)):
+                    if added := (yield from reports.with_past(past, (yield from self._entries()), now)):
                         version = past.version if past else 0
                         yield backend.write_record(Write(reports.PAST, added, None, version), left_s())
                     return
@@ -402,20 +404,6 @@ def _grants_leases(backend: Backend) -> Work[bool]:
     return bool((yield backend.ready(backend.timeout_s)))
 
 
-def with_past(past: Any, entries: Iterable[ElectionEntry], now: float) -> Generator[None, Any, bytes | None]:
-    """Return the record of the past with ``entries`` added, or None if this release cannot read that record."""
-    report = None if past is None else ElectionReport.of(reports.PAST, past)
-    if past is not None and report is None:
-        return None
-    by_name: dict[str, ElectionEntry] = {}
-    for number, entry in enumerate(chain(report.entries(now) if report else (), entries), 1):
-        by_name[entry.name] = reports.merged((by_name[entry.name], entry)) if entry.name in by_name else entry
-        if not number % reports.ENTRIES_PER_TURN:
-            yield None
-    heading = Heading(reports.FORMAT, round(now, 3), ended=True)
-    return (yield from reports.encoded(heading, reports.worth_keeping(by_name.values())))
-
-
 _presences: Final[weakref.WeakKeyDictionary[Backend, Presence]] = weakref.WeakKeyDictionary()
 
 
@@ -450,6 +438,9 @@ class RunObserver:
     def blocked(self, error: BaseException) -> None:
         """Called when asking for the lease raises."""
 
+    def leave(self) -> None:
+        """Called when a latch stops competing."""
+
 
 UNPUBLISHED: Final = RunObserver()
 
@@ -470,7 +461,7 @@ class ElectorUses(RunObserver):
         presence.use(
             ElectionEntry(
                 name, "elector", lease.node_id, presence.loop.clock(), 0, 0.0, 0.0, 0.0, self._max_leaders, 0.0,
-                self._strategy, getattr(lease._state, "choice", ""), (), before and before.failures,
+                self._strategy, lease._state.choice, (), before and before.failures,
                 before.worked if before else 0.0,
             )
         )  # fmt: skip
@@ -497,8 +488,8 @@ class Participation(RunObserver):
 
     Args:
         kind: an ``"elector"`` is never reported as a problem.
-        on_step_down: called on the I/O thread with the lease's token and the seconds to stand aside, at most once for
-            each lease. It must not block.
+        on_step_down: called on the current event loop, at most once for each lease, with its token and the seconds to
+            stand aside.
     """
 
     def __init__(
@@ -510,7 +501,7 @@ class Participation(RunObserver):
         strategy: object = None,
         on_step_down: Callable[[int, float], object] | None = None,
     ) -> None:
-        self._on_step_down = on_step_down
+        self._on_step_down = on_step_down and partial(asyncio.get_running_loop().call_soon_threadsafe, on_step_down)
         self._orderly = True
         self._failing_keys: set[str] = set()
         self._presence: Presence | None = None
@@ -536,9 +527,9 @@ class Participation(RunObserver):
         if (presence := self._presence) is None:
             return
         token, on_step_down, self._orderly = lease.token, self._on_step_down, True
-        self._change(_Seat.begin_term, token, lease.slot, lease.node_id, getattr(lease._state, "choice", ""))
+        self._change(_Seat.begin_term, token, lease.slot, lease.node_id, lease._state.choice)
         if on_step_down is not None:
-            presence.post(presence.watch, lease.name, token, lambda aside_s: on_step_down(token, aside_s))
+            presence.post(presence.watch, lease.name, token, partial(on_step_down, token))
 
     def ended(self, lease: AnyLease, outcome: Outcome, error: BaseException | None = None) -> None:
         if (presence := self._presence) is None:
@@ -567,7 +558,7 @@ class Participation(RunObserver):
             self._failing_keys.discard(key)
             self._change(_Seat.clear_key, key)
 
-    def leave(self) -> None:
-        """Stop taking part. This counts as orderly, unless the last period of leadership ended with a failure."""
-        self._change(_Seat.leave, self._orderly)
+    def leave(self, *, orderly: bool = False) -> None:
+        """Stop taking part. If the last period of leadership failed, this counts as dying, unless it is ``orderly``."""
+        self._change(_Seat.leave, orderly or self._orderly)
         self._presence = None

@@ -19,7 +19,8 @@ import re
 import zlib
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator, Sequence
-from typing import Any, Final, Literal, NamedTuple
+from itertools import chain
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 from tenure.core.backend import Backend, Steps
 from tenure.core.codec import MALFORMED, Codec
@@ -51,6 +52,7 @@ ENTRIES_PER_TURN: Final = 50
 _HEADING_MAX_BYTES: Final = 256
 _BODY_MAX_BYTES: Final = 1 << 24
 
+T = TypeVar("T")
 Kind = Literal["latch", "supervisor", "elector"]
 TermEnd = Literal["", "planned", "lost", "failed"]
 
@@ -198,6 +200,15 @@ def encoded(heading: Heading, entries: Sequence[ElectionEntry]) -> Generator[Non
             entries, shortened = [*entries[:DETAILED_ENTRIES], *map(_brief, entries[DETAILED_ENTRIES:])], True
 
 
+def without_pauses(work: Generator[None, Any, T]) -> T:
+    try:
+        while True:
+            next(work)
+    except StopIteration as end:
+        value: T = end.value
+        return value
+
+
 def _brief(entry: ElectionEntry) -> ElectionEntry:
     if (failures := entry.failures) is not None:
         failures = failures._replace(message=failures.message[:BRIEF_MESSAGE_CHARACTERS], times=failures.times[-1:])
@@ -298,6 +309,20 @@ def _varied(entries: list[ElectionEntry], limit: int) -> list[ElectionEntry]:
         return seen[family]
 
     return sorted(entries, key=turn)[:limit]
+
+
+def with_past(past: Record | None, entries: Iterable[ElectionEntry], now: float) -> Generator[None, Any, bytes | None]:
+    """Return the record of the past with ``entries`` added, or None if this release cannot read that record."""
+    report = None if past is None else ElectionReport.of(PAST, past)
+    if past is not None and report is None:
+        return None
+    by_name: dict[str, ElectionEntry] = {}
+    for number, entry in enumerate(chain(report.entries(now) if report else (), entries), 1):
+        by_name[entry.name] = merged((by_name[entry.name], entry)) if entry.name in by_name else entry
+        if not number % ENTRIES_PER_TURN:
+            yield None
+    heading = Heading(FORMAT, round(now, 3), ended=True)
+    return (yield from encoded(heading, worth_keeping(by_name.values())))
 
 
 def step_downs_in(record: Record | None) -> list[StepDown]:

@@ -21,7 +21,6 @@ from tenure.core.runtime.steps import settled
 from tenure.core.values import LeaderInfo, LeaseInfo, Record
 from tenure.electors import reports
 from tenure.electors.base import AnyCoordinator
-from tenure.electors.presence import with_past
 from tenure.electors.reports import ElectionEntry, ElectionReport, Heading, Kind, StepDown, Term
 
 # The leases of all elections are read with at most this many listings, each of a common prefix of their names.
@@ -332,12 +331,8 @@ def _forget(backend: Backend, timeout_s: float, name: str) -> Steps[None]:
         )
 
     def changed(past: Record | None) -> bytes:
-        work = with_past(past, [ElectionEntry(name, entry.kind, at=entry.at, forgotten=entry.at)], now)
-        try:
-            while True:
-                next(work)
-        except StopIteration as end:
-            value: bytes | None = end.value
+        mark = ElectionEntry(name, entry.kind, at=entry.at, forgotten=entry.at)
+        value = reports.without_pauses(reports.with_past(past, [mark], now))
         if value is None:
             raise UsageError("the list of elections was written by a later release of tenure", "upgrade this process")
         return value

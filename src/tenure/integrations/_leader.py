@@ -22,6 +22,7 @@ from tenure.electors.callables import check_returned
 from tenure.electors.campaign import Preference
 from tenure.electors.cancellation import until_done
 from tenure.electors.options import ElectionOptions
+from tenure.electors.presence import Participation
 
 log = logs.Logger(__name__)
 
@@ -46,11 +47,24 @@ class Leader:
 
     async def lead(self, coordinator: AsyncCoordinator) -> None:
         """Take part in the election until this task is cancelled or the coordinator is closed."""
+        # This process remains a participant during the pause between two latches.
+        strategy = self._preference.strategy
+        participation = Participation(coordinator, self._name, "latch", self._options, strategy, self._step_down)
+        try:
+            await self._lead(coordinator, participation)
+        finally:
+            participation.leave(orderly=True)
+
+    def _step_down(self, token: int, aside_s: float) -> None:
+        if self._latch is not None:
+            self._latch._step_down(token, aside_s)
+
+    async def _lead(self, coordinator: AsyncCoordinator, participation: Participation) -> None:
         pause_s, clock = PAUSE_S, asyncio.get_running_loop().time
         while True:
             began = clock()
             self._latch = AsyncLeaderLatch(coordinator, self._options)
-            self._latch._preference = self._preference
+            self._latch._preference, self._latch._observer = self._preference, participation
             running = asyncio.create_task(self._latch.run(self._name, self._run_and_keep_leading))
             cancellation = await until_done(running)
             if cancellation is not None:

@@ -28,7 +28,7 @@ from tenure.electors.base import AnyCoordinator
 from tenure.electors.callables import check_async, check_sync
 from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions, require_one_leader
-from tenure.electors.presence import Participation
+from tenure.electors.presence import UNPUBLISHED, Participation
 
 log = logs.Logger(__name__)
 
@@ -289,7 +289,7 @@ class AsyncSupervisor(_SupervisorBase[Callable[[str], Awaitable[object]]]):
 
     def _begin(self, key: str) -> _Worker:
         latch = AsyncLeaderLatch(self._coordinator, self._options)
-        latch._is_published = False
+        latch._observer = UNPUBLISHED
         serving = self._serve(lambda name: latch.run(name, self._repeat, latch, key, asyncio.sleep), key)
         return asyncio.create_task(serving, name=f"tenure {self._name}/{key}")
 
@@ -385,7 +385,7 @@ class _Thread(DaemonThread):
         self._key = key
         self._stopped = threading.Event()
         self._latch = LeaderLatch(supervisor._coordinator, supervisor._options)
-        self._latch._is_published = False
+        self._latch._observer = UNPUBLISHED
 
     def cancel(self) -> None:
         self._stopped.set()

@@ -21,6 +21,7 @@ from tenure.electors.base import AnyCoordinator, ElectorBase
 from tenure.electors.blocking import LeaderElector
 from tenure.electors.campaign import Preference
 from tenure.electors.options import ElectionOptions
+from tenure.electors.presence import ElectorUses
 from tenure.electors.run import ElectorRun
 from tenure.electors.tasks import AsyncLeaderElector
 from tenure.observe.listeners import ElectionListener
@@ -117,6 +118,7 @@ class CandidateMixin(ElectorBase):
         arguments.lease_ms(ttl, "ttl")
         self.claim_ms = arguments.duration_ms(claim_timeout, "claim_timeout", 0, LEASE_MAX_MS)
         self._strategy = strategy
+        self._uses = ElectorUses(self.options.max_leaders, strategy)
         self._ttl = ttl
         self._claim_timeout = claim_timeout
         wait_s = arguments.duration_ms(self.options.wait_time, "wait_time", 0, arguments.WAIT_MAX_MS) / 1000

@@ -1,0 +1,128 @@
+"""Tests of ``tenure elections`` and ``tenure step-down``, and of elections whose participants are real processes."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+import tenure
+from tenure.strategic import RankedStrategy
+from tenure.testing import NodeGroup, eventually
+from tests.cli.support_cli import environ, is_one_line
+from tests.cli.support_cli import tenure as command
+from tests.electors.support_presence import WITHIN_S, elections
+
+LATCH = """
+import sys, time, tenure
+from tenure.electors import presence
+presence.LAST_WRITE_S = 10
+tenure.LeaderLatch(tenure.connect(sys.argv[1])).run(sys.argv[2], lambda: {work})
+"""
+
+
+def test_elections_are_listed_and_a_leader_steps_down(tenure_group: NodeGroup, tmp_path: Path) -> None:
+    def run(*arguments: str) -> subprocess.CompletedProcess[str]:
+        return command([*arguments, "--connect", tenure_group.endpoints], tmp_path, timeout_s=90)
+
+    with tenure.connect(tenure_group.endpoints) as coordinator:
+        first, second = (
+            tenure.LeaderLatch(coordinator, tenure.ElectionOptions(node_id=node), strategy=RankedStrategy(), rank=rank)
+            for rank, node in enumerate(("web-1", "web-2"))
+        )
+        with first, second:
+            first.start("listed")
+            assert first.wait(WITHIN_S)
+            second.start("listed")
+            eventually(lambda: [each for each in elections(coordinator).values() if "web-2" in each.standbys], WITHIN_S)
+            rows = [line.split() for line in run("elections").stdout.splitlines()]
+            assert ["listed", "latch", "led", "web-1", "web-2", "-"] in rows
+            assert f"reason          {elections(coordinator)['listed'].choice}\n" in run("elections", "list").stdout
+            assert "web-1 stepped down; web-2 now leads listed" in run("step-down", "listed", "--for", "600").stdout
+            assert not first.is_leader
+        eventually(lambda: elections(coordinator)["listed"].state == "stopped", WITHIN_S)
+    refused = run("step-down", "listed")
+    assert (refused.returncode, is_one_line(refused.stderr)) == (1, True)
+    assert json.loads(run("elections", "--forget", "listed", "--json").stdout) == {"forgotten": "listed"}
+    assert json.loads(run("elections", "listed", "--json").stdout) == {"elections": []}
+
+
+def test_step_down_fails_if_the_work_does_not_stop_in_time(tenure_group: NodeGroup, tmp_path: Path) -> None:
+    stopped = threading.Event()
+    with (
+        tenure.connect(tenure_group.endpoints) as coordinator,
+        tenure.LeaderLatch(coordinator, on_lost=lambda _: stopped.wait(WITHIN_S)) as leader,
+        tenure.LeaderLatch(coordinator) as standby,
+    ):
+        leader.start("slow")
+        assert leader.wait(WITHIN_S)
+        standby.start("slow")
+        eventually(lambda: "slow" in (found := elections(coordinator)) and found["slow"].standbys, WITHIN_S)
+        done = command(["step-down", "slow", "--wait", "1", "--connect", tenure_group.endpoints], tmp_path)
+        stopped.set()
+    assert done.returncode == 1
+    assert "still holds 'slow' after 1 s" in done.stderr
+
+
+def test_failures_that_end_their_processes_are_visible(tmp_path: Path) -> None:
+    url = f"sqlite:///{tmp_path}/leases.db"
+    for _ in range(3):
+        program = [sys.executable, "-c", LATCH.format(work="{}['url']"), url, "poller"]
+        assert subprocess.run(program, env=environ(), capture_output=True, check=False).returncode == 1
+    assert "(3 in a row) KeyError: 'url'" in command(["elections", "--connect", url], tmp_path).stdout
+    with tenure.connect(url) as coordinator:
+        assert [each.id for each in coordinator.problems()] == ["election/poller:failing"]
+
+
+def test_a_forked_child_is_a_participant_of_its_own(tmp_path: Path) -> None:
+    program = """
+import os, sys, tenure
+from tenure.electors import presence
+presence.LAST_WRITE_S = 10
+coordinator = tenure.connect(sys.argv[1])
+latch = tenure.LeaderLatch(coordinator)
+latch.start("parent")
+latch.wait()
+if not os.fork():
+    tenure.LeaderLatch(coordinator).run("child", int)
+    sys.exit()
+os.wait()
+print(flush=True)
+sys.stdin.read()
+"""
+    url = f"sqlite:///{tmp_path}/leases.db"
+    arguments = [sys.executable, "-c", program, url]
+    with subprocess.Popen(arguments, env=environ(), stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
+        assert parent.stdout is not None
+        parent.stdout.readline()
+        with tenure.connect(url) as coordinator:
+            expected = {"parent": "led", "child": "stopped"}
+            eventually(
+                lambda: {name: each.state for name, each in elections(coordinator).items()} == expected, WITHIN_S
+            )
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(300)
+def test_killed_processes_are_reported_in_real_time(tenure_group: NodeGroup) -> None:
+    def start(name: str, work: str) -> subprocess.Popen[bytes]:
+        program = [sys.executable, "-c", LATCH.format(work=work), tenure_group.endpoints, name]
+        return subprocess.Popen(program, env=environ())
+
+    def kinds(name: str) -> list[str]:
+        return [each.kind for each in coordinator.problems() if each.subject == name]
+
+    with tenure.connect(tenure_group.endpoints) as coordinator:
+        for _ in range(5):
+            start("crashing", "time.sleep(0.5) or __import__('os').kill(__import__('os').getpid(), 9)").wait(60)
+        assert kinds("crashing") == ["flapping"]
+        eventually(lambda: kinds("crashing") == ["dead"], 60)
+        with start("crashing", "time.sleep(600)") as steady:
+            try:
+                eventually(lambda: not kinds("crashing"), 60)
+            finally:
+                steady.kill()

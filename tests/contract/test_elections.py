@@ -1,0 +1,37 @@
+"""An election is published, and its leader can be asked to step down, on every backend."""
+
+from __future__ import annotations
+
+import pytest
+
+import tenure
+from tenure.core.runtime.steps import without_loop
+from tenure.electors import presence
+from tenure.electors.status import forget_election, read_elections, request_step_down
+from tenure.testing import eventually
+from tests.contract.conftest import CoordinatorPair
+
+
+def test_a_latch_is_listed_steps_down_and_is_forgotten(
+    pair: CoordinatorPair, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(presence, "STEP_DOWN_POLL_S", 0.05)
+    monkeypatch.setattr(presence, "WRITE_GAP_S", 0.05)
+
+    def shown() -> list[object]:
+        found = without_loop(read_elections(pair.other, name))
+        return [(each.state, [leader.node_id for leader in each.leaders], each.standbys) for each in found]
+
+    with (
+        tenure.LeaderLatch(pair.one, tenure.ElectionOptions(node_id="a")) as first,
+        tenure.LeaderLatch(pair.other, tenure.ElectionOptions(node_id="b")) as second,
+    ):
+        first.start(name)
+        assert first.wait(30)
+        second.start(name)
+        eventually(lambda: shown() == [("led", ["a"], ("b",))], 30)
+        assert without_loop(request_step_down(pair.other, name)).node_id == "a"
+        eventually(lambda: shown() == [("led", ["b"], ("a",))], 30)
+    eventually(lambda: shown() == [("stopped", [], ())], 30)
+    without_loop(forget_election(pair.one, name))
+    assert shown() == []

@@ -1,0 +1,317 @@
+"""Tests of what a process publishes about its elections, what that costs, and how an operator acts on it."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import gc
+import os
+import random
+import threading
+from collections import Counter
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.core.errors import Unavailable, UsageError
+from tenure.core.limits import ELECTION_RECORDS, RECORD_VALUE_MAX_BYTES
+from tenure.core.runtime.steps import without_loop
+from tenure.core.values import Outcome
+from tenure.electors import presence, reports
+from tenure.electors.status import ElectionRefused, forget_election, read_elections, request_step_down
+from tenure.strategic import RankedStrategy
+from tenure.testing import FakeCoordinator, eventually
+from tests.electors.support_presence import WITHIN_S, Fleet, elections
+from tests.electors.support_presence import fleet as fleet
+
+CALLS = ("acquire", "release", "state", "leases", "read_record", "write_record", "records", "status", "ready")
+
+
+def count_calls(coordinator: tenure.Coordinator) -> Counter[str]:
+    backend, counts = coordinator._backend, Counter[str]()
+
+    def counted(name: str, call: Any, *args: Any) -> Any:
+        counts[name] += 1
+        return call(*args)
+
+    for name in CALLS:
+        setattr(backend, name, functools.partial(counted, name, getattr(backend, name)))
+    return counts
+
+
+def stored(coordinator: tenure.Coordinator) -> list[int]:
+    return [len(record.value) for _, record in coordinator.records.list(ELECTION_RECORDS)]
+
+
+@pytest.mark.quick
+def test_a_latch_is_listed_with_its_leader_its_standbys_and_the_reason(fleet: Fleet) -> None:
+    for rank, node_id in enumerate("abc"):
+        fleet.latch(node_id, strategy=RankedStrategy(), rank=rank)
+        lease = fleet.leader().lease
+    fleet.advance(2)
+    found = elections(fleet.observer)["consumer"]
+    assert lease is not None
+    assert lease._state.choice
+    assert (found.kind, found.state, found.standbys, found.last_error) == ("latch", "led", ("b", "c"), None)
+    assert [(each.node_id, each.token) for each in found.leaders] == [("a", lease.token)]
+    assert (found.strategy, found.choice) == ("RankedStrategy", lease._state.choice)
+
+
+@pytest.mark.quick
+def test_run_if_leader_makes_two_requests_and_its_names_are_published_at_a_limited_rate(fleet: Fleet) -> None:
+    process = fleet.process("web")
+    elector, counts = tenure.LeaderElector(process), count_calls(process)
+    for number in range(100):
+        elector.run_if_leader(f"order-{number}", int)
+    with pytest.raises(ValueError, match="'x'"):
+        elector.run_if_leader("report", int, "x")
+    fleet.advance(presence.ELECTOR_DELAY_S - 1)
+    assert counts == {"acquire": 101, "release": 101}
+    fleet.advance(3600)
+    assert counts == {"acquire": 101, "release": 101, "records": 1, "write_record": 1}
+    found = elections(fleet.observer)["report"]
+    assert (found.kind, found.state) == ("elector", "idle")
+    assert found.last_error is not None
+    assert found.last_error.message.startswith("ValueError: invalid literal")
+
+
+@pytest.mark.parametrize("names", [1000, pytest.param(100_000, marks=pytest.mark.campaign)])
+def test_many_names_leave_a_bounded_amount_of_data_and_keep_a_rare_name(fleet: Fleet, names: int) -> None:
+    process = fleet.process("web")
+    elector = tenure.LeaderElector(process)
+    elector.run_if_leader("nightly-report", int)
+    for number in range(names):
+        elector.run_if_leader(f"order-{number}", int)
+        if number % 1000 == 0:
+            fleet.advance(presence.ELECTOR_DELAY_S)
+    assert len(presence._presence_of(process._backend).uses) <= 2 * reports.ELECTOR_NAMES_KEPT
+    fleet.close(process)
+    found = elections(fleet.observer)
+    assert len(found) == reports.ELECTOR_NAMES_KEPT
+    assert "nightly-report" in found
+    assert sum(stored(fleet.observer)) < 4096
+
+
+@pytest.mark.parametrize("processes", [60, pytest.param(3000, marks=pytest.mark.campaign)])
+def test_short_lived_processes_leave_a_bounded_amount_of_data_and_the_lasting_rows(
+    fleet: Fleet, processes: int
+) -> None:
+    fleet.stop(fleet.latch("first", "retired"))
+    for number in range(processes):
+        if number % 3:
+            (fleet.stop if number % 3 == 1 else fleet.kill)(fleet.latch(f"web-{number}"))
+        else:
+            cron = fleet.process(f"cron-{number}")
+            tenure.LeaderElector(cron).run_if_leader("report", int)
+            fleet.close(cron)
+        fleet.advance(4)
+        assert len(sizes := stored(fleet.observer)) <= 6
+        assert sum(sizes) < 4096
+    found = elections(fleet.observer)
+    assert sorted(found) == ["consumer", "report", "retired"]
+    assert found["retired"].state == "stopped"
+
+
+def test_a_thousand_latches_are_one_record_one_watcher_and_a_few_listings(fleet: Fleet) -> None:
+    async def main() -> None:
+        process = fleet.process("web")
+        latches = [tenure.aio.LeaderLatch(process) for _ in range(1000)]
+        for latch in latches:
+            await latch.start(os.urandom(16).hex())
+        for latch in latches:
+            await latch.wait()
+        fleet.advance(5)
+        counts = count_calls(process)
+        fleet.advance(60)
+        assert counts == {"write_record": 6, "read_record": 30}
+        counts = count_calls(fleet.observer)
+        found = await read_elections(fleet.observer.aio)
+        assert counts["records"] == counts["read_record"] == 1
+        assert counts.total() <= 12
+        assert Counter(each.state for each in found) == {"led": 1000}
+        await asyncio.gather(*(latch.close() for latch in latches))
+
+    asyncio.run(main())
+
+
+@pytest.mark.quick
+def test_a_report_that_is_too_large_loses_details_before_elections() -> None:
+    randomness = random.Random(1)
+
+    def stored_entries(count: int) -> list[reports.ElectionEntry]:
+        failures = [reports.Failures("web", randomness.randbytes(100).hex(), 1, 1.0, (1.0,)) for _ in range(count)]
+        entries = [reports.ElectionEntry(f"name-{n}", "latch", failures=each) for n, each in enumerate(failures)]
+        value = reports.without_pauses(reports.encoded(reports.Heading(reports.FORMAT, 1.0), entries))
+        assert len(value) <= RECORD_VALUE_MAX_BYTES
+        report = reports.ElectionReport.of(b"", tenure.types.Record(value, 1, None))
+        assert report is not None
+        return list(report.entries(1.0))
+
+    assert len(stored_entries(1000)) == 1000
+    assert 1000 < len(stored_entries(5000)) < 5000
+
+
+@pytest.mark.quick
+def test_an_entry_that_is_seen_twice_counts_once() -> None:
+    failures = reports.Failures("web", "KeyError", 9, 1.0, (6.0, 7.0, 8.0, 9.0))
+    entry = reports.ElectionEntry("a", "latch", at=9.0, failures=failures, terms=(reports.Term(1, 0, 1.0, 1.0),))
+    assert reports.merged([entry, entry]) == entry
+
+
+@pytest.mark.quick
+def test_the_records_are_out_of_sight(fleet: Fleet) -> None:
+    records = fleet.observer.records
+    with records.watch() as watch:
+        fleet.latch("web")
+        fleet.leader()
+        fleet.advance(20)
+        records.put("zebra", b"")
+        assert stored(fleet.observer)
+        assert next(watch)[0] == "zebra"
+    assert [key for key, _ in records.list()] == ["zebra"]
+    assert [each.name for each in fleet.observer.leases()] == ["consumer"]
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("value", [b"", b"[]\n", b'{"format":2,"at":1}\n', b'{"format":1,"at":1}\nnot compressed'])
+def test_unreadable_records_are_ignored(fleet: Fleet, value: bytes) -> None:
+    for key in (reports.PROCESSES + b"other", reports.PAST, reports.STEP_DOWNS):
+        fleet.observer.records.put(key.decode(), value)
+    fleet.latch("web")
+    fleet.leader()
+    assert fleet.seen_during(5) == []
+
+
+@pytest.mark.quick
+def test_full_storage_affects_neither_the_latch_nor_closing(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    process, refused = fleet.process("web"), list[object]()
+
+    def refuse(write: object, timeout_s: float) -> None:
+        refused.append(write)
+        raise Unavailable("the records are full")
+
+    with tenure.LeaderLatch(process) as latch:
+        with monkeypatch.context() as patch:
+            patch.setattr(process._backend, "write_record", refuse)
+            latch.start("consumer")
+            assert latch.wait(WITHIN_S)
+            fleet.advance(20)
+            assert latch.is_leader
+            assert 0 < len(refused) <= 1 + 20 / presence.RETRY_S
+        fleet.advance(presence.RETRY_S)
+        assert list(elections(fleet.observer)) == ["consumer"]
+
+
+@pytest.mark.quick
+def test_an_outage_delays_closing_no_longer_than_the_last_write_may_take(fleet: Fleet) -> None:
+    process = fleet.process("web")
+    tenure.LeaderElector(process).run_if_leader("report", int)
+    fleet.observer._io.run(fleet._connectors[process].block())
+    fleet.advance(presence.ELECTOR_DELAY_S + 1)
+    process._close_soon(5)
+    fleet.advance(presence.LAST_WRITE_S + 0.05)
+    assert process._backend.loop.stopped
+
+
+@pytest.mark.quick
+def test_publishing_starts_no_thread_and_does_not_keep_a_coordinator_open() -> None:
+    coordinator = tenure.local()
+    loop, threads = coordinator._backend.loop, set(threading.enumerate())
+    tenure.LeaderElector(coordinator).run_if_leader("report", int)
+    assert set(threading.enumerate()) <= threads
+    del coordinator
+    eventually(lambda: gc.collect() >= 0 and loop.stopped, WITHIN_S)
+
+
+@pytest.mark.quick
+def test_liveness_is_judged_by_the_clock_of_the_backend(monkeypatch: pytest.MonkeyPatch) -> None:
+    with tenure.connect("memory://skewed") as reader, tenure.connect("memory://skewed") as behind:
+        loop = behind._backend.loop
+        monkeypatch.setattr(loop, "wall", lambda wall=loop.wall: wall() - 3600)
+        with tenure.LeaderLatch(behind) as leader, tenure.LeaderLatch(behind) as standby:
+            leader.start("consumer")
+            standby.start("consumer")
+            eventually(lambda: [len(each.standbys) for each in elections(reader).values() if each.leaders] == [1], 30)
+
+
+@pytest.mark.quick
+def test_only_an_election_without_participants_can_be_forgotten_and_it_returns_when_used(fleet: Fleet) -> None:
+    latch = fleet.latch("web")
+    with pytest.raises(ElectionRefused, match="still has participants, such as web"):
+        without_loop(forget_election(fleet.observer, "consumer"))
+    latch.close()
+    fleet.advance(2)
+    assert elections(fleet.observer)["consumer"].state == "stopped"
+    without_loop(forget_election(fleet.observer, "consumer"))
+    fleet.close(latch._coordinator)
+    fleet.latch("other", "other")
+    assert list(elections(fleet.observer)) == ["other"]
+    with pytest.raises(ElectionRefused, match="no election named"):
+        without_loop(forget_election(fleet.observer, "consumer"))
+    fleet.stop(fleet.latch("again"))
+    assert elections(fleet.observer)["consumer"].state == "stopped"
+
+
+@pytest.mark.quick
+def test_a_leader_keeps_its_lease_until_it_has_stopped_and_the_request_spares_later_leaders(fleet: Fleet) -> None:
+    stopping, stopped = threading.Event(), threading.Event()
+    first = fleet.latch("a", on_lost=lambda _: (stopping.set(), stopped.wait(WITHIN_S)))
+    fleet.leader()
+    second = fleet.latch("b")
+    old = without_loop(request_step_down(fleet.observer, "consumer"))
+    fleet.until(stopping.is_set)
+    fleet.advance(60)
+    assert [each.token for each in fleet.observer.leases()] == [old.token]
+    stopped.set()
+    assert second.wait(WITHIN_S)
+    fleet.stop(second)
+    assert first.wait(WITHIN_S)
+    counts, lease = count_calls(first._coordinator), first.lease  # type: ignore[arg-type]
+    fleet.until(lambda: counts["read_record"] > 5)
+    assert first.lease is lease
+
+
+@pytest.mark.quick
+def test_a_step_down_that_cannot_work_is_refused(fleet: Fleet) -> None:
+    def request(name: str, **choice: Any) -> str:
+        return without_loop(request_step_down(fleet.observer, name, **choice)).node_id
+
+    with pytest.raises(ElectionRefused, match="nobody leads"):
+        request("consumer")
+    with fleet.observer.acquire("plain"), pytest.raises(ElectionRefused, match="not with a running latch"):  # type: ignore[union-attr]
+        request("plain")
+    options = tenure.ElectionOptions(max_leaders=2)
+    for node_id in "ab":
+        assert fleet.latch(node_id, "consumer", options).wait(WITHIN_S)
+    fleet.advance(2)
+    with pytest.raises(ElectionRefused, match="no standby"):
+        request("consumer", slot=0)
+    fleet.latch("c", "consumer", options)
+    with pytest.raises(UsageError, match=r"has 2 leaders.*a in slot 0, b in slot 1"):
+        request("consumer")
+    with pytest.raises(UsageError, match="no such leader"):
+        request("consumer", node_id="c")
+    assert (request("consumer", slot=1), request("consumer", node_id="a")) == ("b", "a")
+
+
+@pytest.mark.quick
+def test_a_holder_without_a_latch_can_be_asked_to_step_down(tenure_fake: FakeCoordinator) -> None:
+    async def main() -> None:
+        asked: asyncio.Future[tuple[int, float]] = asyncio.get_running_loop().create_future()
+        options = tenure.ElectionOptions()
+        holder = presence.Participation(
+            tenure_fake, "a", "elector", options, None, lambda *args: asked.set_result(args)
+        )
+        presence.Participation(tenure_fake, "a", "elector", tenure.ElectionOptions(node_id="standby"))
+        lease = await tenure_fake.aio.acquire("a")
+        assert lease is not None
+        holder.elected(lease)
+        tenure_fake.clock.advance(2)
+        await request_step_down(tenure_fake.aio, "a", aside_s=7)
+        tenure_fake.clock.advance(presence.STEP_DOWN_POLL_S)
+        assert await asked == (lease.token, 7)
+        holder.ended(lease, Outcome.COMPLETED)
+        await lease.release()
+
+    asyncio.run(main())

@@ -1,0 +1,232 @@
+"""Provokes each problem of an election with real latches and the real thresholds, on a manual clock."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.core.runtime.steps import without_loop
+from tenure.electors import presence, reports
+from tenure.electors.campaign import Preference
+from tenure.electors.status import forget_election, request_step_down
+from tenure.health import elections as rules
+from tenure.integrations import _leader
+from tenure.strategic import FifoStrategy
+from tenure.testing import eventually
+from tests.electors.support_presence import WITHIN_S, Fleet, elections
+from tests.electors.support_presence import fleet as fleet
+from tests.stores.support_memory import lose_writes as lose_writes
+from tests.stores.support_memory import url as url
+
+
+def fail(*_: object) -> None:
+    raise KeyError("url")
+
+
+def fail_in_a_new_process(fleet: Fleet, node_id: str, options: tenure.ElectionOptions | None = None) -> None:
+    process = fleet.process(node_id)
+    with pytest.raises(KeyError):
+        tenure.LeaderLatch(process, options).run("consumer", fail)
+    fleet.close(process)
+
+
+@pytest.mark.quick
+def test_a_function_that_ends_its_process_on_every_start_is_reported_until_it_works(fleet: Fleet) -> None:
+    for number in range(20):
+        assert fleet.problems() == ["election/consumer:failing"] * (number >= 3)
+        fail_in_a_new_process(fleet, f"web-{number}")
+        fleet.advance(5)
+    (found,) = fleet.observer.problems()
+    assert found.message == "The leader's function has failed 20 times in a row, last on web-19: KeyError: 'url'"
+    fleet.latch("fixed")
+    assert fleet.seen_during(45) == ["election/consumer:failing"]
+    assert fleet.seen_during(60) == []
+    error = elections(fleet.observer)["consumer"].last_error
+    assert error is not None
+    assert error.over
+
+
+def test_failures_with_successes_between_them_are_not_in_a_row(fleet: Fleet) -> None:
+    process = fleet.process("web")
+    for _ in range(4):
+        with pytest.raises(KeyError):
+            tenure.LeaderLatch(process).run("consumer", fail)
+        fleet.advance(2)
+        assert fleet.problems() == []
+        tenure.LeaderLatch(process).run("consumer", lambda: None)
+        fleet.advance(2)
+
+
+def test_a_healthy_leader_does_not_hide_a_failing_one_in_another_slot(fleet: Fleet) -> None:
+    options = tenure.ElectionOptions(max_leaders=2, lease_time=10)
+    fleet.latch("healthy", "consumer", options)
+    for _ in range(3):
+        fleet.advance(40)
+        fail_in_a_new_process(fleet, "broken", options)
+    assert fleet.problems() == ["election/consumer:failing"]
+    fleet.advance(rules.FAILURES_COUNT_S + 1)
+    assert fleet.problems() == []
+
+
+def test_a_leader_decorator_stays_a_participant_between_its_failures(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        monkeypatch.setattr(_leader, "PAUSE_S", 0.001)
+        calls = 0
+
+        async def work() -> None:
+            nonlocal calls
+            calls += 1
+            fail()
+
+        sleep, pausing = asyncio.sleep, asyncio.Event()
+
+        async def pause(seconds: float) -> None:
+            if calls == 3:
+                pausing.set()
+                seconds = 3600
+            await sleep(seconds)
+
+        monkeypatch.setattr(asyncio, "sleep", lambda seconds: pause(seconds) if seconds else sleep(0))
+        leader = _leader.Leader("consumer", work, tenure.ElectionOptions(), Preference())
+        leading = asyncio.create_task(leader.lead(fleet.process("web").aio))
+        await pausing.wait()
+        assert await asyncio.to_thread(fleet.seen_during, 60) == ["election/consumer:failing"]
+        assert await asyncio.to_thread(fleet.participants, "consumer") == ["web"]
+        leading.cancel()
+        await asyncio.wait({leading})
+        assert await asyncio.to_thread(fleet.seen_during, 5) == []
+
+    asyncio.run(main())
+
+
+def test_a_supervisor_is_reported_while_one_of_its_keys_keeps_failing(fleet: Fleet) -> None:
+    fixed = threading.Event()
+
+    def work(key: str) -> None:
+        if key == "globex" and not fixed.is_set():
+            fail()
+
+    with tenure.recipes.Supervisor(fleet.process("web"), lambda: ["acme", "globex"], work, name="tenants", pause=0.01):
+        fleet.until(lambda: fleet.problems() == ["election/tenants:failing"])
+        assert "globex: KeyError" in fleet.observer.problems()[0].message
+        fleet.until(lambda: elections(fleet.observer)["tenants"].keys == ("acme", "globex"))
+        assert list(elections(fleet.observer)) == ["tenants"]
+        fixed.set()
+        fleet.until(lambda: not fleet.problems())
+    fleet.until(lambda: elections(fleet.observer)["tenants"].state == "stopped")
+
+
+@pytest.mark.parametrize("remedy", ["start", "forget"])
+def test_the_death_of_all_participants_is_one_problem(fleet: Fleet, remedy: str) -> None:
+    leader = fleet.latch("a")
+    fleet.advance(9)
+    standby = fleet.latch("b")
+    fleet.kill(standby)
+    fleet.kill(leader)
+    assert fleet.seen_during(35) == ["election/consumer:dead"]
+    fleet.advance(3600)
+    assert fleet.problems() == ["election/consumer:dead"]
+    if remedy == "start":
+        fleet.latch("c")
+    else:
+        without_loop(forget_election(fleet.observer, "consumer"))
+    assert fleet.seen_during(40) == []
+
+
+class Nobody(FifoStrategy):
+    refuses = True
+
+    def elect(self, candidates: Sequence[Any], *args: Any, **kwargs: Any) -> Any:
+        return super().elect([] if self.refuses else candidates, *args, **kwargs)
+
+
+@pytest.mark.quick
+def test_participants_without_a_leader_are_reported_until_one_leads(fleet: Fleet) -> None:
+    strategy = Nobody()
+    fleet.latch("a", strategy=strategy)
+    assert fleet.seen_during(14) == []
+    assert fleet.seen_during(15) == ["election/consumer:leaderless"]
+    assert fleet.observer.problems()[0].message.endswith("nobody leads. Check that Nobody elects one of them.")
+    strategy.refuses = False
+    fleet.latch("b", strategy=strategy)
+    fleet.leader()
+    assert fleet.problems() == []
+
+
+@pytest.mark.parametrize("cause", ["crashes", "revocations"])
+def test_a_leader_that_changes_often_is_reported_until_it_stays(fleet: Fleet, cause: str) -> None:
+    fleet.latch("web-0")
+    for number in range(1, 5):
+        assert fleet.seen_during(3) == []
+        leader = fleet.leader()
+        if cause == "crashes":
+            fleet.kill(leader)
+            fleet.advance(10)
+            fleet.latch(f"web-{number}")
+        else:
+            fleet.observer.revoke("consumer")
+            fleet.until(lambda: len(fleet.observer.lease_history("consumer")) > number, step_s=0.01)  # noqa: B023
+        fleet.leader()
+    fleet.until(lambda: fleet.problems() == ["election/consumer:flapping"], step_s=0.1)
+    fleet.advance(60)
+    assert fleet.problems() == []
+
+
+@pytest.mark.parametrize("how", ["stop", "kill"])
+def test_a_rollout_in_which_leadership_moves_every_time_is_no_problem(fleet: Fleet, how: str) -> None:
+    for number in range(12):
+        fleet.latch(f"old-{number}")
+    for number in range(12):
+        getattr(fleet, how)(fleet.leader())
+        fleet.latch(f"new-{number}")
+        fleet.leader()
+        assert fleet.seen_during(1) == []
+    assert fleet.seen_during(45) == []
+    assert sorted(fleet.participants("consumer")) == sorted(f"new-{number}" for number in range(12))
+
+
+def test_scaling_a_crash_with_takeover_and_stopping_are_no_problem(fleet: Fleet) -> None:
+    latches = [fleet.latch(f"web-{number}") for number in range(6)]
+    for latch in latches[3:]:
+        fleet.stop(latch)
+    fleet.kill(fleet.leader())
+    assert fleet.seen_during(8) == []
+    fleet.leader()
+    assert fleet.seen_during(45) == []
+    for latch in list(fleet.latches):
+        fleet.stop(latch)
+    assert fleet.seen_during(45) == []
+    assert elections(fleet.observer)["consumer"].state == "stopped"
+
+
+def test_stepping_down_often_is_no_problem(fleet: Fleet) -> None:
+    latches = [fleet.latch("a"), fleet.latch("b")]
+    for _ in range(6):
+        (standby,) = set(latches) - {fleet.leader()}
+        without_loop(request_step_down(fleet.observer, "consumer"))
+        fleet.until(lambda: standby.is_leader, step_s=0.2)  # noqa: B023
+        assert fleet.seen_during(2) == []
+
+
+def test_a_grace_period_is_no_problem_of_an_election(
+    url: str, lose_writes: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reports, "HEARTBEAT_S", 0.05)
+    monkeypatch.setattr(presence, "WRITE_GAP_S", 0.05)
+    monkeypatch.setattr(rules, "LEADERLESS_S", 0.1)
+    with tenure.connect(url) as coordinator, tenure.LeaderLatch(coordinator) as latch:
+        assert coordinator.ready()
+        lose_writes()
+        latch.start("consumer")
+        eventually(lambda: elections(coordinator), WITHIN_S)
+        first = elections(coordinator)["consumer"].last_active
+        eventually(lambda: (elections(coordinator)["consumer"].last_active - first).total_seconds() > 0.5, WITHIN_S)
+        assert elections(coordinator)["consumer"].state == "leaderless"
+        assert [each for each in coordinator.problems() if each.area == "election"] == []
