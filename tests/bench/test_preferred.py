@@ -1,0 +1,16 @@
+"""``bench.preferred``: five ranked processes share two slots while they are killed, frozen and brought back."""
+
+from __future__ import annotations
+
+import pytest
+
+from bench.preferred import run
+from tests.support.seeds import first_seed
+
+
+@pytest.mark.shows("I1")
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("events", [6, pytest.param(100, marks=pytest.mark.campaign)])
+@pytest.mark.parametrize("kind", ["raft", "postgresql"])
+def test_two_best_living_processes_lead_without_overlap_or_flapping(kind: str, events: int) -> None:
+    assert run(kind, events, first_seed())
