@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import logging
 import os
 import random
 import signal
@@ -44,6 +45,7 @@ CRASHES = 6
 
 
 def replica(address: str, file: Path, rank: int, crashes: bool) -> None:
+    logging.basicConfig(level=logging.INFO, format=f"%(asctime)s rank{rank} %(message)s")
     options = tenure.ElectionOptions(lease_time=LEASE_S, max_leaders=SLOTS, node_id=f"rank{rank}")
     coordinator = tenure.connect(address)
     latch = tenure.LeaderLatch(
@@ -71,6 +73,7 @@ class Machines:
 
     def __init__(self, address: str, ledger: Ledger, stack: ExitStack) -> None:
         self.ledger = ledger
+        self.log = ledger.file.with_name("log")
         self.harmed: dict[str, list[float]] = {}
         self.living: set[int] = set()
         self._command = [sys.executable, "-m", "bench.preferred", "--replica", address, str(ledger.file)]
@@ -78,12 +81,9 @@ class Machines:
         self._stack = stack
 
     def spawn(self, rank: int, *more: str) -> subprocess.Popen[bytes]:
-        process = subprocess.Popen(
-            [*self._command, str(rank), *more],
-            cwd=ROOT,
-            env={**os.environ, "TENURE_WITNESS": "0"},
-            stderr=subprocess.DEVNULL,
-        )
+        with self.log.open("ab") as log:
+            environ = {**os.environ, "TENURE_WITNESS": "0"}
+            process = subprocess.Popen([*self._command, str(rank), *more], cwd=ROOT, env=environ, stderr=log)
         self._stack.enter_context(process)
         self._stack.callback(process.kill)
         return process
@@ -108,10 +108,16 @@ class Machines:
         since, best = time.monotonic(), sorted(self.living)[:SLOTS]
 
         def best_lead() -> bool:
+            for rank, process in self._processes.items():
+                assert process.poll() is None, f"rank {rank} exited with {process.returncode}"
             recently = max(since, time.monotonic() - 0.1)
             return sorted(int(term.worker[0]) for term in self.terms() if term.last > recently) == best
 
-        eventually(best_lead, PATIENCE_S, f"the ranks {best} lead")
+        try:
+            eventually(best_lead, PATIENCE_S, f"the ranks {best} lead")
+        except AssertionError:
+            print_line("\n".join(self.log.read_text().splitlines()[-60:]), sys.stderr)
+            raise
 
     def gaps(self) -> dict[str, list[float]]:
         """Return the seconds from a leader's orderly stop, or from its kill or freeze, to its successor's start."""

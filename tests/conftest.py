@@ -23,6 +23,7 @@ from tests.support.postgres import postgres as postgres
 from tests.support.seeds import first_seed
 from tests.support.tiers import pytest_addoption as pytest_addoption
 from tests.support.tiers import pytest_collection_modifyitems as pytest_collection_modifyitems
+from tests.support.tiers import pytest_itemcollected as pytest_itemcollected
 
 # Keep the developer's own TENURE_* settings from affecting the commands that the tests start.
 for name in [name for name in os.environ if name.startswith("TENURE_")]:

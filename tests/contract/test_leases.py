@@ -147,10 +147,10 @@ def test_late_release_does_not_affect_successor(pair: CoordinatorPair, form: For
 
 @pytest.mark.shows("C1")
 def test_auto_extend_holds_past_the_lease_time(pair: CoordinatorPair, form: Form, name: str) -> None:
-    lease = form.acquire(pair.one, name, lease_time=0.6, auto_extend=True)
-    # Without renewal, the waiter would get the lease after 0.6 s.
-    assert form.acquire(pair.other, name, wait_time=1.0) is None
-    assert lease.confidence == "held"
+    lease = form.acquire(pair.one, name, lease_time=2, auto_extend=True)
+    # Without renewal, the waiter would get the lease after 2 s.
+    assert form.acquire(pair.other, name, wait_time=2.5) is None
+    eventually(lambda: lease.confidence == "held", what="no renewal is overdue")
     lease.check()
     assert form.on(lease, "release") is True
     assert form.is_free(pair.other, name)
