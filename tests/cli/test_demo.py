@@ -41,7 +41,7 @@ def test_service_counts_duplicate_and_missed_charges() -> None:
     assert count(calls, 5) == Count(once=2, twice=1, missed=2, repeats=1)
 
 
-def test_every_customer_is_charged_once_through_both_kills(tmp_path: Path, scratch: dict[str, str]) -> None:
+def test_every_customer_is_charged_once_after_the_leader_is_killed(tmp_path: Path, scratch: dict[str, str]) -> None:
     # The demo must ignore TENURE_CONNECT, which could point to a production store.
     result = tenure(
         ["demo", "--customers", "60", "--json"],
@@ -53,8 +53,15 @@ def test_every_customer_is_charged_once_through_both_kills(tmp_path: Path, scrat
     summary = json.loads(result.stdout)
     assert (summary["ok"], summary["once"], summary["twice"], summary["missed"]) == (True, 60, 0, 0)
     assert summary["repeats"] >= 1
-    assert set(summary["takeover_ms"]) == {"raft_leader_killed", "worker_killed"}
-    for expected in ("Killing the Raft leader", "is back", "resumes at customer 40, with the same idempotency key"):
+    assert set(summary["takeover_ms"]) == {"leader", "job", "vote"}
+    for expected in (
+        "The spare is worker-4",
+        "worker-1 has the best rank",
+        "Killing worker-1",
+        "worker-2 leads now",
+        "The voters are worker-2, worker-3, worker-4",
+        "resumes the job at customer 40, with the same idempotency key",
+    ):
         assert expected in result.stderr
     assert "\x1b" not in result.stderr, "no escape codes unless stderr is a terminal"
     assert list(tmp_path.iterdir()) == []
@@ -92,8 +99,10 @@ def test_interrupted_demo_cleans_up(tmp_path: Path, scratch: dict[str, str], num
     demo = start(["demo"], tmp_path, env=scratch)
     try:
         assert demo.stdout is not None
-        assert any("It runs in" in line for line in iter(demo.stdout.readline, ""))
-        assert len(processes_of(tmp_path)) == 3
+        # Forming the group takes a few seconds, so only Ctrl-C waits for the job.
+        moment = "It runs in" if number == signal.SIGINT else "Starting four workers"
+        assert any(moment in line for line in iter(demo.stdout.readline, ""))
+        assert len(processes_of(tmp_path)) == 4
         os.kill(demo.pid, number)
         assert demo.wait(10) == (-9 if number == signal.SIGKILL else 128 + number)
         assert "Traceback" not in demo.communicate()[1]

@@ -30,7 +30,7 @@ FLUSH_S = 1.0
 HELP_COLUMNS = 100
 
 COMMANDS: dict[str, str] = {
-    "demo": "watch a job bill customers while its workers are killed",
+    "demo": "watch the other workers take over from a killed leader",
     "node": "run one node of a Raft group",
     "init": "set up a store, such as PostgreSQL or Redis",
     "lock": "run a command while holding a lease",

@@ -1,4 +1,4 @@
-"""``tenure demo``: run a billing job while its workers are being killed."""
+"""``tenure demo``: elect a leader and run a billing job, and kill the leader in the middle of it."""
 
 from tenure.cli.demo.story import DESCRIPTION, EXAMPLE, declare, execute
 

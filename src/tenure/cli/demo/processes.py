@@ -1,4 +1,4 @@
-"""Starts and cleans up the demo's processes: three workers, the payment service and, optionally, the dashboard."""
+"""Starts and cleans up the demo's processes: four workers, the payment service and, optionally, the dashboard."""
 
 from __future__ import annotations
 
@@ -17,21 +17,25 @@ from tenure.stores import connect as stores
 from tenure.stores import lookup
 
 TIMEOUT_S = 10.0
+ELECTION = "consumer"
 JOB = "billing"
 RUN = "this-month"
 LEASE_S = 3.0
+REPLACE_AFTER_S = 4.0
+WORKERS = 4
+VOTERS = 3
 
 
 class DemoEnvironment:
     """The processes and temporary files of one demo. Nothing is started until ``open`` is called.
 
     Args:
-        url: the URL of the user's store, or None to use embedded Raft nodes.
+        url: the URL of the user's store, or None to let the workers form a managed group.
         web: whether to also serve the dashboard.
 
     Attributes:
         store: the user's store with a temporary namespace, or None.
-        workers: the worker processes, keyed by a label such as "worker 1".
+        workers: the living worker processes in the order of their ranks, keyed by a node id such as "worker-1".
         nodes: maps each Raft node's address to the label of its worker. Empty when a store is used.
     """
 
@@ -39,8 +43,8 @@ class DemoEnvironment:
         self._url = url and _in_new_namespace(url)
         self.store = lookup.find(self._url) if self._url else None
         self.customers, self._withheld, self._web = customers, withheld, web
-        *ports, self.page_port = free_ports(4)
-        labels = [f"worker {number}" for number in (1, 2, 3)]
+        *ports, self.page_port = free_ports(WORKERS + 1)
+        labels = [f"worker-{rank}" for rank in range(1, WORKERS + 1)]
         self._addresses = {label: f"127.0.0.1:{port}" for label, port in zip(labels, ports, strict=True)}
         self.nodes = {} if url else {address: label for label, address in self._addresses.items()}
         self.workers: dict[str, ChildProcess] = {}
@@ -56,11 +60,14 @@ class DemoEnvironment:
         self._directory = Path(tempfile.mkdtemp(prefix="tenure-demo-"))
         undo.callback(shutil.rmtree, self._directory, ignore_errors=True)
         self.service = undo.enter_context(closing(PaymentService(self._withheld)))
-        for label, address in self._addresses.items():
-            name = label.replace(" ", "-")
-            node = {"listen": address, "peers": list(self.nodes), "data_dir": str(self._directory / name)}
-            work = {"label": label, "service": self.service.server_port, "customers": self.customers, "web": self._web}
-            self.workers[label] = self._child(name, "tenure.cli.demo.worker", [json.dumps({**node, **work})], {})
+        for rank, (label, address) in enumerate(self._addresses.items(), 1):
+            # The first three workers form the group without the fourth, so that the best-ranked one is a voter.
+            discover = list(self.nodes)[: max(rank, VOTERS)]
+            node = {"listen": address, "discover": discover, "data_dir": str(self._directory / label)}
+            work = {"service": self.service.server_port, "customers": self.customers, "web": self._web}
+            settings = json.dumps({"label": label, "rank": rank, **node, **work})
+            # Without a witness, the survivors have to wait for a dead worker's leases, as on separate machines.
+            self.workers[label] = self._child(label, "tenure.cli.demo.worker", [settings], {"TENURE_WITNESS": "0"})
             self.workers[label].start()
         target = self._url or ",".join(self.nodes)
         self.coordinator = undo.enter_context(connect(target, role="admin", timeout=TIMEOUT_S, wait=False))

@@ -1,4 +1,4 @@
-"""The demo's script: start a billing job, kill processes, and report how often each customer was charged."""
+"""The demo's script: elect a leader, kill it during a billing job, and report how the other workers carry on."""
 
 from __future__ import annotations
 
@@ -13,18 +13,19 @@ from typing import Any, TypeVar
 
 from tenure._options import JSON, LOG_FORMAT, Option, Parser, count, log_level
 from tenure.cli.demo import service
-from tenure.cli.demo.processes import JOB, LEASE_S, RUN, DemoEnvironment
-from tenure.cli.output import duration, emit_json
+from tenure.cli.demo.processes import ELECTION, JOB, LEASE_S, REPLACE_AFTER_S, RUN, VOTERS, DemoEnvironment
+from tenure.cli.output import emit_json
 from tenure.core.errors import CoordinationError, Indeterminate, Unavailable
 from tenure.core.runtime.env import boot_clock
 
 T = TypeVar("T")
 
 DESCRIPTION = """
-Start three workers on this machine, each with an embedded Raft node, and run a job that bills
-customers. The demo kills the Raft leader, and then the worker that is running the job. At the end,
-a fake payment service reports how often each customer was charged. All processes and temporary
-files are removed afterwards.
+Start four workers on this machine. They form a Raft group with three voters and a spare, elect the
+best-ranked worker as their leader, and run a job that bills customers. The demo kills the leader in
+the middle of a charge. The next-ranked worker takes over, the spare gets the dead worker's vote, and
+the job finishes. At the end, a fake payment service reports how often each customer was charged.
+All processes and temporary files are removed afterwards.
 
 With --connect, the workers use a temporary namespace in your store instead. The demo removes that
 namespace, but leaves tenure's table in place.
@@ -39,7 +40,7 @@ examples:
 """
 
 _POLL_S = 0.02
-_STALL_TIMEOUT_S = 30.0
+_STALL_TIMEOUT_S = 60.0
 _BAR = 30
 
 
@@ -59,7 +60,7 @@ def declare(parser: Parser) -> None:
                 metavar="URL",
                 named="TENURE_DEMO_CONNECT",
             ),
-            Option("--customers", "number of customers to bill", count(10, 100_000), 300, metavar="N"),
+            Option("--customers", "number of customers to bill", count(10, 100_000), 100, metavar="N"),
             JSON,
             LOG_FORMAT,
             log_level("error"),
@@ -137,27 +138,22 @@ class DemoStory:
     def run(self) -> dict[str, Any]:
         """Run the demo and return its summary.
 
-        Raises CoordinationError if a worker exits unexpectedly, or if there is no progress for 30 seconds.
+        Raises CoordinationError if a worker exits unexpectedly, or if there is no progress for a minute.
         """
         environment, say = self._environment, self._report.say
-        if environment.store:
-            say(
-                f"Starting three workers on {environment.store.shown}, in namespace {environment.store.namespace}.",
-                strong=True,
-            )
+        if store := environment.store:
+            say(f"Starting four workers on {store.shown}, in namespace {store.namespace}.", strong=True)
         else:
-            say("Starting three workers. Each embeds a Raft node, so no server is needed.", strong=True)
-            leader = self._until(self._raft_leader, "no Raft leader was elected")
-            say(f"They elected {leader} as the Raft leader.")
+            say("Starting four workers. They form a Raft group by themselves, so no server is needed.", strong=True)
+            say(self._until(self._group, "the workers did not form a Raft group"))
+        leader = self._until(self._best_leader, "the best-ranked worker was not elected")
+        say(f"{leader} has the best rank, so it leads the election {ELECTION!r}.")
         if environment.page:
             environment.page.start()
             self._until(self._dashboard_is_up, "the dashboard did not start")
             self._print_dashboard_url()
         first = self._until(lambda: self._calls[:1], "no worker started the job")[0]
         say(f"The job {JOB!r} is charging {environment.customers} customers. It runs in {first.worker}.")
-        if not environment.store:
-            self._until(lambda: len(self._calls) >= environment.customers // 5, "the job stopped making progress")
-            self._kill_raft_leader()
         self._kill_worker()
         self._until(lambda: environment.coordinator.jobs.run(JOB, RUN).state == "done", "the job did not finish")
         return self._summary()
@@ -173,70 +169,63 @@ class DemoStory:
         self._report.say(f"Open http://127.0.0.1:{self._environment.page_port} to see the dashboard.", strong=True)
         self._report.note(f"To make changes, log in as admin with the password {self._environment.password}")
 
-    def _kill_raft_leader(self) -> None:
-        environment = self._environment
-        before = self._until(self._raft_leader, "no Raft leader was elected")
-        label = self._until(self._idle_raft_leader, "the Raft leadership transfer failed")
-        if label != before:
-            self._report.note(f"Moving Raft leadership to {label}, so that killing the leader does not stop the job.")
-        killed_at = boot_clock()
-        process = environment.workers.pop(label)
-        process.kill()
-        self._report.say(f"Killing the Raft leader ({label}) with kill -9.", strong=True)
-        successor = self._until(self._raft_leader, "no new Raft leader was elected")
-        self._report.note(
-            f"{self._took('raft_leader_killed', boot_clock() - killed_at)} later, {successor} is the Raft leader."
-        )
-        environment.workers[label] = process
-        process.start()
-        self._until(self._all_members_are_voters, f"{label} did not rejoin the Raft group")
-        self._report.say(f"{label.capitalize()} is back after a restart. The job kept running in the meantime.")
-
     def _kill_worker(self) -> None:
-        environment = self._environment
+        environment, report = self._environment, self._report
         call = self._until(lambda: environment.service.withheld_call, "the job stopped making progress")
+        environment.workers.pop(call.worker).kill()
         killed_at = boot_clock()
-        environment.workers[call.worker].kill()
-        self._report.say(f"Killing {call.worker}, which is running the job, at the worst possible moment:", strong=True)
-        self._report.note(f"customer {call.customer} has been charged, but the worker has not received the response.")
-        if environment.store:
-            self._report.note(
-                f"The other workers wait for its {LEASE_S:g} s lease to expire, unless the store detects the kill."
-            )
-        process = environment.workers.pop(call.worker)
-        following = self._until(
-            lambda: [each for each in self._calls if each.at > killed_at], "no worker took over the job"
-        )[0]
-        took = self._took("worker_killed", following.at - killed_at)
-        key = "the same" if following.key == call.key else "another"
-        self._report.note(
-            f"{took} later, {following.worker} resumes at customer {following.customer}, with {key} idempotency key."
-        )
-        environment.workers[call.worker] = process
-        process.start()
+        report.say(f"Killing {call.worker} with kill -9, as if its machine had failed.", strong=True)
+        report.note(f"It has just charged customer {call.customer}, and has not recorded that yet.")
+        waits = f"Its leases expire within {LEASE_S:g} s (default: 10)"
+        pending = {"leader": self._new_leader, "job": lambda: self._resumed_job(call)}
+        if not environment.store:
+            waits += f", and it loses its vote after {REPLACE_AFTER_S:g} s (default: 30)"
+            pending["vote"] = self._new_voters
+        report.note(f"{waits}.")
 
-    def _took(self, what: str, seconds: float) -> str:
-        self._takeover_ms[what] = round(seconds * 1000)
-        return duration(seconds)
+        def next_event() -> tuple[str, str] | None:
+            return next(((what, text) for what, poll in pending.items() if (text := poll())), None)
 
-    def _raft_leader(self) -> str | None:
-        status = self._environment.coordinator.status()
-        label = self._environment.nodes.get(status.leader or "")
-        return label if status.has_quorum and label in self._environment.workers else None
+        while pending:
+            what, text = self._until(next_event, f"the other workers did not take over the {' and '.join(pending)}")
+            del pending[what]
+            self._takeover_ms[what] = round((boot_clock() - killed_at) * 1000)
+            report.say(text)
 
-    def _idle_raft_leader(self) -> str | None:
-        """Return the Raft leader if it is not running the job. Otherwise transfer leadership and return None.
+    def _best_leader(self) -> str | None:
+        """Return the best-ranked living worker, if it is the leader."""
+        best = next(iter(self._environment.workers))
+        leader = self._environment.coordinator.state(ELECTION).leader
+        return best if leader is not None and leader.node_id == best else None
 
-        The demo first kills the Raft leader and then the job's worker, so these must be different processes.
-        """
-        label = self._raft_leader()
-        if label != self._calls[-1].worker:
-            return label
-        self._environment.coordinator.transfer_leadership()
-        return None
+    def _new_leader(self) -> str | None:
+        leader = self._best_leader()
+        return leader and f"{leader} leads now, because it has the best rank among the survivors."
 
-    def _all_members_are_voters(self) -> bool:
-        return all(member.connected and member.voter for member in self._environment.coordinator.members.list())
+    def _resumed_job(self, interrupted: service.ChargeRequest) -> str | None:
+        following = self._calls[self._calls.index(interrupted) + 1 :]
+        call = next((each for each in following if each.worker != interrupted.worker), None)
+        if call is None:
+            return None
+        key = "the same" if call.key == interrupted.key else "another"
+        return f"{call.worker} resumes the job at customer {call.customer}, with {key} idempotency key."
+
+    def _members(self) -> tuple[list[str], list[str]] | None:
+        """Return the voters and the spares, if all voters are alive and every other worker is a spare."""
+        environment = self._environment
+        members = {environment.nodes[each.node_id]: each for each in environment.coordinator.members.list()}
+        voters = sorted(label for label, each in members.items() if each.voter)
+        spares = sorted(label for label, each in members.items() if each.role == "spare")
+        settled = len(voters) == VOTERS and set(voters) <= set(environment.workers) <= {*voters, *spares}
+        return (voters, spares) if settled else None
+
+    def _group(self) -> str | None:
+        members = self._members()
+        return members and f"The voters are {', '.join(members[0])}. The spare is {members[1][0]}."
+
+    def _new_voters(self) -> str | None:
+        members = self._members()
+        return members and f"The spare has taken its vote. The voters are {', '.join(members[0])}."
 
     def _dashboard_is_up(self) -> bool:
         with socket.socket() as probe:

@@ -1,4 +1,4 @@
-"""A demo worker, written like an ordinary application: one job, on an embedded Raft node or on a store."""
+"""A demo worker, written like an ordinary application: a ranked latch and a job, in a managed group or on a store."""
 
 from __future__ import annotations
 
@@ -6,14 +6,17 @@ import json
 import os
 import sys
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import datetime
 from http.client import HTTPConnection
 
 import tenure
 from tenure.cli.child_process import exit_with_parent
-from tenure.cli.demo.processes import JOB, LEASE_S, RUN
+from tenure.cli.demo.processes import ELECTION, JOB, LEASE_S, REPLACE_AFTER_S, RUN
 from tenure.jobs import Run
+from tenure.strategic import RankedStrategy
+
+PREEMPT_AFTER_S = 1.0
 
 
 def charge(port: int, worker: str, customer: int, key: str) -> None:
@@ -43,21 +46,41 @@ def define_sample_jobs(coordinator: tenure.Coordinator) -> list[object]:
 def main() -> None:
     exit_with_parent()
     given = json.loads(sys.argv[1])
+    label = given["label"]
     if "TENURE_CONNECT" in os.environ:
         coordinator = tenure.connect()
     else:
-        coordinator = tenure.join(given["listen"], given["peers"], data_dir=given["data_dir"])
+        coordinator = tenure.join(
+            given["listen"],
+            discover=given["discover"],
+            data_dir=given["data_dir"],
+            replace_after=REPLACE_AFTER_S,
+            zone=label,
+        )
+    latch = tenure.LeaderLatch(
+        coordinator,
+        tenure.ElectionOptions(lease_time=LEASE_S, node_id=label),
+        strategy=RankedStrategy(),
+        rank=given["rank"],
+        preempt_after=PREEMPT_AFTER_S,
+    )
 
     def customers(run: Run, after: int | None) -> range:
         return range((after or 0) + 1, given["customers"] + 1)[:100]
 
     @tenure.job(coordinator, JOB, each=customers, lease_time=LEASE_S)
     def bill(run: Run, customer: int) -> None:
-        run.step("charge", lambda key: charge(given["service"], given["label"], customer, key), key_ttl=24 * 3600)
+        run.step("charge", lambda key: charge(given["service"], label, customer, key), key_ttl=24 * 3600)
 
-    # Every worker submits the same run id, so only one run is created.
-    bill.submit(RUN)
-    tenure.serve(coordinator, bill, *(define_sample_jobs(coordinator) if given["web"] else ()))
+    latch.start(ELECTION)
+    if given["rank"] == 1:
+        # Any worker can run the job. It begins in the leader, so that one kill interrupts both.
+        latch.wait()
+        while True:
+            with suppress(tenure.Unavailable, tenure.Indeterminate):
+                bill.run(RUN)
+                break
+    tenure.serve(coordinator, latch, bill, *(define_sample_jobs(coordinator) if given["web"] else ()))
 
 
 if __name__ == "__main__":
