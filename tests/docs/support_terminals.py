@@ -93,6 +93,18 @@ class Reader(ExitStack):
         return terminal.printed()
 
 
+def as_replica(program: str, number: int) -> str:
+    """Adapt a program that discovers ``shop:7101`` to be one of three replicas on this machine, numbered from 1."""
+    listed = program.replace('"shop:7101"', '"127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"')
+    return listed.replace('"0.0.0.0:7101"', f'"127.0.0.1:710{number}"')
+
+
+def wait_for_more(process: Terminal, text: str) -> None:
+    """Wait until the process prints ``text`` once more."""
+    before = process.printed().count(text)
+    eventually(lambda: process.printed().count(text) > before, 60.0, f"the process prints {text!r}")
+
+
 def the_one_of(processes: list[Terminal], text: str) -> Terminal:
     """Wait until a process has printed ``text``, check that no other one has, and return it."""
     eventually(lambda: any(text in process.printed() for process in processes), 40.0, f"a process prints {text!r}")

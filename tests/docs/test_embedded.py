@@ -13,13 +13,22 @@ import pytest
 import tenure
 from tests.cluster.support_metrics import fetch
 from tests.docs.markdown import examples, rows, typed
-from tests.docs.support_terminals import Reader, Terminal
+from tests.docs.support_terminals import Reader, Terminal, as_replica, wait_for_more
 from tests.docs.test_deployment import documents
 from tests.support import eventually
 from tests.support.nodes import free_ports
 from tests.support.project_files import ROOT, files, nodes, read
 
 SECRET = "a secret of enough bytes"
+EXAMPLES = examples("docs/embedded.md")
+SHOP = """
+import time
+
+def consume_batch():
+    print("batch begins", flush=True)
+    time.sleep(0.5)
+    print("batch ends", flush=True)
+"""
 
 
 def probe(port: int, path: str) -> int | None:
@@ -76,13 +85,28 @@ def test_example_application_forms_hands_over_its_vote_and_is_recovered(tmp_path
 
 
 def test_join_example_names_a_missing_replica_and_stops_on_sigterm(tmp_path: Path) -> None:
-    (program,) = examples("docs/embedded.md").values()
     with Reader(tmp_path, SHOP_SECRET=SECRET) as reader:
-        reader.save("app.py", program.replace("shop:", "127.0.0.1:").replace("0.0.0.0", "127.0.0.1"))
+        reader.save("app.py", EXAMPLES["join"].replace("shop:", "127.0.0.1:").replace("0.0.0.0", "127.0.0.1"))
         replica = reader.start("exec python app.py")
         eventually(lambda: "needs 3 replicas, but discovery lists only 1" in replica.printed(), 30, "it warns")
         replica.end(signal.SIGTERM)
         assert replica.process.returncode == 0
+
+
+def test_consumer_runs_on_the_preferred_replica_and_finishes_its_batch_on_sigterm(tmp_path: Path) -> None:
+    assert set(EXAMPLES) == {"join", "consumer"}
+    program = EXAMPLES["consumer"].replace("preempt_after=30", "preempt_after=1")
+    assert len([line for line in program.splitlines() if line and "import " not in line]) <= 10
+    with Reader(tmp_path, SHOP_SECRET=SECRET) as reader:
+        reader.save("shop.py", SHOP)
+        for number in (1, 2, 3):
+            reader.save(f"app{number}.py", as_replica(program, number))
+        _, second, best = (reader.start(f"RANK={4 - number} exec python app{number}.py") for number in (1, 2, 3))
+        wait_for_more(best, "batch begins")
+        best.end(signal.SIGTERM)
+        assert best.process.returncode == 0
+        assert best.printed().count("batch begins") == best.printed().count("batch ends")
+        wait_for_more(second, "batch begins")
 
 
 @pytest.mark.quick

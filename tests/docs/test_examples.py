@@ -8,17 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.markdown import examples, markdown_files, typed
+import tenure
+from tests.docs.markdown import examples, markdown_files
 from tests.docs.support_shop import open_shop
-from tests.docs.support_terminals import Reader, the_one_of
+from tests.docs.support_terminals import Reader, as_replica, the_one_of
 from tests.docs.test_pages import PRINTED
 from tests.support import eventually
+from tests.support.project_files import read
 
 EXAMPLES = examples("README.md")
 
 
 def test_every_example_is_run_here() -> None:
-    assert set(EXAMPLES) == {"billing", "election"}
+    assert set(EXAMPLES) == {"election", "production", "billing"}
     elsewhere = {Path(name).stem.replace("_", "-") for name in markdown_files() if examples(name)} - {"README"}
     files = [
         path for room in ("docs", "integrations") for path in (Path(__file__).parent.parent / room).glob("test_*.py")
@@ -35,12 +37,28 @@ def test_every_example_is_run_here() -> None:
 def test_second_process_takes_over_with_a_higher_token(tmp_path: Path, how: signal.Signals) -> None:
     with Reader(tmp_path) as reader:
         reader.save("leader.py", EXAMPLES["election"])
-        *programs, _ = [reader.start(line) for line in typed("README.md", "python leader.py").splitlines()]
-        first = the_one_of(programs, "leading with")
+        first = the_one_of([reader.start("exec python leader.py")], "leading with")
+        second = reader.start("exec python leader.py")
+        with tenure.connect(f"127.0.0.1:{reader.ports[0]}", timeout=30) as client:
+            eventually(lambda: client.state("consumer").waiting, 30, "the second copy waits")
+        assert "leading with" not in second.printed()
         first.end(how)
-        second = the_one_of([each for each in programs if each is not first], "leading with")
+        the_one_of([second], "leading with")
         old, new = (int(re.findall(r"fencing token (\d+)", each.printed())[0]) for each in (first, second))
         assert old < new
+        if how == signal.SIGINT:
+            assert first.process.returncode == 0
+            assert "no longer leading" in first.printed()
+
+
+def test_election_runs_with_the_production_line_and_a_strategy(tmp_path: Path) -> None:
+    (strategy,) = re.findall(r"`(strategy=.*?)`", read("README.md"))
+    program = re.sub(r"coordinator = .*\n", EXAMPLES["production"], EXAMPLES["election"])
+    program = "secret = 'a secret of enough bytes'\n" + program.replace("on_elected=", f"{strategy}, on_elected=")
+    with Reader(tmp_path) as reader:
+        for number in (1, 2, 3):
+            reader.save(f"leader{number}.py", as_replica(program, number))
+        the_one_of([reader.start(f"exec python leader{number}.py") for number in (1, 2, 3)], "leading with")
 
 
 @pytest.mark.timeout(240)

@@ -24,9 +24,21 @@ def test_second_worker_resumes_billing(tmp_path: Path) -> None:
         assert list(map(int, billed)) == list(range(1, len(billed) + 1))
 
 
-def test_election_example_is_that_of_the_readme() -> None:
-    korean, english = (
-        re.sub(r'#.*|print\(".*?"', "", examples(page)["election"]) for page in ("docs/ko.md", "README.md")
-    )
-    assert korean == english
-    assert typed("docs/ko.md", "python leader.py") == typed("README.md", "python leader.py")
+def test_election_examples_are_those_of_the_readme() -> None:
+    for name in ("election", "production"):
+        korean, english = (
+            re.sub(r'#.*|print\(".*?"', "", examples(page)[name]) for page in ("docs/ko.md", "README.md")
+        )
+        assert korean == english
+
+
+def test_commands_show_the_leader_and_make_it_step_down(tmp_path: Path) -> None:
+    with Reader(tmp_path) as reader:
+        reader.save("leader.py", examples("docs/ko.md")["election"])
+        leader = the_one_of([reader.start("exec python leader.py")], "리더입니다")
+        standby = reader.start("exec python leader.py")
+        export, elections, *others = typed("docs/ko.md", "tenure elections").splitlines()
+        eventually(lambda: f":{standby.process.pid}" in reader.run(f"{export}\n{elections}"), 60.0, "it is listed")
+        reader.run("\n".join([export, *others]))
+        the_one_of([leader], "이제 리더가 아닙니다")
+        the_one_of([standby], "리더입니다")

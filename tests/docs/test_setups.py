@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.markdown import examples, typed
-from tests.docs.support_terminals import Reader, Terminal
+from tests.docs.support_terminals import Reader, wait_for_more
 from tests.support import eventually
 
 EXAMPLES = examples("docs/setups.md")
@@ -16,11 +16,6 @@ EXAMPLES = examples("docs/setups.md")
 
 def test_every_example_is_covered() -> None:
     assert set(EXAMPLES) == {"join", "connect"}
-
-
-def wait_for_report(process: Terminal) -> None:
-    before = process.printed().count("report: slot 0")
-    eventually(lambda: process.printed().count("report: slot 0") > before, 60, "the process runs the report")
 
 
 @pytest.mark.timeout(180)
@@ -35,9 +30,9 @@ def test_embedded_group_elects_leaders_and_survives_kill(tmp_path: Path) -> None
             60,
             "the elector and the leader group run",
         )
-        wait_for_report(processes[0])
+        wait_for_more(processes[0], "report: slot 0")
         processes[0].end(signal.SIGKILL)
-        wait_for_report(processes[1])
+        wait_for_more(processes[1], "report: slot 0")
 
 
 def test_program_starts_without_reachable_nodes(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.markdown import examples, typed
-from tests.docs.support_terminals import Reader, Terminal, the_one_of
+from tests.docs.support_terminals import Reader, Terminal, the_one_of, wait_for_more
 from tests.support import eventually
 from tests.support.nodes import free_ports
 
@@ -28,7 +28,22 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
 
 
 def test_every_program_is_run_here() -> None:
-    assert set(EXAMPLES) == {"shop", "billing", "test_billing", "machines"}
+    assert set(EXAMPLES) == {"consumer", "shop", "billing", "test_billing", "machines"}
+
+
+@pytest.mark.timeout(180)
+def test_best_replica_consumes_and_steps_down_on_request(reader: Reader) -> None:
+    reader.save("consumer.py", EXAMPLES["consumer"].replace("preempt_after=5", "preempt_after=1"))
+    lines = typed("docs/tutorial.md", "python consumer.py").splitlines()
+    first, second, _ = (reader.start(f"exec {line}") for line in lines)
+    wait_for_more(first, "consuming")
+    look = typed("docs/tutorial.md", "tenure elections")
+    listed = re.compile(r"leader +replica-1 .*standbys +replica-2, replica-3.*no problems", re.DOTALL)
+    eventually(lambda: listed.search(reader.run(f"set +e\n{look}\ntrue")), 60.0, "all are listed as healthy")
+    reader.run(f"{look.splitlines()[0]}\n" + typed("docs/tutorial.md", "tenure step-down"))
+    wait_for_more(second, "consuming")
+    second.end(signal.SIGINT)
+    assert second.process.returncode == 0
 
 
 def bill_and_kill_worker(reader: Reader, processes: list[Terminal], run_now: str) -> None:
