@@ -20,6 +20,8 @@ import pytest
 import tenure as api
 from tenure.cli import lock
 from tenure.cli.main import Signalled
+from tenure.core.runtime.steps import without_loop
+from tenure.electors.status import read_elections
 from tests.cli.support_cli import environ, fill, is_one_line, start, tenure
 from tests.support import eventually
 from tests.support.nodes import NodeGroup, free_ports
@@ -80,6 +82,16 @@ def test_command_is_stopped_before_a_better_process_takes_over(locks: Locks, tmp
     assert locks.run(*options, "--rank", "1", "--", "sh", "-c", f"echo better >> {log}").returncode == 0
     assert "a better candidate is waiting" in worse.communicate(timeout=60)[1]
     assert (worse.returncode, log.read_text().split()) == (75, ["worse", "stopped", "better"])
+
+
+def test_preemptible_command_steps_down_on_request(locks: Locks, coordinator: api.Coordinator, tmp_path: Path) -> None:
+    options = ("maintained", "--wait", "120", "--strategy", "ranked", "--preempt-after", "600", "--", "sleep", "600")
+    first = locks.start(*options)
+    eventually(lambda: holder_token(coordinator, "maintained"), 60.0)
+    locks.start(*options)
+    eventually(lambda: any(each.standbys for each in without_loop(read_elections(coordinator, "maintained"))), 60.0)
+    assert tenure(["step-down", "maintained", "--connect", locks.endpoints], tmp_path).returncode == 0
+    assert ("an operator has asked" in first.communicate(timeout=60)[1], first.returncode) == (True, 75)
 
 
 @pytest.mark.parametrize("options", ["--rank 1", "--strategy random --preempt-after 5", "--strategy fifo --metadata 1"])

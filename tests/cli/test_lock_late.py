@@ -15,7 +15,7 @@ from tenure.cli import lock
 from tenure.core.errors import LeaseLostError
 from tenure.core.lease import AsyncLease
 from tenure.core.values import Outcome
-from tenure.electors.campaign import Campaign, Preference
+from tenure.electors.campaign import Preference
 
 pytestmark = pytest.mark.quick
 
@@ -52,7 +52,10 @@ def test_command_is_not_started_under_expired_lease(tmp_path: Path, known: bool)
 
     async def run() -> int:
         return await lock.run_under_lease(
-            Campaign(Mock(), "job", Preference()), cast("AsyncLease", lease), args, asyncio.Queue()
+            lock.Bid(Mock(), argparse.Namespace(name="job"), Preference()),
+            cast("AsyncLease", lease),
+            args,
+            asyncio.Queue(),
         )
 
     assert asyncio.run(run()) == 1

@@ -13,7 +13,7 @@ import json
 import os
 import shutil
 import signal
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -29,7 +29,7 @@ from tenure.core.values import Outcome
 if TYPE_CHECKING:
     from tenure._coordinator import AsyncCoordinator
     from tenure.core.lease import AsyncLease
-    from tenure.electors.campaign import Campaign, Preference
+    from tenure.electors.campaign import Preference
 
 T = TypeVar("T")
 
@@ -48,7 +48,8 @@ shuts down its own children, such as Celery, pass --signal-command-only.
 
 With --strategy, a free lease goes to the best process that is waiting for it, instead of the first.
 With --preempt-after, COMMAND is also stopped as if by SIGTERM when a better process has been waiting
-for that long. Use these with --wait, and let a service manager start the command again.
+for that long, or on 'tenure step-down'. Use these with --wait, and let a service manager start the
+command again.
 
 exit status: that of COMMAND (128 + n if it was killed by signal n), or:
   1          COMMAND succeeded, but the lease was lost
@@ -186,13 +187,40 @@ def check_executable(command: list[str] | None, command_prefix: str) -> int:
 
 
 async def _lock(args: argparse.Namespace, preference: Preference) -> int:
-    from tenure.core.values import WORKER_VERSION
-    from tenure.electors.campaign import Campaign
-
     signals = listen()
     coordinator = await until_signal(open_coordinator_async(args), signals)
     try:
-        campaign = Campaign(coordinator, args.name, preference)
+        bid = Bid(coordinator, args, preference)
+        lease = await until_signal(bid.acquire(), signals)
+        if lease is None:
+            return await _refused(coordinator, args)
+        return await run_under_lease(bid, lease, args, signals)
+    finally:
+        await coordinator.close()
+
+
+class Bid:
+    """This process's part in the election. With ``--preempt-after`` it behaves as a latch that leads only once."""
+
+    def __init__(self, coordinator: AsyncCoordinator, args: argparse.Namespace, preference: Preference) -> None:
+        from tenure.electors.campaign import Campaign
+        from tenure.electors.options import ElectionOptions
+        from tenure.electors.presence import UNPUBLISHED, Participation
+
+        self._args = args
+        self._requested = asyncio.Event()
+        self.campaign = Campaign(coordinator, args.name, preference)
+        self.observer = UNPUBLISHED
+        if preference.preempt_after is not None:
+            options = ElectionOptions(lease_time=args.lease_time, max_leaders=args.max_leaders)
+            self.observer = Participation(
+                coordinator, args.name, "latch", options, preference.strategy, lambda *_: self._requested.set()
+            )
+
+    async def acquire(self) -> AsyncLease | None:
+        from tenure.core.values import WORKER_VERSION
+
+        args = self._args
         request = {
             "lease_time": args.lease_time,
             "wait_time": args.wait,
@@ -202,12 +230,11 @@ async def _lock(args: argparse.Namespace, preference: Preference) -> int:
             "metadata": None if args.worker_version is None else {WORKER_VERSION: args.worker_version},
             "node_id": None,
         }
-        lease = await until_signal(campaign.acquire(request), signals)
-        if lease is None:
-            return await _refused(coordinator, args)
-        return await run_under_lease(campaign, lease, args, signals)
-    finally:
-        await coordinator.close()
+        return await self.campaign.acquire(request)
+
+    async def requested(self) -> bool:
+        """Wait until an operator asks this process to step down."""
+        return await self._requested.wait()
 
 
 async def until_signal(work: Coroutine[Any, Any, T], signals: asyncio.Queue[int]) -> T:
@@ -302,29 +329,35 @@ async def run_guarded(
         command.close()
 
 
-async def run_under_lease(
-    campaign: Campaign, lease: AsyncLease, args: argparse.Namespace, signals: asyncio.Queue[int]
-) -> int:
+async def run_under_lease(bid: Bid, lease: AsyncLease, args: argparse.Namespace, signals: asyncio.Queue[int]) -> int:
     """Run the command, then release the lease. Returns the exit status."""
     command = GuardedCommand()
     gave_way = False
 
-    async def give_way() -> None:
+    async def give_way(due: Callable[[], Awaitable[bool]], reason: str) -> None:
         nonlocal gave_way
-        if await campaign.preempted(lease) and not command.succeeded.done() and not command.interrupted:
+        if await due() and not (gave_way or command.succeeded.done() or command.interrupted):
             gave_way = True
-            report_problem(f"a better candidate is waiting for the lease {lease.name!r}", "terminating the command")
+            report_problem(f"{reason} the lease {lease.name!r}", "terminating the command")
             signals.put_nowait(signal.SIGTERM)
 
-    giving_way = asyncio.ensure_future(give_way())
+    bid.observer.elected(lease)
+    watchers = [
+        asyncio.ensure_future(give_way(lambda: bid.campaign.preempted(lease), "a better candidate is waiting for")),
+        asyncio.ensure_future(give_way(bid.requested, "an operator has asked this process to give up")),
+    ]
     try:
         status = await run_guarded(command, lease, args, signals)
     finally:
-        giving_way.cancel()
-        campaign.withdraw()
+        for watcher in watchers:
+            watcher.cancel()
+        bid.campaign.withdraw()
+    outcome = _outcome(command, status)
+    bid.observer.ended(lease, outcome, ChildProcessError(f"the command exited with status {status}"))
+    bid.observer.leave()
     # Release the lease only now that all of the command's processes have exited.
     try:
-        await lease.release(_outcome(command, status))
+        await lease.release(outcome)
     except CoordinationError as error:
         # Report the error, but still exit with the command's status.
         report_problem(error.detail, f"the lease {lease.name!r} will be free when it expires")
