@@ -17,6 +17,7 @@ import pytest
 
 import tenure
 from tenure.integrations import _leader
+from tenure.strategic import RankedStrategy
 from tenure.testing import JobDriver, eventually
 from tests.support.nodes import NodeGroup, free_ports
 
@@ -46,6 +47,28 @@ def during_lifespan(jobs: Tenure, *steps: Callable[[], object]) -> None:
 
 async def idle() -> None:
     """A leader function that does nothing."""
+
+
+def test_preferred_application_preempts_a_leader_function(tmp_path: Path) -> None:
+    events: list[str] = []
+
+    def application(rank: int) -> Tenure:
+        jobs = Tenure(f"sqlite:///{tmp_path}/tenure.db", node_id=f"rank{rank}")
+
+        @jobs.leader("prices", strategy=RankedStrategy(), rank=rank, preempt_after=0)
+        def work(stop: threading.Event) -> None:
+            events.append(f"start {rank}")
+            stop.wait()
+            events.append(f"stop {rank}")
+
+        return jobs
+
+    def preferred_comes_and_goes() -> bool:
+        during_lifespan(application(1), lambda: "start 1" in events)
+        return True
+
+    during_lifespan(application(2), lambda: events, preferred_comes_and_goes, lambda: len(events) == 5)
+    assert events == ["start 2", "stop 2", "start 1", "stop 1", "start 2", "stop 2"]
 
 
 def test_declaring_does_not_connect_and_there_is_no_default_backend() -> None:
