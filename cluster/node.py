@@ -347,10 +347,12 @@ class Node:
 
     def watch_disk(self) -> None:
         """Keep measuring the free space. That is done in the background, so that a hung disk cannot block the node."""
+
+        def measure_again(error: BaseException | None) -> None:
+            self._env.call_later(DISK_CHECK_S, self.watch_disk)
+
         if not (self._closed or self._config.ephemeral):
-            self._env.on_disk_thread(
-                self._measure_disk, lambda error: self._env.call_later(DISK_CHECK_S, self.watch_disk)
-            )
+            self._env.on_disk_thread(self._measure_disk, measure_again)
 
     def _rejection_reason(self, other: Hello) -> tuple[str, str] | None:
         if other.role != "peer":
