@@ -53,7 +53,8 @@ def test_preferred_application_preempts_a_leader_function(tmp_path: Path) -> Non
     events: list[str] = []
 
     def application(rank: int) -> Tenure:
-        jobs = Tenure(f"sqlite:///{tmp_path}/tenure.db", node_id=f"rank{rank}")
+        jobs = Tenure(f"sqlite:///{tmp_path}/tenure.db")
+        jobs._node_id = f"rank{rank}"
 
         @jobs.leader("prices", strategy=RankedStrategy(), rank=rank, preempt_after=0)
         def work(stop: threading.Event) -> None:
