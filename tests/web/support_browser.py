@@ -78,3 +78,13 @@ class Browser:
     def screenshot(self, name: str) -> None:
         if directory := os.environ.get("SCREENSHOTS"):
             self.driver.save_screenshot(str(Path(directory) / f"web-{name}.png"))
+
+    def screenshots(self, name: str) -> None:
+        """Check that the page fits the width of a phone, and take screenshots of all of it on three screens."""
+        screens = [("-phone", 390, False), ("-dark", 1280, True), ("", 1280, False)]
+        for suffix, width, dark in screens if os.environ.get("SCREENSHOTS") else screens[:1]:
+            self.screen(width, 400, dark=dark)
+            assert self.run("return document.documentElement.scrollWidth") <= width
+            self.screen(width, self.run("return document.documentElement.scrollHeight") - 28, dark=dark)
+            self.screenshot(name + suffix)
+        self.screen()

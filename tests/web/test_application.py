@@ -37,7 +37,10 @@ def url(admin: tenure.Coordinator) -> Iterator[str]:
 def test_everything_but_health_needs_a_password(url: str) -> None:
     assert httpx.get(f"{url}/healthz").json() == {"alive": True}
     assert httpx.get(f"{url}/readyz").json() == {"ready": True}
-    for path in ("/", "/page.js", "/metrics", "/api/overview", "/api/leases", "/api/jobs", "/api/job", "/api/events"):
+    for path in ("/step-down", "/forget"):
+        assert httpx.post(f"{url}/api{path}", json={}, headers=ACTION_HEADERS, auth=VIEWER).status_code == 401
+    reads = ("overview", "problems", "elections", "election", "leases", "jobs", "job", "events")
+    for path in ("/", "/page.js", "/metrics", *(f"/api/{name}" for name in reads)):
         for auth in (None, ("viewer", "wrong"), ("viewer", ADMIN[1]), ("nobody", "")):
             assert httpx.get(url + path, auth=auth).status_code == 401, (path, auth)
     assert httpx.get(url, headers={"Authorization": b"Basic \xe9"}).status_code == 401
@@ -98,6 +101,16 @@ def test_revoke_reports_when_lock_will_be_free(url: str, admin: tenure.Coordinat
     assert details["state"]["leaders"] == []
     (period,) = details["history"]
     assert (period["node_id"], period["end"]) == ("web-2", "revoked")
+
+
+def test_step_down_applies_only_to_the_leader_that_the_admin_saw(url: str, admin: tenure.Coordinator) -> None:
+    with tenure.LeaderLatch(admin) as latch:
+        latch.start("web/replaced")
+        assert latch.wait(30)
+        assert latch.lease is not None
+        order = {"name": "web/replaced", "token": latch.lease.token - 1, "aside": 0}
+        refused = httpx.post(f"{url}/api/step-down", json=order, headers=ACTION_HEADERS, auth=ADMIN)
+        assert (refused.status_code, "no longer leads" in refused.json()["error"]) == (409, True)
 
 
 def test_drain_revokes_all_leases_of_one_holder(url: str, admin: tenure.Coordinator) -> None:

@@ -10,6 +10,7 @@ import pytest
 
 import tenure
 from tenure.core.holder_metrics import RECENT_MAX, RECENT_S, Holder, holder_lines
+from tenure.electors.campaign import Preference
 from tenure.integrations import _leader
 from tests.support import eventually
 from tests.web.support import VIEWER, serving
@@ -75,7 +76,8 @@ def test_leader_function_that_keeps_raising_is_shown_as_failing(
         return sum(period.reason == "failed" for period in coordinator.lease_history("poll"))
 
     async def main() -> None:
-        leading = asyncio.create_task(_leader.Leader("poll", work, tenure.ElectionOptions()).lead(coordinator.aio))
+        leader = _leader.Leader("poll", work, tenure.ElectionOptions(), Preference())
+        leading = asyncio.create_task(leader.lead(coordinator.aio))
         await asyncio.to_thread(eventually, lambda: failures() >= 3, 20.0)
         leading.cancel()
         await asyncio.wait({leading})

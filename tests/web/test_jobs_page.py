@@ -46,6 +46,11 @@ def row(name: str) -> str:
 
 def test_overview_shows_whether_jobs_ran(browser: Browser, busy: str) -> None:
     browser.open(busy, ADMIN)
+    browser.sees("#headline.bad", "2 problems need attention", "7 jobs · SQLite is available")
+    browser.sees("#home-jobs", "exchange-rates")
+    assert "election" not in browser.text("body").lower()
+    browser.screenshots("home-jobs")
+    browser.open(f"{busy}#/jobs", ADMIN)
     browser.sees("#headline.bad", "2 of 7 jobs need attention", "1 failed · 1 in doubt · 1 running · 4 OK")
     browser.sees(
         "#problems",
@@ -87,7 +92,7 @@ def test_next_run_that_is_not_late_is_shown_as_due(browser: Browser, own: tuple[
 
 
 def test_viewer_opens_a_job_and_its_runs_with_the_keyboard(browser: Browser, busy: str) -> None:
-    browser.open(busy, VIEWER)
+    browser.open(f"{busy}#/jobs", VIEWER)
     browser.sees("#jobs", "receipts")
     browser.type("/")
     browser.type("rates")
@@ -127,7 +132,7 @@ def test_admin_commands_ask_for_confirmation_and_explain_their_effect(
     browser: Browser, own: tuple[tenure.Coordinator, str]
 ) -> None:
     coordinator, url = own
-    browser.open(url, ADMIN)
+    browser.open(f"{url}#/jobs", ADMIN)
     browser.sees("main", "No jobs yet")
     hostile, results = "<img src=x onerror=alert(1)> a/b#c", list[Any]()
 
@@ -201,7 +206,7 @@ def test_dashboard_turns_red_on_failure_and_gray_on_outage(browser: Browser, tmp
     with tenure.connect(f"sqlite:///{tmp_path}/own.db") as coordinator:
         schedule = tenure.scheduled(coordinator, "report", every=0.5)(lambda due: 1 / divisors[-1])
         with schedule, serving(coordinator) as url:
-            browser.open(url, VIEWER)
+            browser.open(f"{url}/#/jobs", VIEWER)
             browser.sees("#headline.good", "Your job ran")
             divisors.append(0)
             browser.sees("#headline.bad", "1 of 1 job needs attention")

@@ -93,7 +93,7 @@ def test_a_group_shows_each_holder_and_its_candidates(browser: Browser, url: str
         browser.open(f"{url}/#/leases", ADMIN)
         browser.press("resize (slot 2 of 2)")
         browser.press("Revoke all of w1")
-        browser.sees("#details", "w0 holds slot 1", "weight 3, success rate 0.5")
+        browser.sees("#details", "w0 holds slot 1", "w2 Waiting 0 3")
         browser.press("Revoke all")
         assert second.lost.wait(10)
         first.verify()
@@ -116,7 +116,6 @@ def test_killed_raft_leader_is_shown_as_unreachable(
     browser: Browser, url: str, admin: tenure.Coordinator, group: NodeGroup
 ) -> None:
     leader = admin.status().leader
-    browser.screen(height=620)
     browser.open(f"{url}/#/store", ADMIN)
     browser.sees("#members", f"{leader} Leader", "Make leader")
     browser.sees("#promises", *admin.promises.sentences())
@@ -124,7 +123,6 @@ def test_killed_raft_leader_is_shown_as_unreachable(
     node.kill()
     eventually(lambda: f"Raft leader {leader}" not in browser.text("#health"), 4.0, "the page has changed")
     browser.sees("#members", f"{leader} Unreachable", "Leader")
-    browser.screenshot("group")
     group.start()
 
 
@@ -158,7 +156,7 @@ def test_thousand_jobs_and_ten_thousand_leases(browser: Browser, url: str, admin
     events.start()
     try:
         with idle_worker(admin, "web-1", [f"report-{number}" for number in range(1000)]):
-            browser.open(url, VIEWER)
+            browser.open(f"{url}/#/jobs", VIEWER)
             browser.sees("#headline", "25 of 1,000 jobs need attention")
         browser.assert_smooth()
         browser.type("/")

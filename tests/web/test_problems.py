@@ -19,6 +19,7 @@ import tenure
 from tenure.cli import jobs as command
 from tenure.cli import main
 from tenure.core.runtime.steps import without_loop
+from tenure.jobs import status as job_status
 from tenure.jobs.health import PROBLEM_KINDS
 from tenure.jobs.records import Duplicate, Intent, Registration
 from tenure.jobs.storage import JobStorage
@@ -210,6 +211,8 @@ def test_exit_status_dashboard_and_gauges_agree(
         overview, details = dashboard.get("/api/jobs").json(), dashboard.get(f"/api/job?name={NAME}").json()
         assert [(each["job"]["name"], each["kind"], each["message"]) for each in overview["problems"]] == problems
         assert [(NAME, each["kind"], each["message"]) for each in details["problems"]] == problems
+        home = dashboard.get("/api/problems").json()["problems"]
+        assert [(each["job"]["name"], each["kind"], each["message"]) for each in home] == problems
         assert overview["counts"]["problems"] == bool(problems)
         assert details["status"] == problems[0][1] if problems else details["status"] not in PROBLEM_KINDS
 
@@ -220,6 +223,20 @@ def test_exit_status_dashboard_and_gauges_agree(
         ]
         assert [each["affected"] for each in details["problems"]] == list(expected.values())
         assert 'name="job/' not in metrics, "the leases that jobs use internally are not exported"
+
+
+def test_all_viewers_and_pages_share_one_read_of_the_jobs_and_the_elections(
+    tenure_fake: FakeCoordinator, dashboard: Any
+) -> None:
+    from tenure.web import snapshots
+
+    tenure.job(tenure_fake, NAME)(print).submit("a")
+    reads = [(job_status, "read_status"), *((snapshots, f"read_{each}") for each in ("status", "elections", "name"))]
+    with ExitStack() as stack:
+        spies = [stack.enter_context(mock.patch.object(*read, wraps=getattr(*read))) for read in reads]
+        for path in ("problems", "jobs", "elections", "leases?show=plain", "name?name=a") * 3:
+            dashboard.get(f"/api/{path}").raise_for_status()
+    assert [each.call_count for each in spies] == [0, 1, 1, 1]
 
 
 def test_readable_gauge_does_not_rely_on_an_earlier_reading_during_an_outage(

@@ -21,19 +21,19 @@ def test_slow_status_response_is_not_cached_for_long() -> None:
         promises = SimpleNamespace(raft_group=True, poll_interval=0)
         asked = 0
 
-        async def status(self, *, timeout: float) -> int:
+        async def status(self, *, timeout: float) -> Any:
             nonlocal now_s
             now_s += 0.9
             self.asked += 1
-            return self.asked
+            return SimpleNamespace(term=self.asked, members=(), has_quorum=False)
 
     async def main(coordinator: Any) -> None:
         nonlocal now_s
         seen = snapshots.Snapshots(coordinator)
-        assert await seen.status() == 1  # type: ignore[comparison-overlap]
+        assert (await seen.backend.get()).status.term == 1  # type: ignore[union-attr]
         now_s += 0.4
-        assert await seen.status() == 1  # type: ignore[comparison-overlap]
+        assert (await seen.backend.get()).status.term == 1  # type: ignore[union-attr]
         now_s += 0.6
-        assert await seen.status() == 2  # type: ignore[comparison-overlap]
+        assert (await seen.backend.get()).status.term == 2  # type: ignore[union-attr]
 
     asyncio.run(main(Slow()))

@@ -12,9 +12,10 @@ from tenure.web.application import app
 from tenure.web.server import serve
 
 DESCRIPTION = """
-Serve a dashboard that shows whether your jobs ran, and who holds each lease. With an admin
-password, you can also pause and retry jobs, resolve in-doubt steps, revoke leases and transfer Raft
-leadership. The same server provides /metrics, /healthz, /readyz and a JSON API under /api/.
+Serve a dashboard that shows the current problems, who leads each election, whether your jobs ran,
+and who holds each lease. With an admin password, you can also ask leaders to step down, pause and
+retry jobs, resolve in-doubt steps, revoke leases and transfer Raft leadership. The same server
+provides /metrics, /healthz, /readyz and a JSON API under /api/.
 """
 EXAMPLE = """
 examples:

@@ -42,7 +42,7 @@ class _Found(NamedTuple):
 
 def unreachable(promises: Promises, error: CoordinationError, now: float) -> Problem:
     hint = error.hint or "check the backend"
-    message = f"The backend cannot be used: {error.detail}. {hint[0].upper()}{hint[1:]}."
+    message = f"The backend cannot be used: {error.detail.rstrip('.')}. {hint[0].upper()}{hint[1:]}."
     return problem("backend", promises.store, "unreachable", moment(now), message)
 
 

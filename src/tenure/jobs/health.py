@@ -6,7 +6,7 @@ oldest unfinished work, regardless of what else is running. This module does no 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, Literal, NamedTuple, get_args
 
 from tenure.core.problems import Problem, problem
@@ -52,11 +52,12 @@ class Diagnosis(NamedTuple):
 
 def problems(jobs: Sequence[JobStatus], now: float) -> list[Problem]:
     """Return the problems of all jobs, sorted by urgency and then by job name."""
-    found = [
-        problem("job", job.name, each.kind, moment(each.since), each.message)
-        for job in jobs
-        for each in findings(job, now)
-    ]
+    return as_problems((job.name, findings(job, now)) for job in jobs)
+
+
+def as_problems(jobs: Iterable[tuple[str, Sequence[Diagnosis]]]) -> list[Problem]:
+    """Like ``problems``, for a caller that already has each job's name and ``findings``."""
+    found = [problem("job", name, each.kind, moment(each.since), each.message) for name, own in jobs for each in own]
     return sorted(found, key=lambda each: (PROBLEM_KINDS.index(each.kind), each.subject))
 
 

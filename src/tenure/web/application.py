@@ -10,7 +10,7 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from importlib.resources import files
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 from tenure._coordinator import AsyncCoordinator, Coordinator
 from tenure.core import arguments
@@ -18,17 +18,17 @@ from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, Us
 from tenure.core.plain import plain
 from tenure.core.runtime import logs
 from tenure.core.runtime.extras import extra
+from tenure.electors.status import forget_election, request_step_down
 from tenure.health.metrics import problem_gauges
 from tenure.jobs.codec import Unreadable
 from tenure.jobs.records import error_text
 from tenure.jobs.status import read_open_runs, read_record
 from tenure.jobs.storage import name_slot
-from tenure.strategic.scorers import IdleTimeScorer, RecentSuccessScorer, Scorer, SuccessRateScorer, WeightScorer
-from tenure.web import commands
+from tenure.web import commands, elections
 from tenure.web.holders import backend_gauges
 from tenure.web.jobs import from_record
-from tenure.web.responses import details, failure_groups, gauges, overview, selection
-from tenure.web.snapshots import Snapshots
+from tenure.web.responses import details, failure_groups, gauges, overview, problem_list, selection
+from tenure.web.snapshots import Cache, Snapshots
 
 with extra("web"):
     from starlette.applications import Starlette
@@ -39,19 +39,17 @@ with extra("web"):
 
 log = logs.Logger(__name__)
 
+T = TypeVar("T")
 Role: TypeAlias = Literal["viewer", "admin"]
 
 # The ASGI scope key under which a host application passes its ``HostSession``.
 HOST_SESSION: Final = "tenure.session"
 ROWS_MAX: Final = 200
 TIMEOUT_S: Final = 2.0
-_SCORERS: Final[dict[str, Scorer]] = {
-    "weight": WeightScorer(),
-    "success_rate": SuccessRateScorer(),
-    "recent_success": RecentSuccessScorer(),
-    "idle_time": IdleTimeScorer(),
-}
-_SCRIPTS: Final = ("page.kit.js", "page.jobs.js", "page.runs.js", "page.leases.js", "page.js")
+_SCRIPTS: Final = (
+    "page.kit.js", "page.jobs.js", "page.runs.js", "page.leases.js", "page.history.js", "page.elections.js",
+    "page.backend.js", "page.home.js", "page.js",
+)  # fmt: skip
 _PAGE: Final = {"": "text/html", "page.css": "text/css", **dict.fromkeys(_SCRIPTS, "text/javascript")}
 _HEADERS: Final = {
     "Content-Security-Policy": (
@@ -99,8 +97,8 @@ def app(
     Args:
         coordinator: must be opened with ``role="admin"`` if you want to revoke leases or transfer Raft leadership.
         viewer_password: grants read-only access. If it is None, only the admin can log in.
-        admin_password: also allows job commands, revoking leases and transferring Raft leadership. If it is None, these
-            are disabled.
+        admin_password: also allows commands for elections and jobs, revoking leases and transferring Raft leadership.
+            If it is None, these are disabled.
         insecure: allow read-only access without a password.
         metrics_names: the lease names whose holders are exported in ``/metrics``.
 
@@ -147,6 +145,9 @@ class _Application:
         viewer, admin = self._require("viewer"), self._require("admin")
         return [
             Route("/metrics", viewer(self._metrics)),
+            Route("/api/problems", viewer(self._problems)),
+            Route("/api/elections", viewer(self._elections)),
+            Route("/api/election", viewer(self._election)),
             Route("/api/jobs", viewer(self._jobs)),
             Route("/api/job", viewer(self._job)),
             Route("/api/overview", viewer(self._overview)),
@@ -154,6 +155,8 @@ class _Application:
             Route("/api/name", viewer(self._name)),
             Route("/api/failures", viewer(self._failures)),
             Route("/api/selection", admin(self._selection)),
+            Route("/api/step-down", admin(self._step_down), methods=["POST"]),
+            Route("/api/forget", admin(self._forget), methods=["POST"]),
             Route("/api/revoke", admin(self._revoke), methods=["POST"]),
             Route("/api/drain", admin(self._drain), methods=["POST"]),
             Route("/api/job", admin(self._job_command), methods=["POST"]),
@@ -209,17 +212,16 @@ class _Application:
 
     async def _ready(self, request: Request) -> Response:
         try:
-            status = await self._snapshots.status()
-            ready = await self._snapshots.ready.get() if status is None else status.has_quorum
+            ready = (await self._snapshots.backend.get()).ready
         except CoordinationError:
             ready = False
         return _json({"ready": ready}, 200 if ready else 503)
 
     async def _overview(self, request: Request) -> Response:
-        status = await self._snapshots.status()
-        ready = await self._snapshots.ready.get() if status is None else status.has_quorum
-        promises = self._coordinator.promises
-        where = {"promises": promises.sentences(), "status": plain(status)}
+        backend, promises = await self._snapshots.backend.get(), self._coordinator.promises
+        where = {"store": promises.store, "can": plain(promises), "promises": promises.sentences(), **plain(backend)}
+        # Keep the countdown running while the snapshot is cached.
+        where["grants_in"] = max(0.0, backend.grants_in - self._snapshots.backend.age_s())
         user, session = request.state.user, request.scope.get(HOST_SESSION)
         who = {
             "role": "admin" if user.admin else "viewer",
@@ -227,29 +229,56 @@ class _Application:
             "can_log_in": self._insecure and not user.admin and bool(self._passwords["admin"]),
             "csrf": session and session.csrf,
         }
-        return _json({**who, "ready": ready, "store": promises.store, "can": plain(promises), **where})
+        return _json({**who, **where, "ready": backend.ready, "at": self._snapshots.storage.now()})
+
+    async def _problems(self, request: Request) -> Response:
+        """Return the result of the health check, and how many elections and jobs there are, if that is known."""
+        problems = await self._snapshots.problems.get()
+        known = self._snapshots.elections.last
+        now, jobs = self._snapshots.jobs.last or (0.0, None)
+        totals = {"elections": None if known is None else len(known), "jobs": None if jobs is None else len(jobs)}
+        return _json({**problem_list(problems, jobs or (), now), "totals": totals})
+
+    async def _elections(self, request: Request) -> Response:
+        params, known = request.query_params, await _read(request, self._snapshots.elections)
+        page = _integer(request, "page", 1)
+        found = elections.listing(known, params.get("search", ""), params.get("show", "all"), page)
+        return _json({"age": self._snapshots.elections.age_s(), **found})
+
+    async def _election(self, request: Request) -> Response:
+        name, known = request.query_params.get("name", ""), await _read(request, self._snapshots.elections)
+        if (election := next((each for each in known if each.status.name == name), None)) is None:
+            return _json({"error": f"There is no election named “{name}”."}, 404)
+        return _json({"age": self._snapshots.elections.age_s(), **elections.details(election)})
 
     async def _leases(self, request: Request) -> Response:
-        """Return the leases whose name or holder contains every word of ``search``."""
+        """Return the leases whose name or holder contains every word of ``search``.
+
+        With ``show=plain``, those of elections and jobs are left out.
+        """
         words = request.query_params.get("search", "").lower().split()
-        leases = await self._snapshots.leases.get()
+        leases = await _read(request, self._snapshots.leases)
+        if request.query_params.get("show") == "plain":
+            known = await _read(request, self._snapshots.elections)
+            _, jobs = await _read(request, self._snapshots.jobs)
+            leases = elections.other_leases(leases, known, (job.name for job in jobs))
         found = [lease for lease in leases if all(word in f"{lease.name} {lease.node_id}".lower() for word in words)]
         rows = [{**plain(lease), "worker_version": lease.worker_version} for lease in found[:ROWS_MAX]]
         counts = {"total": len(leases), "holders": len({lease.node_id for lease in leases}), "found": len(found)}
         return _json({**counts, "age": self._snapshots.leases.age_s(), "leases": rows})
 
     async def _jobs(self, request: Request) -> Response:
-        now, jobs = await self._snapshots.jobs.get()
+        now, jobs = await _read(request, self._snapshots.jobs)
         found = overview(jobs, now, request.query_params.get("search", ""), request.query_params.get("show", "all"))
         return _json({"at": now, "age": self._snapshots.jobs.age_s(), **found})
 
     async def _job(self, request: Request) -> Response:
-        now, jobs = await self._snapshots.jobs.get()
+        now, jobs = await _read(request, self._snapshots.jobs)
         name = request.query_params.get("name", "")
         if (job := next((each for each in jobs if each.name == name), None)) is None:
             return _json({"error": f"No job is registered as “{name}”."}, 404)
         storage, run = self._snapshots.storage, None
-        if id := request.query_params.get("run"):
+        if (id := request.query_params.get("run")) and not _wants_last_read(request):
             # An unreadable run is already reported among the job's problems.
             with contextlib.suppress(Unreadable):
                 record = await read_record(storage, name_slot(name), id)
@@ -259,11 +288,8 @@ class _Application:
     async def _failures(self, request: Request) -> Response:
         """Return a job's failures, grouped by day in the user's time zone (``utc_offset``, in minutes)."""
         params = request.query_params
-        try:
-            offset_s = 60 * max(-1440, min(1440, int(params.get("utc_offset", "0"))))
-        except ValueError:
-            raise HTTPException(400, "utc_offset must be an integer") from None
-        failures = await self._snapshots.failures(params.get("name", "")).get()
+        offset_s = 60 * max(-1440, min(1440, _integer(request, "utc_offset", 0)))
+        failures = await _read(request, self._snapshots.failures(params.get("name", "")))
         return _json(await asyncio.to_thread(failure_groups, failures, params.get("search", ""), offset_s))
 
     async def _selection(self, request: Request) -> Response:
@@ -296,19 +322,8 @@ class _Application:
         return gauges(await self._snapshots.jobs_for_scrape(TIMEOUT_S))
 
     async def _name(self, request: Request) -> Response:
-        """Return the holders, history, waiting clients and election candidates of one lease name."""
-        name = request.query_params.get("name", "")
-        state = await self._coordinator.group_state(name, timeout=TIMEOUT_S)
-        history = await self._coordinator.lease_history(name, timeout=TIMEOUT_S)
-        candidates = await self._coordinator.candidates(name, timeout=TIMEOUT_S)
-        scored = [
-            {
-                **plain(info),
-                "scores": {title: score(info, candidates.cluster_time) for title, score in _SCORERS.items()},
-            }
-            for info in candidates
-        ]
-        return _json({"state": plain(state), "history": plain(history), "candidates": plain(scored)})
+        cache = self._snapshots.name(request.query_params.get("name", ""))
+        return _json({**await _read(request, cache), "age": cache.age_s()})
 
     async def _events(self, request: Request) -> Response:
         """Stream lease events as server-sent events. ``?after=N`` resumes after event number N."""
@@ -327,6 +342,25 @@ class _Application:
         return StreamingResponse(lines(), media_type="text/event-stream")
 
     # Admin endpoints.
+
+    async def _step_down(self, request: Request) -> Response:
+        """Ask the leader with this fencing token to step down, so that a newer one is not affected."""
+        params = await _body(request, name=str, token=int, aside=int)
+        name = params["name"]
+        state = await self._coordinator.group_state(name, timeout=TIMEOUT_S)
+        if (leader := next((each for each in state.leaders if each.token == params["token"]), None)) is None:
+            return _json({"error": f"Nothing was changed, because that process no longer leads “{name}”."}, 409)
+        await request_step_down(self._coordinator, name, leader.slot, params["aside"], node_id=leader.node_id)
+        return _json({"asked": leader.node_id})
+
+    async def _forget(self, request: Request) -> Response:
+        params = await _body(request, name=str)
+        try:
+            await forget_election(self._coordinator, params["name"])
+        finally:
+            self._snapshots.elections.expire()
+            self._snapshots.problems.expire()
+        return _json({"forgotten": params["name"]})
 
     async def _revoke(self, request: Request) -> Response:
         params = await _body(request, name=str, token=int, force=bool)
@@ -351,6 +385,7 @@ class _Application:
             if await self._coordinator.revoke(name, token=token, force=force, timeout=TIMEOUT_S)
         ]
         self._snapshots.leases.expire()
+        self._snapshots.name.cache_clear()
         return _json({"revoked": len(ended), "free_in": 0 if force else max(ended, default=0)})
 
     async def _job_command(self, request: Request) -> Response:
@@ -364,8 +399,24 @@ class _Application:
     async def _transfer(self, request: Request) -> Response:
         params = await _body(request, to=str)
         await self._coordinator.transfer_leadership(params["to"] or None, timeout=TIMEOUT_S * 5)
-        status = await self._snapshots.status(fresh=True)
+        status = (await self._snapshots.backend.get(fresh=True)).status
         return _json({"leader": status and status.leader})
+
+
+def _wants_last_read(request: Request) -> bool:
+    """Return whether the request asks for the data that was last read, as the page does during an outage."""
+    return "last_read" in request.query_params
+
+
+async def _read(request: Request, cache: Cache[T]) -> T:
+    return cache.last_read() if _wants_last_read(request) else await cache.get()
+
+
+def _integer(request: Request, name: str, default: int) -> int:
+    try:
+        return int(request.query_params.get(name, default))
+    except ValueError:
+        raise HTTPException(400, f"{name} must be an integer") from None
 
 
 def _is_cross_site(request: Request) -> bool:

@@ -1,17 +1,34 @@
-"""Prometheus metrics for the backend's availability and for the holders of selected leases."""
+"""The holders of lease names, for the dashboard and as Prometheus metrics."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
 from datetime import datetime, timezone
-from typing import Final
+from typing import Any, Final
 
 from tenure._coordinator import AsyncCoordinator
 from tenure.core.holder_metrics import Holder, holder_lines, metric_lines
+from tenure.core.plain import plain
 from tenure.core.values import LeasePeriod
 
 TIMEOUT_S: Final = 3.0
+PERIODS_MAX: Final = 100
+CANDIDATES_MAX: Final = 100
+
+
+async def read_name(coordinator: AsyncCoordinator, name: str) -> dict[str, Any]:
+    """Return the holders, history, waiting clients and election candidates of one lease name, as JSON data."""
+    state, can = await coordinator.group_state(name, timeout=TIMEOUT_S), coordinator.promises
+    history = await coordinator.lease_history(name, timeout=TIMEOUT_S) if can.watches else []
+    candidates = list(await coordinator.candidates(name, timeout=TIMEOUT_S)) if can.candidates else []
+    candidates.sort(key=lambda each: (not each.leading, each.rank, each.node_id))
+    return {
+        "state": plain(state),
+        "history": plain(history[:PERIODS_MAX]),
+        "candidates": plain(candidates[:CANDIDATES_MAX]),
+        "candidates_found": len(candidates),
+    }
 
 
 async def read_holders(coordinator: AsyncCoordinator, names: Sequence[str]) -> dict[str, list[Holder]]:

@@ -26,8 +26,7 @@ const FILTERS = { all: "All", problems: "Problems", running: "Running", paused: 
 const SKIPS = { paused: "The job was paused", missed: "Missed and not caught up", lost_writes: "The store may have lost the record of these runs" };
 const SLOTS = 20;
 const OLD_S = 5;
-const PROBLEMS_AT_FIRST = 4;
-const listing = { filter: "all", allProblems: false };
+const listing = { filter: "all" };
 
 const badgeFor = (state) => (Object.hasOwn(BADGES, state) ? BADGES[state] : [String(state), "calm", "dash"]);
 const isOpen = (run) => !given(run.ended);
@@ -131,6 +130,14 @@ function dismissAction({ name }) {
   return app.admin && button("Dismiss", jobCommand(question, { command: "dismiss", name }, "Cleared the list of possible duplicates."));
 }
 
+function jobProblemActions({ job, kind, run, affected }, named) {
+  return [
+    run && affected === 1 && runActions(job, run, false),
+    named && run && affected > 1 && h("a.button", { href: link("jobs", job.name) }, "Show all"),
+    run ? h("a.button", { href: link("jobs", job.name, run.id) }, "Open run") : kind === "failed" && h("a.button", { href: link("failures", job.name) }, "Tracebacks"),
+  ];
+}
+
 // Inline charts. The newest run is on the right.
 
 const runTitle = (run) => `${badgeFor(run.state)[0]} · ${date(run.began)}${given(run.took) ? ` · ${duration(run.took)}` : ""}`;
@@ -179,27 +186,22 @@ function progress(job, run) {
     run.in_progress.length > 1 && h("small", `${number(run.in_progress.length)} in progress`));
 }
 
-// Problems. The server detects them and provides their messages.
-
-function problemLine(job, { kind, run, since, message, affected }, named) {
-  return h(`li.${badgeFor(kind)[1]}`, { "data-key": `${job.name} ${kind}` },
-    badge(badgeFor(kind)),
-    h("div", h("p", named && h("a.name", { href: link("jobs", job.name) }, job.name), h("span", message)),
-      app.now - since > OLD_S && h("small", "Started ", relative(since))),
-    h("div.actions", run && affected === 1 && runActions(job, run, false),
-      named && run && affected > 1 && h("a.button", { href: link("jobs", job.name) }, "Show all"),
-      run ? h("a.button", { href: link("jobs", job.name, run.id) }, "Open run") : kind === "failed" && h("a.button", { href: link("failures", job.name) }, "Tracebacks")));
-}
-
 // The job list.
 
-function jobsHeadline({ counts, statuses, problems, age, at }) {
+const jobProblem = (job, problem) => ({ ...problem, area: "job", subject: job.name, job });
+
+function jobsSummary({ statuses, age, at }) {
   const words = {
     unreadable: "unreadable", failed: "failed", no_worker: "without a worker", overdue: "overdue", in_doubt: "in doubt", duplicate: "with a possible duplicate",
     too_long: "taking too long", retrying: "failing repeatedly", will_retry: "waiting to retry", running: "running", ok: "OK", paused: "paused", new: "not run yet",
   };
   const sums = Object.entries(words).filter(([status]) => statuses[status]).map(([status, word]) => `${number(statuses[status])} ${word}`);
-  const parts = [sums.join(" · "), age > OLD_S && [" · updated ", relative(at)]];
+  return [sums.join(" · "), age > OLD_S && [" · updated ", relative(at)]];
+}
+
+function jobsHeadline(answer) {
+  const { counts, statuses, problems } = answer;
+  const parts = jobsSummary(answer);
   if (!counts.problems) {
     const all = counts.all === 1 ? "Your job" : `All ${number(counts.all)} jobs`;
     return headline("good", "check", statuses.ok === counts.all ? `${all} ran` : "No job needs attention", parts);
@@ -231,27 +233,22 @@ function jobRow(job) {
     h("td", { "data-label": "Next run" }, nextRun(job)));
 }
 
+const jobsTable = (jobs) => table("jobs", ["Job", "Status", "Recent runs", "Duration", "Last run", "Next run"], jobs.map(jobRow));
+
 async function jobsTab() {
   const answer = await callApi(`api/jobs?show=${listing.filter}&search=${encodeURIComponent(get("job-search")?.value ?? "")}`);
   const { counts, problems, jobs, found } = answer;
-  app.now = answer.at + answer.age;
-  app.problems = counts.problems;
   if (!counts.all) {
     return { main: [empty("No jobs yet", "A job or a schedule appears here once a process starts it. Celery beat and APScheduler entries appear here too.",
       h("code.sample", '@tenure.job(coordinator, "report", every=3600)\ndef report(run): ...\n\nreport.start()'))] };
   }
-  const shown = listing.allProblems ? problems : problems.slice(0, PROBLEMS_AT_FIRST);
-  const change = (changes) => () => { Object.assign(listing, changes); pollIn(0); };
-  const filters = Object.entries(FILTERS).map(([filter, label]) => (
-    h("button", { "aria-pressed": String(filter === listing.filter), onclick: change({ filter }) }, label, h("span", number(counts[filter])))));
+  const choose = (filter) => () => { listing.filter = filter; pollIn(0); };
   return { main: [
     jobsHeadline(answer),
-    problems.length > 0 && h("ul.card.problems", { id: "problems", "aria-label": "Problems" }, shown.map((each) => problemLine(each.job, each, true)),
-      shown.length < problems.length ? h("li.more", button("Show more", change({ allProblems: true }), "plain"))
-        : problems.length < answer.problems_found && h("li.more.soft", `There are ${number(answer.problems_found - problems.length)} more. Use the “Problems” filter to list their jobs.`)),
-    h("div.bar", { id: "job-bar" }, h("div.filters", { role: "group", "aria-label": "Show" }, filters), searchField("job-search", "Search jobs")),
+    problemList(problems.map((each) => jobProblem(each.job, each)), true, answer.problems_found),
+    h("div.bar", { id: "job-bar" }, filterButtons(FILTERS, listing.filter, counts, choose), searchField("job-search", "Search jobs")),
     h("div.card", { id: "job-list" }, found
-      ? table("jobs", ["Job", "Status", "Recent runs", "Duration", "Last run", "Next run"], jobs.map(jobRow))
+      ? jobsTable(jobs)
       : empty("No job matches", "Change the search or the filter.")),
     found > jobs.length && h("p.note", { id: "found" }, `The first ${jobs.length} of ${number(found)} are shown. Search to find the others.`),
   ] };
@@ -334,12 +331,9 @@ function workersSection({ kind, workers, workers_found: found }) {
 }
 
 async function jobTab(name, id) {
-  const back = h("a.back", { href: "#/" }, "← All jobs");
-  const job = await callApi(`api/job?name=${encodeURIComponent(name)}&run=${encodeURIComponent(id ?? "")}`).catch((error) => {
-    if (error.status !== 404) throw error;
-  });
+  const back = h("a.back", { href: link("jobs") }, "← All jobs");
+  const job = await callApi(`api/job?name=${encodeURIComponent(name)}&run=${encodeURIComponent(id ?? "")}`).catch(unlessMissing);
   if (!job) return { main: [back, empty("No such job", `No job is registered as “${name}”.`)] };
-  app.now = job.at + job.age;
   const run = job.run ?? job.history.find((each) => each.id === id);
   const opened = Object.values(job.counts).reduce((sum, count) => sum + count, 0);
   const ended = job.history.filter((each) => !isOpen(each));
@@ -347,8 +341,8 @@ async function jobTab(name, id) {
   const main = [
     back,
     h("div.bar.title", { id: "job-title" }, h("div", h("h1", job.name, badge(badgeFor(job.status))), h("p.soft", { title: job.written }, job.times)), h("div.actions", h("a.button", { href: link("failures", name) }, "Failures"), jobActions(job))),
-    job.problems.length > 0 && h("ul.card.problems", { id: "problems" }, job.problems.map((each) => problemLine(job, each, false))),
-    h("div.card.padded", { id: "job-facts" }, facts([
+    problemList(job.problems.map((each) => jobProblem(job, each)), false),
+    h("div.card.padded.large", { id: "job-facts" }, facts([
       ["Next run", nextRun(job)], ["Last success", relative(good?.began)], ["Usual duration", duration(job.usual)],
       ["Kind", `${KINDS[job.kind] ?? job.kind}${job.version ? `, version ${job.version}` : ""}`],
     ]), job.history.some((each) => given(took(each))) && durations(job)),

@@ -1,39 +1,80 @@
 "use strict";
 // Renders the tab selected by the URL fragment, and polls once a second while the page is visible.
 const EVERY_MS = 1000;
+const PAGES = {
+  "": homeTab,
+  elections: (name) => (name ? electionTab(name) : electionsTab()),
+  jobs: (name, id) => (name ? jobTab(name, id) : jobsTab()),
+  failures: failuresTab,
+  leases: leasesTab,
+  store: storeTab,
+};
 let turn = 0;
 
 function route() {
   try {
     const [tab, ...parts] = location.hash.slice(2).split("/").map(decodeURIComponent);
-    return [["leases", "store", "failures"].includes(tab) ? tab : "jobs", ...parts];
+    return Object.hasOwn(PAGES, tab) ? [tab, ...parts] : [""];
   } catch {
-    return ["jobs"];
+    return [""];
   }
 }
 
-function showHeader(failed) {
-  const { overview, problems } = app;
-  const tabs = { jobs: ["Jobs", problems > 0 && h("span.count", number(problems))], leases: "Leases", store: overview?.status ? "Raft group" : "Store" };
-  show(get("tabs"), Object.entries(tabs).map(([tab, label]) => h("a", { href: link(tab), "aria-current": tab === route()[0].replace("failures", "jobs") && "page" }, label)));
-  const good = overview?.ready && !failed;
-  const where = overview && (overview.status?.members.length > 1 ? `Raft leader ${overview.status.leader}` : storeName(overview));
-  const text = good ? `${where} · ${overview.user}` : overview?.status && !overview.ready ? "No quorum" : "Unavailable";
-  get("login").hidden = !overview?.can_log_in;
-  get("health").className = good ? "good" : "bad";
-  if (get("health").textContent !== text) get("health").textContent = text;
-  // During an outage, mark the data as stale so that it is not mistaken for the current state.
-  const outage = failed ? `${failed.message}${get("main").firstChild ? " The data shown is out of date." : ""}` : "";
-  if (get("outage").textContent !== outage) get("outage").textContent = outage;
-  get("main").classList.toggle("stale", Boolean(failed));
-  document.title = `${problems ? `(${problems}) ` : ""}tenure`;
+// Fetch the problems, unless a request is already in flight. With a large backlog of jobs this is slow, so only the
+// home page waits for it. The header of every page shows the result.
+function checkHealth() {
+  checkHealth.running ??= callApi("api/problems").then((health) => (app.health = health), (error) => { app.health = null; throw error; })
+    .finally(() => { checkHealth.running = null; showHeader(); });
+  return checkHealth.running;
 }
 
-function showTab({ main, sheet, closed }) {
-  const place = route().slice(0, ["jobs", "failures"].includes(route()[0]) ? 2 : 1).join("/");
+function setText(id, text) {
+  if (get(id).textContent !== text) get(id).textContent = text;
+}
+
+function showHeader() {
+  const { overview, health, failed } = app;
+  const current = route()[0].replace("failures", "jobs");
+  const count = (found) => found > 0 && h("span.count", number(found));
+  // Hide the tab of a feature that this application is known not to use.
+  const feature = (tab, label, area) => (tab === current || (health && health.totals[tab] !== 0)) && [label, count(health?.areas[area])];
+  const tabs = {
+    "": "Overview", elections: feature("elections", "Elections", "election"), jobs: feature("jobs", "Jobs", "job"), leases: "Leases",
+    store: [overview?.can.raft_group ? "Raft group" : "Store", count(health?.areas.backend)],
+  };
+  show(get("tabs"), Object.entries(tabs).map(([tab, label]) => label && h("a", { href: link(tab), "data-key": tab, "aria-current": tab === current && "page" }, label)));
+  const [tone, state] = !overview || overview.outage || failed ? ["bad", overview?.status && overview.outage ? "No quorum" : "Unavailable"]
+    : !health ? ["calm", "Checking …"] : health.found ? ["bad", plural(health.found, "problem")] : overview.grants_in > 0 ? ["busy", "Grace period"]
+    : ["good", overview.status?.members.length > 1 ? `Raft leader ${overview.status.leader}` : storeName(overview)];
+  get("health").className = tone;
+  setText("health", overview ? `${state} · ${overview.user}` : state);
+  get("login").hidden = !overview?.can_log_in;
+  // Mark old data, so that it is not mistaken for the current state.
+  const reason = failed?.message ?? (app.live ? "" : overview?.outage ?? "");
+  const stale = Boolean(reason && get("main").firstChild);
+  const age = given(app.readAt) ? `: it was read at ${date(app.readAt)}` : "";
+  setText("outage", `${reason}${stale ? ` The data shown is out of date${age}.` : ""}`);
+  setText("grace", !failed && overview?.grants_in > 0 ? `The backend is new or may have lost writes, so it is waiting for earlier leases to expire. ${countdown()}` : "");
+  get("main").classList.toggle("stale", stale);
+  document.title = `${health?.found ? `(${health.found}) ` : ""}tenure`;
+}
+
+// What a page shows during an outage if the server has no earlier copy of its data.
+function unreadablePage() {
+  return { live: true, main: [
+    headline("bad", "alert", backendTitle(), "This page cannot be read until the outage is over."),
+    problemList(app.health?.problems ?? [], true),
+    groupSummary(),
+  ] };
+}
+
+// A page that describes an outage itself is `live`. Any other page is marked as out of date during one.
+function showTab({ main, sheet, closed, live }) {
+  app.live = live;
+  const place = route().slice(0, route()[0] === "leases" ? 1 : 2).join("/");
   if (app.place !== place) {
     get("main").replaceChildren();
-    if (app.place) { scrollTo(0, 0); get("main").focus({ preventScroll: true }); }
+    if (given(app.place)) { scrollTo(0, 0); get("main").focus({ preventScroll: true }); }
     app.place = place;
   }
   show(get("main"), main);
@@ -51,21 +92,23 @@ async function poll() {
   const [tab, name, id] = route();
   try {
     const overview = await callApi("api/overview");
-    Object.assign(app, { overview, admin: overview.role === "admin" });
-    if (tab !== "store" && !overview.ready) {
-      throw new Error(overview.status ? "The Raft group has no quorum, so no leases are granted and no jobs can start." : "The store is unavailable, so no jobs can start.");
-    }
-    // Only the job list refreshes the problem count, so hide it on other pages.
-    if (tab !== "jobs" || name) app.problems = 0;
-    const tabs = { store: storeTab, leases: leasesTab, failures: failuresTab, jobs: name ? jobTab : jobsTab };
-    const view = await tabs[tab](name, id);
+    Object.assign(app, { overview, admin: overview.role === "admin", now: overview.at, readAt: null });
+    checkHealth().catch(() => {});
+    // When an outage begins, the page's requests hang until they time out. Start again as soon as it is known.
+    const restart = ({ outage }) => { if (outage && !overview.outage && mine === turn) pollIn(0); };
+    const watching = setInterval(() => callApi("api/overview").then(restart, () => {}), 2 * EVERY_MS);
+    const view = await PAGES[tab](name, id).catch((error) => {
+      if (!overview.outage) throw error;
+      return unreadablePage();
+    }).finally(() => clearInterval(watching));
     if (mine !== turn) return;
+    app.failed = null;
     showTab(view);
-    showHeader();
   } catch (error) {
     if (mine !== turn) return;
-    showHeader(error);
+    app.failed = error;
   }
+  showHeader();
   pollIn(EVERY_MS);
 }
 

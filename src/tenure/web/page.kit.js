@@ -3,7 +3,7 @@
 const get = (id) => document.getElementById(id);
 const SVG_TAGS = new Set(["svg", "path", "rect", "circle", "title"]);
 const HANDLERS = ["onclick", "oninput", "onkeydown"];
-const app = { admin: false, now: 0 };
+const app = { admin: false, now: 0, overview: null, health: null, readAt: null };
 
 // Create an element, as in h("p.soft", { title: "…" }, "text", child). Skips false, null and undefined children.
 function h(selector, ...children) {
@@ -74,8 +74,9 @@ const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1
 const link = (...parts) => `#/${parts.map((part) => encodeURIComponent(String(part).toWellFormed?.() ?? part)).join("/")}`;
 const facts = (pairs) => h("dl.facts", pairs.filter(([, value]) => given(value)).map(([name, value]) => h("div", h("dt", name), h("dd", value))));
 
+// A headline is only green if the health check has found nothing, on this page or any other.
 function headline(tone, sign, title, text, ...more) {
-  return h(`div.headline.${tone}`, { id: "headline" }, icon(sign), h("div", h("h1", title), h("p", text)), more);
+  return h(`div.headline.${tone === "good" && app.health?.found !== 0 ? "calm" : tone}`, { id: "headline" }, icon(sign), h("div", h("h1", title), h("p", text)), more);
 }
 
 function table(id, columns, rows) {
@@ -87,6 +88,13 @@ function searchField(id, label, onEnter) {
   const attributes = { id, type: "search", placeholder: label, "aria-label": label, autocomplete: "off", spellcheck: "false" };
   return h("input", { ...attributes, oninput: () => pollIn(150), onkeydown });
 }
+
+function filterButtons(labels, chosen, counts, choose) {
+  return h("div.filters", { role: "group", "aria-label": "Show" }, Object.entries(labels).map(([filter, label]) => (
+    h("button", { "aria-pressed": String(filter === chosen), onclick: choose(filter) }, label, h("span", number(counts[filter]))))));
+}
+
+const seconds = (text) => (text ? Date.parse(text) / 1000 : null);
 
 function duration(seconds) {
   if (!given(seconds)) return "–";
@@ -114,8 +122,11 @@ function relative(at) {
 async function callApi(path, body) {
   const csrf = app.overview?.csrf ? Object.fromEntries([app.overview.csrf]) : {};
   const options = body && { method: "POST", headers: { "X-Tenure": "1", "Content-Type": "application/json", ...csrf }, body: JSON.stringify(body) };
+  // During an outage, ask for the data that the server last read, instead of waiting for the backend.
+  const old = !body && Boolean(app.overview?.outage);
+  const query = old ? `${path.includes("?") ? "&" : "?"}last_read` : "";
   // Build the URL from the origin, because fetch() rejects URLs with credentials, such as http://viewer:…@host/.
-  const response = await fetch(location.origin + location.pathname + path, { ...options, signal: AbortSignal.timeout(30000) }).catch(() => {
+  const response = await fetch(location.origin + location.pathname + path + query, { ...options, signal: AbortSignal.timeout(30000) }).catch(() => {
     throw new Error(`Cannot reach the dashboard server.${body ? " Check whether the command took effect." : ""}`);
   });
   if (response.redirected) throw new Error("Your session has ended. Reload the page to log in again.");
@@ -124,7 +135,13 @@ async function callApi(path, body) {
     const unknown = body && answer.applied === "unknown" ? " The command may or may not have taken effect. Check again in a moment." : "";
     throw Object.assign(new Error((answer.error || `The server responded with status ${response.status}.`) + unknown), { status: response.status });
   }
+  if (old && given(answer.age)) app.readAt = app.now - answer.age;
   return answer;
+}
+
+// Handles an error of `callApi`: a 404 becomes undefined.
+function unlessMissing(error) {
+  if (error.status !== 404) throw error;
 }
 
 function notify(text) {

@@ -1,4 +1,4 @@
-"""Builds the JSON responses and Prometheus gauges that describe jobs.
+"""Builds the JSON responses and Prometheus gauges that describe problems and jobs.
 
 Responses have a bounded size, no matter how many runs are open. The only exception is ``selection``.
 """
@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from tenure.core.plain import plain
+from tenure.core.problems import Problem
 from tenure.jobs.health import PROBLEM_KINDS, Diagnosis
 from tenure.jobs.records import StoredRun
 from tenure.jobs.status import RunFailure, group_failures, open_call
@@ -88,6 +89,28 @@ def _row(job: JobView) -> dict[str, Any]:
 
 def _problem(finding: Diagnosis, now: float) -> dict[str, Any]:
     return {**finding._asdict(), "run": finding.run and from_record(finding.run, now)}
+
+
+def problem_row(problem: Problem) -> dict[str, Any]:
+    return {**plain(problem), "since": problem.since.timestamp()}
+
+
+def problem_list(problems: Sequence[Problem], jobs: Sequence[JobView], now: float) -> dict[str, Any]:
+    """Return the first problems. One of a job comes with the job and its oldest affected run, for the commands."""
+    findings: dict[tuple[str, str, str], tuple[JobView, Diagnosis]] = {
+        ("job", job.name, finding.kind): (job, finding) for job in jobs for finding in job.findings
+    }
+
+    def row(problem: Problem) -> dict[str, Any]:
+        if (found := findings.get((problem.area, problem.subject, problem.kind))) is None:
+            return problem_row(problem)
+        return {**plain({"job": _row(found[0]), **_problem(found[1], now)}), **problem_row(problem)}
+
+    return {
+        "problems": [row(problem) for problem in problems[:PROBLEMS_MAX]],
+        "found": len(problems),
+        "areas": Counter(problem.area for problem in problems),
+    }
 
 
 def overview(jobs: Sequence[JobView], now: float, search: str, show: str) -> Any:

@@ -1,17 +1,25 @@
-"""Cached snapshots of the jobs, the leases and the backend's status, shared by all dashboard users."""
+"""Cached snapshots of the elections, the jobs, the leases and the backend, shared by all dashboard users."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, Generic, TypeVar
+from functools import lru_cache
+from typing import Any, Final, Generic, TypeVar
 
 from tenure._coordinator import AsyncCoordinator
-from tenure.core.errors import CoordinationError
-from tenure.core.values import ClusterStatus, LeaseInfo
+from tenure.core.errors import CoordinationError, Unavailable
+from tenure.core.problems import Problem
+from tenure.core.values import LeaseInfo
+from tenure.electors.status import read_elections
+from tenure.health.check import find_problems
+from tenure.health.elections import election_problems
+from tenure.jobs.health import as_problems
 from tenure.jobs.status import RunFailure, read_failures, read_status
 from tenure.jobs.storage import JobStorage
-from tenure.web.holders import read_holders
+from tenure.web import elections
+from tenure.web.backend import READY_TIMEOUT_S, read_backend
+from tenure.web.holders import read_holders, read_name
 from tenure.web.jobs import JobView, summarize
 from tenure.web.responses import ROWS_MAX
 
@@ -26,27 +34,38 @@ TIME_FRACTION_MAX: Final = 0.1
 MAX_AGE_S: Final = 30.0
 # If a read is too slow for a Prometheus scrape, the previous snapshot is served up to this age.
 SCRAPE_MAX_AGE_S: Final = 180.0
-TIMEOUT_S: Final = 1.0
+# The health check asks every voter of a Raft group, so it is repeated less often.
+PROBLEMS_MIN_AGE_S: Final = 2.0
+# The number of lease names whose details are cached.
+NAMES_KEPT: Final = 32
 
 
-class _Cache(Generic[T]):
+class Cache(Generic[T]):
     """A cached value that is refreshed on demand.
 
     The slower a read is, the longer its result is cached. ``share`` is the approximate maximum fraction of time to
     spend on reading.
     """
 
-    def __init__(self, coordinator: AsyncCoordinator, read: Callable[[], Awaitable[T]], share: float) -> None:
+    def __init__(
+        self,
+        coordinator: AsyncCoordinator,
+        read: Callable[[], Awaitable[T]],
+        share: float,
+        min_age_s: float = MIN_AGE_S,
+    ) -> None:
         self._coordinator = coordinator
         self._clock = coordinator.blocking.monotonic
         self._read = read
         self._share = share
+        self._min_age_s = min_age_s
+        self._failed = False
         self._reading: asyncio.Task[T] | None = None
         self.last: T | None = None
         self._valid_until = self._taken_at = self._expired_at = float("-inf")
 
     async def get(self, *, fresh: bool = False) -> T:
-        if (last := self.last) is not None and not fresh and self._clock() < self._valid_until:
+        if (last := self.last) is not None and not (fresh or self._failed) and self._clock() < self._valid_until:
             return last
         reading = self._reading
         # Under WSGI, each request has its own event loop, so a task from another loop cannot be awaited.
@@ -61,7 +80,13 @@ class _Cache(Generic[T]):
         try:
             return await asyncio.wait_for(self.get(), timeout_s)
         except asyncio.TimeoutError:
-            return self.last if self.age_s() < SCRAPE_MAX_AGE_S else None
+            return self.last if not self._failed and self.age_s() < SCRAPE_MAX_AGE_S else None
+
+    def last_read(self) -> T:
+        """Return the last value, however old, without asking the backend. Raises Unavailable if there is none."""
+        if self.last is None:
+            raise Unavailable("the dashboard has no earlier copy of this data", "try again after the outage")
+        return self.last
 
     def expire(self) -> None:
         """Invalidate the cache, including the result of a read that is already in flight."""
@@ -75,11 +100,12 @@ class _Cache(Generic[T]):
         try:
             self.last = taken = await self._read()
         except Exception:
-            self.last = None
+            self._failed = True
             raise
+        self._failed = False
         self._taken_at = self._clock()
         if began >= self._expired_at:
-            min_age_s = max(MIN_AGE_S, MIN_AGE_POLL_INTERVALS * self._coordinator.promises.poll_interval)
+            min_age_s = max(self._min_age_s, MIN_AGE_POLL_INTERVALS * self._coordinator.promises.poll_interval)
             self._valid_until = self._taken_at + max(min_age_s, min(MAX_AGE_S, (self._taken_at - began) / self._share))
         return taken
 
@@ -88,36 +114,35 @@ class Snapshots:
     """The cached snapshots for one coordinator.
 
     Attributes:
+        backend: the state of the Raft group or the store.
+        elections: all elections, with their problems.
         leases: all current leases, sorted by name and slot.
         jobs: the time at which the read started, and all jobs and schedules.
         holders: the current and past holders of each lease in ``names``.
-        problems: the result of the health check.
+        problems: what ``coordinator.problems()`` returns, but from the snapshots of the elections and the jobs.
         ready: whether the backend can grant leases.
+        name: returns the cache of one lease name's details.
+        failures: returns the cache of a job's failures. To limit memory, only the last requested job is kept.
     """
 
     def __init__(self, coordinator: AsyncCoordinator, names: Sequence[str] = ()) -> None:
         self._coordinator = coordinator
         self.storage = JobStorage(coordinator)
-        self._status = _Cache(coordinator, lambda: coordinator.status(timeout=TIMEOUT_S), 1.0)
-        self.ready = _Cache(coordinator, lambda: coordinator.ready(timeout=2 * TIMEOUT_S), 1.0)
-        self.jobs = _Cache(coordinator, self._read_jobs, TIME_FRACTION_MAX)
-        self.problems = _Cache(coordinator, coordinator.problems, TIME_FRACTION_MAX)
-        self.leases = _Cache(coordinator, self._list, TIME_FRACTION_MAX)
-        self.holders = _Cache(coordinator, lambda: read_holders(coordinator, names), TIME_FRACTION_MAX)
-        self._failures: tuple[str, _Cache[list[RunFailure]]] | None = None
+        self.backend = Cache(coordinator, lambda: read_backend(coordinator), 1.0)
+        self.ready = Cache(coordinator, lambda: coordinator.ready(timeout=READY_TIMEOUT_S), 1.0)
+        self.elections = Cache(coordinator, self._read_elections, TIME_FRACTION_MAX)
+        self.jobs = Cache(coordinator, self._read_jobs, TIME_FRACTION_MAX)
+        self.problems = Cache(coordinator, self._check, 1.0, PROBLEMS_MIN_AGE_S)
+        self.leases = Cache(coordinator, self._list, TIME_FRACTION_MAX)
+        self.holders = Cache(coordinator, lambda: read_holders(coordinator, names), TIME_FRACTION_MAX)
+        self.name = lru_cache(NAMES_KEPT)(self._name_cache)
+        self.failures = lru_cache(1)(self._failures_cache)
 
-    def failures(self, name: str) -> _Cache[list[RunFailure]]:
-        """Return the cache of a job's failures. To limit memory, only the last requested job is kept."""
-        if (kept := self._failures) is None or kept[0] != name:
-            kept = self._failures = (
-                name,
-                _Cache(self._coordinator, lambda: read_failures(self.storage, name), TIME_FRACTION_MAX),
-            )
-        return kept[1]
+    def _name_cache(self, name: str) -> Cache[dict[str, Any]]:
+        return Cache(self._coordinator, lambda: read_name(self._coordinator, name), TIME_FRACTION_MAX)
 
-    async def status(self, *, fresh: bool = False) -> ClusterStatus | None:
-        """Return the status of the Raft group, or None if the backend is not a Raft group."""
-        return await self._status.get(fresh=fresh) if self._coordinator.promises.raft_group else None
+    def _failures_cache(self, name: str) -> Cache[list[RunFailure]]:
+        return Cache(self._coordinator, lambda: read_failures(self.storage, name), TIME_FRACTION_MAX)
 
     async def jobs_for_scrape(self, timeout_s: float) -> list[JobView] | None:
         """Return the jobs for a Prometheus scrape, or None if they cannot be read.
@@ -129,6 +154,21 @@ class Snapshots:
         except CoordinationError:
             return None
         return found[1] if found is not None and ready else None
+
+    async def _check(self) -> list[Problem]:
+        async def of_elections(_: object) -> list[Problem]:
+            return [problem for election in await self.elections.get() for problem in election.problems]
+
+        async def of_jobs(_: object) -> list[Problem]:
+            _, jobs = await self.jobs.get()
+            return as_problems((job.name, job.findings) for job in jobs)
+
+        return await find_problems(self._coordinator, of_elections, of_jobs)
+
+    async def _read_elections(self) -> list[elections.ElectionView]:
+        now = self.storage.now()
+        statuses = await read_elections(self._coordinator)
+        return elections.summarize(statuses, election_problems(statuses, now))
 
     async def _read_jobs(self) -> tuple[float, list[JobView]]:
         # Take the time before reading, so that a slow read does not make runs look overdue.

@@ -4,6 +4,7 @@ from tenure.jobs.storage.job_storage import DUE_SOON_S, PENDING_S, JobStorage, U
 from tenure.jobs.storage.keys import (
     ID_MAX_CHARACTERS,
     NOTIFY,
+    is_job_lease,
     is_queued,
     is_run_lease_of,
     is_worker_lease,
@@ -23,6 +24,7 @@ __all__ = [
     "Message",
     "Ready",
     "UnreadableRecords",
+    "is_job_lease",
     "is_queued",
     "is_run_lease_of",
     "is_worker_lease",

@@ -88,6 +88,11 @@ def is_run_lease_of(job: str, name: str) -> bool:
     return name.startswith(f"job/{job}/")
 
 
+def is_job_lease(name: str) -> bool:
+    """Return whether this is the lease of a run or of a worker."""
+    return name.startswith("job/")
+
+
 def is_worker_lease(name: str) -> bool:
     return name.startswith(WORKER_LEASE)
 

@@ -1,0 +1,253 @@
+"""Browser tests for the home page, the elections and the managed Raft group."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.health import backend
+from tenure.recipes import Supervisor
+from tenure.strategic import RankedStrategy
+from tests.cluster.group.conftest import fleet
+from tests.cluster.group.support import Fleet
+from tests.integrations.support import Servers
+from tests.stores.support_servers import Redis
+from tests.support import eventually
+from tests.support.nodes import NodeGroup, free_ports
+from tests.web.support import ADMIN, VIEWER, serving
+from tests.web.support_browser import WITHIN_S, Browser
+
+__all__ = ["fleet"]
+
+pytest.importorskip("starlette")
+
+HOSTILE = "<img src=x onerror=alert(1)>\"'&" + "w" * 90
+
+
+def row(name: str) -> str:
+    return f"#elections [data-key='{name}']"
+
+
+@pytest.fixture
+def stack() -> Iterator[ExitStack]:
+    with ExitStack() as opened:
+        yield opened
+
+
+def latch(
+    stack: ExitStack, coordinator: tenure.Coordinator, name: str, *args: Any, **kwargs: Any
+) -> tenure.LeaderLatch:
+    started = stack.enter_context(tenure.LeaderLatch(coordinator, *args, **kwargs))
+    started.start(name)
+    return started
+
+
+def fail_as_leader(coordinator: tenure.Coordinator, name: str, error: Exception, *args: Any) -> None:
+    def work() -> None:
+        raise error
+
+    with pytest.raises(type(error)):
+        tenure.LeaderLatch(coordinator, *args).run(name, work)
+
+
+@pytest.mark.shows("L9")
+def test_a_dead_node_and_a_failing_leader_are_shown_and_then_the_lost_quorum(
+    browser: Browser, tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backend, "MISSING_MARGIN_S", 1.0)
+    addresses = sorted(f"127.0.0.1:{port}" for port in free_ports(3))
+    program = Path(__file__).with_name("program_replica.py").read_text()
+    servers = stack.enter_context(Servers(tmp_path, {"replica.py": program}))
+    replicas = [
+        servers.start(f"python replica.py web-{number} {address} {','.join(addresses)}")
+        for number, address in enumerate(addresses, 1)
+    ]
+    servers.wait_for("leader.work_failed")
+    url = stack.enter_context(serving(stack.enter_context(tenure.connect(addresses, timeout=3))))
+    browser.open(url, VIEWER)
+    browser.sees("#home-group", "3 of 3 reachable", "1 more failure")
+
+    replicas[2].kill()
+    browser.sees("#problems", f"Voter {addresses[2]} has not responded", "price-feed The leader's function has failed")
+    browser.sees("#headline.bad", "2 problems need attention")
+    browser.sees(row("price-feed"), "Failing", "KeyError: 'FEED_URL'")
+    browser.sees(row("consumer"), "Led")
+    browser.sees("#home-group", "2 of 3 reachable", "No further failure")
+    assert "job" not in browser.text("body").lower()
+    browser.screenshots("dead-node")
+    browser.press("price-feed")
+    browser.sees("#who-led", "No leader", "Failed")
+    browser.screenshots("failing-election")
+    browser.press("Leases")
+    browser.sees("#leases", "consumer")
+    browser.sees("#health.bad", "2 problems")
+
+    replicas[1].kill()
+    browser.sees("#outage", "no quorum", "out of date")
+    browser.sees("main.stale #leases", "consumer")
+    browser.open(f"{url}/#/elections/price-feed", VIEWER)
+    browser.sees("main.stale #last-error", "KeyError: 'FEED_URL'")
+    browser.screenshots("no-quorum-election")
+    browser.press("Overview")
+    browser.sees("#headline.bad", "The Raft group has no quorum")
+    browser.sees("#problems", f"Start {addresses[1]}, {addresses[2]}")
+    browser.sees("#home-elections.stale", "as last read", "consumer")
+    browser.screenshots("no-quorum")
+
+    # This dashboard has never been able to read anything.
+    new_url = stack.enter_context(serving(stack.enter_context(tenure.connect(addresses, timeout=1, wait=False))))
+    for page in ("elections", "jobs", "leases"):
+        browser.open(f"{new_url}/#/{page}", VIEWER)
+        browser.sees("main", "The Raft group has no quorum", "cannot be read", "tenure recover", "1 of 3 reachable")
+    browser.open(f"{new_url}/#/store", VIEWER)
+    browser.sees("#members", f"{addresses[1]} Unreachable", f"{addresses[2]} Unreachable")
+    browser.sees("#health.bad", "No quorum")
+    browser.screenshots("no-quorum-group")
+
+
+def test_the_pages_show_who_leads_and_why_and_who_votes(browser: Browser, fleet: Fleet, stack: ExitStack) -> None:
+    addresses = fleet.listed = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    for number, zone in enumerate("abc"):
+        fleet.start(addresses[number], node_id=f"web-{number + 1}", zone=f"eu-west-1{zone}")
+    fleet.await_ready(*addresses)
+    addresses = list(addresses)
+    addresses += [fleet.start(node_id=f"web-{number}", zone="eu-west-1c") for number in (4, 5)]
+    fleet.await_ready(*addresses)
+    fleet.close(removed := addresses.pop(2))
+    fleet.await_voters(*addresses[:3])
+    webs = [fleet.running[address] for address in addresses]
+    consumers = []
+    for rank, web in enumerate(webs):
+        consumers.append(latch(stack, web, "order-consumer", strategy=RankedStrategy(), rank=rank))
+        indexer = latch(stack, web, "search-indexer", tenure.ElectionOptions(max_leaders=2))
+        assert consumers[0].wait(WITHIN_S)
+        assert rank > 1 or indexer.wait(WITHIN_S)
+    url = stack.enter_context(serving(fleet.connect(role="admin")))
+
+    browser.open(url, ADMIN)
+    browser.sees(row("order-consumer"), "Latch · RankedStrategy Led web-1", "web-2 and 2 more")
+    browser.sees(row("search-indexer"), "2 leaders Led web-1 and web-2 web-4 and web-5")
+    browser.sees("#headline.good", "No problems")
+    browser.press("order-consumer")
+    browser.press("Step down")
+    browser.sees("#confirm-text", "web-1 stops its work")
+    browser.screenshot("step-down")
+    browser.press("Ask to step down")
+    assert consumers[1].wait(WITHIN_S)
+    browser.sees("#leaders", "web-2 elected", "rank 1")
+    browser.sees("#standbys", "web-1 not a candidate")
+    browser.sees("#candidates", "web-2 Leading 1", "web-4 Waiting 2")
+    browser.sees("#periods", "web-2 Held", "web-1 Released")
+    assert browser.text("#timeline").startswith("web-1 web-2 No leader")
+    assert browser.run("return document.querySelectorAll('#timeline .gaps rect').length") <= 1
+    browser.screenshots("election")
+
+    browser.press("Raft group")
+    browser.sees("#group-facts", "3 of 3 reachable", "1 more failure", "Spares 1", "Zones with a voter 3")
+    browser.sees("#members", addresses[0], "eu-west-1a")
+    browser.sees("#spares", f"{addresses[3]} Spare eu-west-1c")
+    browser.sees("#changes", f"{removed} stopped being a voter", f"{addresses[2]} became a voter")
+    browser.screenshots("group")
+
+    for web in webs[:3]:
+        fail_as_leader(web, "price-feed", ConnectionError("feed.example refused the connection"))
+    for web in webs[2:]:
+        latch(stack, web, "price-feed")
+    stack.enter_context(webs[0].acquire("schema-migration", lease_time=600))  # type: ignore[arg-type]
+    browser.press("Overview")
+    browser.sees("#headline.bad", "1 problem needs attention", "3 elections · 1 lease")
+    browser.sees(row("price-feed"), "Failing", "ConnectionError: feed.example", "3 in a row")
+    assert browser.text("#leases").startswith("schema-migration web-1")
+    browser.screenshots("elections")
+
+
+def test_hostile_text_stays_text_and_a_stopped_election_can_be_forgotten(
+    browser: Browser, tmp_path: Path, stack: ExitStack
+) -> None:
+    group = stack.enter_context(NodeGroup(tmp_path, 1))
+    url = stack.enter_context(serving(stack.enter_context(tenure.connect(group.endpoints))))
+    browser.open(url, ADMIN)
+    browser.sees("main", "No problems", "Nothing is running yet")
+    browser.screenshots("unused")
+    name, options = "tenant/" + "n" * 90, tenure.ElectionOptions(node_id=HOSTILE)
+    with tenure.connect(group.endpoints) as process:
+        for _ in range(3):
+            fail_as_leader(process, name, ValueError(f"\ud800{HOSTILE}"), options)
+        running = latch(stack, process, name, options, strategy=RankedStrategy(), metadata={HOSTILE: HOSTILE})
+        browser.sees("#elections", f"Failing {HOSTILE}")
+        browser.sees("#problems", "ValueError", HOSTILE)
+        browser.screenshots("hostile-home")
+        browser.press(name)
+        for part in ("#leaders", "#last-error", "#candidates", "#timeline"):
+            browser.sees(part, HOSTILE)
+        assert not browser.run("return document.images.length")
+        assert browser.run("return document.querySelectorAll('#timeline .holder .bad').length") == 3
+        assert browser.run("return document.querySelectorAll('#timeline .gaps rect').length") > 0
+        assert "Forget" not in browser.text("main")
+        browser.screenshots("hostile-election")
+        running.close()
+    browser.sees("#election-title", "Stopped")
+    browser.press("Forget")
+    browser.press("Forget election")
+    browser.sees("main", "No elections")
+
+
+def test_a_supervisor_lists_its_keys_and_an_elector_its_runs(browser: Browser, stack: ExitStack) -> None:
+    coordinator = stack.enter_context(tenure.local(node_id="web-1"))
+    tenure.LeaderElector(coordinator).run_if_leader("report", lambda: None)
+    stack.enter_context(Supervisor(coordinator, lambda: ["acme", "globex"], lambda key: None, name="tenants"))
+    browser.open(stack.enter_context(serving(coordinator)), ADMIN)
+    browser.sees(row("tenants"), "Supervisor Led web-1 2 keys")
+    assert not browser.text("#home-leases"), "the keys' leases belong to the election"
+    browser.press("tenants")
+    browser.press("globex")
+    browser.sees("#details", "tenants/globex", "web-1 holds the lease")
+    browser.run("location.hash = '#/elections/report'")
+    browser.sees("#who-led", "web-1 Released")
+    assert "No leader" not in browser.text("main"), "an elector has no leader between its runs"
+
+
+def test_a_grace_period_is_a_countdown_and_not_an_outage(
+    browser: Browser, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tenure.web.snapshots.MIN_AGE_POLL_INTERVALS", 1000)
+    server = stack.enter_context(Redis().running())
+    coordinator = stack.enter_context(tenure.connect(f"{server.url}?grace=590", timeout=3))
+    browser.open(stack.enter_context(serving(coordinator)), VIEWER)
+    browser.sees("#grace", "Leases are granted again in 9 min")
+    first = browser.text("#grace")
+    eventually(lambda: browser.text("#grace") != first, WITHIN_S, "the time counts down between two reads")
+    browser.sees("#headline", "No problems", "Redis is in its grace period")
+    assert not browser.text("#outage")
+    browser.screenshots("grace")
+    server.stop()
+    browser.open(stack.enter_context(serving(coordinator)), VIEWER)
+    browser.sees("#headline.bad", "Redis is unavailable")
+    browser.sees("#problems", "Unreachable")
+    browser.screenshots("store-outage")
+
+
+@pytest.mark.timeout(300)
+def test_a_thousand_elections(browser: Browser, tmp_path: Path, stack: ExitStack) -> None:
+    group = stack.enter_context(NodeGroup(tmp_path, 1))
+    coordinator = stack.enter_context(tenure.connect(group.endpoints))
+    for number in range(1000):
+        latch(stack, coordinator, f"tenant-{number:03}", tenure.ElectionOptions(lease_time=60, node_id="web-1"))
+    browser.open(stack.enter_context(serving(coordinator)), VIEWER)
+    browser.sees("#home-elections", "1,000 led")
+    browser.press("Show all 1,000")
+    browser.sees("#pages", "1 to 50 of 1,000")
+    browser.press("Next")
+    browser.sees("#pages", "51 to 100 of 1,000")
+    assert browser.text("#elections").startswith("tenant-050")
+    browser.assert_smooth()
+    browser.screenshots("thousand")
+    browser.type("/")
+    browser.type("-777")
+    eventually(lambda: browser.text("#elections").startswith("tenant-777"), WITHIN_S, "the search finds the election")
+    assert not browser.text("#pages")
