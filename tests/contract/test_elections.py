@@ -12,6 +12,7 @@ from tenure.testing import eventually
 from tests.contract.conftest import CoordinatorPair
 
 
+@pytest.mark.needs("fair_queue")
 def test_a_latch_is_listed_steps_down_and_is_forgotten(
     pair: CoordinatorPair, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -8,6 +8,7 @@ import gc
 import os
 import random
 import threading
+import zlib
 from collections import Counter
 from typing import Any
 
@@ -157,6 +158,17 @@ def test_an_entry_that_is_seen_twice_counts_once() -> None:
     failures = reports.Failures("web", "KeyError", 9, 1.0, (6.0, 7.0, 8.0, 9.0))
     entry = reports.ElectionEntry("a", "latch", at=9.0, failures=failures, terms=(reports.Term(1, 0, 1.0, 1.0),))
     assert reports.merged([entry, entry]) == entry
+
+
+@pytest.mark.quick
+def test_a_report_of_format_1_with_fields_of_a_later_release_stays_readable(fleet: Fleet) -> None:
+    line = (
+        b'{"name":"consumer","kind":"latch","node_id":"web","at":9,"died":9,"later":1,'
+        b'"terms":[{"token":1,"slot":0,"joined":7,"began":8,"ended":9,"end":"failed"}],'
+        b'"failures":{"node_id":"web","message":"KeyError","total":3,"first":5,"times":[9]}}\n'
+    )
+    fleet.observer.records.put("tenure.election/past", b'{"format":1,"at":9,"ended":true}\n' + zlib.compress(line))
+    assert fleet.problems() == ["election/consumer:failing"]
 
 
 @pytest.mark.quick

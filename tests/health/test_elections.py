@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.core.limits import ELECTION_RECORDS
 from tenure.core.runtime.steps import without_loop
 from tenure.electors import presence, reports
 from tenure.electors.campaign import Preference
@@ -230,3 +232,29 @@ def test_a_grace_period_is_no_problem_of_an_election(
         eventually(lambda: (elections(coordinator)["consumer"].last_active - first).total_seconds() > 0.5, WITHIN_S)
         assert elections(coordinator)["consumer"].state == "leaderless"
         assert [each for each in coordinator.problems() if each.area == "election"] == []
+
+
+def test_participants_get_until_the_end_of_a_grace_period_to_reconnect(
+    url: str, lose_writes: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reports, "SILENT_S", 0.0)
+    with tenure.connect(url) as coordinator:
+        with pytest.raises(KeyError):
+            tenure.LeaderLatch(coordinator).run("consumer", fail)
+        eventually(lambda: [each.kind for each in coordinator.problems()] == ["dead"], WITHIN_S)
+        survivors = list(coordinator.records.list(ELECTION_RECORDS))
+        lose_writes()
+        for key, record in survivors:
+            coordinator.records.put(key, record.value)
+        assert elections(coordinator)["consumer"].state == "dead"
+        assert [each for each in coordinator.problems() if each.area == "election"] == []
+
+
+def test_a_function_that_exits_with_an_error_status_has_failed(fleet: Fleet) -> None:
+    for _ in range(3):
+        process = fleet.process("web")
+        with pytest.raises(SystemExit):
+            tenure.LeaderLatch(process).run("consumer", sys.exit, "no settings")
+        fleet.close(process)
+        fleet.advance(1)
+    assert [each.message[-23:] for each in fleet.observer.problems()] == ["SystemExit: no settings"]

@@ -28,7 +28,7 @@ the lease is renewed until the work has stopped.
 A strategy with preempt_after gives the lease back to a preferred leader. Pass --for to prevent that
 during maintenance.
 
-exit status: 0 if another participant has taken over, and 1 if the request was refused or none has.
+exit status: 0 once there is a new leader, and 1 if the request was refused or --wait has passed.
 """
 EXAMPLE = """
 examples:

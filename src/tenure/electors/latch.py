@@ -183,8 +183,11 @@ class LeaderLatch(BlockingState):
 
         def end(done: Future[T]) -> None:
             ended.append(done)
-            if self._inner is not None and isinstance(error := done.exception(), Exception):
+            error = done.exception()
+            if self._inner is not None and isinstance(error, Exception):
                 self._inner._run.failed(error)
+            elif self._inner is not None and isinstance(error, SystemExit):
+                self._inner._run.exit = error
             self._begin_close()
 
         def call(lease: Lease) -> None:

@@ -38,7 +38,7 @@ WRITE_BURST: Final = 3
 # Elector names are published this long after their use, so that the number of runs does not affect the requests.
 ELECTOR_DELAY_S: Final = 10.0
 RETRY_S: Final = 2.0
-# The longest time for which the last write may keep a closing coordinator open. A known outage skips it.
+# How long a closing coordinator waits for the backend to accept the last write. A known outage skips it.
 LAST_WRITE_S: Final = 0.3
 STEP_DOWN_POLL_S: Final = 2.0
 TIDY_EVERY_S: Final = 600.0
@@ -167,7 +167,8 @@ class _Seat:
             if not term.end and now - term.began >= reports.STEADY_S:
                 self._worked(term)
         if self.entry.kind == "supervisor" and self.entry.failures is not None:
-            failing = [failures for failures, until in self.keys.values() if now < until]
+            self.keys = {key: each for key, each in self.keys.items() if now < each[1]}
+            failing = [failures for failures, _ in self.keys.values()]
             worst = max(failing, key=lambda each: each.total, default=self.entry.failures)
             self.update(failures=worst, worked=0.0 if failing else worst.times[-1])
         return self.entry
@@ -219,8 +220,8 @@ class Presence:
             for name in all_uses.keys() - {each.name for each in reports.worth_keeping(all_uses.values())}:
                 uses.pop(name, None)
         if not self._uses_changed:
-            self.post(self._publish_in, ELECTOR_DELAY_S)
             self._uses_changed = True
+            self.post(self._publish_in, ELECTOR_DELAY_S)
 
     # The remaining methods run on the I/O thread.
 
@@ -289,7 +290,7 @@ class Presence:
             self._next_tidy = clock() + (reports.HEARTBEAT_S if more else TIDY_EVERY_S)
         if self._epoch != backend.epoch_changes() or clock() - self._written_at > reports.SILENT_S:
             self._epoch, self._granting = backend.epoch_changes(), 0.0
-        if not self._granting and self._is_active() and (yield from _grants_leases(backend)):
+        if not self._granting and self._is_active() and (yield from reports.grants_leases(backend)):
             self._granting = clock()
         value = yield from self._report()
         self._has_record = True
@@ -358,15 +359,17 @@ class Presence:
         with contextlib.suppress(CoordinationError):
             if self._has_record:
                 value = yield from self._report()
-                yield backend.write_record(Write(self._key, value, None, None), left_s())
+                yield backend.write_record(Write(self._key, value, None, None), LAST_WRITE_S)
                 return
             while self.loop.clock() < until:
                 past = yield backend.read_record(reports.PAST, left_s())
                 now = yield from self._read_clock(backend, left_s())
+                # The time for encoding does not count, or a busy machine could never add to a long past.
+                timeout_s = left_s()
                 with contextlib.suppress(VersionConflictError):
                     if added := (yield from reports.with_past(past, (yield from self._entries()), now)):
                         version = past.version if past else 0
-                        yield backend.write_record(Write(reports.PAST, added, None, version), left_s())
+                        yield backend.write_record(Write(reports.PAST, added, None, version), timeout_s)
                     return
 
     def watch(self, name: str, token: int, on_step_down: OnStepDown) -> None:
@@ -395,13 +398,6 @@ class Presence:
                     # The leader's event loop may have been closed.
                     with contextlib.suppress(RuntimeError):
                         on_step_down(each.aside_s)
-
-
-def _grants_leases(backend: Backend) -> Work[bool]:
-    if backend.promises.raft_group:
-        status = yield backend.status(backend.timeout_s)
-        return bool(status.has_quorum and not status.grants_in)
-    return bool((yield backend.ready(backend.timeout_s)))
 
 
 _presences: Final[weakref.WeakKeyDictionary[Backend, Presence]] = weakref.WeakKeyDictionary()
@@ -534,7 +530,7 @@ class Participation(RunObserver):
     def ended(self, lease: AnyLease, outcome: Outcome, error: BaseException | None = None) -> None:
         if (presence := self._presence) is None:
             return
-        self._orderly = outcome is not Outcome.FAILED
+        self._orderly = outcome is not Outcome.FAILED and not (isinstance(error, SystemExit) and error.code)
         if not self._orderly and error is not None:
             self.raised(error)
         end = "failed" if not self._orderly else "lost" if outcome is Outcome.LOST else "planned"

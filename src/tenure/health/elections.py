@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from datetime import datetime
 from typing import Final
 
+from tenure.core.backend import Backend, Steps
 from tenure.core.problems import Problem, problem
 from tenure.core.runtime.steps import settled
 from tenure.electors import reports
@@ -25,8 +26,16 @@ Finding = tuple[str, datetime, str]
 
 
 async def check_elections(coordinator: AnyCoordinator) -> list[Problem]:
-    steps = election_steps(*coordinator._open("problems", None), lambda entry: entry.kind != "elector")
-    return election_problems(*await settled(coordinator._run_steps(steps)))
+    found: list[Problem] = await settled(coordinator._run_steps(_check(*coordinator._open("problems", None))))
+    return found
+
+
+def _check(backend: Backend, timeout_s: float) -> Steps[list[Problem]]:
+    found = election_problems(*(yield from election_steps(backend, timeout_s, lambda entry: entry.kind != "elector")))
+    # A grace period follows an outage, during which no process could give a sign of life.
+    if any(each.kind == "dead" for each in found) and not (yield from reports.grants_leases(backend)):
+        return [each for each in found if each.kind != "dead"]
+    return found
 
 
 def election_problems(elections: Iterable[ElectionStatus], now: float) -> list[Problem]:
