@@ -18,7 +18,7 @@ import tenure
 from tenure.core.errors import Unavailable, UsageError
 from tenure.core.limits import ELECTION_RECORDS, RECORD_VALUE_MAX_BYTES
 from tenure.core.runtime.steps import without_loop
-from tenure.core.values import Outcome
+from tenure.core.values import Outcome, Record
 from tenure.electors import presence, reports
 from tenure.electors.status import ElectionRefused, forget_election, read_elections, request_step_down
 from tenure.strategic import RankedStrategy
@@ -145,7 +145,7 @@ def test_a_report_that_is_too_large_loses_details_before_elections() -> None:
         entries = [reports.ElectionEntry(f"name-{n}", "latch", failures=each) for n, each in enumerate(failures)]
         value = reports.without_pauses(reports.encoded(reports.Heading(reports.FORMAT, 1.0), entries))
         assert len(value) <= RECORD_VALUE_MAX_BYTES
-        report = reports.ElectionReport.of(b"", tenure.types.Record(value, 1, None))
+        report = reports.ElectionReport.of(b"", Record(value, 1, None))
         assert report is not None
         return list(report.entries(1.0))
 
@@ -268,7 +268,12 @@ def test_only_an_election_without_participants_can_be_forgotten_and_it_returns_w
 @pytest.mark.quick
 def test_a_leader_keeps_its_lease_until_it_has_stopped_and_the_request_spares_later_leaders(fleet: Fleet) -> None:
     stopping, stopped = threading.Event(), threading.Event()
-    first = fleet.latch("a", on_lost=lambda _: (stopping.set(), stopped.wait(WITHIN_S)))
+
+    def stop(lease: tenure.Lease) -> None:
+        stopping.set()
+        stopped.wait(WITHIN_S)
+
+    first = fleet.latch("a", on_lost=stop)
     fleet.leader()
     second = fleet.latch("b")
     old = without_loop(request_step_down(fleet.observer, "consumer"))

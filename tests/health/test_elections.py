@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -145,8 +146,8 @@ def test_the_death_of_all_participants_is_one_problem(fleet: Fleet, remedy: str)
 class Nobody(FifoStrategy):
     refuses = True
 
-    def elect(self, candidates: Sequence[Any], *args: Any, **kwargs: Any) -> Any:
-        return super().elect([] if self.refuses else candidates, *args, **kwargs)
+    def elect(self, candidates: Any, /) -> Any:
+        return super().elect(replace(candidates, infos=()) if self.refuses else candidates)
 
 
 @pytest.mark.quick
@@ -162,15 +163,15 @@ def test_participants_without_a_leader_are_reported_until_one_leads(fleet: Fleet
     assert fleet.problems() == []
 
 
-@pytest.mark.parametrize("cause", ["crashes", "revocations"])
-def test_a_leader_that_changes_often_is_reported_until_it_stays(fleet: Fleet, cause: str) -> None:
+@pytest.mark.parametrize(("cause", "times"), [("crashes", 5), ("revocations", 4)])
+def test_a_leader_that_changes_often_is_reported_until_it_stays(fleet: Fleet, cause: str, times: int) -> None:
+    """The second process to crash was running before the first change, as in a rollout, so it does not count."""
     fleet.latch("web-0")
-    for number in range(1, 5):
+    for number in range(1, times + 1):
         assert fleet.seen_during(3) == []
         leader = fleet.leader()
         if cause == "crashes":
             fleet.kill(leader)
-            fleet.advance(10)
             fleet.latch(f"web-{number}")
         else:
             fleet.observer.revoke("consumer")

@@ -497,7 +497,10 @@ class Participation(RunObserver):
         strategy: object = None,
         on_step_down: Callable[[int, float], object] | None = None,
     ) -> None:
-        self._on_step_down = on_step_down and partial(asyncio.get_running_loop().call_soon_threadsafe, on_step_down)
+        self._on_step_down: Callable[[int, float], object] | None = None
+        if on_step_down is not None:
+            call_soon = asyncio.get_running_loop().call_soon_threadsafe
+            self._on_step_down = lambda token, aside_s: call_soon(on_step_down, token, aside_s)
         self._orderly = True
         self._failing_keys: set[str] = set()
         self._presence: Presence | None = None
