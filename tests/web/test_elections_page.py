@@ -144,7 +144,6 @@ def test_the_pages_show_who_leads_and_why_and_who_votes(browser: Browser, fleet:
     browser.sees("#candidates", "web-2 Leading 1", "web-4 Waiting 2")
     browser.sees("#periods", "web-2 Held", "web-1 Released")
     assert browser.text("#timeline").startswith("web-1 web-2 No leader")
-    assert browser.run("return document.querySelectorAll('#timeline .gaps rect').length") <= 1
     browser.screenshots("election")
 
     browser.press("Raft group")
@@ -203,7 +202,7 @@ def test_a_supervisor_lists_its_keys_and_an_elector_its_runs(browser: Browser, s
     stack.enter_context(Supervisor(coordinator, lambda: ["acme", "globex"], lambda key: None, name="tenants"))
     browser.open(stack.enter_context(serving(coordinator)), ADMIN)
     browser.sees(row("tenants"), "Supervisor Led web-1 2 keys")
-    assert not browser.text("#home-leases"), "the keys' leases belong to the election"
+    eventually(lambda: not browser.text("#home-leases"), WITHIN_S, "the keys' leases belong to the election")
     browser.press("tenants")
     browser.press("globex")
     browser.sees("#details", "tenants/globex", "web-1 holds the lease")

@@ -63,10 +63,10 @@ def test_overview_shows_whether_jobs_ran(browser: Browser, busy: str) -> None:
     assert browser.run(f'return document.querySelectorAll("{row("exchange-rates")} .strip .bad").length') == 4
     browser.sees(row("billing"), "At 00:00 every day (UTC)", "Running", "74 of about 120 items", "web-2:")
     browser.sees(row("expire-sessions"), "Every 10 minutes · APScheduler", "OK")
-    browser.screen(height=790)
+    browser.screen(height=850)
     browser.screenshot("jobs")
     light = browser.run("return getComputedStyle(document.documentElement).backgroundColor")
-    browser.screen(height=790, dark=True)
+    browser.screen(height=850, dark=True)
     assert browser.run("return getComputedStyle(document.documentElement).backgroundColor") != light
     browser.screenshot("dark")
     browser.screen(390, 1300)

@@ -239,6 +239,14 @@ def test_all_viewers_and_pages_share_one_read_of_the_jobs_and_the_elections(
     assert [each.call_count for each in spies] == [0, 1, 1, 1]
 
 
+def test_the_problems_do_not_lag_behind_the_list_of_jobs(tenure_fake: FakeCoordinator, dashboard: Any) -> None:
+    assert dashboard.get("/api/problems").json()["found"] == 0
+    tenure.job(tenure_fake, NAME)(print).submit("a")
+    tenure_fake.clock.advance(1)
+    assert dashboard.get("/api/jobs").json()["problems_found"] == 1
+    assert dashboard.get("/api/problems").json()["found"] == 1
+
+
 def test_readable_gauge_does_not_rely_on_an_earlier_reading_during_an_outage(
     tenure_fake: FakeCoordinator, dashboard: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

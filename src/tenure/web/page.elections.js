@@ -71,7 +71,7 @@ async function electionsTab() {
   const answer = await callApi(`api/elections?${new URLSearchParams({ show: electionList.filter, search, page: electionList.page })}`);
   const { counts, elections, found, page, pages, first } = answer;
   if (!counts.all) return { main: [empty("No elections", "A latch, a supervisor or an elector appears here once a process uses it.")] };
-  const change = (changes) => () => { Object.assign(electionList, { page: 1 }, changes); pollIn(0); };
+  const change = (changes) => () => { Object.assign(electionList, { page: 1 }, changes); scrollTo(0, 0); pollIn(0); };
   const turnTo = (label, to) => h("button", { "data-key": label, onclick: change({ page: to }), disabled: (to < 1 || to > pages) && "" }, label);
   return { main: [
     h("div.title", { id: "election-title" }, h("h1", "Elections"), h("p.soft", electionsSummary(answer))),

@@ -9,7 +9,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from tenure._coordinator import AsyncCoordinator
 from tenure.core.errors import CoordinationError, Unavailable
-from tenure.core.problems import Problem
+from tenure.core.problems import Area, Problem
 from tenure.core.values import LeaseInfo
 from tenure.electors.status import read_elections
 from tenure.health.check import find_problems
@@ -165,17 +165,26 @@ class Snapshots:
 
         return await find_problems(self._coordinator, of_elections, of_jobs)
 
+    def _expire_check_if_changed(self, area: Area, found: set[tuple[str, str]]) -> None:
+        """Keep the cached health check from contradicting a list that was read later."""
+        if found != {(each.subject, each.kind) for each in self.problems.last or () if each.area == area}:
+            self.problems.expire()
+
     async def _read_elections(self) -> list[elections.ElectionView]:
         now = self.storage.now()
         statuses = await read_elections(self._coordinator)
-        return elections.summarize(statuses, election_problems(statuses, now))
+        problems = election_problems(statuses, now)
+        self._expire_check_if_changed("election", {(each.subject, each.kind) for each in problems})
+        return elections.summarize(statuses, problems)
 
     async def _read_jobs(self) -> tuple[float, list[JobView]]:
         # Take the time before reading, so that a slow read does not make runs look overdue.
         now = self.storage.now()
         statuses = await read_status(self.storage)
         # Summarize in a thread, to avoid blocking the event loop, which may belong to the user's application.
-        return now, await asyncio.to_thread(summarize, statuses, now, ROWS_MAX)
+        jobs = await asyncio.to_thread(summarize, statuses, now, ROWS_MAX)
+        self._expire_check_if_changed("job", {(job.name, each.kind) for job in jobs for each in job.findings})
+        return now, jobs
 
     async def _list(self) -> list[LeaseInfo]:
         return [lease async for lease in self._coordinator.leases()]
