@@ -177,7 +177,10 @@ class DemoStory:
         report.say(f"Killing {call.worker} with kill -9, as if its machine had failed.", strong=True)
         report.note(f"It has just charged customer {call.customer}, and has not recorded that yet.")
         waits = f"Its leases expire within {LEASE_S:g} s (default: 10)"
-        pending = {"leader": self._new_leader, "job": lambda: self._resumed_job(call)}
+        pending: dict[str, Callable[[], str | None]] = {
+            "leader": self._new_leader,
+            "job": lambda: self._resumed_job(call),
+        }
         if not environment.store:
             waits += f", and it loses its vote after {REPLACE_AFTER_S:g} s (default: 30)"
             pending["vote"] = self._new_voters
