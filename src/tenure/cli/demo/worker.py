@@ -17,6 +17,8 @@ from tenure.jobs import Run
 from tenure.strategic import RankedStrategy
 
 PREEMPT_AFTER_S = 1.0
+# The workers wait for their group before they compete, so that none is backing off when the election begins.
+READY_TIMEOUT_S = 120.0
 
 
 def charge(port: int, worker: str, customer: int, key: str) -> None:
@@ -56,6 +58,7 @@ def main() -> None:
             data_dir=given["data_dir"],
             replace_after=REPLACE_AFTER_S,
             zone=label,
+            ready_timeout=READY_TIMEOUT_S,
         )
     latch = tenure.LeaderLatch(
         coordinator,
