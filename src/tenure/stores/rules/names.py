@@ -35,7 +35,7 @@ NOTES_MAX_BYTES: Final = 172 * 1024
 SETTLE_BATCH_SIZE: Final = 32
 
 T = TypeVar("T")
-Counter = Literal["started", "completed", "failed", "died"]
+Counter = Literal["started", "completed", "failed", "expired", "died"]
 
 
 class _Full(Exception):
@@ -128,12 +128,12 @@ class Names:
                 self.drop(body, entry)
                 self.add_event(body, "vacated" if entry.ended else "expired", entry)
                 if not entry.ended:
-                    self.count(body, entry, "failed")
+                    self.count(body, entry, "expired")
         if body.candidates:
             body.candidates = tuple(each for each in body.candidates if left(each.stamp) > 0)
 
     def count(self, body: NameBody, entry: StoredHolder, counter: Counter) -> None:
-        """If the holder is a candidate, record that its run has started, completed or failed, or that it has died."""
+        """If the holder is a candidate, record that its run has started or how it has ended."""
         for index, candidate in enumerate(body.candidates):
             if candidate.node == entry.node:
                 now = self._documents.time_in(body)
@@ -144,7 +144,9 @@ class Names:
                 elif counter == "completed":
                     counted = candidate._replace(last_end=now, completed=candidate.completed + 1)
                 else:
-                    counted = candidate._replace(last_end=now, failed=candidate.failed + 1)
+                    # A client may see the lease expire before it sees the registration do so.
+                    seen = None if counter == "expired" else candidate.seen
+                    counted = candidate._replace(last_end=now, failed=candidate.failed + 1, seen=seen)
                 body.candidates = (*body.candidates[:index], counted, *body.candidates[index + 1 :])
                 self.revise(body)
 
