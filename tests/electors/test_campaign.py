@@ -18,6 +18,7 @@ import pytest
 import tenure
 from tenure import ElectionOptions, UsageError
 from tenure.core.limits import LEASE_MAX_MS
+from tenure.core.runtime import logs
 from tenure.core.values import LeasePeriod, Outcome
 from tenure.electors.background import background
 from tenure.electors.campaign import BACKOFF_MAX, next_backoff
@@ -146,6 +147,21 @@ def test_preempted_async_work_is_cancelled_before_the_release() -> None:
 
     asyncio.run(main())
     assert events == ["start 2", "stop 2", "start 1", "stop 1"]
+
+
+def test_latch_that_starts_during_an_outage_waits_for_its_end(
+    election: Election, caplog: pytest.LogCaptureFixture
+) -> None:
+    with election.coordinator.outage():
+        latch = election.latch(1)
+        latch.start(NAME)
+        for _ in range(20):
+            background().wait(asyncio.sleep(0))
+            election.coordinator.clock.advance(1)
+    election.coordinator.clock.advance(1)
+    election.seconds_until(lambda: latch.is_leader)
+    logs.flush()
+    assert "latch.retry" not in caplog.text
 
 
 def test_only_the_worst_leader_of_a_group_steps_down(election: Election) -> None:

@@ -54,6 +54,16 @@ def test_a_function_that_ends_its_process_on_every_start_is_reported_until_it_wo
     assert error.over
 
 
+def test_a_leader_whose_on_elected_raised_is_reported_until_another_leads(fleet: Fleet) -> None:
+    broken = fleet.latch("broken", on_elected=fail)
+    eventually(lambda: fleet.advance(0.1) or elections(fleet.observer)["consumer"].last_error, WITHIN_S)
+    assert fleet.seen_during(60) == ["election/consumer:failing"]
+    other = fleet.latch("other")
+    broken.close()
+    assert other.wait(WITHIN_S)
+    assert fleet.seen_during(60) == []
+
+
 def test_failures_with_successes_between_them_are_not_in_a_row(fleet: Fleet) -> None:
     process = fleet.process("web")
     for _ in range(4):

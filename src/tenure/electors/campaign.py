@@ -147,11 +147,13 @@ class Campaign:
             return await self._coordinator.acquire(self._name, **request)
         self._max_leaders = request["max_leaders"]
         if self._candidacy is None:
-            await self._wait_aside()
-            await self._register(request)
+            # Wait out an outage, or the forming of a Raft group, as the request for the lease does.
+            timeout_s = min(request["wait_time"] + self._coordinator._backend.timeout_s, arguments.TIMEOUT_MAX_S)
+            await self._wait_aside(timeout_s)
+            await self._register(request, timeout_s)
         return await self._coordinator.acquire_elected(self._name, strategy, **{**request, "node_id": self._node_id})
 
-    async def _register(self, request: Mapping[str, Any]) -> None:
+    async def _register(self, request: Mapping[str, Any], timeout_s: float) -> None:
         self._node_id = node_id = self._node_id or request["node_id"] or self._coordinator.node_id
         info = self._preference.candidate(node_id, (request["metadata"] or {}).get(WORKER_VERSION))
         # A dead leader's registration must not outlast its lease, and a leader only sees that a candidate is still
@@ -159,8 +161,8 @@ class Campaign:
         after_s = self._preference.preempt_after_s
         ttl_s = min(request["lease_time"], TTL_S, TTL_S if after_s is None else max(TTL_MIN_S, 3 * after_s))
         # An earlier process with this node id may have crashed. Its time as a candidate must not count for this one.
-        await self._coordinator.unregister_candidate(self._name, node_id)
-        self._candidacy = await self._coordinator.keep_candidate(self._name, info, ttl_s)
+        await self._coordinator.unregister_candidate(self._name, node_id, timeout=timeout_s)
+        self._candidacy = await self._coordinator.keep_candidate(self._name, info, ttl_s, timeout=timeout_s)
 
     def withdraw(self) -> None:
         """Stop being a candidate. Call this before the release, so that the others do not wait for this process."""
@@ -173,10 +175,11 @@ class Campaign:
         self.withdraw()
         self._aside_until = self._clock() + seconds
 
-    async def _wait_aside(self) -> None:
+    async def _wait_aside(self, timeout_s: float) -> None:
         while self._aside_until is not None:
             polled_at = self._clock()
-            others = [info for info in await self._coordinator.candidates(self._name) if info.node_id != self._node_id]
+            view = await self._coordinator.candidates(self._name, timeout=timeout_s)
+            others = [info for info in view if info.node_id != self._node_id]
             is_full = sum(info.leading for info in others) >= self._max_leaders
             if self._clock() >= self._aside_until if is_full else not any(map(is_standby, others)):
                 self._aside_until = None

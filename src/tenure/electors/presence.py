@@ -107,6 +107,7 @@ class _Seat:
 
     def __init__(self, entry: ElectionEntry) -> None:
         self.entry = entry
+        self._failed_terms: set[int] = set()
         # For a supervisor, the failures of each key, and the time at which they stop counting.
         self.keys: dict[str, tuple[Failures, float]] = {}
 
@@ -146,6 +147,7 @@ class _Seat:
 
     def fail(self, now: float, message: str) -> None:
         entry = self.current(now)
+        self._failed_terms = {term.token for term in entry.terms if not term.end}
         # A function that ran steadily before it failed has ended the series of failures before it.
         self.update(failures=reports.with_failure(entry.failures, entry.worked, entry.node_id, message, now))
 
@@ -174,8 +176,7 @@ class _Seat:
         return self.entry
 
     def _worked(self, term: Term) -> None:
-        failures = self.entry.failures
-        if failures is None or failures.times[-1] <= term.began:
+        if term.token not in self._failed_terms:
             self.update(worked=max(self.entry.worked, term.began))
 
 

@@ -44,7 +44,13 @@ def election_problems(elections: Iterable[ElectionStatus], now: float) -> list[P
         problem("election", each.name, *found)
         for each in elections
         if each.kind != "elector" and each.state != "stopped"
-        if (found := _failing(each, now) or _dead(each, now) or _flapping(each, now) or _leaderless(each))
+        if (
+            found := _failing(each, now)
+            or _failed_callback(each, now)
+            or _dead(each, now)
+            or _flapping(each, now)
+            or _leaderless(each)
+        )
     ]
 
 
@@ -57,6 +63,22 @@ def _failing(election: ElectionStatus, now: float) -> Finding | None:
         return None
     message = f"The leader's function has failed {error.count} times in a row, last on {error.node_id}: {error.message}"
     return "failing", error.since or error.at, message
+
+
+def _failed_callback(election: ElectionStatus, now: float) -> Finding | None:
+    """A latch keeps the lease if ``on_elected`` raises, so there is never a second failure."""
+    error = election.last_error
+    if election.kind != "latch" or error is None or error.over:
+        return None
+    # If the error belonged to an earlier period of leadership, the leader would have reported its recovery by now.
+    began = [max(each.acquired_at, error.at) for each in election.leaders if each.node_id == error.node_id]
+    if all(now - each.timestamp() <= reports.STEADY_S + 1.5 * reports.HEARTBEAT_S for each in began):
+        return None
+    message = (
+        f"{error.node_id} still holds the lease, although its on_elected callback raised {error.message}. "
+        f"Restart it, or run 'tenure step-down {election.name}'."
+    )
+    return "failing", error.at, message
 
 
 def _dead(election: ElectionStatus, now: float) -> Finding | None:
