@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from tenure.core.coordinator import AsyncBaseCoordinator, BaseCoordinator
+from tenure.core.coordinator import AnyCoordinator, AsyncBaseCoordinator, BaseCoordinator
 from tenure.core.limits import JOB_REGISTRATIONS
 from tenure.core.problems import Problem
 from tenure.core.runtime.steps import settled, without_loop
-from tenure.health.check import AnyCoordinator, find_problems
+from tenure.health.check import find_problems
 from tenure.health.elections import check_elections
 
 if TYPE_CHECKING:

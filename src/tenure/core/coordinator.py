@@ -17,11 +17,13 @@ from tenure.core.lease_set import AsyncLeaseSet, LeaseSet
 from tenure.core.members import AsyncGroupMembers, GroupMembers
 from tenure.core.promises import Promises
 from tenure.core.records import AsyncRecords, Records
+from tenure.core.runtime.steps import settled
 from tenure.core.values import ClusterStatus, LeaderGroupState, LeaderState, LeaseInfo, LeasePeriod
 from tenure.core.watch import AsyncWatch, LeaseFeed, Watch
 
 Self = TypeVar("Self", bound="BaseCoordinator")
 AsyncSelf = TypeVar("AsyncSelf", bound="AsyncBaseCoordinator")
+T = TypeVar("T")
 W = TypeVar("W", Watch, AsyncWatch)
 
 
@@ -476,6 +478,15 @@ class AsyncBaseCoordinator(AsyncCandidateApi):
             self._blocking._close_soon(CLOSE_LIMIT_S)
         else:
             await self.close()
+
+
+AnyCoordinator = BaseCoordinator | AsyncBaseCoordinator
+
+
+async def run_steps(coordinator: AnyCoordinator, about: str, steps: Callable[..., Steps[T]], *args: object) -> T:
+    """Run ``steps(backend, timeout_s, *args)``. With a blocking coordinator, this never suspends."""
+    result: T = await settled(coordinator._run_steps(steps(*coordinator._open(about, None), *args)))
+    return result
 
 
 def _leader_state(api: ApiBase, name: str, consistent: object, timeout: object) -> Steps[LeaderState]:

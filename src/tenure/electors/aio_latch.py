@@ -14,13 +14,13 @@ from typing import Any, Final, ParamSpec, TypeVar
 
 from tenure.core import arguments
 from tenure.core.candidates import Strategy
+from tenure.core.coordinator import AnyCoordinator
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.lease import AsyncLease, mark_if_interrupted
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.runtime import logs
 from tenure.core.values import Outcome
 from tenure.electors import context
-from tenure.electors.base import AnyCoordinator
 from tenure.electors.callables import check_async
 from tenure.electors.campaign import Campaign, Preference
 from tenure.electors.cancellation import LossFuture, hide_task, release_and_wait, until_done

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, ClassVar, TypeVar
 
 from tenure.core import arguments
-from tenure.core.coordinator import AsyncBaseCoordinator, BaseCoordinator
+from tenure.core.coordinator import AnyCoordinator, BaseCoordinator
 from tenure.core.errors import UsageError
 from tenure.core.lease import Lease
 from tenure.core.runtime.env import boot_clock
@@ -20,7 +20,6 @@ from tenure.electors.presence import ElectorUses, RunObserver
 from tenure.electors.run import ElectorRun
 from tenure.observe.listeners import ElectionListener, checked
 
-AnyCoordinator = BaseCoordinator | AsyncBaseCoordinator
 Self = TypeVar("Self", bound="ElectorBase")
 
 

@@ -12,6 +12,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from tenure.core import arguments
 from tenure.core.candidates import Strategy
+from tenure.core.coordinator import AnyCoordinator
 from tenure.core.errors import UsageError
 from tenure.core.lease import AsyncLease, Lease, mark_if_interrupted
 from tenure.core.runtime import logs
@@ -28,7 +29,7 @@ from tenure.electors.aio_latch import (
     latch_options,
 )
 from tenure.electors.background import background
-from tenure.electors.base import AnyCoordinator, BlockingState
+from tenure.electors.base import BlockingState
 from tenure.electors.callables import check_sync
 from tenure.electors.campaign import Preference
 from tenure.electors.options import ElectionOptions

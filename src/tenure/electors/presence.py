@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 
 from tenure.core import arguments
 from tenure.core.backend import Backend, Write
-from tenure.core.coordinator import AsyncBaseCoordinator, BaseCoordinator
+from tenure.core.coordinator import AnyCoordinator
 from tenure.core.errors import CoordinationError, VersionConflictError
 from tenure.core.runtime import logs
 from tenure.core.runtime.call_loop import Call, CallLoop
@@ -491,7 +491,7 @@ class Participation(RunObserver):
 
     def __init__(
         self,
-        coordinator: BaseCoordinator | AsyncBaseCoordinator,
+        coordinator: AnyCoordinator,
         name: str,
         kind: Kind,
         options: ElectionOptions,

@@ -12,15 +12,14 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timezone
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple
 
 from tenure.core import arguments
 from tenure.core.backend import Backend, Steps, Write
+from tenure.core.coordinator import AnyCoordinator, run_steps
 from tenure.core.errors import CoordinationError, UsageError, VersionConflictError
-from tenure.core.runtime.steps import settled
 from tenure.core.values import LeaderInfo, LeaseInfo, Record
 from tenure.electors import reports
-from tenure.electors.base import AnyCoordinator
 from tenure.electors.reports import ElectionEntry, ElectionReport, Heading, Kind, StepDown, Term
 
 # The leases of all elections are read with at most this many listings, each of a common prefix of their names.
@@ -28,7 +27,6 @@ LEASE_LISTINGS_MAX: Final = 8
 STEP_DOWNS_KEPT: Final = 64
 ASIDE_MAX_S: Final = 24 * 3600
 
-T = TypeVar("T")
 ElectionState = Literal["led", "leaderless", "idle", "stopped", "dead"]
 
 
@@ -99,7 +97,7 @@ class _Election(NamedTuple):
 async def read_elections(coordinator: AnyCoordinator, prefix: str = "") -> list[ElectionStatus]:
     """Return the elections whose names begin with ``prefix``, sorted by name. Raises the errors of ``leases``."""
     arguments.prefix(prefix)
-    found, _ = await _run(coordinator, election_steps, lambda entry: entry.name.startswith(prefix))
+    found, _ = await run_steps(coordinator, "elections", election_steps, lambda entry: entry.name.startswith(prefix))
     return found
 
 
@@ -257,7 +255,7 @@ async def request_step_down(
     arguments.name(name)
     arguments.slot(slot)
     aside_ms = arguments.duration_ms(aside_s, "aside_s", 0, ASIDE_MAX_S * 1000)
-    return await _run(coordinator, _request_step_down, name, slot, node_id, aside_ms / 1000)
+    return await run_steps(coordinator, "elections", _request_step_down, name, slot, node_id, aside_ms / 1000)
 
 
 def _request_step_down(
@@ -298,7 +296,7 @@ def _selected(name: str, leaders: Sequence[LeaderInfo], slot: int | None, node_i
 
 async def withdraw_step_down(coordinator: AnyCoordinator, name: str, token: int) -> None:
     """Remove a request. A leader that has already seen it still steps down."""
-    await _run(coordinator, _replace_request, name, token, [])
+    await run_steps(coordinator, "elections", _replace_request, name, token, [])
 
 
 def _replace_request(backend: Backend, timeout_s: float, name: str, token: int, new: list[StepDown]) -> Steps[None]:
@@ -316,7 +314,7 @@ async def forget_election(coordinator: AnyCoordinator, name: str) -> None:
         ElectionRefused: there is no such election, or it still has participants.
     """
     arguments.name(name)
-    await _run(coordinator, _forget, name)
+    await run_steps(coordinator, "elections", _forget, name)
 
 
 def _forget(backend: Backend, timeout_s: float, name: str) -> Steps[None]:
@@ -346,8 +344,3 @@ def _update(backend: Backend, timeout_s: float, key: bytes, changed: Callable[[R
         with contextlib.suppress(VersionConflictError):
             yield backend.write_record(Write(key, changed(record), None, record.version if record else 0), timeout_s)
             return
-
-
-async def _run(coordinator: AnyCoordinator, steps: Callable[..., Steps[T]], *args: object) -> T:
-    result: T = await settled(coordinator._run_steps(steps(*coordinator._open("elections", None), *args)))
-    return result

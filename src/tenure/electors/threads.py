@@ -9,13 +9,14 @@ from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
 from tenure.core import arguments
+from tenure.core.coordinator import AnyCoordinator
 from tenure.core.errors import UsageError
 from tenure.core.lease import AsyncLease
 from tenure.core.runtime.forks import PerProcess, exit_forked_child
 from tenure.core.runtime.io_thread import threads_stopped
 from tenure.core.runtime.thread_pool import ThreadPool, run_in_pool
 from tenure.electors.background import background
-from tenure.electors.base import AnyCoordinator, BlockingGroupState
+from tenure.electors.base import BlockingGroupState
 from tenure.electors.callables import check_returned, check_sync
 from tenure.electors.context import under_blocking_lease
 from tenure.electors.futures import BackgroundMixin

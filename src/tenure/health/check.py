@@ -9,24 +9,21 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from tenure.core.coordinator import AsyncBaseCoordinator, BaseCoordinator
+from tenure.core.coordinator import AnyCoordinator, run_steps
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.facts import BackendFacts
 from tenure.core.problems import Problem
-from tenure.core.runtime.steps import settled
 from tenure.health.backend import backend_problems, unreachable
 
 OUTAGES: Final = ("unreachable", "no_quorum")
 """The kinds of problem during which elections and jobs cannot be checked."""
 
-AnyCoordinator = BaseCoordinator | AsyncBaseCoordinator
 AreaCheck = Callable[[AnyCoordinator], Awaitable[list[Problem]]]
 
 
 async def read_facts(coordinator: AnyCoordinator) -> BackendFacts:
     """Raises CoordinationError if the backend is unreachable."""
-    backend, timeout_s = coordinator._open("problems", None)
-    facts: BackendFacts = await settled(coordinator._run_steps(backend.facts(timeout_s)))
+    facts: BackendFacts = await run_steps(coordinator, "problems", lambda backend, timeout_s: backend.facts(timeout_s))
     return facts
 
 

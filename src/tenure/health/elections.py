@@ -7,10 +7,9 @@ from datetime import datetime
 from typing import Final
 
 from tenure.core.backend import Backend, Steps
+from tenure.core.coordinator import AnyCoordinator, run_steps
 from tenure.core.problems import Problem, problem
-from tenure.core.runtime.steps import settled
 from tenure.electors import reports
-from tenure.electors.base import AnyCoordinator
 from tenure.electors.status import ElectionStatus, election_steps
 
 # A leader's function keeps failing once it has failed this many times in a row.
@@ -26,8 +25,7 @@ Finding = tuple[str, datetime, str]
 
 
 async def check_elections(coordinator: AnyCoordinator) -> list[Problem]:
-    found: list[Problem] = await settled(coordinator._run_steps(_check(*coordinator._open("problems", None))))
-    return found
+    return await run_steps(coordinator, "problems", _check)
 
 
 def _check(backend: Backend, timeout_s: float) -> Steps[list[Problem]]:

@@ -11,11 +11,11 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar, get_args
 
 from tenure.core import arguments
 from tenure.core.arguments import Seconds
-from tenure.core.coordinator import AsyncBaseCoordinator, BaseCoordinator
+from tenure.core.coordinator import AnyCoordinator, BaseCoordinator
 from tenure.core.errors import CoordinationError, Unavailable, UsageError, VersionConflictError
 from tenure.core.problems import Problem
 from tenure.core.runtime.steps import without_loop
-from tenure.health.check import AnyCoordinator, find_problems
+from tenure.health.check import find_problems
 from tenure.jobs import health, states, status
 from tenure.jobs.client import add_run, new_run, not_submittable
 from tenure.jobs.definition import version_of
@@ -58,7 +58,7 @@ async def job_problems(coordinator: AnyCoordinator) -> list[Problem]:
 class AsyncJobs:
     """The asyncio version of ``Jobs``. Every method is a coroutine."""
 
-    def __init__(self, coordinator: BaseCoordinator | AsyncBaseCoordinator) -> None:
+    def __init__(self, coordinator: AnyCoordinator) -> None:
         self._storage = JobStorage(coordinator)
 
     # Read-only methods that report the state of jobs and runs.

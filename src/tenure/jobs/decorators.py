@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import Any, Generic, Literal, Protocol, TypeVar, cast, overload
 
 from tenure.core.arguments import Seconds
-from tenure.core.coordinator import AsyncBaseCoordinator, BaseCoordinator
+from tenure.core.coordinator import AnyCoordinator, AsyncBaseCoordinator, BaseCoordinator
 from tenure.core.errors import UsageError
 from tenure.core.runtime.forks import this_process
 from tenure.core.runtime.io_thread import on_io_thread, threads_stopped
@@ -30,7 +30,6 @@ from tenure.jobs.values import RunId
 from tenure.jobs.worker.dispatcher import serve
 from tenure.jobs.worker.served import Runner, ServedJob
 
-AnyCoordinator = BaseCoordinator | AsyncBaseCoordinator
 J = TypeVar("J", bound="_JobBase")
 F = TypeVar("F", bound=Callable[..., object])
 AsyncF = TypeVar("AsyncF", bound=Callable[..., Awaitable[object]])

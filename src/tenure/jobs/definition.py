@@ -14,7 +14,7 @@ from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from tenure.core import arguments
 from tenure.core.arguments import Seconds
-from tenure.core.coordinator import AsyncBaseCoordinator, BaseCoordinator
+from tenure.core.coordinator import AnyCoordinator
 from tenure.core.errors import UsageError
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.runtime.forks import exit_forked_child
@@ -265,7 +265,7 @@ class Definition:
             accept_lost_writes=arguments.flag(given.accept_lost_writes, "accept_lost_writes"),
         )
 
-    def copy(self, coordinator: BaseCoordinator | AsyncBaseCoordinator | None = None) -> Definition:
+    def copy(self, coordinator: AnyCoordinator | None = None) -> Definition:
         """Return a copy with fresh runtime state, optionally bound to a different coordinator."""
         storage = self.storage if coordinator is None else JobStorage(coordinator)
         return replace(

@@ -12,10 +12,10 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 from tenure.core import arguments
 from tenure.core.arguments import Seconds
+from tenure.core.coordinator import AnyCoordinator
 from tenure.core.errors import UsageError
 from tenure.core.lease import AsyncLease, Lease
 from tenure.core.limits import LEASE_MAX_MS, RENEWED_LEASE_S
-from tenure.electors.base import AnyCoordinator
 from tenure.electors.blocking import LeaderGroupElector, Leading
 from tenure.electors.callables import check_async, check_sync
 from tenure.electors.context import limit_wait

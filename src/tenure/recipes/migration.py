@@ -9,12 +9,12 @@ from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Final, TypeAlias
 
 from tenure.core import arguments
+from tenure.core.coordinator import AnyCoordinator
 from tenure.core.errors import CoordinationError, LeaseLostError, UsageError
 from tenure.core.limits import NAME_MAX_BYTES
 from tenure.core.runtime.steps import without_loop
 from tenure.core.values import Record
 from tenure.electors import results
-from tenure.electors.base import AnyCoordinator
 from tenure.electors.blocking import LeaderElector
 from tenure.electors.callables import check_async, check_returned, check_sync
 from tenure.electors.context import assert_leader

@@ -13,6 +13,7 @@ from hashlib import blake2b
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from tenure.core import arguments
+from tenure.core.coordinator import AnyCoordinator
 from tenure.core.errors import UsageError
 from tenure.core.lease import mark_if_interrupted
 from tenure.core.limits import MAX_LEADERS_MAX, RENEWED_LEASE_S
@@ -24,7 +25,6 @@ from tenure.core.runtime.threads import DaemonThread, call_user_code
 from tenure.core.values import Record
 from tenure.electors import context
 from tenure.electors.aio_latch import AsyncLeaderLatch
-from tenure.electors.base import AnyCoordinator
 from tenure.electors.callables import check_async, check_sync
 from tenure.electors.latch import LeaderLatch
 from tenure.electors.options import ElectionOptions, require_one_leader

@@ -12,12 +12,13 @@ from typing import Any, Final
 from tenure.core import arguments, candidates
 from tenure.core.candidate_api import CLAIM_TIMEOUT_S, TTL_S
 from tenure.core.candidates import Candidacy, CandidateInfo, ElectionResult, Strategy
+from tenure.core.coordinator import AnyCoordinator
 from tenure.core.errors import UsageError
 from tenure.core.lease import AsyncLease, Lease
 from tenure.core.limits import LEASE_MAX_MS
 from tenure.core.runtime.env import boot_clock
 from tenure.core.runtime.forks import PerProcess
-from tenure.electors.base import AnyCoordinator, ElectorBase
+from tenure.electors.base import ElectorBase
 from tenure.electors.blocking import LeaderElector
 from tenure.electors.campaign import Preference
 from tenure.electors.options import ElectionOptions

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 from tenure.core import arguments
 from tenure.core.backend import Backend, Page, Write
-from tenure.core.coordinator import AsyncBaseCoordinator, BaseCoordinator
+from tenure.core.coordinator import AnyCoordinator, BaseCoordinator
 from tenure.core.errors import CoordinationError, VersionConflictError
 from tenure.core.lease import AsyncLease, Lease
 from tenure.core.runtime import logs
@@ -43,7 +43,7 @@ RETRY_PAUSES_S: Final = (0.0, 0.05, 0.1, 0.2, 0.5, *[1.0] * 10)
 class BackendAccess:
     """Base class of ``JobStorage``. ``timeout`` is in seconds per request, and defaults to the coordinator's."""
 
-    def __init__(self, coordinator: BaseCoordinator | AsyncBaseCoordinator, timeout: float | None = None) -> None:
+    def __init__(self, coordinator: AnyCoordinator, timeout: float | None = None) -> None:
         self.coordinator = coordinator
         self.blocks = isinstance(coordinator, BaseCoordinator)
         self.monotonic = coordinator.blocking.monotonic
