@@ -11,14 +11,14 @@ import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import datetime
 from typing import Final, Literal, NamedTuple
 
 from tenure.core import arguments
 from tenure.core.backend import Backend, Steps, Write
 from tenure.core.coordinator import AnyCoordinator, run_steps
 from tenure.core.errors import CoordinationError, UsageError, VersionConflictError
-from tenure.core.values import LeaderInfo, LeaseInfo, Record
+from tenure.core.values import LeaderInfo, LeaseInfo, Record, moment
 from tenure.electors import reports
 from tenure.electors.reports import ElectionEntry, ElectionReport, Heading, Kind, StepDown, Term
 
@@ -151,10 +151,6 @@ def _prefixes(names: Collection[str]) -> list[str]:
     return sorted(each for each in prefixes if not any(each != other and each.startswith(other) for other in prefixes))
 
 
-def _moment(seconds: float) -> datetime:
-    return datetime.fromtimestamp(seconds, timezone.utc)
-
-
 def _status(election: _Election, leases: Sequence[LeaseInfo], now: float) -> ElectionStatus:
     entry, running = election
     state = _state(entry, bool(leases))
@@ -169,17 +165,17 @@ def _status(election: _Election, leases: Sequence[LeaseInfo], now: float) -> Ele
         state,
         entry.max_leaders,
         tuple(
-            LeaderInfo(each.node_id, each.token, each.slot, _moment(now - each.age), each.expires_in) for each in leases
+            LeaderInfo(each.node_id, each.token, each.slot, moment(now - each.age), each.expires_in) for each in leases
         ),
         tuple(sorted(standbys.elements())),
         _last_error(election),
         entry.strategy,
         entry.choice,
-        _moment(entry.at),
+        moment(entry.at),
         tuple(each.name.removeprefix(f"{entry.name}/") for each in leases) if entry.kind == "supervisor" else (),
-        None if since is None else _moment(since),
+        None if since is None else moment(since),
         next((each.obstacle for each, _ in running if each.obstacle), ""),
-        tuple(map(_moment, _unplanned_changes(entry.terms))),
+        tuple(map(moment, _unplanned_changes(entry.terms))),
     )
 
 
@@ -215,7 +211,7 @@ def _last_error(election: _Election) -> ElectionError | None:
         failing = [each.failures for each, _ in running if each.failures and not each.worked]
         failures, over = max(failing, key=lambda each: each.total, default=failures), not failing
     return ElectionError(
-        failures.node_id, _moment(failures.times[-1]), failures.message, failures.total, _moment(failures.first), over
+        failures.node_id, moment(failures.times[-1]), failures.message, failures.total, moment(failures.first), over
     )
 
 

@@ -5,13 +5,21 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
-from datetime import datetime, timezone
 from typing import Any, Final
 
 from tenure.core.arguments import read_metadata
 from tenure.core.errors import ProtocolError
 from tenure.core.runtime import logs
-from tenure.core.values import LeaderGroupState, LeaderInfo, LeaseEvent, LeaseInfo, LeasePeriod, Record, WatchGap
+from tenure.core.values import (
+    LeaderGroupState,
+    LeaderInfo,
+    LeaseEvent,
+    LeaseInfo,
+    LeasePeriod,
+    Record,
+    WatchGap,
+    moment,
+)
 from tenure.stores.rules.bodies import B, NameBody, RecordBody, decode
 from tenure.stores.rules.documents import ROOT
 from tenure.stores.rules.leases import LeaseRules
@@ -36,10 +44,6 @@ class Position(int):
     names: dict[str, int]
     epoch: str | None
     taken_at: float
-
-
-def _utc(seconds: float) -> datetime:
-    return datetime.fromtimestamp(seconds, timezone.utc)
 
 
 class Views:
@@ -101,7 +105,7 @@ class Views:
         body = yield from self.body(name)
         wall = self._documents.wall()
         leaders = tuple(
-            LeaderInfo(each.node_id, each.token, each.slot, _utc(wall - each.age), each.expires_in)
+            LeaderInfo(each.node_id, each.token, each.slot, moment(wall - each.age), each.expires_in)
             for each in self._infos(name, body)
         )
         limit = min((each.max_leaders for each in body.holders), default=None)
@@ -133,19 +137,19 @@ class Views:
                 name, event.slot, token, event.node, None, None, None, None, True, ""
             )
             if kind == "granted":
-                period = replace(period, since=_utc(at), worker_version=event.worker_version)
+                period = replace(period, since=moment(at), worker_version=event.worker_version)
             elif kind in ("released", "expired", "revoked"):
                 period = replace(
-                    period, until=_utc(at), held_for=at - period.since.timestamp() if period.since else None
+                    period, until=moment(at), held_for=at - period.since.timestamp() if period.since else None
                 )
                 if kind == "revoked" or period.end != "revoked":
                     period = replace(period, end=kind, reason=event.reason)
             periods[token] = period
         since = {each.token: each.since for each in body.holders}
         for info in self._infos(name, body):
-            until = _utc(now + info.expires_in) if info.revoked else None
+            until = moment(now + info.expires_in) if info.revoked else None
             periods[info.token] = LeasePeriod(
-                name, info.slot, info.token, info.node_id, info.worker_version, _utc(since[info.token]), until,
+                name, info.slot, info.token, info.node_id, info.worker_version, moment(since[info.token]), until,
                 info.age, False, "revoked" if info.revoked else "", "marked" if info.revoked else "",
             )  # fmt: skip
         return [periods[token] for token in sorted(periods, reverse=True)]
@@ -182,7 +186,7 @@ class Views:
         new_events = [
             LeaseEvent(
                 each.number, each.kind, name, each.slot, each.token, each.node, each.reason, each.at,
-                _utc(each.at), each.worker_version,
+                moment(each.at), each.worker_version,
             )
             for name, body in bodies.items()
             if body.newest_event > after.names.get(name, 0)
