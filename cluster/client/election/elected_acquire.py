@@ -22,10 +22,8 @@ from tenure.cluster.protocol.codes import Op, Status
 from tenure.core import arguments
 from tenure.core.backend import EventPage, Grants, Steps
 from tenure.core.candidates import Strategy
-from tenure.core.errors import closing_error
+from tenure.core.pause import TimedPause
 from tenure.core.ranking import free_slots, turn_of
-from tenure.core.runtime.env import Timer
-from tenure.core.runtime.waiters import Waiter
 from tenure.core.values import WatchGap
 
 # The poll interval while the lock is free and other candidates have priority. Polls are cheap, because the Raft leader
@@ -85,33 +83,26 @@ class ClaimRequest(AcquireRequest):
             super().on_reply(reply, base)
 
 
-class ElectionPause:
+class ElectionPause(TimedPause):
     """A sleep between polls, which ends early when the client closes or the lease changes.
 
     Args:
         after: the sequence number of the last event that the caller has seen. If None, events do not end the sleep.
     """
 
-    waiter: Waiter | None = None
     reads = False
 
     def __init__(self, dispatcher: Dispatcher, pause_s: float, name: bytes, after: int | None) -> None:
+        super().__init__(dispatcher, dispatcher.clock() + pause_s)
         self._dispatcher = dispatcher
-        self._pause_s = pause_s
         self._name = name
         self._after = after
-        self._timer: Timer | None = None
         self._watch: WatchRequest | None = None
 
     def begin(self) -> None:
-        if self.waiter is None:
-            return
-        if self._dispatcher.closing:
-            self.close()
-            return
-        self._dispatcher.open_calls[self] = None
-        self._timer = self._dispatcher.call_later(self._pause_s, self._end)
-        self._start_watch()
+        super().begin()
+        if self.waiter is not None:
+            self._start_watch()
 
     def _start_watch(self) -> None:
         if self._after is not None:
@@ -134,25 +125,10 @@ class ElectionPause:
         return True
 
     def give_up(self) -> None:
-        self.waiter = None
-        if self._timer is not None:
-            self._timer.cancel()
-        self._dispatcher.open_calls.pop(self, None)
+        super().give_up()
         watch, self._watch = self._watch, None
         if watch is not None:
             watch.give_up()
-
-    def _end(self, error: BaseException | None = None) -> None:
-        waiter = self.waiter
-        self.give_up()
-        if waiter is not None:
-            waiter.finish(None, error)
-
-    def close(self) -> None:
-        self._end(closing_error("acquire"))
-
-    def on_stopped(self) -> None:
-        self.close()
 
 
 class ElectedAcquire:

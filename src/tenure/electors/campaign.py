@@ -15,14 +15,12 @@ from tenure.core import arguments, candidates
 from tenure.core.candidate_api import TTL_S
 from tenure.core.candidates import Candidacy, CandidateInfo, Strategy
 from tenure.core.coordinator import AsyncBaseCoordinator
-from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError, closing_error
+from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError
 from tenure.core.lease import AsyncLease
 from tenure.core.limits import LEASE_MAX_MS
+from tenure.core.pause import TimedPause
 from tenure.core.ranking import is_random, is_standby, preemption_in
 from tenure.core.runtime import logs
-from tenure.core.runtime.call_loop import CallLoop
-from tenure.core.runtime.env import Timer
-from tenure.core.runtime.waiters import Waiter
 from tenure.core.values import WORKER_VERSION, LeasePeriod
 
 log = logs.Logger(__name__)
@@ -89,41 +87,6 @@ def next_backoff(backoff: int, successor: LeasePeriod | None, brief_s: float) ->
     return min(2 * backoff, BACKOFF_MAX) if crashed else 1
 
 
-class _Pause:
-    """A call that completes at a given time on the coordinator's clock, which a test may control."""
-
-    waiter: Waiter | None = None
-    _timer: Timer | None = None
-
-    def __init__(self, loop: CallLoop, until: float) -> None:
-        self._loop = loop
-        self._until = until
-
-    def begin(self) -> None:
-        if self._loop.closing:
-            self.close()
-        elif self.waiter is not None:
-            self._loop.open_calls[self] = None
-            self._timer = self._loop.call_later(max(0.0, self._until - self._loop.clock()), self._end)
-
-    def give_up(self) -> None:
-        self.waiter = None
-        self._loop.open_calls.pop(self, None)
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _end(self, error: BaseException | None = None) -> None:
-        waiter = self.waiter
-        self.give_up()
-        if waiter is not None:
-            waiter.finish(None, error)
-
-    def close(self) -> None:
-        self._end(closing_error("acquire"))
-
-    on_stopped = close
-
-
 class Campaign:
     """Acquires one lease name, again and again, according to a ``Preference``. Use it on one event loop."""
 
@@ -188,7 +151,7 @@ class Campaign:
 
     async def _sleep_until(self, until: float) -> None:
         backend = self._coordinator._backend
-        await backend.run_async(_Pause(backend.loop, until))
+        await backend.run_async(TimedPause(backend.loop, until))
 
     async def preempted(self, lease: AsyncLease) -> bool:
         """Wait until ``lease`` should be given up for a better candidate. Returns False if that will never be so."""
