@@ -293,9 +293,7 @@ class Presence:
             self._epoch, self._granting = backend.epoch_changes(), 0.0
         if not self._granting and self._is_active() and (yield from reports.grants_leases(backend)):
             self._granting = clock()
-        value = yield from self._report()
-        self._has_record = True
-        yield backend.write_record(Write(self._key, value, None, None), backend.timeout_s)
+        yield from self._write_report(backend, backend.timeout_s)
         self._written_at = clock()
         yield from self._read_clock(backend, backend.timeout_s)
 
@@ -314,11 +312,13 @@ class Presence:
                 yield None
         return [*entries, *(reports.shifted(each, self._offset) for each in self.uses.copy().values())]
 
-    def _report(self) -> Work[bytes]:
+    def _write_report(self, backend: Backend, timeout_s: float) -> Work[None]:
         entries = reports.worth_keeping((yield from self._entries()))
         at, granting = self.loop.clock() + self._offset, self._granting and self._granting + self._offset
         heading = Heading(reports.FORMAT, round(at, 3), self.loop.closing, round(granting, 3))
-        return (yield from reports.encoded(heading, entries))
+        value = yield from reports.encoded(heading, entries)
+        self._has_record = True
+        yield backend.write_record(Write(self._key, value, None, None), timeout_s)
 
     def _tidy(self, backend: Backend) -> Work[bool]:
         """Move some reports of ended processes into the past, and return whether more remain."""
@@ -332,7 +332,7 @@ class Presence:
                 past = yield backend.read_record(reports.PAST, timeout_s)
                 entries = chain.from_iterable(each.entries(now) for each in moved)
                 if value := (yield from reports.with_past(past, entries, now)):
-                    yield backend.write_record(Write(reports.PAST, value, None, past.version if past else 0), timeout_s)
+                    yield backend.write_record(reports.replacing(reports.PAST, past, value), timeout_s)
                     for each in moved:
                         yield backend.write_record(Write(each.key, None, None, each.version, purge=True), timeout_s)
         return len(over) > len(moved)
@@ -359,8 +359,7 @@ class Presence:
 
         with contextlib.suppress(CoordinationError):
             if self._has_record:
-                value = yield from self._report()
-                yield backend.write_record(Write(self._key, value, None, None), LAST_WRITE_S)
+                yield from self._write_report(backend, LAST_WRITE_S)
                 return
             while self.loop.clock() < until:
                 past = yield backend.read_record(reports.PAST, left_s())
@@ -369,8 +368,7 @@ class Presence:
                 timeout_s = left_s()
                 with contextlib.suppress(VersionConflictError):
                     if added := (yield from reports.with_past(past, (yield from self._entries()), now)):
-                        version = past.version if past else 0
-                        yield backend.write_record(Write(reports.PAST, added, None, version), timeout_s)
+                        yield backend.write_record(reports.replacing(reports.PAST, past, added), timeout_s)
                     return
 
     def watch(self, name: str, token: int, on_step_down: OnStepDown) -> None:
@@ -408,7 +406,13 @@ def _presence_of(backend: Backend) -> Presence:
     return _presences.get(backend) or _presences.setdefault(backend, Presence(backend))
 
 
-def _name_of(strategy: object) -> str:
+def _presence_behind(lease: AnyLease) -> Presence | None:
+    # The lease of a test double has no backend.
+    backend = getattr(lease, "_backend", None)
+    return _presence_of(backend) if isinstance(backend, Backend) else None
+
+
+def _strategy_name(strategy: object) -> str:
     return "" if strategy is None else type(strategy).__name__
 
 
@@ -447,27 +451,27 @@ class ElectorUses(RunObserver):
 
     def __init__(self, max_leaders: int, strategy: object = None) -> None:
         self._max_leaders = max_leaders
-        self._strategy = _name_of(strategy)
+        self._strategy = _strategy_name(strategy)
 
     def elected(self, lease: AnyLease) -> None:
-        # The lease of a test double has no backend.
-        if not isinstance(backend := getattr(lease, "_backend", None), Backend):
+        if (presence := _presence_behind(lease)) is None:
             return
-        presence = _presence_of(backend)
-        before = presence.uses.get(name := lease.name)
-        presence.use(
-            ElectionEntry(
-                name, "elector", lease.node_id, presence.loop.clock(), 0, 0.0, 0.0, 0.0, self._max_leaders, 0.0,
-                self._strategy, lease._state.choice, (), before and before.failures,
-                before.worked if before else 0.0,
-            )
-        )  # fmt: skip
+        before = presence.uses.get(lease.name)
+        entry = ElectionEntry(
+            lease.name,
+            "elector",
+            lease.node_id,
+            presence.loop.clock(),
+            max_leaders=self._max_leaders,
+            strategy=self._strategy,
+            choice=lease._state.choice,
+            failures=before.failures if before else None,
+            worked=before.worked if before else 0.0,
+        )
+        presence.use(entry)
 
     def ended(self, lease: AnyLease, outcome: Outcome, error: BaseException | None) -> None:
-        if not isinstance(backend := getattr(lease, "_backend", None), Backend):
-            return
-        presence = _presence_of(backend)
-        if (entry := presence.uses.get(lease.name)) is None:
+        if (presence := _presence_behind(lease)) is None or (entry := presence.uses.get(lease.name)) is None:
             return
         now = presence.loop.clock()
         if outcome is Outcome.FAILED and error is not None:
@@ -484,7 +488,6 @@ class Participation(RunObserver):
     thread-safe.
 
     Args:
-        kind: an ``"elector"`` is never reported as a problem.
         on_step_down: called on the current event loop, at most once for each lease, with its token and the seconds to
             stand aside.
     """
@@ -514,7 +517,7 @@ class Participation(RunObserver):
                     options.node_id if isinstance(options.node_id, str) else coordinator.node_id,
                     max_leaders=options.max_leaders,
                     lease_time=arguments.lease_ms(options.lease_time) / 1000,
-                    strategy=_name_of(strategy),
+                    strategy=_strategy_name(strategy),
                 )
                 self._presence = _presence_of(backend)
                 self._change(_Seat.join, self._described)
@@ -548,12 +551,12 @@ class Participation(RunObserver):
         self._change(_Seat.block, _message(error))
 
     def key_failed(self, key: str, error: BaseException, again_in_s: float) -> None:
-        """ElectionReport that a supervisor's work for one key has raised."""
+        """Report that a supervisor's work for one key has raised."""
         self._failing_keys.add(key)
         self._change(_Seat.fail_key, key, _message(error, f"{key}: "), again_in_s)
 
     def key_cleared(self, key: str) -> None:
-        """ElectionReport that a supervisor's work for one key has succeeded, or that another process serves the key."""
+        """Report that a supervisor's work for one key has succeeded, or that another process serves the key."""
         if key in self._failing_keys:
             self._failing_keys.discard(key)
             self._change(_Seat.clear_key, key)

@@ -22,7 +22,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Any, Final, Literal, NamedTuple, TypeVar
 
-from tenure.core.backend import Backend, Steps
+from tenure.core.backend import Backend, Steps, Write
 from tenure.core.codec import MALFORMED, Codec
 from tenure.core.errors import Unavailable
 from tenure.core.limits import ELECTION_RECORDS, RECORD_VALUE_MAX_BYTES
@@ -323,6 +323,11 @@ def with_past(past: Record | None, entries: Iterable[ElectionEntry], now: float)
             yield None
     heading = Heading(FORMAT, round(now, 3), ended=True)
     return (yield from encoded(heading, worth_keeping(by_name.values())))
+
+
+def replacing(key: bytes, record: Record | None, value: bytes) -> Write:
+    """Return a write that fails if the record has changed since it was read."""
+    return Write(key, value, None, record.version if record else 0)
 
 
 def step_downs_in(record: Record | None) -> list[StepDown]:

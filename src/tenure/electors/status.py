@@ -15,7 +15,7 @@ from datetime import datetime
 from typing import Final, Literal, NamedTuple
 
 from tenure.core import arguments
-from tenure.core.backend import Backend, Steps, Write
+from tenure.core.backend import Backend, Steps
 from tenure.core.coordinator import AnyCoordinator, run_steps
 from tenure.core.errors import CoordinationError, UsageError, VersionConflictError
 from tenure.core.values import LeaderInfo, LeaseInfo, Record, moment
@@ -93,6 +93,9 @@ class _Election(NamedTuple):
     entry: ElectionEntry
     running: list[tuple[ElectionEntry, Heading]]
 
+    def participants(self) -> Counter[str]:
+        return Counter(each.node_id for each, _ in self.running for _ in range(each.active))
+
 
 async def read_elections(coordinator: AnyCoordinator, prefix: str = "") -> list[ElectionStatus]:
     """Return the elections whose names begin with ``prefix``, sorted by name. Raises the errors of ``leases``."""
@@ -154,8 +157,7 @@ def _prefixes(names: Collection[str]) -> list[str]:
 def _status(election: _Election, leases: Sequence[LeaseInfo], now: float) -> ElectionStatus:
     entry, running = election
     state = _state(entry, bool(leases))
-    standbys = Counter(each.node_id for each, _ in running for _ in range(each.active))
-    standbys -= Counter(lease.node_id for lease in leases)
+    standbys = election.participants() - Counter(lease.node_id for lease in leases)
     if leases and entry.kind == "elector":
         standbys |= Counter(leases[0].waiting)
     since = _leaderless_since(election) if state == "leaderless" else None
@@ -263,9 +265,7 @@ def _request_step_down(
     if election is not None and election.entry.kind == "supervisor":
         raise ElectionRefused(f"{name!r} is a supervisor, not a latch", "to move its keys, close it in that process")
     leader = _selected(name, group.leaders, slot, node_id)
-    participants = Counter(
-        each.node_id for each, _ in (election.running if election else ()) for _ in range(each.active)
-    )
+    participants = election.participants() if election else Counter()
     if leader.node_id not in participants:
         raise ElectionRefused(
             f"{leader.node_id} holds {name!r}, but not with a running latch, so it cannot step down",
@@ -338,5 +338,5 @@ def _update(backend: Backend, timeout_s: float, key: bytes, changed: Callable[[R
     while True:
         record = yield backend.read_record(key, timeout_s)
         with contextlib.suppress(VersionConflictError):
-            yield backend.write_record(Write(key, changed(record), None, record.version if record else 0), timeout_s)
+            yield backend.write_record(reports.replacing(key, record, changed(record)), timeout_s)
             return
