@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from tenure._options import CLIENT, JSON, Option, Parser, count, open_coordinator, seconds
 from tenure.cli.output import emit, emit_json, printable
 from tenure.core.errors import CoordinationError
+from tenure.core.limits import ASIDE_MAX_S, MAX_LEADERS_MAX
 from tenure.core.plain import plain
 from tenure.core.runtime.steps import without_loop
 
@@ -46,7 +47,7 @@ def declare(parser: Parser) -> None:
             Option(
                 "--slot",
                 "in a group with several leaders, the slot of the one to step down",
-                count(0, 1023),
+                count(0, MAX_LEADERS_MAX - 1),
                 metavar="N",
                 named="TENURE_STEP_DOWN_SLOT",
             ),
@@ -54,7 +55,7 @@ def declare(parser: Parser) -> None:
             Option(
                 "--for",
                 "seconds for which a latch with a strategy stays out of the election, unless nobody else is left",
-                seconds(0, 24 * 3600),
+                seconds(0, ASIDE_MAX_S),
                 0.0,
                 metavar="S",
                 named="TENURE_STEP_DOWN_FOR",

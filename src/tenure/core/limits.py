@@ -39,3 +39,5 @@ FULL_THRESHOLD: Final = 0.7
 
 # The prefix of the records in which processes publish their elections.
 ELECTION_RECORDS: Final = "tenure.election/"
+# The longest time for which a leader that steps down can be asked to stay out of the election.
+ASIDE_MAX_S: Final = 24 * 3600

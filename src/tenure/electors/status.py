@@ -18,6 +18,7 @@ from tenure.core import arguments
 from tenure.core.backend import Backend, Steps
 from tenure.core.coordinator import AnyCoordinator, run_steps
 from tenure.core.errors import CoordinationError, UsageError, VersionConflictError
+from tenure.core.limits import ASIDE_MAX_S
 from tenure.core.values import LeaderInfo, LeaseInfo, Record, moment
 from tenure.electors import reports
 from tenure.electors.reports import ElectionEntry, ElectionReport, Heading, Kind, StepDown, Term
@@ -25,7 +26,6 @@ from tenure.electors.reports import ElectionEntry, ElectionReport, Heading, Kind
 # The leases of all elections are read with at most this many listings, each of a common prefix of their names.
 LEASE_LISTINGS_MAX: Final = 8
 STEP_DOWNS_KEPT: Final = 64
-ASIDE_MAX_S: Final = 24 * 3600
 
 ElectionState = Literal["led", "leaderless", "idle", "stopped", "dead"]
 

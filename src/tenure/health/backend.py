@@ -24,7 +24,7 @@ MISSING_MARGIN_S: Final = 15.0
 # A shorter burst of work in the application needs nobody's attention.
 STALLING_S: Final = 30.0
 # Records are reported before they are so full that new runs are rejected.
-RECORDS_USED_MAX: Final = 0.6
+RECORDS_USED_MAX: Final = FULL_THRESHOLD - 0.1
 STORE_USED_MAX: Final = 0.9
 DISK_FREE_MIN_BYTES: Final = 10**9
 # Lost writes do not come back, so they are reported for this long after the grace period that follows the loss.
