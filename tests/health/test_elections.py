@@ -56,7 +56,7 @@ def test_a_function_that_ends_its_process_on_every_start_is_reported_until_it_wo
 
 def test_a_leader_whose_on_elected_raised_is_reported_until_another_leads(fleet: Fleet) -> None:
     broken = fleet.latch("broken", on_elected=fail)
-    eventually(lambda: fleet.advance(0.1) or elections(fleet.observer)["consumer"].last_error, WITHIN_S)
+    fleet.until(lambda: elections(fleet.observer)["consumer"].last_error is not None, step_s=0.01)
     assert fleet.seen_during(60) == ["election/consumer:failing"]
     other = fleet.latch("other")
     broken.close()

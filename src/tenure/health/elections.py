@@ -25,15 +25,26 @@ Finding = tuple[str, datetime, str]
 
 
 async def check_elections(coordinator: AnyCoordinator) -> list[Problem]:
-    return await run_steps(coordinator, "problems", _check)
+    _, found = await examine_elections(coordinator, with_electors=False)
+    return found
 
 
-def _check(backend: Backend, timeout_s: float) -> Steps[list[Problem]]:
-    found = election_problems(*(yield from election_steps(backend, timeout_s, lambda entry: entry.kind != "elector")))
+async def examine_elections(
+    coordinator: AnyCoordinator, *, with_electors: bool
+) -> tuple[list[ElectionStatus], list[Problem]]:
+    """Return the elections and their problems. Electors have none, and reading their leases can be skipped."""
+    return await run_steps(coordinator, "problems", _examine, with_electors)
+
+
+def _examine(
+    backend: Backend, timeout_s: float, with_electors: bool
+) -> Steps[tuple[list[ElectionStatus], list[Problem]]]:
+    elections, now = yield from election_steps(backend, timeout_s, lambda each: with_electors or each.kind != "elector")
+    found = election_problems(elections, now)
     # A grace period follows an outage, during which no process could give a sign of life.
     if any(each.kind == "dead" for each in found) and not (yield from reports.grants_leases(backend)):
-        return [each for each in found if each.kind != "dead"]
-    return found
+        found = [each for each in found if each.kind != "dead"]
+    return elections, found
 
 
 def election_problems(elections: Iterable[ElectionStatus], now: float) -> list[Problem]:

@@ -11,9 +11,8 @@ from tenure._coordinator import AsyncCoordinator
 from tenure.core.errors import CoordinationError, Unavailable
 from tenure.core.problems import Area, Problem
 from tenure.core.values import LeaseInfo
-from tenure.electors.status import read_elections
 from tenure.health.check import find_problems
-from tenure.health.elections import election_problems
+from tenure.health.elections import examine_elections
 from tenure.jobs.health import as_problems
 from tenure.jobs.status import RunFailure, read_failures, read_status
 from tenure.jobs.storage import JobStorage
@@ -171,9 +170,7 @@ class Snapshots:
             self.problems.expire()
 
     async def _read_elections(self) -> list[elections.ElectionView]:
-        now = self.storage.now()
-        statuses = await read_elections(self._coordinator)
-        problems = election_problems(statuses, now)
+        statuses, problems = await examine_elections(self._coordinator, with_electors=True)
         self._expire_check_if_changed("election", {(each.subject, each.kind) for each in problems})
         return elections.summarize(statuses, problems)
 
