@@ -21,7 +21,7 @@ from tenure.core.limits import LEASE_MAX_MS
 from tenure.core.runtime import logs
 from tenure.core.values import LeasePeriod, Outcome
 from tenure.electors.background import background
-from tenure.electors.campaign import BACKOFF_MAX, next_backoff
+from tenure.electors.campaign import BACKOFF_MAX, backoff
 from tenure.strategic import CandidateInfo, RandomStrategy, RankedStrategy, WeightedRandomStrategy
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
@@ -208,20 +208,25 @@ def test_leader_keeps_the_lease_much_longer_after_its_successor_failed(election:
 
 
 @pytest.mark.parametrize(
-    ("backoff", "end", "reason", "held_for", "expected"),
+    ("earlier", "expected"),
     [
-        (1, "released", "failed", 100, BACKOFF_MAX),
-        (4, "expired", "", 39, 8),
-        (4, "released", "process_ended", 1, 8),
-        (BACKOFF_MAX, "expired", "", 39, BACKOFF_MAX),
-        (4, "expired", "", 40, 1),
-        (4, "released", "completed", 1, 1),
-        (4, None, "", 0, 8),
+        ("", 0),
+        ("a failed 959", BACKOFF_MAX),
+        ("a failed 960", 0),
+        ("a expired 39", 2),
+        ("a expired 40", 0),
+        ("a process_ended 1, me completed 60, b expired 39, me completed 30, a completed 1", 4),
+        ("a completed 1, me completed 60, a expired 1", 0),
+        (", ".join(["a expired 1, me completed 1"] * 6), BACKOFF_MAX),
+        ("me completed 60, me completed 30, a completed 1", 4),
     ],
 )
-def test_backoff(backoff: int, end: Any, reason: str, held_for: float, expected: int) -> None:
-    successor = end and LeasePeriod(NAME, 0, 1, "a", None, None, None, held_for, True, end, reason)
-    assert next_backoff(backoff, successor, 40) == expected
+def test_backoff_follows_from_the_history(earlier: str, expected: int) -> None:
+    periods = []
+    for node_id, how, held_for in map(str.split, filter(None, earlier.split(","))):
+        ending: Any = ("expired", "") if how == "expired" else ("released", how)
+        periods.append(LeasePeriod(NAME, 0, 1, node_id, None, None, None, float(held_for), True, *ending))
+    assert backoff(periods, "me", 30, 10) == expected
 
 
 def test_best_latch_stays_aside_for_the_requested_time(election: Election) -> None:
@@ -241,6 +246,19 @@ def test_latch_that_stands_aside_takes_over_if_nobody_else_can(election: Electio
     assert other.wait(20)
     other.close()
     election.seconds_until(lambda: best.is_leader, 200)
+    restarted = election.start(2)
+    election.seconds_until(lambda: not best.is_leader, 200)
+    assert restarted.wait(20)
+
+
+def test_step_down_for_a_standby_that_never_claims_neither_stalls_nor_flaps(election: Election) -> None:
+    best = election.start(1)
+    assert best.wait(20)
+    with election.coordinator.keep_candidate(NAME, CandidateInfo("hung", rank=2), 3):
+        step_down(best, 10_000)
+        election.seconds_until(lambda: len(election.terms()) == 2, 200)
+        election.pass_time(30)
+    assert election.terms() == ["rank1", "rank1"]
 
 
 def test_latch_without_a_strategy_steps_down_to_the_back_of_the_queue(tenure_fake: FakeCoordinator) -> None:

@@ -173,9 +173,9 @@ def test_participants_without_a_leader_are_reported_until_one_leads(fleet: Fleet
     assert fleet.problems() == []
 
 
-@pytest.mark.parametrize(("cause", "times"), [("crashes", 5), ("revocations", 4)])
+@pytest.mark.parametrize(("cause", "times"), [("crashes", 7), ("revocations", 4)])
 def test_a_leader_that_changes_often_is_reported_until_it_stays(fleet: Fleet, cause: str, times: int) -> None:
-    """The second process to crash was running before the first change, as in a rollout, so it does not count."""
+    """Every second process to crash was running before the previous change, as in a rollout, so it does not count."""
     fleet.latch("web-0")
     for number in range(1, times + 1):
         assert fleet.seen_during(3) == []
@@ -203,6 +203,32 @@ def test_a_rollout_in_which_leadership_moves_every_time_is_no_problem(fleet: Fle
         assert fleet.seen_during(1) == []
     assert fleet.seen_during(45) == []
     assert sorted(fleet.participants("consumer")) == sorted(f"new-{number}" for number in range(12))
+
+
+def test_rollouts_in_quick_succession_that_kill_the_old_processes_are_no_problem(fleet: Fleet) -> None:
+    for number in range(15):
+        if number >= 5:
+            fleet.kill(fleet.leader())
+        fleet.latch(f"web-{number}")
+        fleet.leader()
+        assert fleet.seen_during(1) == []
+
+
+def test_work_that_ignores_a_step_down_is_reported(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tenure.electors.aio_latch.STUCK_S", 0.0)
+    may_return = threading.Event()
+    try:
+        fleet.latch("stuck", on_elected=lambda _: may_return.wait())
+        fleet.leader()
+        other = fleet.latch("other")
+        without_loop(request_step_down(fleet.observer, "consumer"))
+        fleet.until(lambda: elections(fleet.observer)["consumer"].last_error is not None, step_s=0.1)
+        assert fleet.seen_during(60) == ["election/consumer:failing"]
+    finally:
+        may_return.set()
+    assert other.wait(WITHIN_S)
+    fleet.advance(2)
+    assert fleet.problems() == []
 
 
 def test_scaling_a_crash_with_takeover_and_stopping_are_no_problem(fleet: Fleet) -> None:

@@ -99,6 +99,11 @@ def _wait_for_successor(coordinator: Coordinator, name: str, old: LeaderInfo, wa
         leaders = coordinator.group_state(name).leaders
         holder = next((each for each in leaders if each.slot == old.slot), None)
         if holder is not None and holder.token > old.token:
+            if holder.node_id == old.node_id:
+                raise CoordinationError(
+                    f"{old.node_id} stepped down, but the same node id leads {name!r} again",
+                    "check that a standby is eligible and responsive, and that each process has its own node id",
+                )
             return holder
         if coordinator.monotonic() < until:
             time.sleep(POLL_S)

@@ -36,6 +36,8 @@ log = logs.Logger(__name__)
 PAUSE_S: Final = 1.0
 PAUSE_MAX_S: Final = 8.0
 SLOW_STOP_S: Final = 5.0
+# Work that delays a step-down for this long is published as the election's last error.
+STUCK_S: Final = 15.0
 WAIT_S: Final = arguments.WAIT_MAX_MS / 1000
 
 AsyncCallback = Callable[[AsyncLease], object]
@@ -209,6 +211,11 @@ class AsyncLeaderLatch(AsyncState):
             log.info("latch.stepping_down name=%s token=%d reason=%s", lease.name, lease.token, reason)
             self._stepping_down.set_result(None)
             asyncio.get_running_loop().call_later(SLOW_STOP_S, self._warn_if_still_working, lease)
+            asyncio.get_running_loop().call_later(STUCK_S, self._report_if_still_working, lease)
+
+    def _report_if_still_working(self, lease: AsyncLease) -> None:
+        if lease is self._callback_lease:
+            self._run.observer.raised(TimeoutError("the work does not stop for a step-down; it must check is_leader"))
 
     def _warn_if_still_working(self, lease: AsyncLease | None) -> None:
         if lease is not None and lease is self._callback_lease:

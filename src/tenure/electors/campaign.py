@@ -6,20 +6,20 @@ a better candidate later. Cooperative preemption follows Kubernetes' coordinated
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Any, Final
 
 from tenure.core import arguments, candidates
 from tenure.core.candidate_api import TTL_S
 from tenure.core.candidates import Candidacy, CandidateInfo, Strategy
 from tenure.core.coordinator import AsyncBaseCoordinator
-from tenure.core.errors import CoordinationError, Indeterminate, Unavailable, UsageError
+from tenure.core.errors import Indeterminate, Unavailable, UsageError
 from tenure.core.lease import AsyncLease
 from tenure.core.limits import LEASE_MAX_MS
 from tenure.core.pause import TimedPause
-from tenure.core.ranking import is_random, is_standby, preemption_in
+from tenure.core.ranking import is_random, is_standby, preemption_in, ranking
 from tenure.core.runtime import logs
 from tenure.core.values import WORKER_VERSION, LeasePeriod
 
@@ -30,6 +30,9 @@ POLL_S: Final = 0.5
 TTL_MIN_S: Final = 3.0
 # After a preemption that went wrong, a leader keeps the lease for up to this many times ``preempt_after``.
 BACKOFF_MAX: Final = 32
+# A latch that stands aside fills in after it has seen a free slot in this many consecutive polls.
+VACANT_POLLS: Final = 10
+RETRY_S: Final = 3.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,19 +75,48 @@ class Preference:
         return CandidateInfo(node_id, self.weight, self.rank, metadata)
 
 
-def next_backoff(backoff: int, successor: LeasePeriod | None, brief_s: float) -> int:
-    """Return the factor on ``preempt_after`` for a leader that gave way, and has got the lease back soon afterwards.
+def backoff(earlier: Sequence[LeasePeriod], node_id: str, unit_s: float, lease_s: float) -> int:
+    """Return for how many times ``unit_s`` a leader keeps its lease in any case, which is 0 unless a handover failed.
 
     Args:
-        successor: the period of the next holder of the slot, or None if nobody else took it.
-        brief_s: a successor that died is only suspected of a crash loop if its lease lasted less than this.
+        earlier: the periods before its own in the same slot, newest first.
     """
-    if successor is not None and successor.reason == "failed":
+    window_s = BACKOFF_MAX * unit_s
+
+    def went_wrong(period: LeasePeriod) -> bool:
+        died = period.end == "expired" or period.reason == "process_ended"
+        return died and period.held_for is not None and period.held_for < unit_s + lease_s
+
+    if not earlier:
+        return 0
+    last = earlier[0]
+    if last.reason == "failed" and last.held_for is not None and last.held_for < window_s:
         return BACKOFF_MAX
-    crashed = successor is None or (
-        (successor.end == "expired" or successor.reason == "process_ended") and (successor.held_for or 0.0) < brief_s
-    )
-    return min(2 * backoff, BACKOFF_MAX) if crashed else 1
+    if last.node_id == node_id and last.end == "released":
+        # The candidate to which this leader gave way did not take the lease.
+        strikes = len(list(takewhile(lambda period: period.node_id == node_id, earlier)))
+    else:
+        # Between two crashes of a loop there is one period of the leader that took the lease back.
+        strikes = len(list(takewhile(went_wrong, earlier[::2])))
+    return min(1 << strikes, BACKOFF_MAX) if strikes else 0
+
+
+@dataclass(slots=True)
+class _Aside:
+    """An operator's request to stay out of the election ``until`` a time.
+
+    Attributes:
+        offered: the registrations that have had their chance to take the lease, by node id and time.
+    """
+
+    until: float
+    offered: set[tuple[str, float]] | None = None
+
+    def offer(self, standbys: Iterable[CandidateInfo]) -> bool:
+        """Note that these standbys get a chance, and return whether it is the first for any of them."""
+        before = self.offered or set()
+        self.offered = before | {(info.node_id, info.registered_at) for info in standbys}
+        return self.offered != before
 
 
 class Campaign:
@@ -98,10 +130,7 @@ class Campaign:
         self._candidacy: Candidacy | None = None
         self._node_id: str | None = None
         self._max_leaders = 1
-        self._aside_until: float | None = None
-        self._backoff = 1
-        # The lease that was last given up for a better candidate, and when.
-        self._gave_way: tuple[AsyncLease, float] | None = None
+        self._aside: _Aside | None = None
 
     async def acquire(self, request: Mapping[str, Any]) -> AsyncLease | None:
         """Wait for the lease. ``request`` holds the keyword arguments of ``Coordinator.acquire``."""
@@ -112,7 +141,8 @@ class Campaign:
         if self._candidacy is None:
             # Wait out an outage, or the forming of a Raft group, as the request for the lease does.
             timeout_s = min(request["wait_time"] + self._coordinator._backend.timeout_s, arguments.TIMEOUT_MAX_S)
-            await self._wait_aside(timeout_s)
+            if self._aside is not None:
+                await self._wait_aside(self._aside, timeout_s)
             await self._register(request, timeout_s)
         return await self._coordinator.acquire_elected(self._name, strategy, **{**request, "node_id": self._node_id})
 
@@ -134,62 +164,75 @@ class Campaign:
             self._candidacy = None
 
     def stand_aside(self, seconds: float) -> None:
-        """Withdraw until ``seconds`` have passed and there is a successor, or until no standby is left."""
-        self.withdraw()
-        self._aside_until = self._clock() + seconds
+        """Withdraw until ``seconds`` have passed and there is a successor.
 
-    async def _wait_aside(self, timeout_s: float) -> None:
-        while self._aside_until is not None:
+        If nobody takes a free slot meanwhile, this process fills in until a new standby appears.
+        """
+        self.withdraw()
+        self._aside = _Aside(self._clock() + seconds)
+
+    async def _wait_aside(self, aside: _Aside, timeout_s: float) -> None:
+        vacant_polls = 0
+        while vacant_polls < VACANT_POLLS:
             polled_at = self._clock()
             view = await self._coordinator.candidates(self._name, timeout=timeout_s)
             others = [info for info in view if info.node_id != self._node_id]
+            if aside.offered is None:
+                aside.offer(others)
             is_full = sum(info.leading for info in others) >= self._max_leaders
-            if self._clock() >= self._aside_until if is_full else not any(map(is_standby, others)):
-                self._aside_until = None
-            else:
-                await self._sleep_until(polled_at + POLL_S)
+            if is_full and self._clock() >= aside.until:
+                return
+            vacant_polls = 0 if is_full else vacant_polls + 1
+            await self._sleep_until(polled_at + POLL_S)
 
     async def _sleep_until(self, until: float) -> None:
         backend = self._coordinator._backend
         await backend.run_async(TimedPause(backend.loop, until))
 
     async def preempted(self, lease: AsyncLease) -> bool:
-        """Wait until ``lease`` should be given up for a better candidate. Returns False if that will never be so."""
-        strategy, after_s = self._preference.strategy, self._preference.preempt_after_s
-        if strategy is None or after_s is None:
+        """Wait until ``lease`` should be given up for another candidate. Returns False if that will never be so."""
+        if (strategy := self._preference.strategy) is None:
             return False
-        polled_at = lease._state.renewed_at
-        pause_s: float | None = await self._shortest_term_s(lease, after_s)
+        after_s = self._preference.preempt_after_s
+        granted_at = polled_at = lease._state.renewed_at
+        pause_s: float | None = POLL_S if self._filling_in() else after_s
         while pause_s is not None:
             try:
                 await self._sleep_until(polled_at + max(POLL_S, pause_s))
                 polled_at = self._clock()
-                view = await self._coordinator.candidates(self._name)
-                pause_s = preemption_in(strategy, view, lease.node_id, self._max_leaders, after_s)
+                if aside := self._filling_in():
+                    ranked = ranking(strategy, await self._coordinator.candidates(self._name))
+                    if aside.offer(info for info, _ in ranked if is_standby(info)):
+                        self.withdraw()
+                        return True
+                elif after_s is None:
+                    return False
+                else:
+                    pause_s = await self._preemption_in(strategy, lease, after_s, polled_at - granted_at)
+                    if pause_s is None:
+                        return True
             except Exception as error:
                 if lease.lost.is_set() or self._coordinator._backend.loop.closing:
                     return False
                 # The backend is unavailable or the user's strategy raised, and neither is a reason to step down.
                 if not isinstance(error, (Unavailable, Indeterminate)):
                     log.exception("latch.strategy_failed name=%s", self._name)
-                pause_s = max(after_s, TTL_MIN_S)
-        self._gave_way = lease, self._clock()
-        return True
+                pause_s = RETRY_S
+        return False
 
-    async def _shortest_term_s(self, lease: AsyncLease, after_s: float) -> float:
-        """Return how long to keep a new lease in any case, which is longer if the last preemption went wrong."""
+    def _filling_in(self) -> _Aside | None:
+        return self._aside if self._aside is not None and self._clock() < self._aside.until else None
+
+    async def _preemption_in(self, strategy: Strategy, lease: AsyncLease, after_s: float, led_s: float) -> float | None:
+        """Like ``preemption_in``, but also apply the backoff."""
+        view = await self._coordinator.candidates(self._name)
+        if (pause_s := preemption_in(strategy, view, lease.node_id, self._max_leaders, after_s)) is not None:
+            return pause_s
+        # The backoff comes from the history, so that it also applies to a process that has just been restarted.
+        history = await self._coordinator.lease_history(self._name)
+        earlier = [each for each in history if each.slot == lease.slot and each.token < lease.token]
         unit_s = max(after_s, 1.0)
-        gave_way, self._gave_way = self._gave_way, None
-        if gave_way is None or self._clock() - gave_way[1] > BACKOFF_MAX * unit_s + 2 * lease.lease_time:
-            self._backoff = 1
-            return after_s
-        history: list[LeasePeriod] = []
-        with contextlib.suppress(CoordinationError):
-            history = await self._coordinator.lease_history(self._name)
-        given = gave_way[0]
-        between = [each for each in history if each.slot == given.slot and given.token < each.token < lease.token]
-        self._backoff = next_backoff(self._backoff, between[-1] if between else None, unit_s + lease.lease_time)
-        if self._backoff == 1:
-            return after_s
-        log.warning("latch.preemption_delayed name=%s for_s=%g", self._name, self._backoff * unit_s)
-        return self._backoff * unit_s
+        if (left_s := backoff(earlier, lease.node_id, unit_s, lease.lease_time) * unit_s - led_s) <= 0:
+            return None
+        log.warning("latch.preemption_delayed name=%s for_s=%.0f", self._name, left_s)
+        return left_s

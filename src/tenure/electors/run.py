@@ -62,14 +62,14 @@ class ElectorRun(Generic[T]):
 
     def __init__(self, name: str, listeners: Listeners | None = None, observer: RunObserver = UNPUBLISHED) -> None:
         self.name = name
-        self._observer = observer
+        self.observer = observer
         self._report = RunReport(listeners, name) if listeners else None
         self._values: list[T] = []
 
     def granted(self, lease: AnyLease) -> None:
         if self.lease is None:
             self.lease = lease
-            self._observer.elected(lease)
+            self.observer.elected(lease)
             if self._report is not None:
                 self._report.elected(lease)
 
@@ -82,7 +82,7 @@ class ElectorRun(Generic[T]):
         """Record that acquiring the lease raised ``error``."""
         outage = isinstance(error, OUTAGE)
         if not outage:
-            self._observer.blocked(error)
+            self.observer.blocked(error)
         if self._report is not None and (outage or not isinstance(error, Exception)):
             self._report.settled("on_unanswered", reason="unavailable" if outage else "given_up", error=error)
 
@@ -102,7 +102,7 @@ class ElectorRun(Generic[T]):
     def callback_raised(self, error: BaseException) -> None:
         """Report that a latch callback raised ``error``. The latch remains leader, so the outcome is unaffected."""
         if isinstance(error, Exception):
-            self._observer.raised(error)
+            self.observer.raised(error)
             if self._report is not None:
                 self._report.raised(error)
 
@@ -123,7 +123,7 @@ class ElectorRun(Generic[T]):
         outcome = self._outcome()
         if self.lease is not None and self.error is not None:
             mark_if_interrupted(self.error, self.lease)
-        observer, self._observer = self._observer, UNPUBLISHED
+        observer, self.observer = self.observer, UNPUBLISHED
         if self.lease is not None:
             observer.ended(self.lease, outcome, self.result_error or self.error or self.exit)
         report, self._report = self._report, None

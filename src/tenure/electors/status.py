@@ -226,7 +226,7 @@ def _unplanned_changes(terms: Sequence[Term]) -> list[float]:
             if term.end == "lost" or (term.end == "failed" and term.ended - term.began >= reports.STEADY_S):
                 changes.append(term.ended)
             # A rollout may kill each old process in turn. Only in a crash loop do their replacements die as well.
-            elif not term.end and successor is not None and (not changes or term.joined >= changes[0]):
+            elif not term.end and successor is not None and (not changes or term.joined >= changes[-1]):
                 changes.append(successor.began)
         worst = max(worst, sorted(changes), key=len)
     return worst

@@ -75,7 +75,7 @@ def _failing(election: ElectionStatus, now: float) -> Finding | None:
 
 
 def _failed_callback(election: ElectionStatus, now: float) -> Finding | None:
-    """A latch keeps the lease if ``on_elected`` raises, so there is never a second failure."""
+    """A latch keeps the lease if ``on_elected`` raises or its work does not stop, so no second failure follows."""
     error = election.last_error
     if election.kind != "latch" or error is None or error.over:
         return None
@@ -83,10 +83,7 @@ def _failed_callback(election: ElectionStatus, now: float) -> Finding | None:
     began = [max(each.acquired_at, error.at) for each in election.leaders if each.node_id == error.node_id]
     if all(now - each.timestamp() <= reports.STEADY_S + 1.5 * reports.HEARTBEAT_S for each in began):
         return None
-    message = (
-        f"{error.node_id} still holds the lease, although its on_elected callback raised {error.message}. "
-        f"Restart it, or run 'tenure step-down {election.name}'."
-    )
+    message = f"{error.node_id} keeps the lease, and should be restarted after this error: {error.message}"
     return "failing", error.at, message
 
 
