@@ -44,6 +44,7 @@ __all__ = [
     "current_lease",
     "job",
     "join",
+    "leader",
     "leader_only",
     "local",
     "recipes",
@@ -81,6 +82,7 @@ if TYPE_CHECKING:
         current_lease,
         leader_only,
     )
+    from tenure.electors.leader_service import leader
     from tenure.jobs import NonRetryableError, NotDone, job, scheduled
     from tenure.strategic.elector import StrategicLeaderElector
 else:
@@ -96,6 +98,7 @@ else:
             "core.lease": "Lease",
             "electors": "LeaderElector LeaderGroupElector LeaderLatch ElectionOptions "
             "leader_only current_lease assert_leader",
+            "electors.leader_service": "leader",
             "electors.results": "Elected Skipped ActionFailed LeaseLost",
             "jobs": "job NonRetryableError NotDone scheduled",
             "strategic.elector": "StrategicLeaderElector",

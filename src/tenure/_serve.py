@@ -32,9 +32,9 @@ def serve(*services: object) -> None:
     process immediately.
 
     Args:
-        services: jobs, schedules, supervisors and latches. Pass a latch as ``(latch, "name")``, or start it yourself.
-            Objects that are already running are only closed. You can also pass a coordinator or an elector; put it
-            first so that it is closed last.
+        services: jobs, schedules, leaders, supervisors and latches. Pass a latch as ``(latch, "name")``, or start it
+            yourself. Objects that are already running are only closed. You can also pass a coordinator or an elector;
+            put it first so that it is closed last.
 
     Raises:
         UsageError: not called from the main thread, or an object is unsupported, requires ``tenure.aio.serve``, is

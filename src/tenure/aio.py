@@ -30,6 +30,7 @@ __all__ = [
     "extend_lease",
     "job",
     "join",
+    "leader",
     "local",
     "scheduled",
     "serve",
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from tenure.electors import AsyncLeaderLatch as LeaderLatch
     from tenure.electors.context import assert_leader_async as assert_leader
     from tenure.electors.context import extend_lease_async as extend_lease
+    from tenure.electors.leader_service import leader_async as leader
     from tenure.jobs.decorators import job_async as job
     from tenure.jobs.decorators import scheduled_async as scheduled
     from tenure.recipes import AsyncLimit as Limit
@@ -65,6 +67,7 @@ else:
             "electors": "LeaderElector=AsyncLeaderElector LeaderGroupElector=AsyncLeaderGroupElector "
             "LeaderLatch=AsyncLeaderLatch",
             "electors.context": "assert_leader=assert_leader_async extend_lease=extend_lease_async",
+            "electors.leader_service": "leader=leader_async",
             "jobs.decorators": "job=job_async scheduled=scheduled_async",
             "recipes": "Limit=AsyncLimit MigrationGate=AsyncMigrationGate Supervisor=AsyncSupervisor",
             "strategic": "StrategicLeaderElector=AsyncStrategicLeaderElector",

@@ -117,7 +117,7 @@ def test_killed_processes_are_reported_in_real_time(tenure_group: NodeGroup) -> 
         return [each.kind for each in coordinator.problems() if each.subject == name]
 
     with tenure.connect(tenure_group.endpoints) as coordinator:
-        for _ in range(6):
+        for _ in range(8):
             start("crashing", "time.sleep(0.5) or __import__('os').kill(__import__('os').getpid(), 9)").wait(60)
         assert kinds("crashing") == ["flapping"]
         eventually(lambda: kinds("crashing") == ["dead"], 60)

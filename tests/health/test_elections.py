@@ -14,11 +14,11 @@ import pytest
 import tenure
 from tenure.core.limits import ELECTION_RECORDS
 from tenure.core.runtime.steps import without_loop
+from tenure.electors import leader as leaders
 from tenure.electors import presence, reports
 from tenure.electors.campaign import Preference
 from tenure.electors.status import forget_election, request_step_down
 from tenure.health import elections as rules
-from tenure.integrations import _leader
 from tenure.strategic import FifoStrategy
 from tenure.testing import eventually
 from tests.electors.support_presence import WITHIN_S, Fleet, elections
@@ -90,7 +90,7 @@ def test_a_leader_decorator_stays_a_participant_between_its_failures(
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:
-        monkeypatch.setattr(_leader, "PAUSE_S", 0.001)
+        monkeypatch.setattr(leaders, "PAUSE_S", 0.001)
         calls = 0
 
         async def work() -> None:
@@ -107,7 +107,7 @@ def test_a_leader_decorator_stays_a_participant_between_its_failures(
             await sleep(seconds)
 
         monkeypatch.setattr(asyncio, "sleep", lambda seconds: pause(seconds) if seconds else sleep(0))
-        leader = _leader.Leader("consumer", work, tenure.ElectionOptions(), Preference())
+        leader = leaders.Leader("consumer", work, tenure.ElectionOptions(), Preference())
         leading = asyncio.create_task(leader.lead(fleet.process("web").aio))
         await pausing.wait()
         assert await asyncio.to_thread(fleet.seen_during, 60) == ["election/consumer:failing"]

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.integrations import _leader
+from tenure.electors import leader as leaders
 from tenure.strategic import RankedStrategy
 from tenure.testing import JobDriver, eventually
 from tests.support.nodes import NodeGroup, free_ports
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.quick
 @pytest.fixture(autouse=True)
 def no_setting(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("TENURE_CONNECT", raising=False)
-    monkeypatch.setattr(_leader, "PAUSE_S", 0.01)
+    monkeypatch.setattr(leaders, "PAUSE_S", 0.01)
 
 
 def during_lifespan(jobs: Tenure, *steps: Callable[[], object]) -> None:

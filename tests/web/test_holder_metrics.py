@@ -10,8 +10,8 @@ import pytest
 
 import tenure
 from tenure.core.holder_metrics import RECENT_MAX, RECENT_S, Holder, holder_lines
+from tenure.electors import leader as leaders
 from tenure.electors.campaign import Preference
-from tenure.integrations import _leader
 from tests.support import eventually
 from tests.web.support import VIEWER, serving
 
@@ -67,7 +67,7 @@ def test_lease_of_a_dead_holder_is_shown_as_expired(coordinator: tenure.Coordina
 def test_leader_function_that_keeps_raising_is_shown_as_failing(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_leader, "PAUSE_S", 0.01)
+    monkeypatch.setattr(leaders, "PAUSE_S", 0.01)
 
     async def work() -> None:
         raise ValueError("broken")
@@ -76,7 +76,7 @@ def test_leader_function_that_keeps_raising_is_shown_as_failing(
         return sum(period.reason == "failed" for period in coordinator.lease_history("poll"))
 
     async def main() -> None:
-        leader = _leader.Leader("poll", work, tenure.ElectionOptions(), Preference())
+        leader = leaders.Leader("poll", work, tenure.ElectionOptions(), Preference())
         leading = asyncio.create_task(leader.lead(coordinator.aio))
         await asyncio.to_thread(eventually, lambda: failures() >= 3, 20.0)
         leading.cancel()

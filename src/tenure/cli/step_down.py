@@ -27,7 +27,7 @@ about two seconds. It stops its work, releases the lease, and becomes a standby.
 the lease is renewed until the work has stopped.
 
 A strategy with preempt_after gives the lease back to a preferred leader. Pass --for to prevent that
-during maintenance.
+during maintenance. A restart of its process ends that time.
 
 exit status: 0 once there is a new leader, and 1 if the request was refused or --wait has passed.
 """
@@ -115,5 +115,5 @@ def _wait_for_successor(coordinator: Coordinator, name: str, old: LeaderInfo, wa
         else:
             raise CoordinationError(
                 f"{old.node_id} still holds {name!r} after {wait_s:g} s",
-                "if it has seen the request, it releases the lease when its work returns; otherwise try again",
+                f"it releases the lease when its work returns; if that hangs, restart it or run 'tenure revoke {name}'",
             )

@@ -119,7 +119,7 @@ def checked_strategy(strategy: object) -> None:
         shown = f"the class {strategy.__name__}" if isinstance(strategy, type) else type(strategy).__name__
         raise UsageError(
             f"strategy must be an object with an elect method, got {shown}",
-            "pass a strategy such as tenure.strategic.FifoStrategy()",
+            "pass a strategy such as tenure.strategic.RankedStrategy()",
         )
 
 
@@ -133,7 +133,7 @@ def checked(candidate: object) -> CandidateInfo:
     if not 0 <= weight <= sys.float_info.max:
         raise UsageError(f"weight={arguments.shown(weight)} is out of range", "pass a finite number of at least 0")
     if isinstance(rank, bool) or not isinstance(rank, int) or abs(rank) > TOKEN_MAX:
-        raise UsageError(f"rank={arguments.shown(rank)} is not a valid rank", "pass an integer of at most 53 bits")
+        raise UsageError(f"rank={arguments.shown(rank)} is not a valid rank", "pass an int, of at most 53 bits")
     arguments.metadata(candidate.metadata)
     arguments.node_id(candidate.node_id)
     return candidate

@@ -23,11 +23,10 @@ from tenure.core.candidates import Strategy
 from tenure.core.errors import UsageError
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.runtime.forks import PerProcess
-from tenure.electors.callables import check_async, check_sync
 from tenure.electors.campaign import Preference
+from tenure.electors.leader import Leader, leader_work
 from tenure.electors.options import ElectionOptions
 from tenure.integrations._environment import Settings, connect_as_configured, embeds_node, join_as_configured
-from tenure.integrations._leader import Leader, in_thread
 from tenure.jobs.decorators import AsyncJob, IsLoop_co, Job, decorator, definition_of, is_async
 from tenure.jobs.definition import DEFAULT_ZONE, Definition, JobSettings, LoopSettings, ScheduleSettings, takes
 from tenure.jobs.signatures import typed_for_loops
@@ -186,25 +185,8 @@ class Application(ABC):
         """
 
         def decorate(function: F) -> F:
-            wrapped = self._wrapped(function)
-            if is_async(function):
-                check_async(function)
-                _check_parameters(
-                    name,
-                    function,
-                    (),
-                    "an async leader function takes no arguments, because it is stopped by cancellation",
-                )
-            else:
-                check_sync(function)
-                _check_parameters(
-                    name,
-                    function,
-                    (threading.Event(),),
-                    "define it as 'def work(stop)', and loop with 'while not stop.wait(1)'",
-                )
-                wrapped = in_thread(name, wrapped)
-            leader = Leader(name, wrapped, replace(self._options(lease_time), max_leaders=max_leaders), preference)
+            work = leader_work(name, function, self._wrapped(function), is_async(function))
+            leader = Leader(name, work, replace(self._options(lease_time), max_leaders=max_leaders), preference)
             self._declare(name)
             self._leaders[name] = leader
             return function
@@ -335,10 +317,3 @@ def _check_name(name: object, kind: str) -> None:
     if callable(name):
         raise UsageError(f"{kind} needs a name", f'write @{kind}("a-name")')
     arguments.name(name)
-
-
-def _check_parameters(name: str, function: Callable[..., object], args: tuple[object, ...], hint: str) -> None:
-    try:
-        inspect.signature(function, follow_wrapped=False).bind(*args)
-    except TypeError:
-        raise UsageError(f"the leader function for {name!r} has the wrong parameters", hint) from None

@@ -187,9 +187,10 @@ def test_refused_process_retries_with_backoff() -> None:
 
 @pytest.mark.quick
 @pytest.mark.parametrize(("polls", "warnings"), [(2, 0), (30, 1)])
-def test_delayed_takeover_is_logged_once_as_a_warning_unless_it_is_brief(
+def test_delayed_takeover_is_logged_once_unless_it_is_brief(
     polls: int, warnings: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("INFO", processes.logger.name)
     running, died = [None, *[77] * polls], list[object]()
     monkeypatch.setattr(processes, "find_running_descendant", lambda mark, origin: running.pop())
     env = SimpleNamespace(
@@ -201,7 +202,7 @@ def test_delayed_takeover_is_logged_once_as_a_warning_unless_it_is_brief(
     assert died == [[b"a"]]
     logged = [(each.levelname, each.getMessage()) for each in caplog.records if each.name == processes.logger.name]
     assert [(level, text.partition(" hint=")[0]) for level, text in logged] == [
-        ("WARNING", "witness.waiting process=76 running=77")
+        ("INFO", "witness.waiting process=76 running=77")
     ] * warnings
 
 

@@ -451,8 +451,8 @@ class ProcessMonitor:
                 self._on_death(list(peer.clients))
             elif pause_s < _RETRY_MAX_S:
                 if pause_s < _WARN_AT_PAUSE_S <= pause_s * _BACKOFF_FACTOR:
-                    logger.warning(
-                        "witness.waiting process=%d running=%d hint=a lease holder has exited, but its leases are "
+                    logger.info(
+                        "witness.waiting process=%d running=%d hint=a client has exited; if it held leases, they are "
                         "not freed early while a process that may be its child is running",
                         peer.process,
                         found[0],

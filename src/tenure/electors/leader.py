@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import functools
+import inspect
 import threading
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Any, Final
 
-from tenure._coordinator import AsyncCoordinator
+from tenure.core.coordinator import AsyncBaseCoordinator
 from tenure.core.errors import UsageError
 from tenure.core.lease import AsyncLease
 from tenure.core.runtime import logs
@@ -18,7 +19,7 @@ from tenure.core.runtime.thread_pool import run_in_pool
 from tenure.electors import context
 from tenure.electors.aio_latch import AsyncLeaderLatch
 from tenure.electors.background import background
-from tenure.electors.callables import check_returned
+from tenure.electors.callables import check_async, check_returned, check_sync
 from tenure.electors.campaign import Preference
 from tenure.electors.cancellation import until_done
 from tenure.electors.options import ElectionOptions
@@ -45,7 +46,7 @@ class Leader:
         """The current lease, or None if this process is not the leader."""
         return None if self._latch is None else self._latch.lease
 
-    async def lead(self, coordinator: AsyncCoordinator) -> None:
+    async def lead(self, coordinator: AsyncBaseCoordinator) -> None:
         """Take part in the election until this task is cancelled or the coordinator is closed."""
         # This process remains a participant during the pause between two latches.
         strategy = self._preference.strategy
@@ -59,7 +60,7 @@ class Leader:
         if self._latch is not None:
             self._latch._step_down(token, aside_s)
 
-    async def _lead(self, coordinator: AsyncCoordinator, participation: Participation) -> None:
+    async def _lead(self, coordinator: AsyncBaseCoordinator, participation: Participation) -> None:
         pause_s, clock = PAUSE_S, asyncio.get_running_loop().time
         while True:
             began = clock()
@@ -89,7 +90,28 @@ class Leader:
             await asyncio.Event().wait()
 
 
-def in_thread(name: str, function: Callable[[threading.Event], object]) -> Callable[[], Awaitable[None]]:
+def leader_work(name: str, function: Any, wrapped: Any, is_async: bool) -> Callable[[], Awaitable[object]]:
+    """Check a leader function, and return a coroutine function that calls it through ``wrapped``."""
+    if is_async:
+        check_async(function)
+        hint = "an async leader function takes no arguments, because it is stopped by cancellation"
+        _check_parameters(name, function, (), hint)
+        work: Callable[[], Awaitable[object]] = wrapped
+        return work
+    check_sync(function)
+    hint = "define it as 'def work(stop)', and loop with 'while not stop.wait(1)'"
+    _check_parameters(name, function, (threading.Event(),), hint)
+    return _in_thread(name, wrapped)
+
+
+def _check_parameters(name: str, function: Callable[..., object], args: tuple[object, ...], hint: str) -> None:
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(*args)
+    except TypeError:
+        raise UsageError(f"the leader function for {name!r} has the wrong parameters", hint) from None
+
+
+def _in_thread(name: str, function: Callable[[threading.Event], object]) -> Callable[[], Awaitable[None]]:
     """Wrap a synchronous leader function in a coroutine function that runs it in a thread.
 
     Because a thread cannot be cancelled, the function receives an event that is set when it should return.

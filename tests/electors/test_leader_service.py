@@ -1,0 +1,76 @@
+"""Tests for ``tenure.leader``. The web frameworks share its loop, which ``tests/integrations`` covers further."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.electors import leader as leaders
+from tenure.testing import eventually
+
+pytestmark = pytest.mark.quick
+
+
+@pytest.fixture(autouse=True)
+def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leaders, "PAUSE_S", 0.01)
+
+
+def test_function_is_restarted_after_a_failure_and_returns_before_the_release(tenure_local: tenure.Coordinator) -> None:
+    events = []
+
+    @tenure.leader(tenure_local, "consumer")
+    def consume(stop: threading.Event) -> None:
+        events.append("start")
+        if len(events) == 1:
+            raise KeyError("url")
+        stop.wait(60)
+        events.append(tenure_local.state("consumer").status)
+
+    consume.start()
+    eventually(lambda: len(events) == 2)
+    assert consume.is_leader
+    consume.close()
+    assert (events, tenure_local.state("consumer").status) == (["start", "start", "held"], "free")
+    with pytest.raises(tenure.UsageError, match="already been started or closed"):
+        consume.start()
+
+
+def test_function_can_close_its_own_service(tenure_local: tenure.Coordinator) -> None:
+    service: Any = tenure.leader(tenure_local, "consumer")(lambda stop: service.close())
+    service.start()
+    eventually(lambda: service.closed and tenure_local.state("consumer").status == "free")
+
+
+def test_coroutine_is_cancelled_when_serving_ends(tenure_local: tenure.Coordinator) -> None:
+    async def main() -> None:
+        started = asyncio.Event()
+
+        @tenure.aio.leader(tenure_local, "consumer")
+        async def consume() -> None:
+            started.set()
+            await asyncio.Event().wait()
+
+        serving = asyncio.create_task(tenure.aio.serve(consume))
+        await started.wait()
+        serving.cancel()
+        await asyncio.wait({serving})
+        assert tenure_local.state("consumer").status == "free"
+
+    asyncio.run(main())
+
+
+def test_mistakes_are_refused_at_the_definition(tenure_local: Any) -> None:
+    async def coroutine_function() -> None: ...
+
+    decorator: Any = tenure.leader
+    with pytest.raises(tenure.UsageError, match="needs a coordinator"):
+        decorator("consumer", tenure_local)
+    with pytest.raises(tenure.UsageError, match="wrong parameters"):
+        decorator(tenure_local, "consumer")(lambda: None)
+    with pytest.raises(tenure.UsageError, match="coroutine function"):
+        decorator(tenure_local, "consumer")(coroutine_function)
