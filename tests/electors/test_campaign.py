@@ -211,8 +211,10 @@ def test_leader_keeps_the_lease_much_longer_after_its_successor_failed(election:
     ("earlier", "expected"),
     [
         ("", 0),
-        ("a failed 959", BACKOFF_MAX),
-        ("a failed 960", 0),
+        ("a failed 959, me completed 60", BACKOFF_MAX),
+        ("a failed 960, me completed 60", 0),
+        ("a failed 1, b failed 1", 0),
+        ("me failed 1, a completed 60", 0),
         ("a expired 39", 2),
         ("a expired 40", 0),
         ("a process_ended 1, me completed 60, b expired 39, me completed 30, a completed 1", 4),
@@ -249,6 +251,18 @@ def test_latch_that_stands_aside_takes_over_if_nobody_else_can(election: Electio
     restarted = election.start(2)
     election.seconds_until(lambda: not best.is_leader, 200)
     assert restarted.wait(20)
+
+
+def test_latch_stays_aside_while_its_successor_holds_the_lease_without_being_a_candidate(election: Election) -> None:
+    best = election.start(1)
+    assert best.wait(20)
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(election.coordinator.acquire, NAME, lease_time=600, wait_time=600)
+        eventually(lambda: election.coordinator.state(NAME).waiters)
+        step_down(best, 10_000)
+        assert waiting.result(20)
+    election.pass_time(30)
+    assert election.candidates() == []
 
 
 def test_step_down_for_a_standby_that_never_claims_neither_stalls_nor_flaps(election: Election) -> None:

@@ -40,6 +40,21 @@ def test_function_is_restarted_after_a_failure_and_returns_before_the_release(te
         consume.start()
 
 
+def test_error_while_stopping_is_logged(tenure_local: tenure.Coordinator, caplog: pytest.LogCaptureFixture) -> None:
+    started = threading.Event()
+
+    @tenure.leader(tenure_local, "consumer")
+    def consume(stop: threading.Event) -> None:
+        started.set()
+        stop.wait(60)
+        raise OSError("flush failed")
+
+    consume.start()
+    assert started.wait(30)
+    consume.close()
+    eventually(lambda: "flush failed" in caplog.text)
+
+
 def test_function_can_close_its_own_service(tenure_local: tenure.Coordinator) -> None:
     service: Any = tenure.leader(tenure_local, "consumer")(lambda stop: service.close())
     service.start()

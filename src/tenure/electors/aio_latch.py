@@ -110,7 +110,7 @@ class AsyncLeaderLatch(AsyncState):
         full_name = self._full_name(name)
         self._latch_request()
         self._closed = asyncio.get_running_loop().create_future()
-        self._campaign = Campaign(self._aio, full_name, self._preference)
+        self._campaign = self._campaign or Campaign(self._aio, full_name, self._preference)
         self._task = asyncio.get_running_loop().create_task(
             self._compete(full_name, self._campaign, self._closed), name=f"tenure {full_name}"
         )
@@ -215,13 +215,15 @@ class AsyncLeaderLatch(AsyncState):
 
     def _report_if_still_working(self, lease: AsyncLease) -> None:
         if lease is self._callback_lease:
-            self._run.observer.raised(TimeoutError("the work does not stop for a step-down; it must check is_leader"))
+            self._run.observer.raised(
+                TimeoutError("the work does not stop for a step-down; it must check is_leader or its stop event")
+            )
 
     def _warn_if_still_working(self, lease: AsyncLease | None) -> None:
         if lease is not None and lease is self._callback_lease:
             log.warning(
                 "latch.stop_delayed name=%s hint=the lease is kept until your function or callback returns; "
-                "check latch.is_leader in it, because closing and stepping down do not set lease.lost",
+                "check latch.is_leader or its stop event, because closing and stepping down do not set lease.lost",
                 lease.name,
             )
 

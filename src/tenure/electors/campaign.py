@@ -90,8 +90,11 @@ def backoff(earlier: Sequence[LeasePeriod], node_id: str, unit_s: float, lease_s
     if not earlier:
         return 0
     last = earlier[0]
-    if last.reason == "failed" and last.held_for is not None and last.held_for < window_s:
-        return BACKOFF_MAX
+    if last.reason == "failed":
+        # If the period before it failed too, as under a bad release, then no working leader was displaced.
+        displaced = len(earlier) > 1 and earlier[1].end == "released" and earlier[1].reason != "failed"
+        is_brief = last.held_for is not None and last.held_for < window_s
+        return BACKOFF_MAX if displaced and is_brief and last.node_id != node_id else 0
     if last.node_id == node_id and last.end == "released":
         # The candidate to which this leader gave way did not take the lease.
         strikes = len(list(takewhile(lambda period: period.node_id == node_id, earlier)))
@@ -172,14 +175,15 @@ class Campaign:
         self._aside = _Aside(self._clock() + seconds)
 
     async def _wait_aside(self, aside: _Aside, timeout_s: float) -> None:
+        if aside.offered is None:
+            aside.offer(await self._coordinator.candidates(self._name, timeout=timeout_s))
+        elif not self._filling_in():
+            return
         vacant_polls = 0
         while vacant_polls < VACANT_POLLS:
             polled_at = self._clock()
-            view = await self._coordinator.candidates(self._name, timeout=timeout_s)
-            others = [info for info in view if info.node_id != self._node_id]
-            if aside.offered is None:
-                aside.offer(others)
-            is_full = sum(info.leading for info in others) >= self._max_leaders
+            state = await self._coordinator.group_state(self._name, consistent=True, timeout=timeout_s)
+            is_full = state.active_count >= self._max_leaders
             if is_full and self._clock() >= aside.until:
                 return
             vacant_polls = 0 if is_full else vacant_polls + 1

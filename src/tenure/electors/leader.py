@@ -64,7 +64,10 @@ class Leader:
         pause_s, clock = PAUSE_S, asyncio.get_running_loop().time
         while True:
             began = clock()
+            # Keep the campaign, which remembers a request to stand aside.
+            campaign = self._latch and self._latch._campaign
             self._latch = AsyncLeaderLatch(coordinator, self._options)
+            self._latch._campaign = campaign
             self._latch._preference, self._latch._observer = self._preference, participation
             running = asyncio.create_task(self._latch.run(self._name, self._run_and_keep_leading))
             cancellation = await until_done(running)
@@ -142,11 +145,12 @@ def _in_thread(name: str, function: Callable[[threading.Event], object]) -> Call
             remove_callback()
             stop.set()
             await until_done(running)
+            # Also while being cancelled, so that an error during the function's cleanup is logged.
+            for error in errors:
+                if isinstance(error, Exception):
+                    raise error
+                raise _failure(error) from error
         running.result()
-        for error in errors:
-            if isinstance(error, Exception):
-                raise error
-            raise _failure(error) from error
 
     return work
 
