@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -9,6 +10,7 @@ from dataclasses import dataclass
 from itertools import count, pairwise
 
 import tenure
+from bench.report import print_line
 from bench.year.application import POSTS
 from bench.year.datacenter import Datacenter, Halted, Machine
 from bench.year.deployment import Deployment, repeating
@@ -83,14 +85,19 @@ class Trial(Deployment):
         )
 
     def await_last_runs(self) -> None:
-        jobs = self.shop.client.jobs
+        jobs, left = self.shop.client.jobs, list[object]()
 
         def finished() -> bool:
             with suppress(tenure.Unavailable):
-                return not any(jobs.runs("orders")) and not jobs.problems()
+                left[:] = [*jobs.problems(), *jobs.runs("orders")]
+                return not left
             return False
 
-        self.center.wait(finished, "all runs have finished and no problem is left")
+        try:
+            self.center.wait(finished, "all runs have finished and no problem is left")
+        finally:
+            for each in left[:10]:
+                print_line(f"left: {each}", sys.stderr)
 
     def evaluate(self) -> tuple[dict[str, int], dict[str, list[str]]]:
         """Return the figures, and the violations of each promise."""

@@ -145,6 +145,9 @@ def test_replicas_with_a_cluster_id_start_again_after_losing_all_disks(fleet: Fl
     addresses = fleet.form(ephemeral=True)
     token, cluster_id = use(fleet.running[addresses[0]]), fleet.running[addresses[0]].status().cluster_id
     fleet.kill(*addresses)
+    # Without data, the first token comes from the wall clock's second.
+    killed_at = int(time.time())
+    eventually(lambda: int(time.time()) > killed_at)
     first, *others = (fleet.start(ephemeral=True, cluster_id=cluster_id) for _ in addresses)
     run(tmp_path, f"recover --connect {first} --empty --longest-lease 1 --yes")
     fleet.await_voters(first, *others)

@@ -295,7 +295,8 @@ def test_takeover_forms_no_new_group_from_an_ephemeral_node(site: Site) -> None:
     first, second = (tenure.join(site.listen, single=True, ephemeral=True) for _ in range(2))
     assert second.acquire("job") is not None
     first.close(limit=0)
-    with pytest.raises(tenure.Unavailable):
+    # The request may be sent before the client has noticed that the connection is closed.
+    with pytest.raises((tenure.Unavailable, tenure.Indeterminate), match="forms no new Raft group"):
         second.acquire("job", timeout=2)
     second.close(limit=0)
     with tenure.join(site.listen, single=True, ephemeral=True) as again:

@@ -70,7 +70,8 @@ def test_lease_history_lists_holders_and_end_reasons(pair: CoordinatorPair, form
     assert (held.token, released.worker_version, expired.worker_version) == (third.token, "1.4.2", None)
     times = [released.since, released.until, expired.since, expired.until, held.since]
     assert times == sorted(times)
-    assert 0.3 <= expired.held_for < STEP_S
+    # A store reads its clock separately for the start of a lease and for its end.
+    assert 0.29 <= expired.held_for < STEP_S
     assert held.until is None
 
 

@@ -127,13 +127,15 @@ class Campaign:
 
     def __init__(self, coordinator: AsyncBaseCoordinator, name: str, preference: Preference) -> None:
         self._coordinator = coordinator
-        self._clock = coordinator.blocking.monotonic
         self._name = name
         self._preference = preference
         self._candidacy: Candidacy | None = None
         self._node_id: str | None = None
         self._max_leaders = 1
         self._aside: _Aside | None = None
+
+    def _clock(self) -> float:
+        return self._coordinator.blocking.monotonic()
 
     async def acquire(self, request: Mapping[str, Any]) -> AsyncLease | None:
         """Wait for the lease. ``request`` holds the keyword arguments of ``Coordinator.acquire``."""

@@ -11,6 +11,7 @@ from tenure._connect_raft import raft_of
 from tenure._coordinator import AsyncCoordinator, Coordinator
 from tenure.cluster.client.backend import RaftBackend
 from tenure.core.lease import AsyncLease
+from tenure.electors.presence import Presence
 from tests.cluster.client.fake_cluster import FakeCluster
 from tests.simulation.virtual.host import SimEnv
 from tests.simulation.virtual.world import SimWorld
@@ -79,7 +80,8 @@ def pending_counts(coordinator: Coordinator) -> dict[str, int]:
         "dated": len(dispatcher._deadlines),
         "timers": (link._search_timer is not None) + (link._tick_timer is not None) + len(link._dials),
         "leases": len(client.held.leases),
-        "attempts": len(dispatcher.open_calls),
+        # A coordinator has one ``Presence``, however many elections it has taken part in.
+        "attempts": sum(not isinstance(call, Presence) for call in list(dispatcher.open_calls)),
         "candidacies": len(client.registrations),
         "lease_timers": sum(lease.timer is not None for lease in client.held.leases.values()),
         "session_timers": sum((session._timer is not None) + (session._loss_timer is not None) for session in sessions),
