@@ -217,6 +217,7 @@ class Node:
         self.raft.on_members(self.server.members_changed)
         self.net.on_client = self.server.client_connected
         self._disk_free: int | None = None
+        self._disk_total = 0
         self._holders = Holders(self.server, config.metrics_names)
 
     @classmethod
@@ -343,6 +344,7 @@ class Node:
             "replace_after_ms": int(self._config.replace_after_s * 1000),
             "delayed_ms": 0 if self.delayed_since is None else int((now - self.delayed_since) * 1000),
             "disk_free_bytes": self._disk_free,
+            "disk_total_bytes": self._disk_total,
         }
 
     def watch_disk(self) -> None:
@@ -364,7 +366,7 @@ class Node:
         )
 
     def _measure_disk(self) -> None:
-        self._disk_free = self._storage.snapshots.free_bytes()
+        self._disk_free, self._disk_total = self._storage.snapshots.disk_space()
 
     def _fail(self, why: str) -> None:
         logger.critical("node.fatal reason=%s", why)

@@ -132,6 +132,7 @@ def _node_facts(status: dict[str, Any]) -> NodeFacts:
         delay_ms=status["delay_ms"],
         delayed_s=status["delayed_ms"] / 1000,
         disk_free_bytes=status["disk_free_bytes"],
+        disk_total_bytes=status["disk_total_bytes"],
         expiring_certificate=(status["certificate_file"], status["certificate_expires_at"]) if expiring else None,
         waiting=status["problem"],
     )

@@ -193,6 +193,10 @@ class RealDisk:
         room = os.statvfs(self._directory)
         return room.f_bavail * room.f_frsize
 
+    def total_bytes(self) -> int:
+        room = os.statvfs(self._directory)
+        return room.f_blocks * room.f_frsize
+
     def close(self) -> None:
         self._lock.close()
 

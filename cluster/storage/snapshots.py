@@ -142,8 +142,8 @@ class MemorySnapshots:
     def fits(self, size: int) -> bool:
         return True
 
-    def free_bytes(self) -> int | None:
-        return None
+    def disk_space(self) -> tuple[int | None, int]:
+        return None, 0
 
     def latest(self) -> Snapshot | None:
         return self._latest
@@ -190,9 +190,9 @@ class FileSnapshots:
         queued = sum(file_bytes(len(data)) for (_, _, data), _ in self._queue)
         return self._disk.free_bytes() >= queued + file_bytes(size) + self._segment_bytes
 
-    def free_bytes(self) -> int | None:
-        """Return the free disk space in bytes. May block, and may raise OSError."""
-        return self._disk.free_bytes()
+    def disk_space(self) -> tuple[int | None, int]:
+        """Return the free and the total disk space in bytes. May block, and may raise OSError."""
+        return self._disk.free_bytes(), self._disk.total_bytes()
 
     def latest(self) -> Snapshot | None:
         """Read the whole newest snapshot into memory, and verify it. May raise StorageDamaged or OSError."""

@@ -157,7 +157,6 @@ def test_a_node_stalls_while_its_application_is_busy(monkeypatch: pytest.MonkeyP
 
 def test_a_disk_that_is_nearly_full_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node, "DISK_CHECK_S", 0.05)
-    monkeypatch.setattr(backend, "DISK_FREE_MIN_BYTES", 32 << 20)
     address = f"127.0.0.1:{free_ports(1)[0]}"
     with (
         small_disk(tmp_path / "disk", 96 << 20) as disk,

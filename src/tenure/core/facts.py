@@ -22,6 +22,7 @@ class NodeFacts:
     delay_ms: int = 0
     delayed_s: float = 0.0
     disk_free_bytes: int | None = None
+    disk_total_bytes: int = 0
     expiring_certificate: tuple[str, float] | None = None
     waiting: str = ""
 

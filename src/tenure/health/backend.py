@@ -26,6 +26,7 @@ STALLING_S: Final = 30.0
 # Records are reported before they are so full that new runs are rejected.
 RECORDS_USED_MAX: Final = FULL_THRESHOLD - 0.1
 STORE_USED_MAX: Final = 0.9
+# A small volume only needs to be half empty.
 DISK_FREE_MIN_BYTES: Final = 10**9
 # Lost writes do not come back, so they are reported for this long after the grace period that follows the loss.
 LOSS_REPORTED_S: Final = 3600.0
@@ -144,7 +145,8 @@ def _missing_voters(group: GroupFacts) -> Iterator[_Found]:
 def _nodes(group: GroupFacts) -> Iterator[_Found]:
     for node in group.nodes:
         address, votes = node.address, node.address in group.voters
-        if votes and node.disk_free_bytes is not None and node.disk_free_bytes < DISK_FREE_MIN_BYTES:
+        needed_bytes = min(DISK_FREE_MIN_BYTES, node.disk_total_bytes // 2)
+        if votes and node.disk_free_bytes is not None and node.disk_free_bytes < needed_bytes:
             message = f"The disk of node {address} has {node.disk_free_bytes >> 20} MiB left, and the node stops when"
             yield _Found("storage_nearly_full", f"{message} it is full. Free up space.", address=address)
         if votes and node.delayed_s > STALLING_S:

@@ -306,6 +306,9 @@ class _Mount:
         if ends:
             self._drive.crash()
 
+    def total_bytes(self) -> int:
+        return self._drive.capacity_bytes
+
     def free_bytes(self) -> int:
         return self._drive.capacity_bytes - sum(map(len, self._drive.files().values()))
 
