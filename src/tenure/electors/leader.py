@@ -65,7 +65,7 @@ class Leader:
         while True:
             began = clock()
             # Keep the campaign, which remembers a request to stand aside.
-            campaign = self._latch and self._latch._campaign
+            campaign = None if self._latch is None else self._latch._campaign
             self._latch = AsyncLeaderLatch(coordinator, self._options)
             self._latch._campaign = campaign
             self._latch._preference, self._latch._observer = self._preference, participation
