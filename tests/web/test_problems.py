@@ -231,7 +231,10 @@ def test_all_viewers_and_pages_share_one_read_of_the_jobs_and_the_elections(
     from tenure.web import snapshots
 
     tenure.job(tenure_fake, NAME)(print).submit("a")
-    reads = [(job_status, "read_status"), *((snapshots, f"read_{each}") for each in ("status", "elections", "name"))]
+    reads = [
+        (job_status, "read_status"),
+        *((snapshots, each) for each in ("read_status", "examine_elections", "read_name")),
+    ]
     with ExitStack() as stack:
         spies = [stack.enter_context(mock.patch.object(*read, wraps=getattr(*read))) for read in reads]
         for path in ("problems", "jobs", "elections", "leases?show=plain", "name?name=a") * 3:
