@@ -136,6 +136,7 @@ def test_node_beside_busy_threads_names_the_option(
             eventually(lambda: "node_process=True" in caplog.text, WITHIN_S)
             parser = make_parser("status", actions_of("status")[""], "tenure")
             options = parser.finish(parser.parse_args(["--connect", address, "--timeout", str(WITHIN_S)]))
-            assert census_of(options).answers[address]["delay_ms"] > 0
+            # The figure covers only the latest window, and one as short as this can have a median below the limit.
+            eventually(lambda: census_of(options).answers[address]["delay_ms"] > 0, WITHIN_S)
         finally:
             done.set()
