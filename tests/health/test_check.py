@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
 import tenure
 from tenure.cluster.client import rows
 from tenure.core.facts import BackendFacts, GroupFacts, NodeFacts
+from tenure.core.problems import Problem
+from tenure.core.runtime.steps import without_loop
+from tenure.health import check
 from tenure.health.backend import backend_problems
 from tenure.testing import FakeCoordinator
 from tenure.types import Promises
@@ -64,3 +68,19 @@ def test_advice_without_a_quorum_names_the_node_to_recover_from() -> None:
     (found,) = backend_problems(Promises("raft"), BackendFacts(100.0, group=group))
     assert found.since.timestamp() == 91
     assert all(words in found.message for words in ("Start c:1,", "a:1 has no data", "data directory of b:1 and"))
+
+
+def test_a_quorum_that_is_lost_during_the_check_is_reported_as_that(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group = GroupFacts(("a:1", "b:1", "c:1"), (NodeFacts("a:1"),), leaderless_s=5.0)
+    facts = iter([BackendFacts(100.0, group=replace(group, leaderless_s=None)), BackendFacts(105.0, group=group)])
+
+    async def read_facts(coordinator: object) -> BackendFacts:
+        return next(facts)
+
+    async def area(coordinator: object) -> list[Problem]:
+        raise tenure.Unavailable("no Raft leader responded")
+
+    monkeypatch.setattr(check, "read_facts", read_facts)
+    assert [each.kind for each in without_loop(check.find_problems(tenure_local, area))] == ["no_quorum"]

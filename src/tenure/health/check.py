@@ -6,7 +6,7 @@ not suspend, so it passes the result of each call through ``settled``.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from tenure.core.coordinator import AnyCoordinator, run_steps
@@ -30,13 +30,28 @@ async def read_facts(coordinator: AnyCoordinator) -> BackendFacts:
 async def find_problems(coordinator: AnyCoordinator, *areas: AreaCheck) -> list[Problem]:
     """Return the problems of the backend and of ``areas``. During an outage, the areas are not checked."""
     try:
-        facts = await read_facts(coordinator)
-        found = backend_problems(coordinator.promises, facts)
-        if not any(each.kind in OUTAGES for each in found):
-            for area in areas:
-                found += await area(coordinator)
+        return await _check(coordinator, areas)
     except UsageError:
         raise
     except CoordinationError as error:
         return [unreachable(coordinator.promises, error, coordinator._backend.loop.wall())]
+
+
+async def _check(coordinator: AnyCoordinator, areas: Sequence[AreaCheck]) -> list[Problem]:
+    facts = await read_facts(coordinator)
+    found = backend_problems(coordinator.promises, facts)
+    try:
+        for area in () if _has_outage(found) else areas:
+            found += await area(coordinator)
+    except CoordinationError:
+        # A Raft leader takes a moment to notice that it has lost its quorum, so its first answer may be out of date.
+        if facts.group is None:
+            raise
+        found = backend_problems(coordinator.promises, await read_facts(coordinator))
+        if not _has_outage(found):
+            raise
     return found
+
+
+def _has_outage(found: Sequence[Problem]) -> bool:
+    return any(each.kind in OUTAGES for each in found)
