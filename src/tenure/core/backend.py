@@ -18,6 +18,7 @@ from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strateg
 from tenure.core.errors import LossReason, UsageError, closed_error
 from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
+from tenure.core.index import Indexed, Position, QueueSize, Taken, Want
 from tenure.core.lease_state import LeaseState
 from tenure.core.limits import NODE_ID_MAX_BYTES
 from tenure.core.promises import Promises
@@ -78,6 +79,7 @@ class Write(NamedTuple):
             lease. A crash may undo a purge, and a key that is created again may get lower versions than before. Without
             the tombstone, a client that lost the response to an earlier write cannot tell whether that write was
             applied. It then raises Indeterminate for an update or a conditional purge, and retries a creation.
+        position: the record's place in the index after this write. With None, it has none.
     """
 
     key: bytes
@@ -86,6 +88,7 @@ class Write(NamedTuple):
     expected_version: int | None
     message: str = ""
     purge: bool = False
+    position: Position | None = None
 
 
 class Loss(NamedTuple):
@@ -266,6 +269,36 @@ class Backend(ABC):
         """Gather the facts for the health check. Raises CoordinationError if the backend is unreachable."""
 
     # Operations that the job engine uses. The defaults are suitable for an in-process backend.
+
+    def take(self, wants: Sequence[Want], timeout_s: float) -> Call[list[Taken]]:
+        """Reserve due records, and return an answer for each ``Want``. See ``tenure.core.index``.
+
+        A write that was confirmed before this call began is either seen by it, or has wakened a client.
+        """
+        raise self._unsupported("take")
+
+    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout_s: float) -> Call[list[Indexed]]:
+        """List the records of all queues whose names start with ``prefix``, in order, including reserved ones.
+
+        The listing starts after the given queue, time and key. It has fewer than ``limit`` records only at the end.
+        """
+        raise self._unsupported("indexed")
+
+    def queue_sizes(self, prefix: str, timeout_s: float) -> Call[dict[str, QueueSize]]:
+        """Return the size of each queue whose name starts with ``prefix``, without transferring its records."""
+        raise self._unsupported("queue_sizes")
+
+    def on_wake(self, woken: Callable[[str], object]) -> Callable[[], object]:
+        """Call ``woken`` with the name of a waiting list when this client is woken. See ``Position.wakes``.
+
+        The name is empty if this client may have been dropped from its lists, for example after reconnecting. Returns a
+        function that unsubscribes. All three run on the I/O thread.
+        """
+        raise self._unsupported("on_wake")
+
+    def is_woken_remotely(self) -> bool:
+        """Return whether ``on_wake`` currently also reports the writes of other processes."""
+        return False
 
     def server_wall(self) -> float | None:
         """Return the server's current Unix time, or None if it is unknown. Thread-safe, and does no I/O."""

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, fields, replace
 from datetime import timedelta, timezone, tzinfo
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, Literal, ParamSpec, TypeVar
 
 from tenure.core import arguments
 from tenure.core.arguments import Seconds
@@ -74,6 +74,7 @@ class JobSettings(Timing):
     """The options of ``tenure.job``."""
 
     each: Callable[[Any, Any], Any] | None = None
+    once_per: Literal["run", "item"] | None = None
     resources: Iterable[str] = ()
     version: int = 1
     max_attempts: int = 20
