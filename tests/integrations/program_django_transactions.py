@@ -56,6 +56,11 @@ def invoice(run: Any) -> None:
     run.step("invoice", lambda key: add(run.id), connection=connection)
 
 
+@job("many")
+def many(run: Any) -> None:
+    add(run.id)
+
+
 @job("async-invoice")
 async def async_invoice(run: Any) -> None:
     await run.step("invoice", lambda key: sync_to_async(add)(run.id), connection=connection)
@@ -163,6 +168,12 @@ class InProduction(unittest.TestCase):
             plain.submit("after-hook")
         # This raises UsageError if the run does not exist.
         coordinator.jobs.cancel("plain", "after-hook")
+
+    def test_submit_many_follows_the_transaction(self) -> None:
+        submit_three(lambda id: many.submit_many([(f"{id}-1",), (f"{id}-2",)]), "")
+        with many:
+            eventually(lambda: len(list(coordinator.jobs.runs("many", state="done"))) >= 2, 60)
+        assert invoices() == ["kept-1", "kept-2"]
 
     def test_submit_follows_the_transaction(self) -> None:
         submit_three(invoice.submit, "")

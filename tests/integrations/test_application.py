@@ -288,3 +288,11 @@ MISTAKES: dict[str, Callable[[Any], object]] = {
 def test_work_that_could_never_run_is_refused(name: str) -> None:
     with pytest.raises(tenure.UsageError):
         MISTAKES[name](Tenure("local"))
+
+
+def test_submit_checks_the_arguments_of_the_declared_function() -> None:
+    job: Any = Tenure("local").job("mail")(lambda run, address: None)
+    with JobDriver(job):
+        with pytest.raises(tenure.UsageError, match="missing a required argument: 'address'"):
+            job.submit("a")
+        assert job.submit("a", "ada@example.com")

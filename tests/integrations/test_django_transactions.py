@@ -28,7 +28,7 @@ def run_program(database: dict[str, object], store: str, prelude: str = "") -> N
     command = [sys.executable, "-c", start, json.dumps(database), store]
     ended = subprocess.run(command, env=environ({}), capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
-    assert "Ran 13 tests" in ended.stderr
+    assert "Ran 14 tests" in ended.stderr
 
 
 @pytest.mark.quick

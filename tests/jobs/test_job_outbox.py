@@ -61,6 +61,28 @@ def test_run_exists_only_if_its_transaction_commits(shop: Shop, store: tenure.Co
     assert shop.query("SELECT id FROM tenure_outbox") == []
 
 
+@kinds(*POSTGRESQL)
+def test_many_runs_commit_together_in_few_statements(
+    shop: Shop, store: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(outbox, "ROWS_PER_INSERT", 3)
+    job, text = crediting(shop, store), "Zoë's\n100% \\ ?"
+
+    async def place_orders(ids: str, method: str) -> None:
+        async with shop.connect() as db:
+            await shop.begin(db)
+            assert await awaited(job.submit_many([(id, text) for id in ids], connection=db)) == len(set(ids))
+            await shop.end(db, method)
+
+    shop.do(place_orders("xy", "rollback"))
+    shop.do(place_orders("dcbda", "commit"))
+    # ``cmin`` is the number of the statement that inserted the row.
+    assert len(set(shop.query("SELECT cmin::text FROM tenure_outbox"))) == 2
+    move(store)
+    assert states(store) == dict.fromkeys("abcd", "ready")
+    assert stored(store, "a").args == [text]
+
+
 def test_submit_uses_the_writer_of_a_routing_session(shop: Shop, store: tenure.Coordinator) -> None:
     psycopg, sqlalchemy, orm = map(pytest.importorskip, ("psycopg", "sqlalchemy", "sqlalchemy.orm"))
     options = {"creator": lambda: psycopg.connect(shop.url), "poolclass": sqlalchemy.NullPool}

@@ -17,7 +17,7 @@ import pytest
 import tenure
 from tenure.jobs import Run
 from tenure.jobs.attempt.placeholder import MissingResult
-from tenure.jobs.client import ARGUMENTS_MAX_BYTES
+from tenure.jobs.submission import ARGUMENTS_MAX_BYTES
 from tenure.testing import FakeCoordinator
 from tests.jobs.support_jobs import DAY, QUICK, crash, kill, pages, states
 
@@ -47,7 +47,7 @@ def test_arguments_and_results_come_back_as_the_same_types(coordinator: tenure.C
             raise OSError
 
     job.run(17, VALUES)
-    assert job.run("17").state == "done"
+    assert job.run("17", []).state == "done"
     assert list(map(repr, seen)) == [repr(VALUES)] * 4
 
 

@@ -96,7 +96,7 @@ def test_without_raise_errors_the_run_is_retried_until_it_fails(tenure_local: te
         (lambda run: run.step("a", lambda key: 1 / 0), {}, ZeroDivisionError),
         (lambda run: run.step("a", lambda key: 1 / 0, retry_on=ZeroDivisionError), {}, ZeroDivisionError),
         (lambda run: [run.step("a", str), run.step("a", str)], {}, tenure.NonRetryableError),
-        (lambda run, missing: None, {}, TypeError),
+        (lambda run, missing: None, {}, tenure.UsageError),
         (print, {"each": lambda run, after: 1 / 0}, ZeroDivisionError),
         (print, {"each": lambda run, after: "abc"}, tenure.NonRetryableError),
         (lambda run: 1 / 0, {"on_error": lambda run, error: int("x")}, ValueError),

@@ -135,8 +135,11 @@ class Outbox(Protocol):
 
     identity_query: str
 
-    def insertion(self, job: str, value: str, message: str) -> tuple[str, ...]:
-        """Return an SQL statement and its ``?`` parameters. It inserts a row and sends ``message`` on commit."""
+    def insertion(self, job: str, values: Sequence[str], message: str) -> tuple[str, ...]:
+        """Return an SQL statement and its ``?`` parameters. It sends ``message`` on commit.
+
+        The statement inserts one row for each value, in order. The values must not contain line breaks.
+        """
 
     def identity(self, timeout: float) -> str: ...
     def rows(self, after: int, limit: int, timeout: float) -> list[OutboxRow]:

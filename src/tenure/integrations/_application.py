@@ -30,6 +30,7 @@ from tenure.integrations._environment import Settings, connect_as_configured, em
 from tenure.jobs.decorators import AsyncJob, IsLoop_co, Job, decorator, definition_of, is_async
 from tenure.jobs.definition import DEFAULT_ZONE, Definition, JobSettings, LoopSettings, ScheduleSettings, takes
 from tenure.jobs.signatures import typed_for_loops
+from tenure.jobs.submission import signature_of
 
 F = TypeVar("F", bound=Callable[..., object])
 CoroutineF = TypeVar("CoroutineF", bound=Callable[..., Coroutine[Any, Any, object]])
@@ -220,7 +221,10 @@ class Application(ABC):
             with self._around():
                 return function(*args)
 
-        return functools.wraps(function)(call_async if is_async(function) else call)
+        wrapper: Any = functools.wraps(function)(call_async if is_async(function) else call)
+        # ``submit`` checks its arguments against this signature.
+        wrapper.__signature__ = signature_of(function)
+        return wrapper
 
     def _error_handler(self, on_error: Callable[..., object], job_is_async: bool) -> Any:
         wrapped = self._wrapped(on_error)

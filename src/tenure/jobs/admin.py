@@ -17,7 +17,6 @@ from tenure.core.problems import Problem
 from tenure.core.runtime.steps import without_loop
 from tenure.health.check import find_problems
 from tenure.jobs import health, states, status
-from tenure.jobs.client import add_run, new_run, not_submittable
 from tenure.jobs.definition import version_of
 from tenure.jobs.executor import LEASE_WAIT_S, has_ended
 from tenure.jobs.records import (
@@ -34,6 +33,7 @@ from tenure.jobs.records import (
 )
 from tenure.jobs.status import Doubt, JobState, RunFailure, RunState
 from tenure.jobs.storage import JobStorage, job_name, run_lease_name, slot
+from tenure.jobs.submission import add_run, new_run, not_submittable, start_time
 from tenure.jobs.times import ms_of
 from tenure.jobs.transactions.outbox import OutboxMover
 from tenure.jobs.values import RunId, id_text, pack
@@ -141,10 +141,11 @@ class AsyncJobs:
     ) -> bool:
         """Submit a run by job name, for services that do not import the job's code.
 
-        This works like ``Job.submit``, except that any version of the job may execute the run. It also raises
-        UsageError if the job is not registered. A job is registered when its first worker starts.
+        This works like ``Job.submit``, except that any version of the job may execute the run, and that the
+        arguments are not checked against the function. It also raises UsageError if the job is not registered. A job is
+        registered when its first worker starts.
         """
-        run = new_run(self._storage, job_name(name), id, args, at, delay)
+        run = new_run(self._storage, job_name(name), id, args, start_time(self._storage, at, delay))
         if (await self._registration(name)).kind != "job":
             raise not_submittable(name)
         return await add_run(self._storage, run)

@@ -6,7 +6,7 @@ import asyncio
 import concurrent.futures
 import contextvars
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import replace
 from datetime import datetime
 from typing import Any, Generic, Literal, Protocol, TypeVar, cast, overload
@@ -372,12 +372,41 @@ class Job(_JobBase[F_co]):
             duplicate is dropped after the commit.
 
         Raises:
-            UsageError: an argument is invalid. The run was not submitted.
+            UsageError: an argument is invalid, or the job's function cannot take this many. The run was not submitted.
             Unavailable: the backend is unavailable, or the Raft group has no space for more runs. The run was not
                 submitted.
             Indeterminate: the run may or may not have been submitted.
         """
-        return without_loop(self._client.submit(id, args, at, delay, connection))
+        return without_loop(self._client.submitter.submit(id, args, at, delay, connection))
+
+    def submit_many(
+        self,
+        runs: Iterable[Sequence[Any]],
+        *,
+        at: datetime | None = None,
+        delay: Seconds | None = None,
+        connection: object = None,
+    ) -> int:
+        """Enqueue many runs in batches, which is much faster than calling ``submit`` for each.
+
+        All entries are validated before the first one is submitted. Outside a transaction, the call is not atomic:
+        workers may start some runs before it returns, and an error or an interruption can leave any subset submitted.
+        It is then safe to submit the whole list again.
+
+        Args:
+            runs: one tuple ``(id, *args)`` for each run. If an id appears more than once, its first entry is used.
+            at, delay, connection: as for ``submit``. They apply to all runs.
+
+        Returns:
+            How many runs were new. Inside a transaction, this is the number of distinct ids, and duplicates of existing
+            runs are dropped after the commit.
+
+        Raises:
+            UsageError: an argument is invalid. The message names the first invalid entry. Nothing was submitted.
+            Unavailable: as for ``submit``. Nothing was submitted.
+            Indeterminate: the backend failed or became full, and some of the runs may have been submitted.
+        """
+        return without_loop(self._client.submitter.submit_many(runs, at, delay, connection))
 
     @typed_run
     def run(self, id: RunId, *args: object) -> RunState:
@@ -442,7 +471,18 @@ class AsyncJob(_JobBase[F_co]):
         connection: object = None,
     ) -> bool:
         """See ``Job.submit``."""
-        return await self._client.submit(id, args, at, delay, connection)
+        return await self._client.submitter.submit(id, args, at, delay, connection)
+
+    async def submit_many(
+        self,
+        runs: Iterable[Sequence[Any]],
+        *,
+        at: datetime | None = None,
+        delay: Seconds | None = None,
+        connection: object = None,
+    ) -> int:
+        """See ``Job.submit_many``."""
+        return await self._client.submitter.submit_many(runs, at, delay, connection)
 
     @typed_run
     async def run(self, id: RunId, *args: object) -> RunState:

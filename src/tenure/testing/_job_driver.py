@@ -161,7 +161,7 @@ class JobDriver:
 
     def submit(self, id: RunId, *args: object, at: datetime | None = None, delay: Seconds | None = None) -> bool:
         """Submit a run of the first job, like ``Job.submit``. Nothing runs until you call ``advance`` or ``run``."""
-        return self._do(self._jobs[0], self._client.submit(id, args, at, delay))
+        return self._do(self._jobs[0], self._client.submitter.submit(id, args, at, delay))
 
     def run(self, id: RunId, *args: object) -> RunState:
         """Submit a run of the first job, execute everything that is ready, and return the run's state."""

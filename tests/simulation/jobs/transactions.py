@@ -138,7 +138,8 @@ class OutboxStore(SimulatedStore):
             if loop.listening and not loop.process.dead and not self._network.loses(loop.process):
                 loop.process.call_later(self._network.delay_s(loop.process), loop.on_notification, "r/", message)
 
-    def insertion(self, job: str, value: str, message: str) -> tuple[str, ...]:
+    def insertion(self, job: str, values: Sequence[str], message: str) -> tuple[str, ...]:
+        (value,) = values
         return "insert", job, value, message
 
     def identity(self, timeout: float) -> str:

@@ -8,7 +8,7 @@ orders would deadlock.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from typing import Any, Final
 
 from tenure.core.backend import OutboxRow
@@ -28,19 +28,20 @@ from tenure.jobs.transactions.databases import (
 from tenure.jobs.transactions.uncommitted import django_connections, open_django_connections
 
 PAGE: Final = 100
+ROWS_PER_INSERT: Final = 1000
 
-Add = Callable[[JobStorage, StoredRun], Coroutine[Any, Any, bool]]
-"""A function that creates a run immediately, outside any transaction."""
+Add = Callable[[JobStorage, Sequence[StoredRun]], Coroutine[Any, Any, int]]
+"""A function that creates runs immediately, outside any transaction, and returns how many were new."""
 
 
-async def submit_with(storage: JobStorage, run: StoredRun, connection: object, add: Add) -> bool:
-    """Submit a run in the connection's transaction. Raises UsageError unless it connects to the store's database."""
+async def submit_with(storage: JobStorage, runs: Sequence[StoredRun], connection: object, add: Add) -> int:
+    """Submit runs in the connection's transaction. Raises UsageError unless it connects to the store's database."""
     database = database_of(connection, blocks=storage.blocks)
     if isinstance(database, DjangoDatabase) and (storage.shared.driven or await database.call(is_in_test_case)):
-        return await _submit_on_commit(storage, run, database, add)
+        return await _submit_on_commit(storage, runs, database, add)
     if storage.shared.driven:
-        return await add(storage, run)
-    if not await _insert(storage, run, database):
+        return await add(storage, runs)
+    if not await _insert(storage, runs, database):
         store = storage.backend.promises.store
         raise UsageError(
             "submit(connection=) needs tenure's store to be the PostgreSQL database of that connection, but "
@@ -51,19 +52,19 @@ async def submit_with(storage: JobStorage, run: StoredRun, connection: object, a
             ),
             "connect tenure to that database, or submit after the commit",
         )
-    return True
+    return len(runs)
 
 
-async def submit_in_django(storage: JobStorage, run: StoredRun, add: Add) -> bool | None:
-    """Submit a run as part of the current Django transaction. Return None if no transaction is open."""
+async def submit_in_django(storage: JobStorage, runs: Sequence[StoredRun], add: Add) -> int | None:
+    """Submit runs as part of the current Django transaction. Return None if no transaction is open."""
     if not (opened := await on_django_thread(open_django_connections, is_async=not storage.blocks)):
         return None
     # The vendor is not validated, because SQL is only executed here if it is PostgreSQL.
     dialect: Any = opened[0].vendor
     database = DjangoDatabase(opened[0].alias, dialect, is_async=not storage.blocks)
-    if not is_in_test_case(opened[0]) and await _insert(storage, run, database):
-        return True
-    return await _submit_on_commit(storage, run, database, add)
+    if not is_in_test_case(opened[0]) and await _insert(storage, runs, database):
+        return len(runs)
+    return await _submit_on_commit(storage, runs, database, add)
 
 
 async def reaches_store(storage: JobStorage, database: Database) -> bool:
@@ -82,11 +83,14 @@ async def reaches_store(storage: JobStorage, database: Database) -> bool:
     return bool(seen == shared.outbox_identity)
 
 
-async def _insert(storage: JobStorage, run: StoredRun, database: Database) -> bool:
+async def _insert(storage: JobStorage, runs: Sequence[StoredRun], database: Database) -> bool:
     outbox = storage.backend.outbox
     if outbox is None or not await reaches_store(storage, database):
         return False
-    await database.execute(*outbox.insertion(run.job, _as_text(run), str(Message("outbox", run.job))))
+    job = runs[0].job
+    for start in range(0, len(runs), ROWS_PER_INSERT):
+        values = [_as_text(run) for run in runs[start : start + ROWS_PER_INSERT]]
+        await database.execute(*outbox.insertion(job, values, str(Message("outbox", job))))
     return True
 
 
@@ -96,10 +100,10 @@ def _as_text(run: StoredRun) -> str:
 
 
 class _Deferred:
-    """A Django ``on_commit`` callback that submits a run, at most once."""
+    """A Django ``on_commit`` callback that submits runs, at most once."""
 
-    def __init__(self, storage: JobStorage, run: StoredRun, add: Add) -> None:
-        self._storage, self._run, self._add = JobStorage(storage.coordinator.blocking), run, add
+    def __init__(self, storage: JobStorage, runs: Sequence[StoredRun], add: Add) -> None:
+        self._storage, self._runs, self._add = JobStorage(storage.coordinator.blocking), runs, add
         self.called = False
         self._error: Exception | None = None
         # The number of earlier submissions in the transaction, which all precede the application's callbacks.
@@ -114,15 +118,15 @@ class _Deferred:
         if not self.called:
             self.called = True
             try:
-                without_loop(self._add(self._storage, self._run))
+                without_loop(self._add(self._storage, self._runs))
             except Exception as error:
                 self._error = error
                 raise
 
     def register(self, connection: Any) -> None:
-        """Submit the run after the commit, even if one of the application's own callbacks raises.
+        """Submit the runs after the commit, even if one of the application's own callbacks raises.
 
-        Django skips the remaining callbacks after an exception, so the run is submitted ahead of them. An
+        Django skips the remaining callbacks after an exception, so the runs are submitted ahead of them. An
         error is only logged at that point, and is raised from the usual position, after the earlier callbacks have run.
         """
         callbacks = connection.run_on_commit
@@ -135,11 +139,11 @@ class _Deferred:
         connection.on_commit(self)
 
 
-async def _submit_on_commit(storage: JobStorage, run: StoredRun, database: DjangoDatabase, add: Add) -> bool:
+async def _submit_on_commit(storage: JobStorage, runs: Sequence[StoredRun], database: DjangoDatabase, add: Add) -> int:
     if not await database.in_transaction():
-        return await add(storage, run)
-    await database.call(_Deferred(storage, run, add).register)
-    return True
+        return await add(storage, runs)
+    await database.call(_Deferred(storage, runs, add).register)
+    return len(runs)
 
 
 async def take_deferred(storage: JobStorage, database: Database) -> list[list[str]]:
@@ -151,7 +155,7 @@ async def take_deferred(storage: JobStorage, database: Database) -> list[list[st
         own = [each for each in found if each._storage.backend is storage.backend]
         for each in own:
             each.called = True
-        return [[each._run.job, _as_text(each._run)] for each in own]
+        return [[run.job, _as_text(run)] for each in own for run in each._runs]
 
     return await database.call(take) if isinstance(database, DjangoDatabase) else []
 

@@ -15,7 +15,8 @@ from tenure.stores.store import RECORDS
 # The server's start time is included because a physical copy has the same object ids as the original database.
 _IDENTITY: Final = f"""SELECT concat_ws(' ', (extract(epoch FROM pg_postmaster_start_time()) * 1000)::bigint,
     {DATABASE_OID}, to_regclass('tenure_outbox')::oid)"""
-_INSERT: Final = """WITH added AS (INSERT INTO tenure_outbox (namespace, job, value) VALUES (?, ?, ?))
+_INSERT: Final = """WITH added AS (INSERT INTO tenure_outbox (namespace, job, value)
+        SELECT ?, ?, unnest(string_to_array(?, chr(10))))
     SELECT pg_notify(?, ?)"""
 _ROWS: Final = f"""SELECT id, job, extract(epoch FROM written), value, ({CURRENT_EPOCH}) FROM tenure_outbox
     WHERE namespace = $1 AND id > $2 ORDER BY id LIMIT $3"""
@@ -37,10 +38,10 @@ class PostgresOutbox:
     def __init__(self, namespace: str, run: Callable[..., Rows]) -> None:
         self._namespace, self._run = namespace, run
 
-    def insertion(self, job: str, value: str, message: str) -> tuple[str, ...]:
+    def insertion(self, job: str, values: Sequence[str], message: str) -> tuple[str, ...]:
         # The notification payload starts with the key prefix for records, because the listener forwards only
         # notifications about records to job workers.
-        return _INSERT, self._namespace, job, value, f"tenure_{self._namespace}", f"{RECORDS} {message}"
+        return _INSERT, self._namespace, job, "\n".join(values), f"tenure_{self._namespace}", f"{RECORDS} {message}"
 
     def identity(self, timeout: float) -> str:
         return str(self._run(_IDENTITY, time.monotonic() + timeout)[0][0].decode())

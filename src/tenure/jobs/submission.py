@@ -1,0 +1,277 @@
+"""Implements ``job.submit`` and ``job.submit_many``, which work in processes that have not started the job."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from datetime import datetime
+from typing import Any, Final
+from weakref import WeakSet
+
+from tenure.core.arguments import Seconds, shown
+from tenure.core.errors import CoordinationError, Indeterminate, UsageError
+from tenure.core.runtime.waiters import Awaited
+from tenure.jobs import capacity, states, status
+from tenure.jobs.codec import NewerFormat, encode
+from tenure.jobs.definition import YEARS_MS, Definition, seconds
+from tenure.jobs.records import Registration, StoredRun
+from tenure.jobs.storage import ID_MAX_CHARACTERS, JobStorage
+from tenure.jobs.transactions import outbox
+from tenure.jobs.values import RunId, id_text, pack
+from tenure.observe.jobs import submitter_traceparent
+
+ARGUMENTS_MAX_BYTES: Final = 16_384
+# ``submit_many`` keeps this many writes in flight, so that the backend can send them in batches.
+CONCURRENT_WRITES: Final = 64
+# An asyncio job lets other tasks run whenever it has validated this many entries.
+ENTRIES_PER_TURN: Final = 256
+
+
+def start_time(storage: JobStorage, at: datetime | None, delay: Seconds | None) -> float | None:
+    """Return the Unix time before which a run must not start, or None. Raises UsageError for invalid arguments."""
+    if at is None:
+        delay_s = 0.0 if delay is None else seconds(delay, "delay")
+        return storage.now() + delay_s if delay_s else None
+    if delay is not None:
+        raise UsageError("at and delay were both passed", "pass only one of them")
+    if not isinstance(at, datetime) or at.utcoffset() is None:
+        raise UsageError(f"at must be a datetime with a time zone, got {at!r}", "for a duration, pass delay=")
+    if at.timestamp() > storage.now() + YEARS_MS / 1000:
+        raise UsageError(f"at={at} is more than ten years ahead", "pass an earlier time")
+    # This process may not know the server's clock yet, so leave it to a worker to decide whether ``at`` has passed.
+    return at.timestamp()
+
+
+def new_run(storage: JobStorage, name: str, id: RunId, args: Sequence[object], start: float | None) -> StoredRun:
+    """Build a submitted run that any job version may execute. Raises UsageError for invalid arguments."""
+    text = id_text(id)
+    if len(text) > ID_MAX_CHARACTERS:
+        raise UsageError(
+            f"the run id has {len(text)} characters, and the limit is {ID_MAX_CHARACTERS}",
+            "use a shorter id, such as a hash of this one",
+        )
+    run = StoredRun(text, storage.new_id(), round(storage.earliest(), 6), 1, loop=None, job=name)
+    run.args = pack(args, "the list of arguments", ARGUMENTS_MAX_BYTES)
+    run.traceparent = submitter_traceparent()
+    if start is not None:
+        states.delay(run, start)
+    return run
+
+
+def not_submittable(name: str) -> UsageError:
+    return UsageError(
+        f"{name!r} is a schedule, so runs cannot be submitted to it", "use coordinator.jobs.run_now to run it now"
+    )
+
+
+def signature_of(function: Callable[..., object]) -> inspect.Signature | None:
+    """Return the parameters that ``function`` accepts, or None if Python cannot tell.
+
+    This does not look through decorators, because a decorator may supply or consume arguments.
+    """
+    try:
+        return inspect.signature(function, follow_wrapped=False)
+    except (TypeError, ValueError, NameError):
+        # Python 3.14 raises NameError for an annotation that is only imported for type checkers.
+        return None
+
+
+async def add_run(storage: JobStorage, run: StoredRun) -> bool:
+    """Store a new run. Returns False if its id is already in use, and raises Unavailable if the backend is full."""
+    try:
+        await capacity.check_room(storage, 2 * len(encode(run)))
+    except CoordinationError:
+        if await status.read_run(storage, run.job, run.id) is None:
+            raise
+        return False
+    return await storage.create(run, notify=run.owner is None)
+
+
+async def add_runs(storage: JobStorage, runs: Sequence[StoredRun]) -> int:
+    """Store runs with distinct ids, and return how many were new. See ``Job.submit_many`` for the errors."""
+    if len(runs) == 1:
+        return int(await add_run(storage, runs[0]))
+    if not storage.blocks:
+        return await _add_concurrently(storage, runs)
+    backend, _ = storage.coordinator._open("submit_many", None)
+    awaitable = JobStorage(storage.coordinator.aio)
+    return backend.run(_TaskCall(lambda: _add_concurrently(awaitable, runs)))
+
+
+async def _add_concurrently(storage: JobStorage, runs: Sequence[StoredRun]) -> int:
+    remaining = iter(runs)
+    results: list[bool] = []
+    errors: list[CoordinationError] = []
+
+    async def add() -> None:
+        while not errors and (run := next(remaining, None)) is not None:
+            try:
+                results.append(await add_run(storage, run))
+            except CoordinationError as error:
+                errors.append(error)
+
+    await asyncio.gather(*(add() for _ in runs[:CONCURRENT_WRITES]))
+    if not errors:
+        return sum(results)
+    if not any(results) and all(error.applied == "no" for error in errors):
+        raise errors[0]
+    raise Indeterminate(
+        f"only {len(results)} of {len(runs)} runs are known to be submitted: {errors[0].detail}",
+        "submit the whole list again, which skips the runs that exist",
+        retryable=errors[0].retryable,
+    ) from errors[0]
+
+
+class _TaskCall(Awaited):
+    """A backend call that runs a coroutine on the I/O thread, so that a blocking job can make concurrent requests."""
+
+    def __init__(self, work: Callable[[], Coroutine[Any, Any, int]]) -> None:
+        self._work = work
+        self._task: asyncio.Task[int] | None = None
+
+    def begin(self) -> None:
+        self._task = asyncio.get_running_loop().create_task(self._work(), name="tenure submit_many")
+        self._task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[int]) -> None:
+        if task.cancelled():
+            self.on_stopped()
+        elif (error := task.exception()) is not None:
+            self.finish(None, error)
+        else:
+            self.finish(task.result())
+
+    def give_up(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def on_stopped(self) -> None:
+        detail = "the coordinator was closed while runs were being submitted"
+        self.finish(None, Indeterminate(detail, "connect again, and submit the whole list again", retryable=False))
+
+
+class Submitter:
+    """Validates and submits the runs of one job. Safe to use from any thread or task."""
+
+    def __init__(self, job: Definition) -> None:
+        self._job, self._storage = job, job.storage
+        # A loop's function takes an item, and reads the submitted arguments from ``run.args``.
+        self._signature = signature_of(job.function) if job.each is None else None
+        # The backends on which the job has been registered. A coordinator gets a new backend when it is reopened or
+        # used in a ``JobDriver``.
+        self._registered_on: WeakSet[object] = WeakSet()
+        # Some applications submit the same ids repeatedly. After a duplicate, it is cheaper to read before writing.
+        self._expects_duplicates = False
+
+    async def submit(
+        self,
+        id: RunId,
+        args: Sequence[object],
+        at: datetime | None = None,
+        delay: Seconds | None = None,
+        connection: object = None,
+    ) -> bool:
+        run = await self.prepare(id, args, at, delay)
+        added = await self._add_in_transaction([run], connection)
+        return await self.create(run) if added is None else bool(added)
+
+    async def submit_many(
+        self, entries: Iterable[Sequence[Any]], at: datetime | None, delay: Seconds | None, connection: object
+    ) -> int:
+        self._check_submittable()
+        if not (runs := await self._new_runs(entries, start_time(self._storage, at, delay))):
+            return 0
+        await self._register()
+        added = await self._add_in_transaction(runs, connection)
+        return await add_runs(self._storage, runs) if added is None else added
+
+    async def prepare(
+        self, id: RunId, args: Sequence[object], at: datetime | None = None, delay: Seconds | None = None
+    ) -> StoredRun:
+        """Build a run for ``create``, and make sure that the job is registered."""
+        self._check_submittable()
+        run = self._new_run(id, args, start_time(self._storage, at, delay))
+        await self._register()
+        return run
+
+    async def create(self, run: StoredRun) -> bool:
+        """Store a run outside any transaction, like ``add_run``."""
+        if self._expects_duplicates and await status.read_run(self._storage, run.job, run.id) is not None:
+            return False
+        created = await add_run(self._storage, run)
+        self._expects_duplicates = not created
+        return created
+
+    async def _add_in_transaction(self, runs: Sequence[StoredRun], connection: object) -> int | None:
+        """Submit runs in the application's transaction and count them, or return None if there is no transaction."""
+        if connection is not None:
+            return await outbox.submit_with(self._storage, runs, connection, add_runs)
+        return await outbox.submit_in_django(self._storage, runs, add_runs) if self._job.follows_django else None
+
+    async def _new_runs(self, entries: Iterable[Sequence[Any]], start: float | None) -> list[StoredRun]:
+        """Validate all entries, and return a run for the first entry with each id."""
+        if not isinstance(entries, Iterable):
+            raise UsageError(
+                f"submit_many needs a list of entries, got {type(entries).__name__}", "pass [(id, *args), ...]"
+            )
+        runs: dict[str, StoredRun] = {}
+        for index, entry in enumerate(entries):
+            run = self._run_of_entry(index, entry, start)
+            runs.setdefault(run.id, run)
+            if (index + 1) % ENTRIES_PER_TURN == 0:
+                await self._storage.sleep(0)
+        return list(runs.values())
+
+    def _run_of_entry(self, index: int, entry: object, start: float | None) -> StoredRun:
+        if not isinstance(entry, Sequence) or isinstance(entry, (str, bytes)) or not entry:
+            raise UsageError(
+                f"nothing was submitted, because the entry at index {index} is not a tuple of an id and arguments: "
+                f"got {shown(entry)}",
+                "for a run without arguments, write (id,)",
+            )
+        id, *args = entry
+        try:
+            return self._new_run(id, args, start)
+        except UsageError as error:
+            raise UsageError(
+                f"nothing was submitted, because the entry at index {index} (id {shown(id)}) is invalid: "
+                f"{error.detail}",
+                error.hint,
+            ) from None
+
+    def _new_run(self, id: RunId, args: Sequence[object], start: float | None) -> StoredRun:
+        job = self._job
+        run = new_run(self._storage, job.name, id, args, start)
+        run.version, run.loop = job.version, job.each is not None
+        self._check_arguments(args)
+        return run
+
+    def _check_submittable(self) -> None:
+        if self._job.single_attempt:
+            raise not_submittable(self._job.name)
+
+    def _check_arguments(self, args: Sequence[object]) -> None:
+        if self._signature is None:
+            return
+        try:
+            self._signature.bind(None, *args)
+        except TypeError as error:
+            raise UsageError(
+                f"the function of job {self._job.name!r} has the parameters ({', '.join(self._signature.parameters)}), "
+                f"so it cannot be called with the run and {len(args)} more: {error}",
+                "after the id, pass one positional argument for each parameter that follows the run",
+            ) from None
+
+    async def _register(self) -> None:
+        job, storage = self._job, self._storage
+        if storage.backend in self._registered_on:
+            return
+        with contextlib.suppress(NewerFormat):
+            # Omit the schedule, because it only takes effect once a worker starts the job.
+            if await storage.read(Registration, job.name) is None:
+                await storage.write(
+                    job.name, Registration(job.name, "job", version=job.version, resources=job.registration.resources)
+                )
+        self._registered_on.add(storage.backend)

@@ -1,0 +1,165 @@
+"""Tests ``submit_many``, and the check of a run's arguments at submission."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Callable
+from datetime import datetime, timedelta, timezone
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+import tenure
+from tenure.core.backend import Write
+from tenure.jobs import submission
+from tenure.jobs.storage.access import BackendAccess
+from tenure.testing import FakeCoordinator, JobDriver, eventually
+from tests.jobs.support_jobs import pages, record_writes, states
+
+pytestmark = pytest.mark.quick
+
+
+def mail(run: Any, address: str, subject: str = "Welcome") -> None:
+    pass
+
+
+def submit_many(coordinator: tenure.Coordinator, entries: Any, *, blocks: bool) -> int:
+    if blocks:
+        return tenure.job(coordinator, "job")(mail).submit_many(entries)
+    return asyncio.run(tenure.aio.job(coordinator, "job")(lambda run, address: asyncio.sleep(0)).submit_many(entries))
+
+
+def test_each_id_runs_once_with_its_first_arguments(coordinator: tenure.Coordinator) -> None:
+    calls = []
+    job = tenure.job(coordinator, "job")(lambda run, text="default": calls.append((run.id, text)))
+    job.submit("old", "first")
+    assert job.submit_many(iter([("old", "second"), (17, "first"), ["17", "second"], ("bare",)])) == 2
+    assert job.submit_many([]) == 0
+    with job:
+        eventually(lambda: len(list(coordinator.jobs.runs("job", state="done"))) == 3, 30)
+    assert sorted(calls) == [("17", "first"), ("bare", "default"), ("old", "first")]
+
+
+def test_time_applies_to_every_run(tenure_local: FakeCoordinator) -> None:
+    job, at = tenure.job(tenure_local, "job")(mail), datetime.now(timezone.utc).replace(microsecond=0) + timedelta(1)
+    job.submit_many([("a", "ada"), ("b", "bob")], at=at)
+    job.submit_many([("c", "cy"), ("d", "di")], delay=60)
+    assert states(tenure_local) == dict.fromkeys("abcd", "scheduled")
+    assert tenure_local.jobs.run("job", "b").due == at
+
+
+@pytest.mark.parametrize("blocks", [True, False])
+def test_writes_are_concurrent_up_to_the_limit(
+    tenure_local: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, blocks: bool
+) -> None:
+    real, in_flight = BackendAccess._write, [0]
+
+    async def counted(self: BackendAccess, write: Write) -> Any:
+        in_flight.append(in_flight[-1] + 1)
+        try:
+            return await real(self, write)
+        finally:
+            in_flight.append(in_flight[-1] - 1)
+
+    monkeypatch.setattr(BackendAccess, "_write", counted)
+    assert submit_many(tenure_local, [(id, "ada") for id in range(300)], blocks=blocks) == 300
+    assert submission.CONCURRENT_WRITES // 2 < max(in_flight) <= submission.CONCURRENT_WRITES
+
+
+@pytest.mark.parametrize(
+    ("entry", "message"),
+    [
+        ("ab", "is not a tuple.*'ab'"),
+        ((), "is not a tuple"),
+        ((1.5, "ada"), r"\(id 1.5\).*run id must be"),
+        (("b", object()), r"\(id 'b'\).*cannot be stored"),
+        (("a",), r"\(id 'a'\).*missing a required argument: 'address'"),
+    ],
+)
+def test_invalid_entry_is_named_before_anything_is_written(
+    tenure_local: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, entry: Any, message: str
+) -> None:
+    written = record_writes(monkeypatch)
+    with pytest.raises(tenure.UsageError, match=f"nothing was submitted.*index 1 {message}"):
+        tenure.job(tenure_local, "job")(mail).submit_many([("a", "ada"), entry])
+    assert written == []
+
+
+def test_schedule_refuses_submit_many(tenure_local: FakeCoordinator) -> None:
+    with pytest.raises(tenure.UsageError, match="is a schedule"):
+        tenure.scheduled(tenure_local, "job", every=60)(lambda due: None).submit_many([("a",)])
+
+
+@pytest.mark.parametrize("blocks", [True, False])
+@pytest.mark.parametrize(
+    ("accepted", "failure", "raised"),
+    [
+        (0, tenure.Unavailable, tenure.Unavailable),
+        (0, tenure.Indeterminate, tenure.Indeterminate),
+        (5, tenure.Unavailable, tenure.Indeterminate),
+    ],
+)
+def test_error_stops_the_submission_and_a_repeat_completes_it(
+    tenure_local: FakeCoordinator,
+    monkeypatch: pytest.MonkeyPatch,
+    blocks: bool,
+    accepted: int,
+    failure: type[Exception],
+    raised: type[Exception],
+) -> None:
+    real, tried, entries = submission.add_run, [], [(id, "ada") for id in range(100)]
+
+    async def add_run(storage: Any, run: Any) -> bool:
+        tried.append(run.id)
+        if int(run.id) >= accepted:
+            raise failure("the backend is down")
+        return await real(storage, run)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(submission, "add_run", add_run)
+        with pytest.raises(raised, match=f"{'only 5 of 100.*' if accepted else ''}the backend is down"):
+            submit_many(tenure_local, entries, blocks=blocks)
+    assert len(tried) == accepted + 1
+    assert submit_many(tenure_local, entries, blocks=blocks) == 100 - accepted
+
+
+def test_driver_receives_the_runs_that_a_job_submits(tenure_local: FakeCoordinator) -> None:
+    calls = []
+    child = tenure.job(tenure_local, "child")(lambda run: calls.append(run.id))
+    parent = tenure.job(tenure_local, "parent")(lambda run: child.submit_many([("a",), ("b",)]))
+    with JobDriver([parent, child]) as driver:
+        driver.run("1")
+    assert sorted(calls) == ["a", "b"]
+
+
+@pytest.mark.parametrize(("args", "message"), [((), "0 more: missing.*'address'"), ((1, 2, 3), "3 more: too many")])
+def test_arguments_must_fit_the_function(tenure_local: FakeCoordinator, args: tuple[int, ...], message: str) -> None:
+    job: Any = tenure.job(tenure_local, "job")(mail)
+    with JobDriver(job) as driver:
+        for submit in (job.submit, job.run, driver.submit, driver.run):
+            with pytest.raises(tenure.UsageError, match=rf"'job'.*\(run, address, subject\).*{message}"):
+                submit("a", *args)
+    assert states(tenure_local) == {}
+
+
+def with_address(function: Callable[..., None]) -> Callable[..., None]:
+    return functools.wraps(function)(lambda run: function(run, "ada"))
+
+
+@pytest.mark.parametrize(
+    "function",
+    [with_address(mail), functools.partial(mail, address="ada"), Mock(), str],
+    ids=["decorator", "partial", "mock", "no signature"],
+)
+def test_function_that_needs_no_arguments_is_accepted(tenure_local: FakeCoordinator, function: Any) -> None:
+    assert tenure.job(tenure_local, "job")(function).run("a").state == "done"
+
+
+def test_loop_accepts_any_arguments(tenure_local: FakeCoordinator) -> None:
+    seen = []
+    job = tenure.job(tenure_local, "job", each=pages([1]), once_per="run")(lambda run, item: seen.append(run.args))
+    job.run("none")
+    job.run("two", "a", "b")
+    assert [list(args) for args in seen] == [[], ["a", "b"]]
