@@ -1,3 +1,4 @@
+from collections.abc import Container
 from typing import Final, NoReturn, final
 
 PROTOCOL: Final[int]
@@ -104,3 +105,7 @@ class LeaseTable:
     def scan_records(
         self, prefix: bytes, after_key: bytes, limit: int, bytes_max: int
     ) -> tuple[list[tuple[bytes, bytes, int, int, bytes]], bytes | None]: ...
+    def queued(
+        self, queue: bytes, start: tuple[int, bytes], due: int, level: int, limit: int, skip: Container[int]
+    ) -> tuple[list[tuple[int, bytes, int]], int]: ...
+    def queues(self, prefix: bytes, after: bytes, limit: int) -> list[tuple[bytes, int, int, int]]: ...

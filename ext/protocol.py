@@ -10,6 +10,7 @@ from zlib import crc32
 
 from tenure.cluster.protocol import codes, limits
 from tenure.cluster.protocol.operations import ARGUMENTS, FIELDS, ID_BYTES, LOGGED, UINT_MAX, Field
+from tenure.core import index
 from tenure.core import limits as argument_limits
 from tenure.core.values import Outcome
 
@@ -22,7 +23,7 @@ ENUMS: dict[type[IntEnum], str] = {
     codes.Event: "EVENT_",
     codes.RowFlag: "FLAG_",
 }
-TYPES = {"uint": "uint64_t", "bytes": "Text", "name": "Text", "names": "NameList", "flag": "bint"}
+TYPES = {"uint": "uint64_t", "bytes": "Text", "name": "Text", "queue": "Text", "names": "NameList", "flag": "bint"}
 
 
 def constants() -> Iterator[str]:
@@ -35,7 +36,7 @@ def constants() -> Iterator[str]:
         for source in Path(__file__).parent.rglob("*.p?[xdi]")
         for word in re.findall(r"\w+", source.read_text("utf-8"))
     }
-    known = vars(argument_limits) | vars(limits)
+    known = vars(argument_limits) | vars(index) | vars(limits)
     numbers = {name: value for name, value in known.items() if name in words and isinstance(value, int)}
     large = [name for name, value in numbers.items() if value > INT_MAX]
     yield "cdef enum:"
@@ -60,8 +61,8 @@ def read(name: str) -> str:
 
 def fault(name: str, field: Field) -> str:
     """Return the Cython expression that is true if an argument is out of range, or "" if all values are valid."""
-    if field.kind == "name":
-        return f"{f'o.{name}.size and ' if field.optional else ''}not is_name(&o.{name})"
+    if field.kind in ("name", "queue"):
+        return f"{f'o.{name}.size and ' if field.optional else ''}not is_{field.kind}(&o.{name})"
     if field.kind == "names":
         return f"not are_names(&o.{name})"
     if field.belongs_to:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
-from tenure.cluster.client import operations, record_requests
+from tenure.cluster.client import index_requests, operations, record_requests
 from tenure.cluster.client.acquire import AcquireRequest
 from tenure.cluster.client.election.candidacy import KeepCandidateRequest, register
 from tenure.cluster.client.election.candidates import encoded, read_candidate_poll
@@ -35,6 +35,7 @@ from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strateg
 from tenure.core.errors import CoordinationError, LossReason, Unavailable
 from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
+from tenure.core.index import Indexed, QueueSize, Taken, Want
 from tenure.core.lease_state import LeaseSession, LeaseState
 from tenure.core.limits import NODE_ID_MAX_BYTES
 from tenure.core.promises import Promises
@@ -133,7 +134,10 @@ class RaftBackend(Backend):
         self.registrations = Registrations(dispatcher)
         self.witness = Witness(env, dispatcher)
         self._group_info = GroupInfoCache(dispatcher)
-        dispatcher.held, dispatcher.listeners = held.leases, (self.sessions, held, self.registrations, self._group_info)
+        self._wakes = index_requests.WakeListener(dispatcher)
+        dispatcher.held = held.leases
+        dispatcher.subscribers = self._wakes.subscribers
+        dispatcher.listeners = (self.sessions, held, self.registrations, self._group_info, self._wakes)
         super().__init__(
             dispatcher, held, timeout_s=timeout_s, node_id=shown, io=io, at_close=at_close, shutdown=shutdown
         )
@@ -196,6 +200,23 @@ class RaftBackend(Backend):
             return listing.take_new(page.read(reply)), None if listing.done else listing
 
         return self.request(Operation(page.about, page.frame, read), timeout_s)
+
+    # The ordered index of records.
+
+    def take(self, wants: Sequence[Want], timeout_s: float) -> Call[list[Taken]]:
+        return self.request(index_requests.take(self.dispatcher, wants), timeout_s)
+
+    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout_s: float) -> Call[list[Indexed]]:
+        return index_requests.IndexedRequest(self.dispatcher, prefix, after, limit, timeout_s)
+
+    def queue_sizes(self, prefix: str, timeout_s: float) -> Call[dict[str, QueueSize]]:
+        return index_requests.QueueSizesRequest(self.dispatcher, prefix, timeout_s)
+
+    def on_wake(self, woken: Callable[[str], object]) -> Callable[[], object]:
+        return self._wakes.subscribe(woken)
+
+    def is_woken_remotely(self) -> bool:
+        return self.dispatcher.link.leading
 
     # Information about the group that the job engine reads.
 

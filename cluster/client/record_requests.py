@@ -38,7 +38,7 @@ class WriteRequest(OperationRequest):
 
     def on_reply(self, reply: Reply, base: float) -> None:
         if reply[0] == Status.OK:
-            _note_number(self._dispatcher, reply)
+            note_number(self._dispatcher, reply)
             super().on_reply(reply, base)
         else:
             self.finish(None, self._refusal(reply))
@@ -60,13 +60,13 @@ class WriteRequest(OperationRequest):
         return None
 
 
-def _note_number(dispatcher: Dispatcher, reply: Reply) -> None:
+def note_number(dispatcher: Dispatcher, reply: Reply) -> None:
     dispatcher.newest_number = max(dispatcher.newest_number, replies.number(reply, 1))
 
 
 def read(dispatcher: Dispatcher, key: bytes) -> Operation[Record | None]:
     def record(reply: Reply) -> Record | None:
-        _note_number(dispatcher, reply)
+        note_number(dispatcher, reply)
         if len(reply) == 2:
             return None
         if type(reply[4]) is not bytes:
@@ -83,7 +83,14 @@ def write(dispatcher: Dispatcher, wanted: Write) -> Operation[Record | bool]:
         version = replies.number(reply, 1)
         return version > 0 if value is None else Record(value, version, replies.number(reply, 2) or None)
 
-    action, code, values = ("delete", Op.RECORD_DELETE, ()) if value is None else ("put", Op.RECORD_PUT, (value,))
+    values: tuple[Any, ...]
+    if value is None:
+        action, code, values = "delete", Op.RECORD_DELETE, ()
+    elif wanted.position is None:
+        action, code, values = "put", Op.RECORD_PUT, (value,)
+    else:
+        queue, time, level, wakes = wanted.position
+        action, code, values = "put", Op.RECORD_PUT_INDEXED, (value, queue.encode(), time, level, wakes.encode())
     frame = (
         int(code),
         dispatcher.new_id(),

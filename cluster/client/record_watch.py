@@ -19,10 +19,10 @@ from tenure.core.values import Record
 _DELETION_ROW_LENGTH: Final = 2
 
 
-def _item(key: bytes, version: int, token: int, value: bytes) -> tuple[str, Record]:
+def record_item(key: bytes, version: int, token: int, value: bytes) -> tuple[str, Record]:
     if type(value) is not bytes or type(version) is not int or type(token) is not int:
         raise ValueError("malformed record")
-    return key.decode("ascii"), Record(value, version, token or None)
+    return str(key, "ascii"), Record(value, version, token or None)
 
 
 class RecordPage:
@@ -31,7 +31,7 @@ class RecordPage:
     def __init__(self, reply: Reply) -> None:
         _, _, rows, self.next_cursor, self.epoch = reply
         self.known = replies.number(reply, 1)
-        self.items = [_item(key, version, token, value) for key, _, version, token, value in rows]
+        self.items = [record_item(key, version, token, value) for key, _, version, token, value in rows]
 
 
 class RecordListing:
@@ -140,7 +140,9 @@ class RecordFeed:
 def _changes(reply: Reply) -> tuple[int, int, list[RecordItem]]:
     """Parse a RECORD_WATCH reply into the first version, the last version and the changes between them."""
     items: list[RecordItem] = [
-        (row[1].decode("ascii"), None) if len(row) == _DELETION_ROW_LENGTH else _item(row[1], row[0], row[2], row[3])
+        (row[1].decode("ascii"), None)
+        if len(row) == _DELETION_ROW_LENGTH
+        else record_item(row[1], row[0], row[2], row[3])
         for row in reply[3]
     ]
     return replies.number(reply, 1), replies.number(reply, 2), items

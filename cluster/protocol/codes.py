@@ -28,6 +28,7 @@ class Op(IntEnum):
     ELECT = 19
     CANDIDATE_REFRESH_ALL = 20
     CANDIDATE_ADD = 22
+    RECORD_PUT_INDEXED = 23
     RESTORE = 31
 
     PING = 64
@@ -55,6 +56,9 @@ class Op(IntEnum):
     RESIZE = 91
     LEAVE = 92
     RECOVER = 93
+    TAKE = 94
+    INDEXED = 95
+    QUEUES = 96
 
 
 class Status(IntEnum):
@@ -114,6 +118,7 @@ class Push(IntEnum):
     REVOKED = 2
     MEMBERS = 3
     DRAINING = 4
+    WAKE = 5
 
 
 # A closing node connects to its peers with a client id that starts with this prefix. See ``drain.py``.

@@ -20,6 +20,8 @@ LEASES_TEXT_MAX_BYTES: Final = 1 << 31
 SESSIONS_MAX: Final = 1 << 20
 RECORDS_MAX: Final = 1 << 22
 RECORDS_MAX_BYTES: Final = 1 << 28
+# What a record's position counts toward RECORDS_MAX_BYTES. The name of each queue counts once.
+POSITION_BYTES: Final = 16
 RECORD_WRITES_KEPT: Final = 1 << 16
 CANDIDATE_INFO_MAX_BYTES: Final = 4096
 CANDIDATES_PER_NAME_MAX: Final = 1024
@@ -78,6 +80,10 @@ PAGES_QUEUED_MAX: Final = 1_000
 RECORD_WRITES_QUEUED_MAX_BYTES: Final = 4 << 20
 # A page of records is complete once its values reach this total size.
 RECORDS_PAGE_MAX_BYTES: Final = 1 << 20
+QUEUES_PAGE_MAX: Final = 1_000
+# Beyond these limits, the oldest reservation or place on a waiting list is dropped. Both are only hints.
+RESERVATIONS_MAX: Final = 1 << 16
+WAITING_PLACES_MAX: Final = 1 << 17
 RECORD_CHANGES_KEPT: Final = 1 << 16
 RECORD_REPLIES_UNSENT_MAX_BYTES: Final = 4 << 20
 CANDIDATE_REPLIES_UNSENT_MAX_BYTES: Final = 4 << 20

@@ -18,6 +18,7 @@ from tenure.cluster.protocol.limits import (
     PREDECESSORS_MAX,
     WALL_MAX_MS,
 )
+from tenure.core.index import NUMBER_MAX
 from tenure.core.limits import (
     LEASE_MAX_MS,
     LEASE_MIN_MS,
@@ -40,13 +41,14 @@ class Field(NamedTuple):
 
     Attributes:
         kind: the argument's type. ``name`` is a valid lease name, and ``names`` is a list of distinct ones.
+            ``queue`` is the name of a queue or a waiting list, and ``wants`` is a list of ``index.Want``.
         low, high: the range of a number, or the range of the length of ``bytes`` and ``text``.
         optional: the argument may be omitted by sending nil, or an empty value for a name.
         up_to: the name of another argument that this number must not exceed.
         belongs_to: the name of another argument. This number must be 0 if and only if that argument is empty.
     """
 
-    kind: Literal["uint", "bytes", "name", "names", "flag", "text", "operation"]
+    kind: Literal["uint", "bytes", "name", "names", "queue", "wants", "flag", "text", "operation"]
     low: int = 0
     high: int = UINT_MAX
     optional: bool = False
@@ -88,6 +90,10 @@ FIELDS: Final[dict[str, Field]] = {
     "lease_token": Field("uint", belongs_to="lease_name"),
     "expected": Field("uint", optional=True),
     "known": Field("uint", optional=True),
+    "queue": Field("queue"),
+    "queue_time": Field("uint", 0, NUMBER_MAX),
+    "queue_level": Field("uint", 0, NUMBER_MAX),
+    "wakes": Field("queue", optional=True),
     # Arguments of candidate operations.
     "candidate": Field("bytes", 1, NODE_ID_MAX_BYTES),
     "ttl_ms": _LEASE_TIME,
@@ -103,6 +109,9 @@ FIELDS: Final[dict[str, Field]] = {
     "after_name": _PREFIX,
     "after_slot": _UINT,
     "after_key": _PREFIX,
+    "after_queue": _PREFIX,
+    "after_time": _UINT,
+    "wants": Field("wants"),
     "limit": _UINT,
     "wait_ms": _UINT,
     "operation": Field("operation"),
@@ -148,6 +157,9 @@ ARGUMENTS: Final[dict[Op, tuple[str, ...]]] = {
         Op.CANDIDATE_REFRESH_ALL: "names candidate ttl_ms",
         Op.ELECT: f"acq_id name {_GRANT} revision count place claim_ms passed",
         Op.CANDIDATE_ADD: "name candidate ttl_ms info",
+        Op.RECORD_PUT_INDEXED: (
+            "write_id key value queue queue_time queue_level wakes lease_name lease_token expected known"
+        ),
         Op.RESTORE: "longest_ms",
         Op.PING: "",
         Op.STATE: "name consistent",
@@ -174,6 +186,9 @@ ARGUMENTS: Final[dict[Op, tuple[str, ...]]] = {
         Op.RESIZE: "voters",
         Op.LEAVE: "",
         Op.RECOVER: "longest_ms empty predecessors",
+        Op.TAKE: "wants",
+        Op.INDEXED: "prefix after_queue after_time after_key limit",
+        Op.QUEUES: "prefix after_queue",
     }.items()
 }
 """The argument names of each operation. An operation is sent as an array of its code and these arguments."""

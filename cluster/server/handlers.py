@@ -20,6 +20,7 @@ from tenure.cluster.protocol.operations import arguments_of
 from tenure.cluster.server import replies
 from tenure.cluster.server.connections import ClientConnection
 from tenure.cluster.server.context import ServerContext
+from tenure.cluster.server.waiting_lists import WaitingLists
 from tenure.cluster.server.watch_handler import WatchHandler
 from tenure.core.errors import UsageError
 from tenure.core.runtime import logs
@@ -37,9 +38,10 @@ NO_GROUP = ChangeOutcome(
 class RecordHandler:
     """Reads and writes records. Queued writes are limited, so that large values cannot delay lease renewals."""
 
-    def __init__(self, context: ServerContext, watches: WatchHandler) -> None:
+    def __init__(self, context: ServerContext, watches: WatchHandler, waiting: WaitingLists) -> None:
         self._context = context
         self._watches = watches
+        self._waiting = waiting
         self._queued_bytes = 0
 
     def get(self, client: ClientConnection, rid: int, key: bytes) -> bytes | None:
@@ -79,8 +81,11 @@ class RecordHandler:
             self._queued_bytes -= size
             status, *fields = unpack(reply)
             if status == Status.OK and fields[0]:
-                self._context.record_changes.add(fields[0], arguments_of(operation)["key"])
+                given = arguments_of(operation)
+                self._context.record_changes.add(fields[0], given["key"])
                 self._watches.events_added()
+                if given.get("wakes"):
+                    self._waiting.wake(given["wakes"], given["queue_level"])
             self._context.reply(number, rid, reply)
 
         self._context.batcher.submit(packed, written)

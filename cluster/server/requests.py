@@ -32,6 +32,7 @@ from tenure.cluster.server.handlers import (
     RecordHandler,
     change_group,
 )
+from tenure.cluster.server.index_handler import IndexHandler
 from tenure.cluster.server.validation import fault, is_uint
 from tenure.cluster.server.wait_handler import WaitHandler
 from tenure.cluster.server.watch_handler import WatchHandler
@@ -59,6 +60,7 @@ class RequestHandler(RequestHandlerFields):
     """Handles the frames that the fast path does not.
 
     Attributes:
+        index: serves the ordered index of records.
         revocations: the number of revocations in flight. The server only decodes a batch's events while there are
             revocations or waiters.
     """
@@ -77,7 +79,8 @@ class RequestHandler(RequestHandlerFields):
         self._watches = watches
         self._record_watches = record_watches
         self._backups = backups
-        self._records = RecordHandler(context, record_watches)
+        self.index = IndexHandler(context)
+        self._records = RecordHandler(context, record_watches, self.index.waiting)
         self._candidates = CandidateHandler(context)
         self._ended_clients = EndedClientHandler(context)
         self.revocations = 0
@@ -141,14 +144,16 @@ class RequestHandler(RequestHandlerFields):
             return self._queue_page(client, rid, operation)
         if code == Op.RECORD_GET:
             return self._records.get(client, rid, *arguments)
-        if code == Op.RECORDS:
+        if code == Op.TAKE:
+            return context.read(client, rid, lambda: self.index.take(client, *arguments))
+        if code == Op.RECORDS or code == Op.INDEXED or code == Op.QUEUES:
             return context.read(client, rid, lambda: self._queue_page(client, rid, operation))
         if code == Op.RECORD_WATCH:
             watch_id, prefix, after = arguments
             return self._record_watches.watch(client.number, rid, watch_id, prefix, after, False)
         if code == Op.CANDIDATES:
             return self._candidates.get(client, rid, *arguments)
-        if code == Op.RECORD_PUT or code == Op.RECORD_DELETE:
+        if code == Op.RECORD_PUT or code == Op.RECORD_PUT_INDEXED or code == Op.RECORD_DELETE:
             return self._records.write(client, rid, operation)
         if code == Op.WAIT:
             return self._waits.wait(client, rid, operation)
@@ -278,7 +283,7 @@ class RequestHandler(RequestHandlerFields):
     # Expensive reads, which advance by one step per event loop iteration.
 
     def _queue_page(self, client: ClientConnection, rid: int, operation: list[Any]) -> bytes | None:
-        """Queue a read for a page of leases or records, or for the state of a name with all its holders."""
+        """Queue a read for a page of a listing, or for the state of a name with all its holders."""
         if len(self._pages) >= PAGES_QUEUED_MAX:
             return replies.overloaded("PAGES_QUEUED_MAX")
         self._pages.append((client, rid, operation, self._env.clock() + SORT_WAIT_S))
@@ -310,6 +315,10 @@ class RequestHandler(RequestHandlerFields):
             return self._state(operation[1])
         if operation[0] == Op.RECORDS:
             return self._records.page(client, *operation[1:])
+        if operation[0] == Op.INDEXED:
+            return self.index.page(client, *operation[1:])
+        if operation[0] == Op.QUEUES:
+            return self.index.queues(client, *operation[1:])
         _, prefix, after_name, after_slot, limit = operation
         now_ms = self._context.cluster_clock.stamp()
         after_slot, limit = min(after_slot, MAX_LEADERS_MAX), min(max(limit, 1), LEASES_PAGE_MAX)

@@ -240,6 +240,7 @@ class Server(ServerFields, ServerContext):
         self._level_raiser.stop()
         self.batcher.close(refusal, replies.UNSURE)
         self.requests.revocations = 0
+        self.requests.index.stop_serving()
         self.waits.stop_serving(refusal)
         self.watches.stop_serving(refusal)
         self.record_watches.stop_serving(refusal)

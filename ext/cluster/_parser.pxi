@@ -108,10 +108,7 @@ cdef void init_name_bytes() noexcept:
 init_name_bytes()
 
 
-cdef inline bint is_name(const Text *name) noexcept nogil:
-    """Return whether this is a valid name. The Python code also uses this check, through ``is_valid_name``."""
-    if name.size < 1 or name.size > NAME_MAX_BYTES or name_bytes[name.at[0]] != 3:
-        return False
+cdef inline bint has_only_name_bytes(const Text *name) noexcept nogil:
     cdef const uint8_t *at = name.at
     cdef const uint8_t *end = at + name.size
     cdef uint8_t all = 1
@@ -122,6 +119,16 @@ cdef inline bint is_name(const Text *name) noexcept nogil:
         all &= name_bytes[at[0]]
         at += 1
     return all
+
+
+cdef inline bint is_name(const Text *name) noexcept nogil:
+    """Return whether this is a valid name. The Python code also uses this check, through ``is_valid_name``."""
+    return 1 <= name.size <= NAME_MAX_BYTES and name_bytes[name.at[0]] == 3 and has_only_name_bytes(name)
+
+
+cdef inline bint is_queue(const Text *name) noexcept nogil:
+    """Return whether this is a valid name for a queue or a waiting list."""
+    return 1 <= name.size <= QUEUE_MAX_BYTES and has_only_name_bytes(name)
 
 
 cdef bint are_names(const NameList *names) noexcept nogil:

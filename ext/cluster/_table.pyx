@@ -16,6 +16,7 @@ operation:
     table/replies.pxi     reply encoding              table/queries.pxi     read-only queries
     table/leases.pxi      leases and sessions         table/terms.pxi       parameters shared between leases
     table/records.pxi     records and fenced writes   table/listing.pxi     sorted listings
+    table/queues.pxi      ordered index of records
 
 The invariants that the table maintains are listed in ``docs/architecture.md``.
 """
@@ -41,6 +42,7 @@ include "table/terms.pxi"
 include "table/replies.pxi"
 include "table/leases.pxi"
 include "table/records.pxi"
+include "table/queues.pxi"
 include "table/candidates.pxi"
 include "table/acquire.pxi"
 include "table/operations.pxi"
@@ -54,6 +56,8 @@ include "checksum.pxi"
 
 # For tests only. With a known seed, a client could choose colliding names and slow the table down.
 DEFAULT_SEED = 0x9e3779b97f4a7c15
+
+cdef bytes AFTER_ALL_NAMES = b"\xff"
 
 TABLE_LIMITS = {
     "leases_max": LEASES_MAX,
@@ -234,7 +238,7 @@ cdef class LeaseTable:
 
     @property
     def record_bytes(self):
-        """The total size of the records' keys and values, and of the names of the leases that protect them."""
+        """The total size of the records' keys, values and positions, and of the names of their leases and queues."""
         return self.table.record_bytes
 
     @property
@@ -394,3 +398,34 @@ cdef class LeaseTable:
         """
         cdef Text start = text_of(prefix)
         return record_page(&self.table, &start, text_of(after_key), limit, bytes_max)
+
+    def queued(self, bytes queue not None, tuple start not None, uint64_t due, uint64_t level, Py_ssize_t limit, skip):
+        """Return the first records of a queue, in time logarithmic in its size and linear in the rows and skips.
+
+        Args:
+            start: the time and key from which to search, inclusive.
+            due: the search ends with the first record that is later than this.
+            level: records with a higher level are left out.
+            limit: the maximum number of rows, at least 1.
+            skip: the versions of records to leave out.
+
+        Returns:
+            ``[(time, key, level), …]``, and how many records were left out because of ``skip``.
+        """
+        cdef Text name = text_of(queue)
+        cdef Search search = Search(
+            Point(start[0], text_of(start[1])), Point(due, text_of(AFTER_ALL_NAMES)), level, limit, 0
+        )
+        rows = queued_records(&self.table, &name, &search, skip)
+        return rows, search.skipped
+
+    def queues(self, bytes prefix not None, bytes after not None, Py_ssize_t limit):
+        """Return up to ``limit`` (at least 1) queues whose names start with ``prefix`` and follow ``after``, in order.
+
+        Returns:
+            ``[(name, record count, first time, bytes), …]``. The bytes are the queue's part of ``record_bytes``.
+        """
+        cdef bytes start = max(prefix, after + b"\0")
+        cdef bytes end = prefix + AFTER_ALL_NAMES
+        cdef Search search = Search(Point(0, text_of(start)), Point(0, text_of(end)), 0, limit, 0)
+        return queue_rows(&self.table, &search)

@@ -104,6 +104,14 @@ def is_valid_name(bytes name not None):
     return bool(is_name(&text))
 
 
+def is_valid_queue(bytes name not None):
+    """Return whether the bytes are a valid name for a queue or a waiting list."""
+    cdef Text text
+    text.at = <const uint8_t *>PyBytes_AS_STRING(name)
+    text.size = <uint32_t>min(PyBytes_GET_SIZE(name), QUEUE_MAX_BYTES + 1)
+    return bool(is_queue(&text))
+
+
 cdef int _classify(Cursor *c, Operation *o) noexcept nogil:
     """Parse the operation at the cursor and return its kind. Returns OTHER if the lease table would reject it."""
     if not read_operation(c, o) or c.at != c.end or bad_argument(o):

@@ -81,6 +81,7 @@ def test_replies_have_as_many_fields_as_described() -> None:
         Op.SESSION_OPEN: [1_000, b""],
         Op.RAISE_LEVEL: [1],
         Op.RECORD_PUT: [*write, b"value", b"", 0, None, None],
+        Op.RECORD_PUT_INDEXED: [b"i" * 16, b"key", b"value", b"queue", 1, 0, b"", b"", 0, None, None],
         Op.RECORD_DELETE: [b"d" * 16, b"key", b"", 0, None, None],
         Op.CANDIDATE_ADD: [b"claimed", b"host", 1_000, b""],
         Op.CANDIDATE_REFRESH: [b"claimed", b"host", 1_000],

@@ -62,6 +62,10 @@ REQUESTS: list[list[Any]] = [
     [Op.WATCH, ID, b"", 0, True],
     [Op.EVENTS, b"", 0, True],
     [Op.CANCEL, ID],
+    [Op.RECORD_PUT_INDEXED, OTHER_ID, b"job/run", b"value", b"ready/", 5, 1, b"list", b"", 0, None, None],
+    [Op.TAKE, [[b"list", [[b"ready/", 2]], 1, 1, True], [b"", [[b"ready/", 5]], 1, 1, False]]],
+    [Op.INDEXED, b"", b"", 0, b"", 10],
+    [Op.QUEUES, b"", b""],
 ]
 
 
@@ -94,6 +98,7 @@ def definitions() -> Samples:
         *codes.LimitCode.__members__,
         "SWEEP_MAX_PER_BATCH",
         "RECORD_WRITES_KEPT",
+        "POSITION_BYTES",
         "STAMP_MAX_MS",
         "CLIENT_KEY_BYTES",
     ):

@@ -64,6 +64,7 @@ class Dispatcher(CallLoop, LinkOwner):
     Attributes:
         link: the connection to the Raft leader.
         held: the leases that this client holds. While there are any, the client stays connected to the Raft leader.
+        subscribers: the callbacks that wait for wake-ups, which keep the client connected in the same way.
         newest_number: the highest token or record version that this client has seen.
         on_dial_failed: called after each failed connection attempt.
         pings_when_idle: whether to keep pinging a healthy connection while leases are held but no request is pending.
@@ -87,6 +88,7 @@ class Dispatcher(CallLoop, LinkOwner):
         self._in_flight = 0
         self._pump_scheduled = False
         self.held: Sized = {}
+        self.subscribers: Sized = {}
         self.newest_number = 0
         self.on_dial_failed: Callable[[], object] | None = None
         self.link = LeaderLink(env, connector, hello, self)
@@ -382,7 +384,7 @@ class Dispatcher(CallLoop, LinkOwner):
         self._env.call_soon(self.catch_up)
 
     def needs_link(self) -> bool:
-        return bool(self._live or (self.held and (self.pings_when_idle or not self.link.leading)))
+        return bool(self._live or ((self.held or self.subscribers) and (self.pings_when_idle or not self.link.leading)))
 
     def expects_answer(self) -> bool:
         return self._in_flight > 0

@@ -46,7 +46,7 @@ _PROBE: Final = (int(Op.CANCEL), bytes(16))
 
 class LinkOwner(Protocol):
     def needs_link(self) -> bool:
-        """Return whether a request is pending or a lease is held."""
+        """Return whether a request is pending, a lease is held or a wake-up is expected."""
 
     def expects_answer(self) -> bool:
         """Return whether a request is in flight that should get a prompt reply."""

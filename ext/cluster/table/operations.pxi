@@ -228,7 +228,7 @@ cdef inline void apply_operation(Table *t, const Operation *o) noexcept nogil:
         raise_level(t, o)
     elif operation == RESTORE:
         end_for_restore(t, o)
-    elif operation == RECORD_PUT:
+    elif operation == RECORD_PUT or operation == RECORD_PUT_INDEXED:
         record_put(t, o)
     elif operation == RECORD_DELETE:
         record_delete(t, o)

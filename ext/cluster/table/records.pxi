@@ -1,4 +1,4 @@
-# Records, write deduplication, and the RECORD_PUT and RECORD_DELETE operations. Included by _table.pyx.
+# Records, write deduplication, and the operations that write and delete records. Included by _table.pyx.
 #
 # A write under a lease binds the record to that lease's name, and from then on it can only be written with a live token
 # for that name. Recent write ids are remembered, so that a retried write is not applied twice. ``forgotten`` is the
@@ -26,6 +26,10 @@ cdef struct Record:
     uint64_t version
     uint64_t token  # the token of the writer's lease, or 0
     Content *content
+    # The position. See queues.pxi.
+    Content *queue  # its key is the queue's name, and the queue owns it; NULL if the record has no position
+    uint64_t time
+    uint64_t level
 
 
 cdef struct Write:
@@ -165,16 +169,17 @@ cdef bint remember(Table *t, const uint8_t *id, uint64_t version, uint64_t token
     return True
 
 
-cdef bint add_record(Table *t, const Text *key, Content *content, uint64_t version, uint64_t token) noexcept nogil:
-    """Add a record for a new key whose hash is set, taking ownership of ``content``. Returns False if out of memory."""
+cdef uint32_t add_record(Table *t, const Text *key, Content *content, uint64_t version, uint64_t token) noexcept nogil:
+    """Add a record for a new key whose hash is set, taking ownership of ``content``. Returns 0 if out of memory."""
     cdef uint32_t ref
     cdef Record *record
     if not index_reserve(&t.keys):
-        return False
-    ref = alloc_block(&t.arena, sizeof(Record))
+        return 0
+    ref = alloc_block(&t.arena, sizeof(Node))
     if ref == 0:
-        return False
+        return 0
     record = record_at(&t.arena, ref)
+    record.queue = NULL
     record.version = version
     record.token = token
     record.content = content
@@ -182,17 +187,18 @@ cdef bint add_record(Table *t, const Text *key, Content *content, uint64_t versi
     add_to_listing(t, &t.record_listing, ref)
     t.record_count += 1
     t.record_bytes += content_bytes(content)
-    return True
+    return ref
 
 
 cdef void remove_record(Table *t, Slot *slot) noexcept nogil:
     cdef uint32_t ref = slot.ref
     cdef Content *content = record_at(&t.arena, ref).content
     keep_for_snapshots(t, slot)
+    dequeue(t, ref)
     # Erase the index entry first, so that no lookup can find a record without its content.
     index_erase(&t.keys, slot)
     remove_from_listing(t, &t.record_listing, ref)
-    free_block(&t.arena, ref, sizeof(Record))
+    free_block(&t.arena, ref, sizeof(Node))
     t.record_count -= 1
     t.record_bytes -= content_bytes(content)
     release_content(content)
@@ -268,6 +274,10 @@ cdef int check_record_limits(const Table *t, const Operation *o, const Record *r
     """Return the code of the limit that the write would exceed, or 0."""
     cdef uint64_t size = <uint64_t>o.key.size + o.lease_name.size + o.value.size
     cdef uint64_t freed = content_bytes(record.content) if record != NULL else 0
+    if o.code == RECORD_PUT_INDEXED:
+        size += POSITION_BYTES + (0 if find_queue(t, &o.queue) else o.queue.size)
+    if record != NULL and record.queue != NULL:
+        freed += POSITION_BYTES
     if t.next_token > TOKEN_MAX:
         return LIMIT_TOKEN_MAX
     if record == NULL and t.record_count >= t.limits.records_max:
@@ -284,17 +294,18 @@ cdef inline uint64_t take_version(Table *t, const Operation *o) noexcept nogil:
     return version
 
 
-cdef bint set_record(
+cdef uint32_t set_record(
     Table *t, const Text *key, Slot *slot, Content *content, uint64_t version, uint64_t token
 ) noexcept nogil:
     """Update a record, or create it if ``slot`` is NULL. Takes ownership of ``content``.
 
-    Returns False and changes nothing if out of memory.
+    Returns the record, which has no position. Returns 0 and changes nothing if out of memory.
     """
     cdef Record *record
     if slot == NULL:
         return add_record(t, key, content, version, token)
     keep_for_snapshots(t, slot)
+    dequeue(t, slot.ref)
     record = record_at(&t.arena, slot.ref)
     t.record_bytes += content_bytes(content)
     t.record_bytes -= content_bytes(record.content)
@@ -302,7 +313,7 @@ cdef bint set_record(
     record.content = content
     record.version = version
     record.token = token
-    return True
+    return slot.ref
 
 
 cdef void record_put(Table *t, const Operation *o) noexcept nogil:
@@ -310,6 +321,7 @@ cdef void record_put(Table *t, const Operation *o) noexcept nogil:
     cdef Slot *slot
     cdef Content *content
     cdef uint64_t version
+    cdef uint32_t ref
     cdef int limit
     hash_name(t, &key)
     slot = find_key(t, &key)
@@ -321,9 +333,13 @@ cdef void record_put(Table *t, const Operation *o) noexcept nogil:
         return
     content = new_content(&key, &o.lease_name, &o.value)
     version = take_version(t, o) if content != NULL else 0
-    if version == 0 or not set_record(t, &key, slot, content, version, o.lease_token):
+    ref = set_record(t, &key, slot, content, version, o.lease_token) if version else 0
+    if ref == 0:
         if content != NULL:
             free(content)
+        t.no_memory = True
+        return
+    if o.code == RECORD_PUT_INDEXED and not enqueue(t, ref, &o.queue, o.queue_time, o.queue_level):
         t.no_memory = True
         return
     reply_numbers(t, OK, version, o.lease_token)

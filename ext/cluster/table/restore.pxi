@@ -199,6 +199,19 @@ cdef bint is_valid_write(SnapshotLoader *g, uint64_t version, uint64_t token) no
     return True
 
 
+cdef bint load_position(SnapshotLoader *g, uint32_t record) noexcept nogil:
+    cdef Cursor *c = &g.cursor
+    cdef Text queue
+    cdef uint64_t time
+    cdef uint64_t level
+    if not (read_text(c, &queue) and is_queue(&queue)):
+        return False
+    if not (read_limited(c, &time, NUMBER_MAX) and read_limited(c, &level, NUMBER_MAX)):
+        return False
+    g.no_memory = not enqueue(g.table, record, &queue, time, level)
+    return not g.no_memory
+
+
 cdef bint load_record(SnapshotLoader *g) noexcept nogil:
     cdef Table *t = g.table
     cdef Cursor *c = &g.cursor
@@ -209,7 +222,10 @@ cdef bint load_record(SnapshotLoader *g) noexcept nogil:
     cdef uint64_t version
     cdef uint64_t token
     cdef Content *content
-    if not (read_list(c, &elements) and elements == RECORD_ELEMENTS and read_text(c, &key) and read_text(c, &name)):
+    cdef uint32_t ref
+    if not read_list(c, &elements) or (elements != RECORD_ELEMENTS and elements != INDEXED_RECORD_ELEMENTS):
+        return False
+    if not (read_text(c, &key) and read_text(c, &name)):
         return False
     if not (read_uint(c, &version) and read_uint(c, &token) and read_text(c, &value)):
         return False
@@ -221,12 +237,13 @@ cdef bint load_record(SnapshotLoader *g) noexcept nogil:
     if find_key(t, &key) != NULL:
         return False
     content = new_content(&key, &name, &value)
-    if content == NULL or not add_record(t, &key, content, version, token):
+    ref = add_record(t, &key, content, version, token) if content != NULL else 0
+    if ref == 0:
         if content != NULL:
             free(content)
         g.no_memory = True
         return False
-    return True
+    return elements == RECORD_ELEMENTS or load_position(g, ref)
 
 
 cdef bint load_write(SnapshotLoader *g) noexcept nogil:

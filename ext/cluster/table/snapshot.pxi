@@ -7,7 +7,7 @@
 #      [[acq_id, name, slot, token, granted, deadline, lease_ms, min_ms, max_leaders, session, flags, node_id,
 #        metadata], …] by token,
 #      forgotten,
-#      [[key, name, version, token, value], …] by version,
+#      [[key, name, version, token, value] or [key, name, version, token, value, queue, time, level], …] by version,
 #      [[write_id, version, token], …] by version,
 #      [[name, revision, last_token, open_since or nil,
 #        [[node_id, number, deadline, registered, last_start or nil, last_completion or nil, successes, failures,
@@ -25,11 +25,12 @@ cdef enum:
     SESSION_ELEMENTS = 5
     LEASE_ELEMENTS = 13
     RECORD_ELEMENTS = 5
+    INDEXED_RECORD_ELEMENTS = 8
     WRITE_ELEMENTS = 3
     SNAPSHOT_HEAD_BYTES_MAX = 128
     SESSION_BYTES_MAX = 1 + 4 * 9 + 2  # excluding the owner id
     LEASE_BYTES_MAX = 1 + 18 + 8 * 9 + 1 + 3 * 3  # excluding the name, node id and metadata
-    RECORD_BYTES_MAX = 1 + 2 * (2 + 255) + 2 * 9 + 5 + RECORD_VALUE_MAX_BYTES
+    RECORD_BYTES_MAX = 1 + 2 * (2 + 255) + 2 * 9 + 5 + RECORD_VALUE_MAX_BYTES + 2 + QUEUE_MAX_BYTES + 2 * 9
     WRITE_BYTES_MAX = 1 + 18 + 2 * 9
     ROSTER_ELEMENTS = 5
     CANDIDATE_ELEMENTS = 10
@@ -169,12 +170,25 @@ cdef void write_record(Buffer *b, const Record *record) noexcept nogil:
     cdef Text key = key_of(record.content)
     cdef Text name = bound_name_of(record.content)
     cdef Text value = value_of(record.content)
-    put_list(b, RECORD_ELEMENTS)
+    cdef Text queue
+    put_list(b, RECORD_ELEMENTS if record.queue == NULL else INDEXED_RECORD_ELEMENTS)
     put_text(b, key.at, key.size)
     put_text(b, name.at, name.size)
     put_uint(b, record.version)
     put_uint(b, record.token)
     put_value(b, value.at, value.size)
+    if record.queue != NULL:
+        queue = key_of(record.queue)
+        put_text(b, queue.at, queue.size)
+        put_uint(b, record.time)
+        put_uint(b, record.level)
+
+
+cdef inline void release_collected(Record *record) noexcept nogil:
+    release_content(record.content)
+    record.content = NULL
+    if record.queue != NULL:
+        release_content(record.queue)
 
 
 cdef void write_writes(const Table *t, Buffer *b) noexcept nogil:
@@ -249,7 +263,7 @@ cdef struct SnapshotWriter:
     uint32_t count
     size_t size
     uint64_t keys_reached  # records whose key hash is below this have been collected
-    Record *records  # the collected records; each owns its content until it has been read, and then has NULL
+    Record *records  # the collected records; each owns its content and queue name until its content is NULL
     Numbered *record_order  # positions in ``records``, to be sorted by version
     uint32_t collected
     Buffer record  # the record that is being read
@@ -353,7 +367,7 @@ cdef void drop_snapshot(SnapshotWriter *s) noexcept nogil:
     detach_snapshot(s)
     for i in range(s.collected):
         if s.records[i].content != NULL:
-            release_content(s.records[i].content)
+            release_collected(&s.records[i])
     free(s.written)
     free(s.order)
     free(s.records)
@@ -429,6 +443,8 @@ cdef void collect_record(const Table *t, SnapshotWriter *s, const Slot *slot) no
     if slot.hash < s.keys_reached or record.version >= s.next_token:
         return
     add_atomically(&record.content.owners, 1)
+    if record.queue != NULL:
+        add_atomically(&record.queue.owners, 1)
     s.records[s.collected] = record[0]
     s.record_order[s.collected].number = record.version
     s.record_order[s.collected].ref = s.collected
@@ -537,8 +553,7 @@ cdef void next_record(SnapshotWriter *s, uint32_t i) noexcept nogil:
         prefetch(s.records[s.record_order[i + ROWS_AHEAD // 2].ref].content)
     s.record.size = 0
     write_record(&s.record, record)
-    release_content(record.content)
-    record.content = NULL
+    release_collected(record)
     s.unread, s.unread_size = s.record.data, s.record.size
 
 

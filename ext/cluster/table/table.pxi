@@ -47,7 +47,8 @@ cdef struct Table:
     uint32_t session_count  # live sessions
     uint32_t session_records  # live sessions, plus ended ones that still have leases
     uint32_t record_count
-    uint64_t record_bytes  # total size of the keys, lease names and values
+    uint64_t record_bytes  # total size of the keys, lease names, values, positions and queue names
+    uint32_t queues  # the root of the tree of queues
     uint32_t write_count  # writes in the deduplication history
     uint32_t oldest_write
     uint32_t newest_write
@@ -87,6 +88,7 @@ cdef void init_table(Table *t, uint64_t seed, const Limits *limits) noexcept nog
 
 cdef void drop_table(Table *t) noexcept nogil:
     drop_contents(t)
+    drop_queue_names(t, t.queues)
     drop_listing(&t.listing)
     drop_listing(&t.record_listing)
     drop_index(&t.keys)

@@ -7,7 +7,7 @@ from typing import Any
 
 OK, FENCED, VERSION_DIFFERS = 0, 9, 10
 ACQUIRE, ACQUIRE_ALL, RELEASE, ABANDON, REVOKE = 1, 2, 5, 6, 7
-SESSION_OPEN, PUT, DELETE, ELECT, RESTORE = 12, 14, 15, 19, 31
+SESSION_OPEN, PUT, DELETE, ELECT, PUT_INDEXED, RESTORE = 12, 14, 15, 19, 23, 31
 
 
 @dataclass(frozen=True)
@@ -30,8 +30,8 @@ class Write:
 
 def write_of(operation: list[Any]) -> Write:
     write_id, key, *rest = operation[1:]
-    value = rest.pop(0) if operation[0] == PUT else None
-    return Write(write_id, key, value, *rest)
+    value = rest.pop(0) if operation[0] != DELETE else None
+    return Write(write_id, key, value, *rest[-4:])
 
 
 class RecordChecker:
@@ -61,7 +61,7 @@ class RecordChecker:
         code = operation[0]
         if answer[0] not in (OK, FENCED):
             return
-        if code in (PUT, DELETE):
+        if code in (PUT, PUT_INDEXED, DELETE):
             self._follow_write(write_of(operation), answer)
         elif answer[0] == OK and code in (ACQUIRE, ELECT):
             self._granted(answer[1:], operation[2], operation[1])

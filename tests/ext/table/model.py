@@ -96,7 +96,7 @@ class Model(RecordRules, CandidateRules):
             6: self.abandon, 7: self.revoke,
             9: self.format_level, 10: lambda: [OK], 11: self.init, 12: self.session_open, 13: self.check,
             31: self.end_for_restore,
-            14: self.record_put, 15: self.record_delete,
+            14: self.record_put, 15: self.record_delete, 23: self.record_put_indexed,
             16: self.candidate_register, 17: self.candidate_refresh, 18: self.candidate_unregister, 19: self.elect,
             20: self.candidate_refresh_all, 22: self.candidate_add,
         }  # fmt: skip

@@ -6,6 +6,7 @@ import re
 from typing import Any
 
 from tenure.cluster.protocol import limits
+from tenure.core.index import NUMBER_MAX
 from tenure.core.limits import (
     ACQUIRE_ALL_MAX_NAMES,
     LEASE_MAX_MS,
@@ -17,13 +18,14 @@ from tenure.core.limits import (
 )
 
 NAME = re.compile(rb"[A-Za-z0-9][A-Za-z0-9_\-:./]{0,254}")
+QUEUE = re.compile(rb"[A-Za-z0-9_\-:./]{1,128}")
 
 # The argument types of each operation: u = unsigned integer, b = bytes, l = list of bytes, s = unsigned integer or nil,
 # t = boolean.
 SHAPES = {
     1: "bbuuuubb", 2: "bluuuubb", 3: "bbuu", 4: "u", 5: "bbuu", 6: "bb", 7: "bst", 8: "", 9: "u",
     10: "", 11: "bu", 12: "ub", 13: "bbu", 31: "u",
-    14: "bbbbuss", 15: "bbbuss",
+    14: "bbbbuss", 15: "bbbuss", 23: "bbbbuubbuss",
     16: "bbub", 17: "bbu", 18: "bb", 19: "bbuuuubbuuuub", 20: "lbu", 22: "bbub",
 }  # fmt: skip
 
@@ -83,6 +85,10 @@ def ranges(code: int, arguments: list[Any]) -> list[Any]:
         return 1 <= len(value) <= NODE_ID_MAX_BYTES
 
     claim = [lambda place: place < limits.CANDIDATES_PER_NAME_MAX, lambda claim_ms: claim_ms <= LEASE_MAX_MS]
+    position = [
+        QUEUE.fullmatch, lambda time: time <= NUMBER_MAX, lambda level: level <= NUMBER_MAX,
+        lambda wakes: not wakes or QUEUE.fullmatch(wakes),
+    ]  # fmt: skip
     writer = [no_name_or_name, token_of_the_name, anything, anything]
     terms = [
         lease_ms, lambda value: 1 <= value <= MAX_LEADERS_MAX, lambda value: value <= arguments[2],
@@ -103,6 +109,7 @@ def ranges(code: int, arguments: list[Any]) -> list[Any]:
         13: [acq_id, name, anything],
         31: [lambda value: value <= LEASE_MAX_MS],
         14: [acq_id, name, value, *writer],
+        23: [acq_id, name, value, *position, *writer],
         15: [acq_id, name, *writer],
         16: [name, some_node_id, lease_ms, lambda value: len(value) <= limits.CANDIDATE_INFO_MAX_BYTES],
         22: [name, some_node_id, lease_ms, lambda value: len(value) <= limits.CANDIDATE_INFO_MAX_BYTES],

@@ -18,6 +18,7 @@ class Record:
     version: int
     token: int
     value: bytes
+    position: tuple[Any, ...] = ()  # The queue, time and level.
 
 
 @dataclass(frozen=True)
@@ -54,12 +55,18 @@ class RecordRules(ABC):
     def new_token(self) -> int: ...
 
     def record_put(self, write_id: bytes, key: bytes, value: bytes, *writer: Any) -> list[Any]:
-        by = Writer(write_id, *writer)
-        answer = self.known_or_refused(key, by) or self.record_limit(key, value, by)
+        return self.put(key, value, (), Writer(write_id, *writer))
+
+    def record_put_indexed(self, write_id: bytes, key: bytes, value: bytes, *rest: Any) -> list[Any]:
+        queue, time, level, _, *writer = rest
+        return self.put(key, value, (queue, time, level), Writer(write_id, *writer))
+
+    def put(self, key: bytes, value: bytes, position: tuple[Any, ...], by: Writer) -> list[Any]:
+        answer = self.known_or_refused(key, by) or self.record_limit(key, Record(by.name, 0, 0, value, position))
         if answer:
             return answer
         version = self.next_version(key)
-        self.records[key] = Record(self.binding(key, by), version, by.token, value)
+        self.records[key] = Record(self.binding(key, by), version, by.token, value, position)
         return self.remember(by, version)
 
     def record_delete(self, write_id: bytes, key: bytes, *writer: Any) -> list[Any]:
@@ -92,13 +99,18 @@ class RecordRules(ABC):
             return True
         return bool(by.name) and by.token not in self.live_tokens(by.name)
 
-    def record_limit(self, key: bytes, value: bytes, by: Writer) -> list[Any] | None:
+    def record_limit(self, key: bytes, new: Record) -> list[Any] | None:
         if self.next_token > TOKEN_MAX:
             return [LIMIT, 3]
         if key not in self.records and len(self.records) >= self.records_max:
             return [LIMIT, 5]
-        others = sum(len(k) + len(r.name) + len(r.value) for k, r in self.records.items() if k != key)
-        return [LIMIT, 6] if others + len(key) + len(by.name) + len(value) > self.records_bytes_max else None
+        size = sum(
+            len(k) + len(r.name) + len(r.value) + limits.POSITION_BYTES * bool(r.position)
+            for k, r in {**self.records, key: new}.items()
+        )
+        # The name of the queue that the record leaves still counts.
+        queues = {r.position[0] for r in (*self.records.values(), new) if r.position}
+        return [LIMIT, 6] if size + sum(map(len, queues)) > self.records_bytes_max else None
 
     def next_version(self, key: bytes) -> int:
         return self.new_token()
@@ -117,11 +129,11 @@ class RecordRules(ABC):
         records = sorted(self.records.items(), key=lambda item: item[1].version)
         return [
             self.forgotten,
-            [[key, r.name, r.version, r.token, r.value] for key, r in records],
+            [[key, r.name, r.version, r.token, r.value, *r.position] for key, r in records],
             [list(write) for write in self.writes],
         ]
 
     def restore_records(self, forgotten: int, records: list[Any], writes: list[Any]) -> None:
         self.forgotten = forgotten
-        self.records = {row[0]: Record(*row[1:]) for row in records}
+        self.records = {row[0]: Record(row[1], row[2], row[3], row[4], tuple(row[5:])) for row in records}
         self.writes = [(row[0], row[1], row[2]) for row in writes]

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from tenure.cluster.protocol import limits
+from tenure.core.index import NUMBER_MAX
 from tenure.core.limits import LEASE_MAX_MS
 from tests.ext.table.encoding import batch, decode_all, pack, pack_random_width
 from tests.ext.table.invariants import InvariantChecker
@@ -98,7 +99,7 @@ class BatchGenerator:
             elif asked[0] == 19:
                 self.tokens.append((asked[1], asked[2], answer[1]))
                 self.revisions[asked[2]] = answer[1]
-            elif asked[0] in (14, 15):
+            elif asked[0] in (14, 15, 23):
                 self.versions.append(answer[1])
         del self.tokens[:-12], self.sessions[:-5], self.versions[:-6], self.writes[:-6]
 
@@ -198,8 +199,20 @@ class BatchGenerator:
         write = [14, write_id, key, *value, name, token, expected, None]
         if rng.randrange(4) == 0:
             write = [15, write_id, key, name, token, expected, None]
+        elif rng.randrange(2):
+            write = [23, write_id, key, *value, *self._position(), name, token, expected, None]
         self.writes.append(write)
         return write
+
+    def _position(self) -> list[Any]:
+        """Return a queue, a time, a level and a waiting list. Sometimes one of them is at or beyond its limit."""
+        rng = self.rng
+        position = [rng.choice([b"q", b"q/", b"-q"]), rng.randrange(3), rng.randrange(3), rng.choice([b"", b"list"])]
+        if rng.randrange(10) == 0:
+            position[rng.choice([0, 3])] = rng.choice([b"", b"q q", b"q" * 128, b"q" * 129])
+        elif rng.randrange(10) == 0:
+            position[rng.choice([1, 2])] = NUMBER_MAX + rng.randrange(2)
+        return position
 
     def _number(self) -> int:
         return self.rng.choice([*self.versions, *(token for _, _, token in self.tokens[-2:]), 0, 2**64 - 1])
