@@ -45,7 +45,15 @@ BODIES: list[b.Body] = [
         newest_event=9,
         dropped_event=8,
     ),
-    b.RecordBody(value="dmFsdWU=", version=8, name="billing", token=7, recent={"w1": 8}, keep=True),
+    b.RecordBody(
+        value="dmFsdWU=",
+        version=8,
+        name="billing",
+        token=7,
+        recent={"w1": 8},
+        keep=True,
+        position=b.StoredPosition("q/", 5, 2),
+    ),
     b.RootBody(
         epoch="e1",
         grace=8.0,

@@ -11,6 +11,7 @@ import pytest
 import tenure
 from tenure.stores import FIRST_EPOCH, Seen, lookup
 from tenure.stores.backend import StoreBackend
+from tenure.stores.index import MemoryIndex
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules.requests import Rule
 from tenure.stores.runner import StoreLoop
@@ -44,6 +45,7 @@ def lose_writes(url: str, monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]
         table = MemoryStore(url, lookup.NAMESPACE)._table
         with table.lock:
             table.documents.clear()
+            table.index = MemoryIndex()
             epochs.append(str(len(epochs)))
 
     monkeypatch.setattr(StoreLoop, "listen", lambda _: None)

@@ -47,6 +47,8 @@ CLOSE_JOBS_S: Final = 30.0
 CLOSE_GRACE_S: Final = 1.0
 NO_DRAIN: Final = (float("-inf"), float("-inf"))
 LOSSES_KEPT: Final = 16
+OUTBOX_LIST: Final = "outbox"
+"""The waiting list of the workers that move runs out of the outbox."""
 # ``release`` waits for the backend's confirmation if ``lease.reason`` is one of these, because the lease may still
 # exist there. The empty string means that the lease is still held.
 _RELEASABLE_REASONS: Final = frozenset(("", LossReason.REVOKED, LossReason.CLOSING))
@@ -135,10 +137,11 @@ class Outbox(Protocol):
 
     identity_query: str
 
-    def insertion(self, job: str, values: Sequence[str], message: str) -> tuple[str, ...]:
-        """Return an SQL statement and its ``?`` parameters. It sends ``message`` on commit.
+    def insertion(self, job: str, values: Sequence[str]) -> tuple[str, ...]:
+        """Return an SQL statement and its ``?`` parameters.
 
-        The statement inserts one row for each value, in order. The values must not contain line breaks.
+        The statement inserts one row for each value, in order. The values must not contain line breaks. The commit
+        wakes the client that joined ``OUTBOX_LIST`` last, which stays on the list.
         """
 
     def identity(self, timeout: float) -> str: ...

@@ -4,7 +4,36 @@ To use a store, pass its URL to ``tenure.connect``. To support another database,
 in the entry point group ``tenure.stores``, and test it with ``tenure.testing.StoreContract``.
 """
 
+from tenure.core.index import Position, QueueSize, Want
 from tenure.stores.connections import Connections
-from tenure.stores.store import FIRST_EPOCH, Answer, Document, EpochInfo, Read, Seen, Store, Swap
+from tenure.stores.store import (
+    FIRST_EPOCH,
+    WAITING_LIST,
+    Answer,
+    Document,
+    EpochInfo,
+    Listed,
+    Read,
+    Reserved,
+    Seen,
+    Store,
+    Swap,
+)
 
-__all__ = ["FIRST_EPOCH", "Answer", "Connections", "Document", "EpochInfo", "Read", "Seen", "Store", "Swap"]
+__all__ = [
+    "FIRST_EPOCH",
+    "WAITING_LIST",
+    "Answer",
+    "Connections",
+    "Document",
+    "EpochInfo",
+    "Listed",
+    "Position",
+    "QueueSize",
+    "Read",
+    "Reserved",
+    "Seen",
+    "Store",
+    "Swap",
+    "Want",
+]

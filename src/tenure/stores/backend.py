@@ -6,7 +6,7 @@ Each operation is a generator from the ``rules`` package, and is run by a ``Task
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeVar
 
@@ -15,6 +15,7 @@ from tenure.core.backend import Backend, Election, EventPage, Feed, Grants, Loss
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
 from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
+from tenure.core.index import Indexed, QueueSize, Taken, Want
 from tenure.core.lease_state import LeaseState
 from tenure.core.promises import Promises
 from tenure.core.runtime.call_loop import Call
@@ -38,9 +39,9 @@ from tenure.stores.rules.grace import Grace
 from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.losses import last_loss
 from tenure.stores.rules.records import read_record
-from tenure.stores.rules.requests import OutboxCall, Rule
+from tenure.stores.rules.requests import CountQueues, OutboxCall, Rule
 from tenure.stores.rules.sweep import IDLE_S, Sweep
-from tenure.stores.runner import StoreLoop
+from tenure.stores.runner import StoreLoop, Subscribers
 from tenure.stores.tasks import Task
 from tenure.stores.views import StoreRecordFeed, Views
 from tenure.stores.witness import StoreWitness
@@ -48,6 +49,8 @@ from tenure.stores.witness import StoreWitness
 POLL_INTERVAL_S: Final = 5.0
 WATCH_EVERY_S: Final = 1.0
 FIRST_SWEEP_S: Final = 5.0
+# Leaving the waiting lists is only a courtesy, so it must not hold up closing for long.
+LEAVE_LISTS_S: Final = 1.0
 
 T = TypeVar("T")
 
@@ -103,6 +106,8 @@ class StoreBackend(Backend):
         self._registrations = StoreRegistrations(self._holding)
         self._views = Views(self._rules)
         self._monitor = Monitor(self._holding)
+        # The last request for each waiting list that this client may be on.
+        self._waiting: dict[str, Want] = {}
         loop.listeners = (self.held, self._registrations, *([StoreWitness(self._holding)] if witness else []))
         if not loop.store.reuses_versions:
             loop.post(loop.call_later, FIRST_SWEEP_S, _sweep, self._holding)
@@ -189,6 +194,43 @@ class StoreBackend(Backend):
 
     # Support for jobs.
 
+    def take(self, wants: Sequence[Want], timeout_s: float) -> Call[list[Taken]]:
+        def rule(task: Task[list[Taken]]) -> Rule[list[Taken]]:
+            # A client that cannot be woken must not use up the wake-ups of the others.
+            can_wait = self.loop.listening and bool(self.loop.wake_subscribers)
+            sent = tuple(want if can_wait else want._replace(wait=False) for want in wants)
+            for want in sent:
+                if want.name and want.wait and self.loop.store.keeps_waiting_lists:
+                    self._waiting[want.name] = want
+                else:
+                    self._waiting.pop(want.name, None)
+            return self._views.take(sent)
+
+        return self.task("take", rule, timeout_s)
+
+    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout_s: float) -> Call[list[Indexed]]:
+        return self.task("list", lambda _: self._views.indexed(prefix, after, limit), timeout_s)
+
+    def queue_sizes(self, prefix: str, timeout_s: float) -> Call[dict[str, QueueSize]]:
+        def rule(task: Task[dict[str, QueueSize]]) -> Rule[dict[str, QueueSize]]:
+            sizes: dict[str, QueueSize] = yield CountQueues(prefix)
+            return sizes
+
+        return self.task("count", rule, timeout_s)
+
+    def on_wake(self, woken: Callable[[str], object]) -> Callable[[], object]:
+        unsubscribe = self._subscribe(self.loop.wake_subscribers, woken)
+
+        def leave() -> None:
+            unsubscribe()
+            if self._waiting and not self.loop.wake_subscribers:
+                self.take([want._replace(limit=0) for want in self._waiting.values()], LEAVE_LISTS_S).begin()
+
+        return leave
+
+    def is_woken_remotely(self) -> bool:
+        return self.loop.receives_remote_messages()
+
     def server_wall(self) -> float | None:
         return self.documents.likely_store_time()
 
@@ -202,14 +244,17 @@ class StoreBackend(Backend):
         return self.task("losses", lambda _: self.grace.losses(), timeout_s)
 
     def subscribe(self, on_message: Callable[[str], object]) -> Callable[[], object]:
+        return self._subscribe(self.loop.subscribers, on_message)
+
+    def _subscribe(self, subscribers: Subscribers, callback: Callable[[str], object]) -> Callable[[], object]:
         loop, subscription = self.loop, object()
-        loop.subscribers[subscription] = on_message
+        subscribers[subscription] = callback
         if loop.promises is None:
             # Send a request now, because the notification listener only starts after the store's first response has
             # shown that it supports notifications.
             self._holding.spawn("connect", lambda _: self.documents.read(ROOT)).background = True
         loop.listen()
-        return lambda: loop.subscribers.pop(subscription, None)
+        return lambda: subscribers.pop(subscription, None)
 
     def call_outbox(self, call: Callable[[float], T], timeout_s: float) -> Call[T]:
         def rule(task: Task[T]) -> Rule[T]:

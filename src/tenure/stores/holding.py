@@ -465,19 +465,22 @@ class Holding:
 
     def write(self, write: Write, timeout_s: float) -> Task[Any]:
         hold = None if write.lease is None else hold_of(write.lease, self.held)
+        position = None if write.value is None else write.position
+        waiting_list = position.wakes if position else ""
         record_write = RecordWrite(
             write.key.decode(),
             write.value,
             hold,
             write.expected_version,
-            write.message,
+            self.loop.payload(write.message, waiting_list),
             write.purge,
             self.loop.new_id(),
+            position,
         )
 
         def ended(error: BaseException | None) -> None:
-            if error is None and write.message and not self.loop.receives_remote_messages():
-                self.loop.publish(write.message)
+            if error is None and not self.loop.receives_remote_messages():
+                self.loop.announce(write.message, waiting_list)
             if not record_write.end() and hold is not None and not self.loop.stopped:
                 cleanup = self.spawn(
                     f"settle {record_write.about}", lambda _: record_write.invalidate(self.rules), float("inf")

@@ -28,9 +28,18 @@ from tenure.core.runtime.thread_pool import ThreadPool
 from tenure.core.runtime.threads import DaemonThread
 from tenure.stores.lookup import Target
 from tenure.stores.rules.documents import WAKE_ALL, refused
-from tenure.stores.rules.requests import DescribeEpoch, EndTransactions, OutboxCall, Scan, StoreRequest
+from tenure.stores.rules.requests import (
+    CountQueues,
+    DescribeEpoch,
+    EndTransactions,
+    ListIndex,
+    OutboxCall,
+    Scan,
+    StoreRequest,
+    Take,
+)
 from tenure.stores.sender import PendingRequest, Sender
-from tenure.stores.store import RECORDS, Read, Swap
+from tenure.stores.store import RECORDS, WAITING_LIST, Read, Swap
 
 logger = logs.Logger(__name__)
 
@@ -45,6 +54,10 @@ HUNG_S: Final = 1.0
 # ``max_connections`` is lower than this, waiters poll instead.
 CONNECTIONS_TO_LISTEN: Final = 3
 TIMED_OUT: Final = "timed out waiting for a response"
+# A record's notification is its message, or ``@LIST@MESSAGE`` if it also wakes the clients of a waiting list.
+_LIST_MARK: Final = "@"
+
+Subscribers = dict[object, Callable[[str], object]]
 
 
 class _Rejected(Unavailable):
@@ -73,6 +86,7 @@ class StoreLoop(CallLoop):
         waiting: the callbacks that wake waiters on a notification, by key and waiter id.
         listening: whether this process is currently receiving notifications from the store.
         subscribers: the callbacks registered with ``Backend.subscribe``.
+        wake_subscribers: the callbacks registered with ``Backend.on_wake``.
         changed: a callback that makes the holders of a key check their leases. An empty key means all holders.
         active: a callback that runs after every response from the store.
     """
@@ -87,7 +101,8 @@ class StoreLoop(CallLoop):
         self.wait_queues: dict[str, Any] = {}
         self.waiting: dict[str, dict[str, Callable[[], object]]] = {}
         self.listening = False
-        self.subscribers: dict[object, Callable[[str], object]] = {}
+        self.subscribers: Subscribers = {}
+        self.wake_subscribers: Subscribers = {}
         self.changed: Callable[[str], object] = lambda key: None
         self.active: Callable[[], object] = lambda: None
         self._answered_at = self._failed_at = float("-inf")
@@ -153,14 +168,27 @@ class StoreLoop(CallLoop):
         """See ``Backend.receives_remote_messages``."""
         return self.listening and self.store.delivers_wake
 
-    def publish(self, message: str) -> None:
-        """Pass a message to the subscribers in this process."""
-        for subscription in self.subscribers:
-            self.post(self._deliver, subscription, message)
+    def payload(self, message: str, waiting_list: str) -> str:
+        """Return the ``Document.wake`` of a record write. Without waiting lists in the store, it wakes all clients."""
+        if self.store.keeps_waiting_lists or not self.store.delivers_wake:
+            waiting_list = ""
+        marked = waiting_list or message.startswith(_LIST_MARK)
+        return f"{_LIST_MARK}{waiting_list}{_LIST_MARK}{message}" if marked else message
 
-    def _deliver(self, subscription: object, message: str) -> None:
-        if subscription in self.subscribers and not self.stopped:
-            self.subscribers[subscription](message)
+    def announce(self, message: str, waiting_list: str) -> None:
+        """Tell the subscribers in this process about a write's message and waiting list, unless they are empty."""
+        if message:
+            self._publish(self.subscribers, message)
+        if waiting_list:
+            self._publish(self.wake_subscribers, waiting_list)
+
+    def _publish(self, subscribers: Subscribers, text: str) -> None:
+        for subscription in subscribers:
+            self.post(self._deliver, subscribers, subscription, text)
+
+    def _deliver(self, subscribers: Subscribers, subscription: object, text: str) -> None:
+        if subscription in subscribers and not self.stopped:
+            subscribers[subscription](text)
 
     def dispatch(self, batch: list[PendingRequest]) -> None:
         """Send a batch to the store on a pool thread. The simulation overrides this method."""
@@ -191,7 +219,7 @@ class StoreLoop(CallLoop):
         for key, waiter in wakes:
             self._woken(key, waiter)
         if outage is None:
-            if self.subscribers:
+            if self.subscribers or self.wake_subscribers:
                 self.listen()
             self.active()
 
@@ -224,15 +252,27 @@ class StoreLoop(CallLoop):
 
     def on_notification(self, key: str, waiter: str) -> None:
         self.listening = True
-        if not key or key.startswith(RECORDS):
-            self.publish(waiter)
-        self._woken(key, waiter)
+        if not key:
+            self._notifications_missed()
+        elif key == WAITING_LIST:
+            self.announce("", waiter)
+        elif not key.startswith(RECORDS):
+            self._woken(key, waiter)
+        elif waiter.startswith(_LIST_MARK):
+            waiting_list, _, message = waiter[1:].partition(_LIST_MARK)
+            self.announce(message, waiting_list)
+        else:
+            self._publish(self.subscribers, waiter)
 
     def _on_listener_lost(self) -> None:
         if self.listening:
             self.listening = False
-            self.publish("")
-            self._woken("", "")
+            self._notifications_missed()
+
+    def _notifications_missed(self) -> None:
+        self._publish(self.subscribers, "")
+        self._publish(self.wake_subscribers, "")
+        self._woken("", "")
 
     # The following methods run outside the I/O thread.
 
@@ -268,6 +308,12 @@ class StoreLoop(CallLoop):
             return self.store.swap(*request, timeout_s)
         if isinstance(request, Scan):
             return self.store.scan(*request, timeout_s)
+        if isinstance(request, Take):
+            return self.store.take(*request, timeout_s)
+        if isinstance(request, ListIndex):
+            return self.store.indexed(*request, timeout_s)
+        if isinstance(request, CountQueues):
+            return self.store.queue_sizes(*request, timeout_s)
         if isinstance(request, EndTransactions):
             self.store.end_transactions(*request, timeout_s)
             return None

@@ -6,13 +6,19 @@ has to interpret a document.
 
 from __future__ import annotations
 
+import contextlib
+import math
+import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
 from tenure.core.backend import Outbox
-from tenure.core.errors import UsageError
+from tenure.core.errors import Unavailable, UsageError
+from tenure.core.index import INDEXED_PREFIX, Position, QueueSize, Want
 from tenure.core.promises import Promises
+from tenure.core.runtime.env import boot_clock
+from tenure.stores.index import ScannedIndex
 
 DOCUMENT_MAX_BYTES: Final = 200 * 1024
 KEY_MAX_BYTES: Final = 260
@@ -22,6 +28,8 @@ RECORDS: Final = "r/"
 """Prefix for the keys of records."""
 FIRST_EPOCH: Final = "first:"
 """Prefix for the epoch of a newly created store. Such a store cannot have lost writes, so it needs no grace period."""
+WAITING_LIST: Final = "#waiting"
+"""Takes the place of the key when ``Store.listen`` reports that this client was woken from a waiting list."""
 
 Durability = Literal["none", "flushed", "replicated"]
 """Which failures an acknowledged write is guaranteed to survive: none, a crash, or both a crash and a failover."""
@@ -62,6 +70,8 @@ class Document(NamedTuple):
         durable: False if tenure can tolerate losing this write in a crash, so the store need not wait for the disk.
         fences: the fencing tokens of former holders. While a transaction fenced with one of them is open, reject the
             swap and set ``Seen.blocked``. This is always empty unless the store sets ``fences_transactions``.
+        position: the document's place in the ordered index from now on, or None if it has none. Only a store that
+            overrides ``take`` needs it, and only one that sets ``keeps_waiting_lists`` needs ``position.wakes``.
     """
 
     id: str
@@ -71,6 +81,7 @@ class Document(NamedTuple):
     holder: str = ""
     durable: bool = True
     fences: tuple[int, ...] = ()
+    position: Position | None = None
 
 
 class Read(NamedTuple):
@@ -91,6 +102,29 @@ Answer = Seen | tuple[bool, Seen] | Exception
 """The result of one request in a batch: the value that ``read`` or ``swap`` would return, or the error it
 would raise.
 """
+
+
+class Reserved(NamedTuple):
+    """The answer to one ``Want`` in ``Store.take``.
+
+    Attributes:
+        documents: the reserved documents by key, ordered by time.
+        next_in_s: how long it is until the next unreserved document that the ``Want`` could take is due. This is the
+            document's time minus the latest due time of its queue, divided by a million. It is 0 if one is due already,
+            and infinite if there is none.
+    """
+
+    documents: dict[str, Seen]
+    next_in_s: float = math.inf
+
+
+class Listed(NamedTuple):
+    """A document in the result of ``Store.indexed``."""
+
+    queue: str
+    time: int
+    key: str
+    seen: Seen
 
 
 class EpochInfo(NamedTuple):
@@ -143,6 +177,9 @@ class Store(ABC):
             records, and keeps all other documents.
         scans_in_order: True if ``scan`` returns keys in ascending byte order, both within and across pages.
         delivers_wake: True if ``listen`` delivers ``Document.wake`` unchanged, for every key.
+        keeps_waiting_lists: True if the adapter honors ``Position.wakes``, ``Want.name`` and ``Want.wait``. Each
+            instance is one client. It also needs ``delivers_wake``. Without waiting lists, a new run wakes every
+            process if ``delivers_wake`` is set, and otherwise only the process that wrote it.
         between_processes: False if the documents are visible only within one process.
         batches: True if the adapter implements ``many``.
         fences_transactions: True if the adapter honors ``Document.fences`` and implements ``end_transactions``.
@@ -160,6 +197,7 @@ class Store(ABC):
     reuses_versions: bool = False
     scans_in_order: bool = False
     delivers_wake: bool = False
+    keeps_waiting_lists: bool = False
     between_processes: bool = True
     batches: bool = False
     fences_transactions: bool = False
@@ -169,6 +207,7 @@ class Store(ABC):
 
     def __init__(self, url: str, namespace: str) -> None:
         self.namespace = namespace
+        self.__index, self.__index_lock = ScannedIndex(), threading.Lock()
 
     @abstractmethod
     def open(self, timeout: float) -> Promises:
@@ -214,6 +253,53 @@ class Store(ABC):
         """
         raise UsageError(f"{type(self).__name__} does not support batches", "implement many(), or set batches = False")
 
+    def take(self, wants: Sequence[Want], timeout: float) -> list[Reserved]:
+        """Reserve the first due documents for each ``Want``, and return the answers in the same order.
+
+        A reservation hides a document from ``take`` for a second, or until the document is written. It is only a hint:
+        it changes no version, and it may be lost.
+
+        By default, ``take``, ``indexed`` and ``queue_sizes`` scan all job records on every call, and other processes do
+        not see the reservations. For large volumes, index ``Document.position`` in ``swap`` and override all three.
+        """
+        with self.__scanned(timeout) as found:
+            answers = [self.__index.take(want, boot_clock()) for want in wants]
+        return [Reserved({key: found[key] for key in keys}, next_in_s) for keys, next_in_s in answers]
+
+    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout: float) -> list[Listed]:
+        """List the documents of the queues whose names start with ``prefix``, ordered by queue, time and key.
+
+        Start after the given queue, time and key, whose queue never sorts before ``prefix``. Include reserved
+        documents, and return fewer than ``limit`` only at the end.
+        """
+        with self.__scanned(timeout) as found:
+            entries = self.__index.listed(prefix, after, limit)
+        return [Listed(each.queue, each.time, each.key, found[each.key]) for each in entries]
+
+    def queue_sizes(self, prefix: str, timeout: float) -> dict[str, QueueSize]:
+        """Return the size of each queue that is not empty and whose name starts with ``prefix``."""
+        with self.__scanned(timeout):
+            return self.__index.sizes(prefix)
+
+    @contextlib.contextmanager
+    def __scanned(self, timeout: float) -> Iterator[dict[str, Seen]]:
+        """Scan the documents that can have a position, and keep the index in that state during the block."""
+        deadline, prefix = boot_clock() + timeout, RECORDS + INDEXED_PREFIX
+        found, cursor = self.scan(prefix, None, timeout)
+        while cursor is not None:
+            if (left_s := deadline - boot_clock()) <= 0:
+                raise Unavailable(
+                    f"timed out after scanning {len(found)} job records, because this store has no index",
+                    "keep fewer runs, or use PostgreSQL or Redis",
+                )
+            more, cursor = self.scan(prefix, cursor, left_s)
+            found.update(more)
+        if len({seen.epoch for seen in found.values()}) > 1:
+            raise Unavailable("the store crashed, failed over or was restored during the call")
+        with self.__index_lock:
+            self.__index.update({key: seen.value or b"" for key, seen in found.items()})
+            yield found
+
     def refresh(self, timeout: float) -> Promises | None:
         """Return the store's current guarantees, as ``open`` would, or None if they never change.
 
@@ -248,7 +334,8 @@ class Store(ABC):
 
         Call ``woken("", "")`` once as soon as the subscription is active. After that, call ``woken(key,
         document.wake)`` for every write whose ``wake`` is not empty, or ``woken(key, "")`` if the store cannot deliver
-        the payload. It is safe to lose notifications.
+        the payload. If the store keeps waiting lists, call ``woken(WAITING_LIST, name)`` when this client is woken from
+        the list ``name``. It is safe to lose notifications.
 
         tenure calls this on a dedicated thread, and only if ``open`` returned ``wakes="push"``.
         """

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from tenure.core.arguments import read_metadata
 from tenure.core.errors import ProtocolError
+from tenure.core.index import Indexed, Taken, Want
 from tenure.core.runtime import logs
 from tenure.core.values import (
     LeaderGroupState,
@@ -27,7 +28,7 @@ from tenure.stores.rules.names import NAMES, events
 from tenure.stores.rules.records import record_in
 from tenure.stores.rules.requests import Rule, Sleep
 from tenure.stores.rules.sweep import IDLE_S
-from tenure.stores.store import RECORDS
+from tenure.stores.store import RECORDS, Seen
 from tenure.stores.tasks import Task
 
 logger = logs.Logger(__name__)
@@ -61,23 +62,28 @@ class Views:
         return body
 
     def _page(self, kind: type[B], prefix: str, cursor: object | None) -> Rule[tuple[dict[str, B], object | None]]:
-        """Return one page of documents, keyed by lease name or record key.
-
-        Unreadable documents are logged once and skipped.
-        """
+        """Return one page of documents, keyed by lease name or record key. Unreadable ones are skipped."""
         key_prefix = NAMES if kind is NameBody else RECORDS
         found, cursor = yield from self._documents.scan(key_prefix + prefix, cursor)
-        bodies = {}
-        for key, seen in found.items():
-            try:
-                body = bodies[key.removeprefix(key_prefix)] = decode(kind, key, seen.value)
-                if isinstance(body, RecordBody):
-                    self._documents.records.remember(key, seen, body)
-            except ProtocolError as error:
-                if key not in self._damaged:
-                    self._damaged.add(key)
-                    logger.warning("store.unreadable error=%s", error)
-        return bodies, cursor
+        bodies = {key.removeprefix(key_prefix): self._decoded(kind, key, seen) for key, seen in found.items()}
+        return {key: body for key, body in bodies.items() if body is not None}, cursor
+
+    def _decoded(self, kind: type[B], key: str, seen: Seen) -> B | None:
+        """Decode a document, and cache it if it is a record. An unreadable one is logged once, and gives None."""
+        try:
+            body = decode(kind, key, seen.value)
+        except ProtocolError as error:
+            if key not in self._damaged:
+                self._damaged.add(key)
+                logger.warning("store.unreadable error=%s", error)
+            return None
+        if isinstance(body, RecordBody):
+            self._documents.records.remember(key, seen, body)
+        return body
+
+    def _record(self, key: str, seen: Seen) -> Record | None:
+        body = self._decoded(RecordBody, key, seen)
+        return None if body is None else record_in(body)
 
     def _all(self, task: Task[Any], kind: type[B], prefix: str) -> Rule[dict[str, B]]:
         bodies, cursor = yield from self._page(kind, prefix, None)
@@ -126,6 +132,27 @@ class Views:
         found = [(key, record) for key, body in bodies.items() if key not in listed and (record := record_in(body))]
         listed.update(key for key, _ in found)
         return found, None if after is None else (after, listed)
+
+    def take(self, wants: tuple[Want, ...]) -> Rule[list[Taken]]:
+        answers = []
+        for documents, next_in_s in (yield from self._documents.take(wants)):
+            records = [(key.removeprefix(RECORDS), self._record(key, seen)) for key, seen in documents.items()]
+            answers.append(Taken([(key, record) for key, record in records if record], next_in_s))
+        return answers
+
+    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int) -> Rule[list[Indexed]]:
+        """List the index. If unreadable documents leave the page short, continue after them."""
+        found: list[Indexed] = []
+        after = max((after[0], after[1], RECORDS + after[2]), (prefix, 0, ""))
+        while missing := limit - len(found):
+            page = yield from self._documents.indexed(prefix, after, missing)
+            for queue, time, key, seen in page:
+                after = (queue, time, key)
+                if record := self._record(key, seen):
+                    found.append(Indexed(queue, time, key.removeprefix(RECORDS), record))
+            if len(page) < missing:
+                break
+        return found
 
     def history(self, name: str) -> Rule[list[LeasePeriod]]:
         body = yield from self.body(name)

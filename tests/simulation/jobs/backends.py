@@ -13,13 +13,15 @@ from tenure.cluster.net import memory_pair
 from tenure.cluster.platform.ports import Connection, Hello, Welcome
 from tenure.core.backend import TIMEOUT_S, Backend
 from tenure.core.errors import Indeterminate
+from tenure.core.index import INDEXED_PREFIX, Want
 from tenure.core.promises import Promises
-from tenure.stores import FIRST_EPOCH, Document, Read, Seen, Swap, lookup
+from tenure.stores import FIRST_EPOCH, WAITING_LIST, Document, Listed, Read, Reserved, Seen, Swap, lookup
 from tenure.stores.backend import StoreBackend
-from tenure.stores.rules.requests import DescribeEpoch, Scan
+from tenure.stores.index import MemoryIndex, ScannedIndex, WaitingLists
+from tenure.stores.rules.requests import CountQueues, DescribeEpoch, ListIndex, Scan, Take
 from tenure.stores.runner import StoreLoop
 from tenure.stores.sender import PendingRequest
-from tenure.stores.store import EpochInfo
+from tenure.stores.store import RECORDS, EpochInfo
 from tests.simulation.jobs.processes import Process, Timeline
 
 GRACE_S = 8.0
@@ -61,6 +63,7 @@ class _Change(NamedTuple):
 class _Loop(StoreLoop):
     process: Process
     server: SimulatedStore
+    scanned: ScannedIndex
 
     def dispatch(self, jobs: list[PendingRequest]) -> None:
         def finish(answers: list[Any]) -> None:
@@ -84,6 +87,9 @@ class _Loop(StoreLoop):
 class SimulatedStore:
     """A simulated store similar to PostgreSQL. The seed decides if it has notifications, batching and ordered scans.
 
+    The seed also decides if it has an index with waiting lists. Otherwise each client has its own reservations, as with
+    the defaults of ``Store``, and a write wakes all clients.
+
     Attributes:
         machine: the simulated process that provides the store's clock.
     """
@@ -93,6 +99,8 @@ class SimulatedStore:
         self.machine = Process(network.timeline, "store")
         self.notifies, self._batches, self._in_order = (draw.random() < 0.75 for _ in range(3))
         self._page = draw.choice((4, 500, 500))
+        self._indexes = draw.random() < 0.75
+        self._index, self._waiting = MemoryIndex(), WaitingLists()
         self._rows: dict[str, _Row] = {}
         self._log: list[_Change] = []
         self._info = EpochInfo(FIRST_EPOCH, None, None, "database", "first timeline")
@@ -103,6 +111,7 @@ class SimulatedStore:
         loop = _Loop(process, replace(lookup.find("memory:"), grace_s=GRACE_S))
         loop.process, loop.server, loop.sender._batches = process, self, self._batches
         loop.store.scans_in_order, loop.store.durability = self._in_order, "flushed"
+        loop.store.keeps_waiting_lists, loop.scanned = self._indexes, ScannedIndex()
         loop.update_promises(Promises("simulation", loss="noticed", wakes="push" if self.notifies else "poll"))
         self._loops.append(loop)
         backend = StoreBackend(loop.target, TIMEOUT_S, loop=loop)
@@ -135,6 +144,9 @@ class SimulatedStore:
     def _restart(self, down_s: float, timeline: str) -> None:
         self._down_until = max(self._down_until, self._timeline.now + down_s)
         began = self.machine.wall() + self._down_until - self._timeline.now
+        self._index, self._waiting = MemoryIndex(), WaitingLists()
+        for key, row in self._rows.items():
+            self._index.place(key, row.document.position)
         last_write = max((row.written for row in self._rows.values()), default=None)
         self._info = EpochInfo(f"epoch {self._timeline.now}", began, last_write, "database", timeline)
         for loop in self._loops if self.notifies else ():
@@ -167,7 +179,33 @@ class SimulatedStore:
             return self._swap(process, *request)
         if isinstance(request, Scan):
             return self._scan(request.prefix, request.cursor)
+        if isinstance(request, (Take, ListIndex, CountQueues)):
+            return self._use_index(next(loop for loop in reversed(self._loops) if loop.process is process), request)
         return self._info if isinstance(request, DescribeEpoch) else None
+
+    def _use_index(self, loop: _Loop, request: Take | ListIndex | CountQueues) -> Any:
+        index = self._index if self._indexes else loop.scanned
+        if not self._indexes:
+            prefix = RECORDS + INDEXED_PREFIX
+            loop.scanned.update({key: row.document.value for key, row in self._rows.items() if key.startswith(prefix)})
+        if isinstance(request, Take):
+            return [self._take(loop, index, want) for want in request.wants]
+        if isinstance(request, ListIndex):
+            return [Listed(each.queue, each.time, each.key, self._seen(each.key)) for each in index.listed(*request)]
+        return index.sizes(request.prefix)
+
+    def _take(self, loop: _Loop, index: MemoryIndex, want: Want) -> Reserved:
+        now = self._timeline.now
+        keys, next_in_s = index.take(want, now)
+        if self._indexes:
+            self._notify(self._waiting.after_take(loop, want, len(keys), next_in_s, now), WAITING_LIST, want.name)
+        return Reserved({key: self._seen(key) for key in keys}, next_in_s)
+
+    def _notify(self, loop: object | None, key: str, payload: str) -> None:
+        if isinstance(loop, _Loop) and loop.listening:
+            network, listener = self._network, loop.process
+            if not listener.dead and self._timeline.now >= listener.cut_off_until and not network.loses(listener):
+                listener.call_later(network.delay_s(listener), loop.on_notification, key, payload)
 
     def _seen(self, key: str) -> Seen:
         row, now, epoch = self._rows.get(key), self.machine.wall(), self._info.epoch
@@ -182,23 +220,19 @@ class SimulatedStore:
         return {key: self._seen(key) for key in page}, place(page[-1]) if len(keys) > len(page) else None
 
     def _swap(self, process: Process, key: str, version: object, new: Document | None) -> tuple[bool, Seen]:
-        network, now = self._network, self._timeline.now
+        now = self._timeline.now
         if (before := self._seen(key)).version != version:
             return False, before
         self._log.append(_Change(now, key, self._rows.pop(key, None), new is not None and new.durable))
         if key.startswith("r/"):
             self._timeline.note(f"{process.name} {'writes' if new else 'deletes'} {key[2:]}")
+        self._index.place(key, position := new.position if new else None)
         if new is not None:
             self._rows[key] = _Row(new, self.machine.wall())
             for loop in self._loops if new.wake else ():
-                listener = loop.process
-                if (
-                    loop.listening
-                    and not listener.dead
-                    and now >= listener.cut_off_until
-                    and not network.loses(listener)
-                ):
-                    listener.call_later(network.delay_s(listener), loop.on_notification, key, new.wake)
+                self._notify(loop, key, new.wake)
+            if position is not None and position.wakes:
+                self._notify(self._waiting.pop(position.wakes, position.level, now), WAITING_LIST, position.wakes)
         return True, self._seen(key)
 
 

@@ -15,11 +15,11 @@ from typing import Any
 from unittest import mock
 
 import tenure
-from tenure.core.backend import Backend, OutboxRow
+from tenure.core.backend import OUTBOX_LIST, Backend, OutboxRow
 from tenure.jobs.attempt.handles import AsyncRun
 from tenure.jobs.decorators import AsyncJob
 from tenure.jobs.transactions.databases import Database, Rows
-from tenure.stores import Document
+from tenure.stores import WAITING_LIST, Document
 from tenure.stores.rules.requests import OutboxCall
 from tests.simulation.jobs.backends import Network, SimulatedStore, _Change, _Row
 from tests.simulation.jobs.checks import Observer
@@ -127,20 +127,18 @@ class OutboxStore(SimulatedStore):
         restored = {run for key, run in self._runs.items() if key in self._rows}
         return [self._runs.get(key, key) for key in vanished if key not in restored]
 
-    def commit(self, id: str, job: str, value: str, message: str) -> None:
+    def commit(self, id: str, job: str, value: str) -> None:
         if self._timeline.now < self._down_until:
             raise tenure.Unavailable("the database is down")
         key = f"{OUTBOX}{next(self._ids)}"
         self._runs[key] = f"job/run/{job}/{id}"
         self._log.append(_Change(self._timeline.now, key, None, True))
         self._rows[key] = _Row(Document(key, value.encode(), holder=job), self.machine.wall())
-        for loop in self._loops:
-            if loop.listening and not loop.process.dead and not self._network.loses(loop.process):
-                loop.process.call_later(self._network.delay_s(loop.process), loop.on_notification, "r/", message)
+        self._notify(self._waiting.newest(OUTBOX_LIST, 0, self._timeline.now), WAITING_LIST, OUTBOX_LIST)
 
-    def insertion(self, job: str, values: Sequence[str], message: str) -> tuple[str, ...]:
+    def insertion(self, job: str, values: Sequence[str]) -> tuple[str, ...]:
         (value,) = values
-        return "insert", job, value, message
+        return "insert", job, value
 
     def identity(self, timeout: float) -> str:
         return self.identity_query

@@ -16,7 +16,7 @@ from tenure.core.errors import UsageError
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs.codec import Unreadable, decode, encode
 from tenure.jobs.records import StoredRun
-from tenure.jobs.storage import JobStorage, Message
+from tenure.jobs.storage import JobStorage
 from tenure.jobs.transactions.databases import (
     Database,
     DjangoDatabase,
@@ -90,7 +90,7 @@ async def _insert(storage: JobStorage, runs: Sequence[StoredRun], database: Data
     job = runs[0].job
     for start in range(0, len(runs), ROWS_PER_INSERT):
         values = [_as_text(run) for run in runs[start : start + ROWS_PER_INSERT]]
-        await database.execute(*outbox.insertion(job, values, str(Message("outbox", job))))
+        await database.execute(*outbox.insertion(job, values))
     return True
 
 

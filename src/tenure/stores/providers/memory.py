@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from tenure.core.errors import UsageError
+from tenure.core.index import QueueSize, Want
 from tenure.core.promises import Promises
 from tenure.core.runtime.forks import this_process
-from tenure.stores.store import Document, Seen, Store
+from tenure.stores.index import MemoryIndex, WaitingLists
+from tenure.stores.store import WAITING_LIST, Document, Listed, Reserved, Seen, Store
 
 
 class _Table:
@@ -21,7 +23,13 @@ class _Table:
         self.process = this_process()
         self.lock = threading.RLock()
         self.documents: dict[str, Document] = {}
-        self.listeners: list[Callable[[str, str], None]] = []
+        self.index = MemoryIndex()
+        self.waiting = WaitingLists()
+        self.listeners: dict[object, Callable[[str, str], None]] = {}
+
+    def wake(self, client: object | None, name: str) -> None:
+        if client in self.listeners:
+            self.listeners[client](WAITING_LIST, name)
 
 
 _tables: Final[dict[tuple[str, str], _Table]] = {}
@@ -33,6 +41,7 @@ class MemoryStore(Store):
     between_processes = False
     scans_in_order = True
     delivers_wake = True
+    keeps_waiting_lists = True
 
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
@@ -56,12 +65,15 @@ class MemoryStore(Store):
         with table.lock:
             if (seen := self.read(key, timeout)).version != version:
                 return False, seen
+            table.index.place(key, position := new.position if new else None)
             if new is None:
                 del table.documents[key]
             else:
                 table.documents[key] = new
-                for woken in table.listeners if new.wake else ():
+                for woken in table.listeners.values() if new.wake else ():
                     woken(key, new.wake)
+                if position is not None and position.wakes:
+                    table.wake(table.waiting.pop(position.wakes, position.level, time.monotonic()), position.wakes)
             return True, self.read(key, timeout)
 
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
@@ -69,13 +81,32 @@ class MemoryStore(Store):
             keys = sorted(key for key in self._table.documents if key.startswith(prefix))
             return {key: self.read(key, timeout) for key in keys}, None
 
+    def take(self, wants: Sequence[Want], timeout: float) -> list[Reserved]:
+        table, answers = self._table, []
+        with table.lock:
+            now = time.monotonic()
+            for want in wants:
+                keys, next_in_s = table.index.take(want, now)
+                table.wake(table.waiting.after_take(self, want, len(keys), next_in_s, now), want.name)
+                answers.append(Reserved({key: self.read(key, timeout) for key in keys}, next_in_s))
+        return answers
+
+    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout: float) -> list[Listed]:
+        with self._table.lock:
+            entries = self._table.index.listed(prefix, after, limit)
+            return [Listed(each.queue, each.time, each.key, self.read(each.key, timeout)) for each in entries]
+
+    def queue_sizes(self, prefix: str, timeout: float) -> dict[str, QueueSize]:
+        with self._table.lock:
+            return self._table.index.sizes(prefix)
+
     def listen(self, woken: Callable[[str, str], None]) -> None:
         with self._table.lock:
-            self._table.listeners.append(woken)
+            self._table.listeners[self] = woken
         woken("", "")
         self._closed.wait()
         with self._table.lock:
-            self._table.listeners.remove(woken)
+            del self._table.listeners[self]
 
     def close(self) -> None:
         self._closed.set()

@@ -149,6 +149,14 @@ class StoredEvent(NamedTuple):
         return cls(int(number), cast(EventKind, kind), float(at), int(slot), int(token), reason, worker_version, node)
 
 
+class StoredPosition(NamedTuple):
+    """The stored fields of a ``Position``. ``ScannedIndex`` also reads them."""
+
+    queue: str
+    time: int
+    level: int = 0
+
+
 class Incident(NamedTuple):
     """A crash, failover or restore that has not yet been classified as harmless or as a loss. See ``losses.py``.
 
@@ -230,6 +238,7 @@ class RecordBody(Body):
             out whether its write was applied.
         keep: True if the document must never be deleted, because a delayed write that expects the key to be absent
             could then succeed.
+        position: the record's place in the index.
     """
 
     value: str | None = None
@@ -238,6 +247,7 @@ class RecordBody(Body):
     token: int | None = None
     recent: Mapping[str, int] = field(default_factory=dict)
     keep: bool = False
+    position: StoredPosition | None = None
 
 
 @dataclass(slots=True)

@@ -5,18 +5,19 @@ from __future__ import annotations
 import itertools
 import math
 from collections import OrderedDict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar
 
 from tenure.core.errors import Unavailable
+from tenure.core.index import Position, Want
 from tenure.core.limits import CLOCK_DRIFT
-from tenure.stores.rules.bodies import B, Body, NameBody, PriorityBody, Stamp, copy, decode, encode
+from tenure.stores.rules.bodies import B, Body, NameBody, PriorityBody, RecordBody, Stamp, copy, decode, encode
 from tenure.stores.rules.contention import BUSY_STREAK, GAP_S, PAUSE_MAX_S, PRIORITY, TICK_S, Race
 from tenure.stores.rules.evidence import WriteLog
 from tenure.stores.rules.record_cache import RecordCache
-from tenure.stores.rules.requests import QueuedEdit, Rule, Scan, Sleep, Together, Turn
-from tenure.stores.store import DOCUMENT_MAX_BYTES, Document, Read, Seen, Swap
+from tenure.stores.rules.requests import ListIndex, QueuedEdit, Rule, Scan, Sleep, Take, Together, Turn
+from tenure.stores.store import DOCUMENT_MAX_BYTES, Document, Listed, Read, Reserved, Seen, Swap
 
 ROOT: Final = "root"
 # The notification payload that wakes all waiters and holders of a name.
@@ -71,7 +72,7 @@ def _remember(cache: OrderedDict[str, T], key: str, value: T) -> None:
 class Draft(Generic[B]):
     """A document that is being edited. It is written back only if ``body`` has changed or ``force`` is set.
 
-    See ``Document`` for the meaning of ``wake``, ``durable`` and ``fences``.
+    See ``Document`` for the meaning of ``wake``, ``durable`` and ``fences``, and ``Position`` for ``wakes``.
     """
 
     body: B
@@ -80,6 +81,7 @@ class Draft(Generic[B]):
     force: bool = False
     durable: bool = True
     fences: tuple[int, ...] = ()
+    wakes: str = ""
 
 
 @dataclass(slots=True)
@@ -319,21 +321,34 @@ class Documents:
                 f"the document {key!r} would exceed the limit of {DOCUMENT_MAX_BYTES} bytes",
                 "use less metadata, or split the group over several names",
             )
-        token, holder = 0, ""
+        token, holder, position = 0, "", None
         if isinstance(body, NameBody):
             token, holder = body.token, next((each.node for each in body.holders if not each.ended), "")
-        return Swap(
-            key, draft.seen.version, Document(write_id, value, token, draft.wake, holder, draft.durable, draft.fences)
-        )
+        elif isinstance(body, RecordBody) and body.position is not None:
+            position = Position(*body.position, draft.wakes)
+        new = Document(write_id, value, token, draft.wake, holder, draft.durable, draft.fences, position)
+        return Swap(key, draft.seen.version, new)
 
     def scan(self, prefix: str, cursor: object | None) -> Rule[tuple[dict[str, Seen], object | None]]:
+        return self._listing(Scan(prefix, cursor), lambda page: page[0].values())
+
+    def take(self, wants: tuple[Want, ...]) -> Rule[list[Reserved]]:
+        return self._listing(
+            Take(wants), lambda answers: (seen for each in answers for seen in each.documents.values())
+        )
+
+    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int) -> Rule[list[Listed]]:
+        return self._listing(ListIndex(prefix, after, limit), lambda page: (each.seen for each in page))
+
+    def _listing(self, request: Scan | Take | ListIndex, documents_in: Callable[[T], Iterable[Seen]]) -> Rule[T]:
+        """Send a request that returns several documents, which all belong to the same epoch."""
         if self.reading_age() > CLOCK_READING_MAX_AGE_S:
             yield from self.read(ROOT)
         sent = self.clock()
-        page: tuple[dict[str, Seen], object | None] = yield Scan(prefix, cursor)
-        if (first := next(iter(page[0].values()), None)) is not None and first.epoch:
+        answer: T = yield request
+        if (first := next(iter(documents_in(answer)), None)) is not None and first.epoch:
             self._observe(first, sent)
-        return page
+        return answer
 
     def change(
         self, kind: type[B], key: str, edit: Callable[[Draft[B]], T], pause_max_s: float = PAUSE_MAX_S

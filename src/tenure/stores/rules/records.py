@@ -19,8 +19,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from tenure.core.errors import Indeterminate, fenced_error, version_error
+from tenure.core.index import Position
 from tenure.core.values import Record
-from tenure.stores.rules.bodies import RecordBody, Unsettled, copy, decode
+from tenure.stores.rules.bodies import RecordBody, StoredPosition, Unsettled, copy, decode
 from tenure.stores.rules.contention import Race
 from tenure.stores.rules.documents import CLOCK_READING_MAX_AGE_S, Documents, Draft
 from tenure.stores.rules.leases import Hold, LastWrite, LeaseRules
@@ -71,6 +72,7 @@ class RecordWrite:
     message: str
     purge: bool
     id: str
+    position: Position | None = None
     sent_on: tuple[Seen, int] | None = None
     noted: bool = False
 
@@ -114,7 +116,8 @@ class RecordWrite:
                 return False
             self.sent_on, repeated = (seen, body.version), self.sent_on is not None
             new = self._new_body(body, documents.number_after(max(body.version, hold.entry.token if hold else 0)))
-            swapped, seen = yield from self._swap(documents, Draft(new, seen, self.message), race)
+            draft = Draft(new, seen, self.message, wakes=self.position.wakes if self.position else "")
+            swapped, seen = yield from self._swap(documents, draft, race)
             if swapped or not repeated:
                 self.sent_on = None
             if swapped:
@@ -209,6 +212,7 @@ class RecordWrite:
         body.version = version
         body.recent = dict([*before.recent.items(), (self.id, version)][-RECENT_KEPT:])
         body.value = None if self.value is None else base64.b64encode(self.value).decode()
+        body.position = StoredPosition(*self.position[:3]) if self.position else None
         bound = self.hold if self.value is not None else None
         body.name, body.token = (bound.name, bound.entry.token) if bound else ("", None)
         return body

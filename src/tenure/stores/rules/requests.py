@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Any, NamedTuple, TypeVar
 
+from tenure.core.index import Want
 from tenure.stores.store import Read, Swap
 
 T = TypeVar("T")
@@ -13,6 +14,20 @@ T = TypeVar("T")
 class Scan(NamedTuple):
     prefix: str
     cursor: object | None
+
+
+class Take(NamedTuple):
+    wants: tuple[Want, ...]
+
+
+class ListIndex(NamedTuple):
+    prefix: str
+    after: tuple[str, int, str]
+    limit: int
+
+
+class CountQueues(NamedTuple):
+    prefix: str
 
 
 class EndTransactions(NamedTuple):
@@ -81,6 +96,8 @@ class Sleep(NamedTuple):
     keeps_turn: bool = False
 
 
-StoreRequest = Read | Swap | Scan | EndTransactions | DescribeEpoch | Refresh | OutboxCall
+StoreRequest = (
+    Read | Swap | Scan | Take | ListIndex | CountQueues | EndTransactions | DescribeEpoch | Refresh | OutboxCall
+)
 Request = StoreRequest | Together | Turn | Admit | Sleep
 Rule = Generator[Request, Any, T]

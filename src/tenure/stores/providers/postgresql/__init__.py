@@ -8,23 +8,25 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from tenure.core.errors import AuthenticationError, Unavailable, UsageError
+from tenure.core.index import WAITING_S, QueueSize, Want
 from tenure.core.limits import FIRST_PAGE
 from tenure.core.promises import Promises
 from tenure.core.runtime import logs
 from tenure.stores.connections import Connections, timeout_per_host
-from tenure.stores.providers.postgresql import epoch, schema, settings
+from tenure.stores.providers.postgresql import epoch, schema, settings, take
 from tenure.stores.providers.postgresql.batch import RequestBatch
 from tenure.stores.providers.postgresql.connection import Cancelled, PostgresConnection, RolledBack, Rows, parse_url
 from tenure.stores.providers.postgresql.outbox import PostgresOutbox
 from tenure.stores.providers.postgresql.unconfirmed import Unconfirmed
-from tenure.stores.store import Answer, Document, EpochInfo, Read, Seen, Store, Swap
+from tenure.stores.store import Answer, Document, EpochInfo, Listed, Read, Reserved, Seen, Store, Swap
 
 logger = logs.Logger(__name__)
 
@@ -41,6 +43,12 @@ _ROW_WAIT_ALONE: Final = "1s"
 _BATCH: Final = f"CALL {schema.BATCH_PROCEDURE}($1, $2, $3, $4, NULL)"
 _SCAN: Final = f"""SELECT key, value, version, ({schema.CURRENT_EPOCH}) FROM tenure_documents
     WHERE namespace = $1 AND key >= $2 AND key < $2 || '~' AND key > $3 ORDER BY key LIMIT $4"""
+_TAKE: Final = f"CALL {schema.TAKE_PROCEDURE}($1, $2, $3, $4, NULL)"
+_INDEXED: Final = f"""SELECT key, value, version, ({schema.CURRENT_EPOCH}), queue, queue_time FROM tenure_documents
+    WHERE namespace = $1 AND queue < $2 || '~' AND (queue, queue_time, key) > ($3, $4, $5)
+    ORDER BY queue, queue_time, key LIMIT $6"""
+_QUEUE_SIZES: Final = """SELECT queue, count(*), min(queue_time) FROM tenure_documents
+    WHERE namespace = $1 AND queue >= $2 AND queue < $2 || '~' GROUP BY queue"""
 # A commit waits for the standby only if the transaction wrote to a logged table, so this writes a dummy row.
 _REPLICATE: Final = """SET LOCAL client_min_messages = warning;
     INSERT INTO tenure_documents (namespace, key, version, token, value) VALUES ('', pg_backend_pid(), '', 0, '');
@@ -52,8 +60,9 @@ _TERMINATE: Final = f"""SELECT pg_terminate_backend(pid) FROM pg_locks
 # Lists the schemas that contain tenure's tables, starting with the one that this session would use.
 _INSTALLATIONS: Final = f"""SELECT nspname, nspname = ANY (current_schemas(true)),
         EXISTS (SELECT FROM pg_proc WHERE pronamespace = n.oid AND proname = '{schema.BATCH_PROCEDURE}')
-        AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'written'),
-        EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid AND relname = 'tenure_outbox')
+        AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = c.oid AND attname = 'reserved'),
+        (SELECT count(*) = 2 FROM pg_class WHERE relnamespace = n.oid
+            AND relname IN ('tenure_outbox', 'tenure_waiting'))
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
     WHERE relname = 'tenure_documents'
         AND (nspname = ANY (current_schemas(true)) OR has_table_privilege(c.oid, 'UPDATE'))
@@ -75,6 +84,7 @@ class PostgresStore(Store):
     batches = True
     scans_in_order = True
     delivers_wake = True
+    keeps_waiting_lists = True
     fences_transactions = True
 
     def __init__(self, url: str, namespace: str) -> None:
@@ -93,6 +103,9 @@ class PostgresStore(Store):
         self._unconfirmed = Unconfirmed()
         self._commit_levels: set[str] = set()
         self._pooled = False
+        # This client's name on the waiting lists, which is also the channel on which it is woken.
+        self._client = f"tenure.{os.urandom(8).hex()}"
+        self._expire_waiters_at = 0.0
 
     def open(self, timeout: float) -> Promises:
         deadline = time.monotonic() + timeout
@@ -157,17 +170,49 @@ class PostgresStore(Store):
         return answer
 
     def scan(self, prefix: str, cursor: object | None, timeout: float) -> tuple[dict[str, Seen], object | None]:
+        limit = PAGE if cursor else FIRST_PAGE
+        found, rows = self._list(_SCAN, timeout, prefix, str(cursor or ""), str(limit))
+        return found, rows[-1][0].decode() if len(rows) == limit else None
+
+    def take(self, wants: Sequence[Want], timeout: float) -> list[Reserved]:
         read_at = time.monotonic()
         deadline = read_at + timeout
-        limit = PAGE if cursor else FIRST_PAGE
-        args = (self.namespace, prefix, str(cursor or ""), str(limit))
-        while (rows := self._run(_SCAN, deadline, *args)) and not rows[0][3]:
+        if expire := read_at >= self._expire_waiters_at:
+            self._expire_waiters_at = read_at + WAITING_S
+        args = (self.namespace, take.encode(wants), self._client, str(expire))
+        while (reply := self._run(_TAKE, deadline, *args)[0][0]) is None:
             self._run(epoch.ESTABLISH, deadline)
-        found = {key.decode(): Seen(value, version.decode(), None, at.decode()) for key, value, version, at in rows}
-        if unconfirmed := self._unconfirmed.possibly_visible((key, seen.version) for key, seen in found.items()):
+        answers = take.decode(wants, reply)
+        self._confirm((item for each in answers for item in each.documents.items()), read_at, deadline)
+        return answers
+
+    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout: float) -> list[Listed]:
+        found, rows = self._list(_INDEXED, timeout, prefix, *map(str, after), str(limit))
+        return [Listed(queue.decode(), int(at), key.decode(), found[key.decode()]) for key, *_, queue, at in rows]
+
+    def queue_sizes(self, prefix: str, timeout: float) -> dict[str, QueueSize]:
+        rows = self._run(_QUEUE_SIZES, time.monotonic() + timeout, self.namespace, prefix)
+        return {queue.decode(): QueueSize(int(count), int(first)) for queue, count, first in rows}
+
+    def clear(self, timeout: float) -> None:
+        super().clear(timeout)
+        self._run("DELETE FROM tenure_waiting WHERE namespace = $1", time.monotonic() + timeout, self.namespace)
+
+    def _list(self, sql: str, timeout: float, *values: str) -> tuple[dict[str, Seen], Rows]:
+        """Run a query whose rows start with a key, a value, a version and the epoch. Return the documents and rows."""
+        read_at = time.monotonic()
+        deadline = read_at + timeout
+        while (rows := self._run(sql, deadline, self.namespace, *values)) and not rows[0][3]:
+            self._run(epoch.ESTABLISH, deadline)
+        found = {key.decode(): Seen(value, version.decode(), None, at.decode()) for key, value, version, at, *_ in rows}
+        self._confirm(found.items(), read_at, deadline)
+        return found, rows
+
+    def _confirm(self, found: Iterable[tuple[str, Seen]], read_at: float, deadline: float) -> None:
+        """Make sure that this process's own writes among the documents have reached the synchronous standby."""
+        if unconfirmed := self._unconfirmed.possibly_visible((key, seen.version) for key, seen in found):
             self._replicate(deadline)
             self._unconfirmed.replicated(unconfirmed, read_at)
-        return found, rows[-1][0].decode() if len(rows) == limit else None
 
     def describe_epoch(self, timeout: float) -> EpochInfo | None:
         deadline = time.monotonic() + timeout
@@ -201,7 +246,7 @@ class PostgresStore(Store):
             raise refused from None
 
     def listen(self, woken: Callable[[str, str], None]) -> None:
-        subscribe = f'LISTEN "tenure_{self.namespace}"'
+        subscribe = schema.listen(self.namespace, self._client)
         # Leave the pooled connections for renewals, because a full server would refuse to replace them.
         with contextlib.closing(self._connect(HEARTBEAT_S)) as connection:
             connection.execute(subscribe, (), time.monotonic() + HEARTBEAT_S)

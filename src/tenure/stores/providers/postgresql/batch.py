@@ -4,6 +4,7 @@ Records are separated by the ASCII character RS and their fields by US, neither 
 
 - A read is ``key``, and a deletion is ``key, version``.
 - A write is ``key, version, new version, token, fences, wake, value``. Its version is empty if the key must not exist.
+  If the document has a position, ``queue, time, level, wakes`` follow.
 - The reply starts with ``epoch, time, synchronous_commit``, followed by ``swapped``, ``locked``, ``found`` or
   ``blocked`` for each request. The last two are followed by ``version, value`` if the key exists.
 """
@@ -16,8 +17,8 @@ from typing import Final
 from tenure.core.errors import Unavailable
 from tenure.stores.store import Answer, Read, Seen, Swap
 
-_RECORD: Final = b"\x1e"
-_FIELD: Final = b"\x1f"
+RECORD: Final = b"\x1e"
+FIELD: Final = b"\x1f"
 
 
 class RequestBatch:
@@ -31,13 +32,13 @@ class RequestBatch:
     def __init__(self, requests: Sequence[Read | Swap]) -> None:
         self._requests = requests
         self._order = sorted(range(len(requests)), key=lambda index: requests[index].key)
-        self.encoded = _RECORD.join([_encode(requests[index]) for index in self._order])
+        self.encoded = RECORD.join([_encode(requests[index]) for index in self._order])
         self.durable = [each for each in requests if isinstance(each, Swap) and each.new and each.new.durable]
 
     def decode(self, reply: bytes) -> tuple[list[Answer], str]:
         """Return the results in request order, and the session's ``synchronous_commit`` setting."""
-        header, *records = reply.split(_RECORD)
-        epoch, now, synchronous_commit = header.decode().split(_FIELD.decode())
+        header, *records = reply.split(RECORD)
+        epoch, now, synchronous_commit = header.decode().split(FIELD.decode())
         by_index = dict(zip(self._order, records, strict=True))
         answers = [_decode(each, by_index[index], float(now), epoch) for index, each in enumerate(self._requests)]
         return answers, synchronous_commit
@@ -50,11 +51,12 @@ def _encode(request: Read | Swap) -> bytes:
     if new is None:
         return f"{key}\x1f{version}".encode()
     fences = ",".join(map(str, new.fences))
-    return f"{key}\x1f{version or ''}\x1f{new.id}\x1f{new.token}\x1f{fences}\x1f{new.wake}\x1f".encode() + new.value
+    head = f"{key}\x1f{version or ''}\x1f{new.id}\x1f{new.token}\x1f{fences}\x1f{new.wake}"
+    return FIELD.join([head.encode(), new.value, *(str(each).encode() for each in new.position or ())])
 
 
 def _decode(request: Read | Swap, record: bytes, now: float, epoch: str) -> Answer:
-    outcome, *document = record.split(_FIELD)
+    outcome, *document = record.split(FIELD)
     if outcome == b"locked":
         error = Unavailable(f"another transaction has locked the row of {request.key} in tenure_documents")
         error.answered = True

@@ -6,18 +6,22 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from tenure.core.backend import OutboxRow
+from tenure.core.backend import OUTBOX_LIST, OutboxRow
 from tenure.stores.providers.postgresql.connection import Rows
 from tenure.stores.providers.postgresql.epoch import ESTABLISH
-from tenure.stores.providers.postgresql.schema import CURRENT_EPOCH, DATABASE_OID
-from tenure.stores.store import RECORDS
+from tenure.stores.providers.postgresql.schema import CURRENT_EPOCH, DATABASE_OID, IS_WAITING
+from tenure.stores.store import WAITING_LIST
 
 # The server's start time is included because a physical copy has the same object ids as the original database.
 _IDENTITY: Final = f"""SELECT concat_ws(' ', (extract(epoch FROM pg_postmaster_start_time()) * 1000)::bigint,
     {DATABASE_OID}, to_regclass('tenure_outbox')::oid)"""
-_INSERT: Final = """WITH added AS (INSERT INTO tenure_outbox (namespace, job, value)
+# The application's transaction only reads the waiting list, so it locks no row there. It cannot get a serialization
+# failure from it either, because tenure writes the list at the isolation level "read committed".
+_INSERT: Final = f"""WITH added AS (INSERT INTO tenure_outbox (namespace, job, value)
         SELECT ?, ?, unnest(string_to_array(?, chr(10))))
-    SELECT pg_notify(?, ?)"""
+    SELECT pg_notify(client, '{WAITING_LIST} {OUTBOX_LIST}') FROM (
+        SELECT client FROM tenure_waiting WHERE namespace = ? AND list = '{OUTBOX_LIST}' AND {IS_WAITING}
+        ORDER BY joined DESC LIMIT 1) newest"""
 _ROWS: Final = f"""SELECT id, job, extract(epoch FROM written), value, ({CURRENT_EPOCH}) FROM tenure_outbox
     WHERE namespace = $1 AND id > $2 ORDER BY id LIMIT $3"""
 _DELETE: Final = f"""DELETE FROM tenure_outbox
@@ -38,10 +42,8 @@ class PostgresOutbox:
     def __init__(self, namespace: str, run: Callable[..., Rows]) -> None:
         self._namespace, self._run = namespace, run
 
-    def insertion(self, job: str, values: Sequence[str], message: str) -> tuple[str, ...]:
-        # The notification payload starts with the key prefix for records, because the listener forwards only
-        # notifications about records to job workers.
-        return _INSERT, self._namespace, job, "\n".join(values), f"tenure_{self._namespace}", f"{RECORDS} {message}"
+    def insertion(self, job: str, values: Sequence[str]) -> tuple[str, ...]:
+        return _INSERT, self._namespace, job, "\n".join(values), self._namespace
 
     def identity(self, timeout: float) -> str:
         return str(self._run(_IDENTITY, time.monotonic() + timeout)[0][0].decode())

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-BATCH_PROCEDURE: Final = "tenure_batch_v1"
-"""The name includes the schema version. Change it whenever the tables or routines change incompatibly."""
+from tenure.core.index import RESERVATION_S, WAITING_S, WAKE_AHEAD_S
+from tenure.stores.index import TICKS_PER_S
+from tenure.stores.store import WAITING_LIST
+
+BATCH_PROCEDURE: Final = "tenure_batch_v2"
+TAKE_PROCEDURE: Final = "tenure_take_v2"
+"""The names include the schema version. Change it whenever the tables or routines change incompatibly."""
 
 _TABLES: Final = """\
 CREATE TABLE tenure_documents (
@@ -16,10 +21,17 @@ CREATE TABLE tenure_documents (
     takeovers bigint NOT NULL DEFAULT 0,
     written timestamptz NOT NULL DEFAULT clock_timestamp(),
     value text NOT NULL,
+    -- The position of a job record in the ordered index, and when a worker last reserved it.
+    queue text COLLATE "C",
+    queue_time bigint,
+    level bigint,
+    reserved timestamptz,
     PRIMARY KEY (namespace, key),
     -- This makes a grant or a takeover a key update, which tenure_fence can detect from an old snapshot. A renewal is not one.
     UNIQUE (namespace, key, token, takeovers)
-) WITH (fillfactor = 50, toast_tuple_target = 8160);
+-- Workers step over the index entries of the runs that have left a queue until a vacuum removes them.
+) WITH (fillfactor = 50, toast_tuple_target = 8160, autovacuum_vacuum_scale_factor = 0.02, vacuum_index_cleanup = on);
+CREATE INDEX tenure_documents_queues ON tenure_documents (namespace, queue, queue_time, key, level) WHERE queue IS NOT NULL;
 ALTER TABLE tenure_documents ALTER value SET STORAGE EXTERNAL;
 
 -- The next two tables have one row each. A row that was restored from a dump has another xmin than written_by.
@@ -96,6 +108,38 @@ CURRENT_EPOCH: Final = f"""SELECT min(id) FROM tenure_epoch
         AND server_started = pg_postmaster_start_time()) IS TRUE)"""
 """A query for the current epoch. It returns no rows if a new epoch has to be established first."""
 
+# Starts the next transaction of a procedure. It holds only hints, so its commit does not wait for the disk.
+_BEGIN_HINTS: Final = """COMMIT;
+    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+    ignored := set_config('enable_seqscan', 'off', true) || set_config('enable_bitmapscan', 'off', true)
+        || set_config('enable_sort', 'off', true) || set_config('jit', 'off', true)
+        || set_config('plan_cache_mode', 'force_generic_plan', true) || set_config('synchronous_commit', 'off', true);"""  # noqa: E501
+_EXPIRED: Final = f"joined <= statement_timestamp() - interval '{WAITING_S} seconds'"
+IS_WAITING: Final = f"NOT {_EXPIRED} AND NOT pg_try_advisory_xact_lock_shared(hashtextextended(client, 0))"
+"""An SQL condition for the rows of ``tenure_waiting`` whose client can be woken. See ``listen``."""
+
+
+def listen(namespace: str, client: str) -> str:
+    """Return SQL that subscribes a session, and takes a lock that tells writers that the client is still alive."""
+    return f"""LISTEN "tenure_{namespace}"; LISTEN "{client}"; SELECT pg_try_advisory_lock(hashtextextended('{client}', 0))"""  # noqa: E501
+
+
+def _wake(name: str, level: str, count: str) -> str:
+    """Return PL/pgSQL that removes the newest clients from a waiting list and notifies them.
+
+    No wake-up is lost, although writers and waiters never wait for each other. A writer commits its documents before it
+    looks for waiters, and a waiter commits its row before its last look at the queues, so one of them sees the other.
+    """
+    return f"""WITH woken AS (
+                DELETE FROM tenure_waiting WHERE namespace = space AND list = {name} AND client = ANY (ARRAY(
+                    SELECT client FROM tenure_waiting
+                    WHERE namespace = space AND list = {name} AND level >= {level}
+                        AND {IS_WAITING}
+                    ORDER BY joined DESC LIMIT {count} FOR UPDATE SKIP LOCKED))
+                RETURNING client)
+            SELECT count(pg_notify(client, '{WAITING_LIST} ' || {name})) INTO ignored FROM woken;"""
+
+
 # A procedure has two advantages over separate statements. The server caches its query plans, even behind a pooler. It
 # also commits before sending the reply, so a client that freezes or stops reading never holds a row lock. See batch.py
 # for the request format.
@@ -111,6 +155,9 @@ DECLARE
     -- This is no later than the column "written" of any row that the batch writes.
     started timestamptz := clock_timestamp();
     ignored text;
+    lists text[];
+    levels bigint[];
+    wake record;
 BEGIN
     IF current_setting('transaction_isolation') <> 'read committed' THEN
         COMMIT;
@@ -135,11 +182,12 @@ BEGIN
                 IF cardinality(field) = 2 THEN
                     DELETE FROM tenure_documents WHERE namespace = space AND key = field[1] AND version = field[2];
                 ELSIF field[2] = '' THEN
-                    INSERT INTO tenure_documents (namespace, key, version, token, value)
-                    VALUES (space, field[1], field[3], field[4]::bigint, field[7])
+                    INSERT INTO tenure_documents (namespace, key, version, token, value, queue, queue_time, level)
+                    VALUES (space, field[1], field[3], field[4]::bigint, field[7], field[8], field[9]::bigint, field[10]::bigint)
                     ON CONFLICT (namespace, key) DO NOTHING;
                 ELSE
                     UPDATE tenure_documents SET version = field[3], token = field[4]::bigint, value = field[7],
+                        queue = field[8], queue_time = field[9]::bigint, level = field[10]::bigint, reserved = NULL,
                         written = DEFAULT, takeovers = takeovers + (field[5] <> '')::integer
                     WHERE namespace = space AND key = field[1] AND version = field[2];
                 END IF;
@@ -153,6 +201,10 @@ BEGIN
                     END IF;
                     IF field[6] <> '' THEN
                         PERFORM pg_notify('tenure_' || space, field[1] || ' ' || field[6]);
+                    END IF;
+                    IF field[11] <> '' THEN
+                        lists := lists || field[11];
+                        levels := levels || field[10]::bigint;
                     END IF;
                     outcome := 'swapped';
                 END IF;
@@ -180,11 +232,114 @@ BEGIN
     IF NOT durable THEN
         ignored := set_config('synchronous_commit', 'off', true);
     END IF;
+    IF lists IS NULL THEN
+        COMMIT;
+        RETURN;
+    END IF;
+    {_BEGIN_HINTS}
+    -- The writes are committed, so nothing below may raise an error that implies a rollback.
+    BEGIN
+        ignored := set_config('lock_timeout', row_wait, true);
+        FOR wake IN SELECT name, needed, count(*) FROM unnest(lists, levels) w (name, needed) GROUP BY 1, 2 ORDER BY 2 DESC LOOP
+            {_wake("wake.name", "wake.needed", "wake.count")}
+        END LOOP;
+    EXCEPTION WHEN OTHERS THEN
+    END;
+    ignored := set_config('lock_timeout', '0', true);
+    COMMIT;
+END $$;
+"""  # noqa: E501
+
+# The rows of one queue that a request could take. A reservation also ends if the server's clock is set back.
+_FREE: Final = f"""FROM tenure_documents
+                WHERE namespace = space AND queue = q.name AND level <= field[2]::bigint
+                    AND (reserved BETWEEN started - interval '{RESERVATION_S} seconds' AND started + interval '{RESERVATION_S} seconds') IS NOT TRUE"""  # noqa: E501
+_QUEUES: Final = "unnest(string_to_array(field[5], ','), string_to_array(field[6], ',')::bigint[]) q (name, latest)"
+
+# Every query reads the index in order and stops early, so its cost does not depend on the length of a queue. See
+# take.py for the request format.
+_TAKE: Final = f"""
+CREATE OR REPLACE PROCEDURE {TAKE_PROCEDURE}(space text, wants text, caller text, expire boolean, INOUT reply text)
+LANGUAGE plpgsql AS $$
+DECLARE
+    want text;
+    field text[];
+    epoch text;
+    started timestamptz := clock_timestamp();
+    taken text[];
+    answers text[] := '{{}}';
+    gap bigint;
+    gaps bigint[] := '{{}}';
+    joining text[] := '{{}}';
+    levels bigint[] := '{{}}';
+    leaving text[] := '{{}}';
+    ignored text;
+BEGIN
+    {_BEGIN_HINTS}
+    ignored := set_config('lock_timeout', '1s', true);
+    LOCK tenure_documents IN ROW EXCLUSIVE MODE;
+    epoch := ({CURRENT_EPOCH});
+    IF epoch IS NULL THEN
+        RETURN;
+    END IF;
+    FOREACH want IN ARRAY string_to_array(wants, chr(30)) LOOP
+        field := string_to_array(want, chr(31));
+        WITH chosen AS (
+            UPDATE tenure_documents SET reserved = started WHERE namespace = space AND key = ANY (ARRAY(
+                SELECT key FROM {_QUEUES}, LATERAL (
+                SELECT key, queue_time {_FREE}
+                    AND queue_time <= q.latest
+                ORDER BY queue_time, key LIMIT field[3]::integer FOR NO KEY UPDATE SKIP LOCKED) due
+                ORDER BY queue_time, key LIMIT field[3]::integer))
+            RETURNING queue_time, key, version, value)
+        SELECT array_agg(concat_ws(chr(31), key, version, value) ORDER BY queue_time, key) INTO taken FROM chosen;
+        answers := answers || coalesce(array_to_string(taken, chr(31)), '');
+        CONTINUE WHEN field[1] = '';
+        IF field[4]::boolean AND cardinality(taken) IS DISTINCT FROM field[3]::integer THEN
+            joining := joining || field[1];
+            levels := levels || field[2]::bigint;
+        ELSE
+            leaving := leaving || field[1];
+        END IF;
+    END LOOP;
+    -- Only this statement can wait for a row, and it takes them in order, so two calls cannot deadlock.
+    INSERT INTO tenure_waiting (namespace, list, client, level, joined)
+    SELECT space, name, caller, max(highest), started FROM unnest(joining, levels) w (name, highest) GROUP BY name ORDER BY name
+    ON CONFLICT (namespace, list, client) DO UPDATE SET level = excluded.level, joined = excluded.joined;
+    DELETE FROM tenure_waiting WHERE ctid = ANY (ARRAY(
+        SELECT ctid FROM tenure_waiting
+        WHERE namespace = space AND list = ANY (leaving) AND list <> ALL (joining) AND client = caller FOR UPDATE SKIP LOCKED));
+    IF expire THEN
+        DELETE FROM tenure_waiting WHERE ctid = ANY (ARRAY(
+            SELECT ctid FROM tenure_waiting WHERE namespace = space AND {_EXPIRED} FOR UPDATE SKIP LOCKED));
+    END IF;
+    {_BEGIN_HINTS}
+    ignored := set_config('lock_timeout', '1s', true);
+    FOREACH want IN ARRAY string_to_array(wants, chr(30)) LOOP
+        field := string_to_array(want, chr(31));
+        SELECT min(queue_time - q.latest) INTO gap FROM {_QUEUES}, LATERAL (
+                SELECT queue_time {_FREE}
+                ORDER BY queue_time, key LIMIT 1) head;
+        gaps := gaps || gap;
+        IF gap <= {round(WAKE_AHEAD_S * TICKS_PER_S)} AND field[1] <> '' AND field[1] <> ALL (joining) THEN
+            {_wake("field[1]", "0", "1")}
+        END IF;
+    END LOOP;
+    reply := array_to_string(ARRAY[epoch, array_to_string(gaps, ',', '')] || answers, chr(30));
     COMMIT;
 END $$;
 """  # noqa: E501
 
 _OUTBOX: Final = """
+-- The workers that wait for runs, and the channels on which they listen. Losing a row only delays a run.
+CREATE UNLOGGED TABLE IF NOT EXISTS tenure_waiting (
+    namespace text COLLATE "C",
+    list text COLLATE "C",
+    client text COLLATE "C",
+    level bigint NOT NULL,
+    joined timestamptz NOT NULL,
+    PRIMARY KEY (namespace, list, client)
+) WITH (fillfactor = 50);
 -- Your transactions insert their submitted runs here, and workers move them to tenure_documents.
 CREATE TABLE IF NOT EXISTS tenure_outbox (
     namespace text COLLATE "C",
@@ -196,14 +351,14 @@ CREATE TABLE IF NOT EXISTS tenure_outbox (
 );
 """
 
-TABLE_NAMES: Final = "tenure_documents, tenure_database, tenure_epoch, tenure_outbox"
+TABLE_NAMES: Final = "tenure_documents, tenure_database, tenure_epoch, tenure_outbox, tenure_waiting"
 
 _PRIVILEGES: Final = f"""
 -- Supabase grants every new table to these roles, and so to its public API.
 DO $$ BEGIN REVOKE ALL ON {TABLE_NAMES} FROM anon, authenticated; EXCEPTION WHEN undefined_object THEN END $$;
 -- If another role runs this: GRANT SELECT, INSERT, UPDATE, DELETE ON {TABLE_NAMES} TO your_role;
--- If another role runs this: GRANT EXECUTE ON ROUTINE {BATCH_PROCEDURE}, tenure_fence TO your_role;"""
+-- If another role runs this: GRANT EXECUTE ON ROUTINE {BATCH_PROCEDURE}, {TAKE_PROCEDURE}, tenure_fence TO your_role;"""  # noqa: E501
 
-SETUP: Final = _TABLES + _OUTBOX + _TRUNCATE_TRIGGER + _FENCE + _BATCH + _PRIVILEGES
+SETUP: Final = _TABLES + _OUTBOX + _TRUNCATE_TRIGGER + _FENCE + _BATCH + _TAKE + _PRIVILEGES
 OUTBOX_SETUP: Final = _OUTBOX + _PRIVILEGES
-"""The SQL that recreates only the outbox, for example after a migration tool has dropped the table."""
+"""The SQL that recreates only the outbox and the waiting lists, for example after a migration tool has dropped them."""
