@@ -17,7 +17,12 @@ def work(shop: Shop) -> None:
     )
     key_ttl = 24 * 3600 if shop.keys else 0
 
-    @job("billing", each=lambda run, after: shop.customers(run.args[0], after), item_concurrency=shop.item_concurrency)
+    @job(
+        "billing",
+        each=lambda run, after: shop.customers(run.args[0], after),
+        once_per="run",
+        item_concurrency=shop.item_concurrency,
+    )
     def bill(run: Run, customer: int) -> None:
         (tenant,) = run.args
         charge = run.step("charge", lambda key: shop.post("charge", tenant, customer, key), key_ttl=key_ttl)

@@ -52,7 +52,7 @@ def define_jobs(coordinator: tenure.Coordinator, finished: queue.SimpleQueue[Non
 
     return [
         tenure.job(coordinator, "single", accept_lost_writes=True)(work),
-        tenure.job(coordinator, "loop", each=items, accept_lost_writes=True)(work_on_item),
+        tenure.job(coordinator, "loop", each=items, once_per="run", accept_lost_writes=True)(work_on_item),
     ]
 
 

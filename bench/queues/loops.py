@@ -41,9 +41,11 @@ def _call_times(coordinator: tenure.Coordinator, form: str, items: int, **option
 
     began = time.monotonic()
     if form == "asyncio":
-        state = asyncio.run(tenure.aio.job(coordinator, name, each=page, **options)(awaiting).run("loop"))
+        state = asyncio.run(
+            tenure.aio.job(coordinator, name, each=page, once_per="run", **options)(awaiting).run("loop")
+        )
     else:
-        state = tenure.job(coordinator, name, each=page, **options)(blocking).run("loop")
+        state = tenure.job(coordinator, name, each=page, once_per="run", **options)(blocking).run("loop")
     if (state.state, len(times)) != ("done", items):
         raise SystemExit(f"the loop has made {len(times)} of {items} calls: {state}")
     return sorted(times), time.monotonic() - began

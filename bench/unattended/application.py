@@ -55,7 +55,14 @@ def declare(coordinator: tenure.Coordinator, shop: NightlyShop) -> tuple[Job, Jo
     def customers(run: Run, after: int | None) -> list[int]:
         return [account for account in shop.accounts(night_of(run)) if after is None or account > after]
 
-    @job("nightly", every=shop.night_s, catch_up="all", each=customers, item_concurrency=shop.item_concurrency)
+    @job(
+        "nightly",
+        every=shop.night_s,
+        catch_up="all",
+        each=customers,
+        once_per="run",
+        item_concurrency=shop.item_concurrency,
+    )
     def nightly(run: Run, account: int) -> None:
         run.step("charge", partial(post, "charge", night_of(run), account), key_ttl=key_ttl)
 

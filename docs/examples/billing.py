@@ -1,4 +1,4 @@
-"""Charge 40 customers and email their receipts while workers are being killed."""
+"""Charge 40 invoices and email their receipts while workers are being killed."""
 
 import os
 import time
@@ -9,35 +9,37 @@ import tenure
 from tenure.testing import eventually
 
 SCHEMA = """
-CREATE TABLE customers AS WITH n(id) AS (SELECT 1 UNION SELECT id + 1 FROM n WHERE id < 40) SELECT id FROM n;
-CREATE TABLE charges (key TEXT UNIQUE, customer, pid);
-CREATE TABLE mails (key TEXT, customer, pid);
+CREATE TABLE invoices AS
+    WITH n(id) AS (SELECT 1 UNION SELECT id + 1 FROM n WHERE id < 40) SELECT id, false AS paid FROM n;
+CREATE TABLE charges (key TEXT UNIQUE, invoice, pid);
+CREATE TABLE mails (key TEXT, invoice, pid);
 """
 
 
-def charge(customer, key):
+def charge(invoice, key):
     """Simulate a payment service that deduplicates charges by idempotency key."""
-    sql("INSERT OR IGNORE INTO charges VALUES (?, ?, ?)", key, customer, os.getpid())
+    sql("INSERT OR IGNORE INTO charges VALUES (?, ?, ?)", key, invoice, os.getpid())
     time.sleep(0.02)
 
 
-def mail(customer, key):
+def mail(invoice, key):
     """Simulate a mail server, which does not detect duplicates."""
-    sql("INSERT INTO mails VALUES (?, ?, ?)", key, customer, os.getpid())
+    sql("INSERT INTO mails VALUES (?, ?, ?)", key, invoice, os.getpid())
     time.sleep(0.02)
 
 
 def work():
     coordinator = tenure.connect()
 
-    def customers(run, after):
-        return sql("SELECT id FROM customers WHERE id > ? ORDER BY id LIMIT 10", after or 0)
+    def unpaid(run, after):
+        return sql("SELECT id FROM invoices WHERE NOT paid AND id > ? ORDER BY id LIMIT 10", after or 0)
 
-    @tenure.job(coordinator, "billing", each=customers)
-    def bill(run, customer):
-        run.step("charge", lambda key: charge(customer, key), key_ttl=24 * 3600)
+    @tenure.job(coordinator, "billing", each=unpaid, once_per="item")
+    def bill(run, invoice):
+        run.step("charge", lambda key: charge(invoice, key), key_ttl=24 * 3600)
+        sql("UPDATE invoices SET paid = true WHERE id = ?", invoice)
         # With a real mail server, open the connection before this step, as welcome_mail.py does.
-        run.step("receipt", lambda key: mail(customer, key), retry_on=(ConnectionRefusedError,))
+        run.step("receipt", lambda key: mail(invoice, key), retry_on=(ConnectionRefusedError,))
 
     # Every worker submits the same id, so there is only one run. To bill monthly, pass cron="0 2 1 * *" instead.
     bill.submit("january")
@@ -59,11 +61,11 @@ def resolve_doubts(jobs):
 
 def show():
     with three_workers(SCHEMA) as workers, tenure.connect() as coordinator:
-        workers.kill("SELECT pid FROM charges WHERE customer >= 10")
-        workers.kill("SELECT pid FROM mails WHERE customer >= 20")
-        eventually(lambda: resolve_doubts(coordinator.jobs), 60, "all customers are billed")
+        workers.kill("SELECT pid FROM charges WHERE invoice >= 10")
+        workers.kill("SELECT pid FROM mails WHERE invoice >= 20")
+        eventually(lambda: resolve_doubts(coordinator.jobs), 60, "all invoices are billed")
         for table in ("charges", "mails"):
-            print(*sql(f"SELECT count(*) || ' {table} for ' || count(DISTINCT customer) || ' customers' FROM {table}"))
+            print(*sql(f"SELECT count(*) || ' {table} for ' || count(DISTINCT invoice) || ' invoices' FROM {table}"))
 
 
 run(work, show)

@@ -64,7 +64,7 @@ def test_schedule_is_paused_run_and_resumed(tenure_coordinator: tenure.Coordinat
 @pytest.mark.quick
 def test_operator_lists_and_resolves_in_doubt_runs(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
     results: list[object] = []
-    job = tenure.job(tenure_coordinator, "cli-bill", each=pages([1, 2, 3]), max_attempts=1)(
+    job = tenure.job(tenure_coordinator, "cli-bill", each=pages([1, 2, 3]), once_per="run", max_attempts=1)(
         lambda run, item: run.step("mail", lambda key: 1 / 0)
     )
     job.run("night")
@@ -81,7 +81,7 @@ def test_operator_lists_and_resolves_in_doubt_runs(tenure_coordinator: tenure.Co
     assert tenure_coordinator.node_id in jobs("resolve cli-bill night:2 --not-done")
     assert jobs("cancel cli-bill night:3 --json") == {"cancelled": ["night:3"], "errors": {}}
     assert "The run is cancelled, so the call will not be repeated" in jobs("show cli-bill night:3")
-    with tenure.job(tenure_coordinator, "cli-bill", each=pages([1, 2, 3]))(
+    with tenure.job(tenure_coordinator, "cli-bill", each=pages([1, 2, 3]), once_per="run")(
         lambda run, item: results.append(run.step("mail", lambda key: "again"))
     ):
         eventually(lambda: not list(tenure_coordinator.jobs.runs("cli-bill")), 20)
@@ -102,7 +102,9 @@ def test_run_from_newer_version_needs_operator_after_rollback(
 
 
 def test_retry_failed_retries_all_failed_runs(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
-    job = tenure.job(tenure_coordinator, "cli-failed", each=pages([1, 2]), max_attempts=1)(lambda run, item: 1 / 0)
+    job = tenure.job(tenure_coordinator, "cli-failed", each=pages([1, 2]), once_per="run", max_attempts=1)(
+        lambda run, item: 1 / 0
+    )
     job.run("night")
     assert "either run ids or --failed" in jobs("retry cli-failed", 2)
     assert jobs("retry cli-failed --failed") == "night:1 will be retried\nnight:2 will be retried\n"
@@ -154,7 +156,9 @@ def test_run_in_restored_copy_is_suspect_until_cleared(tmp_path: Path, jobs: Com
 def test_run_refuses_to_repeat_the_items_of_a_half_finished_loop(tmp_path: Path, jobs: Any) -> None:
     url = f"sqlite:///{tmp_path}/loop.db"
     with tenure.connect(url) as coordinator:
-        job = tenure.job(coordinator, "billing", cron="@yearly", each=lambda run, after: [1 // (not after)])(print)
+        job = tenure.job(
+            coordinator, "billing", cron="@yearly", each=lambda run, after: [1 // (not after)], once_per="run"
+        )(print)
         with job:
             job.submit("a")
             eventually(lambda: coordinator.jobs.run("billing", "a").state == "waiting", 20)
@@ -259,7 +263,13 @@ def test_missing_result_is_supplied(tenure_coordinator: tenure.Coordinator, jobs
 
 def test_composite_item_is_shown_as_json(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
     key = UUID(int=1)
-    job = tenure.job(tenure_coordinator, "cli-items", each=lambda run, after: [(key, 1 // (not after))], max_attempts=1)
+    job = tenure.job(
+        tenure_coordinator,
+        "cli-items",
+        each=lambda run, after: [(key, 1 // (not after))],
+        once_per="run",
+        max_attempts=1,
+    )
     assert job(lambda run, item: None).run("a").state == "failed"
     assert f'["{key}",1]' in jobs("list cli-items", 1)
     shown = jobs("show cli-items a --json")
@@ -288,7 +298,7 @@ def test_list_clears_the_error_of_a_schedule_after_a_later_run_has_succeeded(tmp
 def test_list_says_how_many_split_off_items_are_still_open(tmp_path: Path, jobs: Command) -> None:
     url = f"sqlite:///{tmp_path}/split.db"
     with tenure.connect(url) as coordinator:
-        declare = tenure.job(coordinator, "billing", cron="@yearly", each=pages([1, 2]), max_attempts=1)
+        declare = tenure.job(coordinator, "billing", cron="@yearly", each=pages([1, 2]), once_per="run", max_attempts=1)
         with declare(lambda run, item: 1 / 0):
             coordinator.jobs.run_now("billing")
             eventually(lambda: [run.outcome for run in coordinator.jobs.state("billing").runs] == ["completed"], 60)

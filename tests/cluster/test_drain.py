@@ -161,7 +161,7 @@ def test_workers_start_no_work_during_a_drain_and_resume_when_the_quorum_is_safe
         run.step("send", send)
 
     each = (lambda run, after: [1, 2][after or 0 :]) if loop else None
-    with tenure.job(worker, "job", each=each, concurrency=1)(function) as job:
+    with tenure.job(worker, "job", each=each, once_per="run" if each else None, concurrency=1)(function) as job:
         job.submit("a")
         eventually(lambda: calls, 30)
         if not loop:
@@ -227,7 +227,7 @@ def test_direct_run_continues_its_loop_after_a_drain(group: Group, monkeypatch: 
     first, second, busy = group.start()
     items: list[int] = []
 
-    @tenure.job(busy, "job", each=lambda run, after: [1, 2][after or 0 :])
+    @tenure.job(busy, "job", each=lambda run, after: [1, 2][after or 0 :], once_per="run")
     def job(run: Any, item: int) -> None:
         items.append(item)
         if item == 1:

@@ -15,12 +15,19 @@ from tests.support.services import CONFIGURE_STRIPE, MailServer, StripeServer, r
 
 SHOP = """
 import signal
+from pathlib import Path
 
 MAIL_SERVER = os.environ["MAIL_SERVER"]
-CUSTOMERS = [f"cus_{number:03}" for number in range(1, int(os.environ["CUSTOMERS"]) + 1)]
+INVOICES = [f"january-{number:03}" for number in range(1, int(os.environ["CUSTOMERS"]) + 1)]
 
-def customers(run, after):
-    return [each for each in CUSTOMERS if each > (after or "")][:10]
+def unpaid(run, after):
+    return [each for each in sorted(INVOICES) if each > (after or "") and not Path(f"{each}.paid").exists()][:10]
+
+def order_for(invoice):
+    return {"customer": f"cus_{invoice[-3:]}", "amount": 900, "currency": "usd", "confirm": True}
+
+def mark_paid(invoice):
+    Path(f"{invoice}.paid").touch()
 
 def email_of(customer):
     if customer == os.environ.get("DIES_BEFORE_RECEIPT"):

@@ -75,9 +75,33 @@ def test_job_bills_everybody_through_a_kill(tmp_path: Path) -> None:
         assert sorted(shop.stripe.requests) == sorted([*shop.customers, "cus_012"])
 
 
+TWO_PERIODS = """
+from unittest.mock import patch
+import shop
+from tenure.testing import JobDriver
+
+with patch("tenure.serve"):
+    from billing import bill
+with JobDriver(bill) as driver:
+    driver.advance(24 * 3600)
+    shop.INVOICES += ["february-001", "february-002"]
+    driver.advance(2 * 24 * 3600)
+"""
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/jobs/steps.md", "docs/jobs/rate-limits.md"])
+def test_each_invoice_of_two_periods_is_charged_once(tmp_path: Path, page: str) -> None:
+    with open_shop(tmp_path, examples(page)["billing"], customers=2) as shop:
+        shop.mail.start()
+        shop.reader.save("drive.py", TWO_PERIODS)
+        shop.reader.run("python drive.py")
+        assert shop.stripe.charged() == sorted(shop.customers * 2)
+        assert len(list(tmp_path.glob("*.paid"))) == 4
+
+
 @pytest.mark.timeout(240)
 def test_timeout_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
-    program = EXAMPLES["billing"].replace("each=customers", "each=customers, timeout=3")
+    program = EXAMPLES["billing"].replace("each=unpaid", "each=unpaid, timeout=3")
     with open_shop(tmp_path, program, customers=3) as shop:
         shop.stripe.hangs_for = "cus_002"
         worker = shop.start_worker()

@@ -14,7 +14,7 @@ from tests.support.project_files import ROOT
 
 KILL = "killed a worker"
 PRINTED = {
-    "billing": [KILL, KILL, "40 charges for 40 customers", "40 mails for 40 customers"],
+    "billing": [KILL, KILL, "40 charges for 40 invoices", "40 mails for 40 invoices"],
     "webhook_poller": [
         KILL,
         KILL,

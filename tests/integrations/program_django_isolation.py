@@ -76,10 +76,12 @@ def main() -> None:
     shared = {"concurrency": 1, "on_error": lambda run, error: errors.append(str(error)), **QUICK}
     functions = (check_and_pollute, check_and_pollute_async)
     plain = [job(each.__name__, **shared)(each) for each in functions]
-    loops = [job(f"{each.__name__}_loop", each=pages([1, 2, 3, 4]), **shared)(each) for each in functions]
+    loops = [
+        job(f"{each.__name__}_loop", each=pages([1, 2, 3, 4]), once_per="run", **shared)(each) for each in functions
+    ]
     barrier = threading.Barrier(4, timeout=TIMEOUT_S)
 
-    @job("parallel", each=pages(range(8), 8), item_concurrency=4)
+    @job("parallel", each=pages(range(8), 8), once_per="run", item_concurrency=4)
     def parallel(run: Any, item: int) -> None:
         connection.cursor().execute("SELECT 1")
         barrier.wait()

@@ -110,7 +110,7 @@ def commits(run: Any) -> None:
     run.step("invoice", lambda key: transaction.commit(), connection=connection)
 
 
-@job("disconnects", each=lambda run, after: [] if after else ["a", "b"], max_attempts=1)
+@job("disconnects", each=lambda run, after: [] if after else ["a", "b"], once_per="run", max_attempts=1)
 def disconnects(run: Any, item: str) -> None:
     if item == "a":
         query("SELECT pg_terminate_backend(pg_backend_pid())")

@@ -43,7 +43,7 @@ class Options:
         options: dict[str, dict[str, Any]] = {
             "hang": {"timeout": 0.05},
             "fail": {"on_error": self._on_error},
-            "meet": {"each": pages([1, 2, 3], 3), "item_concurrency": 3},
+            "meet": {"each": pages([1, 2, 3], 3), "once_per": "run", "item_concurrency": 3},
             "chain": {},
         }
         self.jobs = {

@@ -317,7 +317,7 @@ from shop.models import Stock
 def stocks(run, after):
     return Stock.objects.filter(pk__gt=after or 0).order_by("pk").values_list("pk", flat=True)[:2]
 
-@job("count", each=stocks)
+@job("count", each=stocks, once_per="run")
 def count(run, pk):
     run.step("print", lambda key: print(run.id, Stock.objects.get(pk=pk).pk, flush=True))
 """

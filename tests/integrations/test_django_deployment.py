@@ -114,7 +114,7 @@ opened = []
 def note(connection, **_):
     opened.append(connection)
 
-@job("loop", each=lambda run, after: [] if after else [1, 2, 3], backoff=(3600, 3600))
+@job("loop", each=lambda run, after: [] if after else [1, 2, 3], once_per="run", backoff=(3600, 3600))
 def loop(run, item):
     if (run.id, item) == ("broken", 2):
         connection.connection.close()

@@ -49,7 +49,9 @@ with JobDriver(mail, raise_errors=False) as driver:
     for hours in (71, 2):
         driver.advance(timedelta(hours=hours))
         print("open:", [run.state for run in driver.coordinator.jobs.runs("mail")])
-print("billing:", bill.run("january").state)
+with JobDriver(bill) as driver:
+    for month in range(2):
+        driver.advance(driver.coordinator.jobs.state("billing").next_run - driver.now() + timedelta(hours=1))
 """
 
 
@@ -80,10 +82,10 @@ def test_customers_are_billed_and_a_reminder_follows_the_welcome_mail_after_thre
         settings = f"EMAIL_BACKEND, EMAIL_HOST, EMAIL_PORT = {smtp!r}, '127.0.0.1', {mail.port}"
         with servers_of(project, settings, CUSTOMERS="5", **stripe_variables(stripe)) as servers:
             printed = servers.run("python both.py")
-        assert "open: ['scheduled']\nopen: []\nbilling: done\n" in printed
+        assert "open: ['scheduled']\nopen: []\n" in printed
         assert not mail.faults
         assert [each[:2] for each in mail.mails] == [("0@example.com", "Welcome"), ("0@example.com", "Any questions?")]
-        assert stripe.charged() == [f"cus_{number:04}" for number in range(5)]
+        assert stripe.charged() == [f"cus_{number:04}" for number in range(5) for month in range(2)]
 
 
 @pytest.mark.campaign

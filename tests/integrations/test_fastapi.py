@@ -80,9 +80,9 @@ def check():
     for number, crash in enumerate(every_crash()):
         customers[:] = [f"cus_{number}_{each}" for each in "ab"]
         with JobDriver(charge_each, crash) as driver:
-            driver.advance(24 * 3600)
+            driver.advance(2 * 24 * 3600)
             assert not driver.coordinator.jobs.state("nightly").open, crash
-        print("expected", *customers)
+        print("expected", *customers * 2)
 """
 
 

@@ -49,7 +49,9 @@ def test_flask() -> None:
 
     app.teardown_appcontext(teardown)
     declared = [
-        jobs.job(f"{function.__name__}-{kind}", each=each, concurrency=1, **QUICK)(function)
+        jobs.job(f"{function.__name__}-{kind}", each=each, once_per="run" if each else None, concurrency=1, **QUICK)(
+            function
+        )
         for function in (work, work_async)
         for kind, each in (("plain", None), ("loop", pages([1, 2])))
     ]
@@ -87,9 +89,9 @@ def test_fastapi() -> None:
     declared = [
         jobs.job("run", concurrency=1)(lambda run: check_and_pollute(of_thread.info)),
         # The items of a blocking loop share a thread, like requests in a thread pool, so skip the session check.
-        jobs.job("loop", each=pages([1, 2]))(lambda run, item: check_and_pollute({})),
+        jobs.job("loop", each=pages([1, 2]), once_per="run")(lambda run, item: check_and_pollute({})),
         jobs.job("run_async", concurrency=1)(work_async),
-        jobs.job("loop_async", each=pages([1, 2]))(work_async),
+        jobs.job("loop_async", each=pages([1, 2]), once_per="run")(work_async),
     ]
     options = Options(jobs.job, jobs.coordinator)
     options.check_with_driver()

@@ -108,7 +108,9 @@ def test_spans_of_user_code_are_children_of_their_step_and_item(tenure_local: te
 
 def test_attempts_link_to_the_submitter_also_after_an_item_is_split_off(tenure_local: tenure.Coordinator) -> None:
     traced = Traced()
-    job = tenure.job(tenure_local, "job", each=pages([1]), backoff=(0, 0))(lambda run, item: 1 / (run.attempt - 1))
+    job = tenure.job(tenure_local, "job", each=pages([1]), once_per="run", backoff=(0, 0))(
+        lambda run, item: 1 / (run.attempt - 1)
+    )
     with observing(traced.listener):
         with traced.span("request"):
             job.submit("a")

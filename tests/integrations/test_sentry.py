@@ -138,7 +138,7 @@ def test_run_that_fails_because_worker_died_is_reported(tenure_local: tenure.Coo
 
 
 def test_failure_outside_the_users_code_is_sent(tenure_local: tenure.Coordinator, events: list[Any]) -> None:
-    tenure.job(tenure_local, "job", each=lambda run, after: [1.5])(print).run("a")
+    tenure.job(tenure_local, "job", each=lambda run, after: [1.5], once_per="run")(print).run("a")
     assert [(raised(each)[0], tags(each)["run_id"]) for each in events] == [("NonRetryableError", "a")]
 
 

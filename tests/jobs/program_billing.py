@@ -40,5 +40,13 @@ def bill(run: Run, tenant: str) -> None:
 
 
 coordinator = tenure.connect(sys.argv[1])
-job = tenure.job(coordinator, directory.name, each=tenants, lease_time=1, backoff=(0.01, 0.1), accept_lost_writes=True)
+job = tenure.job(
+    coordinator,
+    directory.name,
+    each=tenants,
+    once_per="run",
+    lease_time=1,
+    backoff=(0.01, 0.1),
+    accept_lost_writes=True,
+)
 tenure.serve(coordinator, job(bill))

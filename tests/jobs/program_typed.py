@@ -58,7 +58,7 @@ def other_signatures(coordinator: tenure.Coordinator, key: UUID, options: dict[s
     @tenure.job(coordinator, "variadic")
     def variadic(run: Run, *numbers: float) -> None: ...
 
-    @tenure.job(coordinator, "loop", each=pages, item_concurrency=8)
+    @tenure.job(coordinator, "loop", each=pages, once_per="run", item_concurrency=8)
     def loop(run: Run, item: int) -> None: ...
 
     @tenure.job(coordinator, "options", **options)
@@ -91,7 +91,7 @@ async def awaited(coordinator: tenure.aio.Coordinator) -> bool:
     @tenure.aio.job(coordinator, "mail")
     async def mail(run: AsyncRun, address: str, copies: int = 1) -> None: ...
 
-    @tenure.aio.job(coordinator, "loop", each=pages)
+    @tenure.aio.job(coordinator, "loop", each=pages, once_per="run")
     async def loop(run: AsyncRun, item: int) -> None: ...
 
     jobs: list[AsyncJob] = [mail, loop]
@@ -111,13 +111,13 @@ async def frameworks(in_flask: flask.Tenure, in_fastapi: starlette.Tenure) -> li
     def untyped(run, address, copies=1):
         pass
 
-    @in_flask.job("loop", each=pages)
+    @in_flask.job("loop", each=pages, once_per="run")
     def loop(run: Run, item: int) -> None: ...
 
     @in_fastapi.job("mail", max_attempts=3)
     async def mail_async(run: AsyncRun, address: str) -> None: ...
 
-    @in_fastapi.job("loop", each=pages)
+    @in_fastapi.job("loop", each=pages, once_per="run")
     async def loop_async(run: AsyncRun, item: int) -> None: ...
 
     mail.submit(17, 2)  # type: ignore[call-overload]

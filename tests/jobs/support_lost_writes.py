@@ -83,7 +83,9 @@ class Shop:
         """Run one worker with all the jobs during the block."""
         timing: dict[str, Any] = {"every": EVERY_S, "catch_up": "all"}
         options: dict[str, dict[str, Any]] = {name: {} for name in PLAIN} | {"accepting": {"accept_lost_writes": True}}
-        options |= {name: {"each": pages(ITEMS)} for name in LOOPS} | dict.fromkeys(SCHEDULED, timing)
+        options |= {name: {"each": pages(ITEMS), "once_per": "run"} for name in LOOPS} | dict.fromkeys(
+            SCHEDULED, timing
+        )
         with tenure.connect(target, timeout=2) as self.coordinator, contextlib.ExitStack() as stack:
             for name, own in options.items():
                 define = tenure.job(self.coordinator, name, max_attempts=1000, backoff=(0.2, 0.2), lease_time=2, **own)

@@ -93,7 +93,7 @@ def test_failed_run_is_a_problem_even_if_later_runs_succeed(tenure_fake: FakeCoo
 
 
 def test_failed_item_is_a_problem_although_its_loop_is_done(tenure_fake: FakeCoordinator) -> None:
-    job = tenure.job(tenure_fake, "job", each=pages([0, 1]), max_attempts=1)(lambda run, item: 1 / item)
+    job = tenure.job(tenure_fake, "job", each=pages([0, 1]), once_per="run", max_attempts=1)(lambda run, item: 1 / item)
     with JobDriver(job, raise_errors=False) as driver:
         assert driver.run("a").state == "done"
         assert "Run a:0 has failed" in stable_problem(tenure_fake, driver.advance, "job:failed")
@@ -280,7 +280,7 @@ def test_hung_scheduled_run_is_compared_with_earlier_runs(
 def test_long_loop_with_progress_is_healthy(tenure_fake: FakeCoordinator) -> None:
     seen: list[str] = []
 
-    @tenure.job(tenure_fake, "job", each=pages(range(4)))
+    @tenure.job(tenure_fake, "job", each=pages(range(4)), once_per="run")
     def job(run: Run, item: int) -> None:
         if run.id == "long":
             run.step("work", lambda key: tenure_fake.clock.advance(SLOW_RUN_MIN_S / 2))

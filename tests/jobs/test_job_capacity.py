@@ -150,7 +150,7 @@ def test_sweep_crash_loses_no_run_id(tenure_fake: FakeCoordinator, job: Job, mon
 
 
 def test_loop_is_not_archived_while_it_has_open_items(tenure_fake: FakeCoordinator, job: Job) -> None:
-    loop = tenure.job(tenure_fake, "job", each=pages([1]))(lambda run, item: run.attempt > 1 or 1 / 0)
+    loop = tenure.job(tenure_fake, "job", each=pages([1]), once_per="run")(lambda run, item: run.attempt > 1 or 1 / 0)
     finish(tenure_fake, loop, "a")
     finish(tenure_fake, job, "bc")
     sweep_now(job)
@@ -206,7 +206,9 @@ def test_failing_runs_do_not_use_up_the_space_that_they_need_to_finish(
             raise ConnectionRefusedError
         run.step("send", lambda key: sent.append(number))
 
-    job = tenure.job(tenure_local, "job", each=pages(list(range(300))) if loop else None)(function)
+    job = tenure.job(
+        tenure_local, "job", each=pages(list(range(300))) if loop else None, once_per="run" if loop else None
+    )(function)
     assert job.submit("all") if loop else all(job.submit(str(number), number) for number in range(300))
     fill(tenure_local, 0.99)
     with job:
@@ -267,7 +269,7 @@ def test_long_runs_do_not_prolong_backpressure(
 
 
 def test_open_loop_does_not_keep_the_tracebacks_of_all_retried_items(tenure_fake: FakeCoordinator, job: Job) -> None:
-    loop = tenure.job(tenure_fake, "job", each=pages([1, 2, 3, 4, 5, 6, 7]))(
+    loop = tenure.job(tenure_fake, "job", each=pages([1, 2, 3, 4, 5, 6, 7]), once_per="run")(
         lambda run, item: item % 2 == 0 or run.attempt > 1 or 1 / 0
     )
     ids = ["a:1", "a:3", "a:5"]

@@ -67,7 +67,7 @@ def test_no_catch_up_before_first_start(tenure_fake: FakeCoordinator, kind: str)
 def test_customers_are_charged_once_after_a_week_of_downtime(tenure_fake: FakeCoordinator) -> None:
     times, service = Timeline(tenure_fake, every=DAY), Service()
 
-    @tenure.job(tenure_fake, "job", cron="0 0 * * *", each=pages([1, 2, 3]))
+    @tenure.job(tenure_fake, "job", cron="0 0 * * *", each=pages([1, 2, 3]), once_per="run")
     def billing(run: Run, customer: int) -> None:
         run.step("charge", lambda key: service.charge(customer, key), key_ttl=DAY)
 

@@ -79,8 +79,10 @@ def test_frozen_worker_does_not_recreate_deleted_item(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, id_is_reused: bool
 ) -> None:
     items, charges = [1], Charges()
-    sleeper = tenure.job(tenure_fake, "job", each=pages(items))(lambda run, item: 1 / 0)
-    job = tenure.job(tenure_fake, "job", each=pages(items), retention=100)(lambda run, item: run.step("mail", charges))
+    sleeper = tenure.job(tenure_fake, "job", each=pages(items), once_per="run")(lambda run, item: 1 / 0)
+    job = tenure.job(tenure_fake, "job", each=pages(items), once_per="run", retention=100)(
+        lambda run, item: run.step("mail", charges)
+    )
     other = JobDriver(job)
 
     def freeze() -> None:
@@ -317,7 +319,7 @@ def test_cancel_succeeds_when_loop_wins_every_write_conflict(
     coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     items: list[int] = []
-    job = tenure.job(coordinator, "job", each=lambda run, after: [(after or 0) + 1])(
+    job = tenure.job(coordinator, "job", each=lambda run, after: [(after or 0) + 1], once_per="run")(
         lambda run, item: run.step("charge", lambda key: items.append(item))
     )
 

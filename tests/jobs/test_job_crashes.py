@@ -151,7 +151,9 @@ class Billing:
         if kind == "has a lookup":
             self._terms["lookup"] = self._service.by_key.get
         each = pages(people) if len(people) > 1 else None
-        self.job: Job = tenure.job(coordinator, "job", each=each, **QUICK, **options)(self._bill)
+        self.job: Job = tenure.job(coordinator, "job", each=each, once_per="run" if each else None, **QUICK, **options)(
+            self._bill
+        )
 
     def _charge(self, who: int, key: str) -> str:
         with self.faults.around():

@@ -112,7 +112,7 @@ def test_invalid_at_or_delay_is_rejected(tenure_local: tenure.Coordinator, optio
 def test_submit_by_name_works_without_job_code(coordinator: tenure.Coordinator) -> None:
     seen: list[object] = []
 
-    @tenure.job(coordinator, "job", version=3, each=pages([1]))
+    @tenure.job(coordinator, "job", version=3, each=pages([1]), once_per="run")
     def job(run: Run, item: int) -> None:
         seen.append((run.id, run.args, item))
 

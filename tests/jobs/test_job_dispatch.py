@@ -136,7 +136,7 @@ def test_queue_entry_survives_retried_write_after_run_was_claimed(
 def test_split_off_item_picks_up_result_reported_concurrently(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job = tenure.job(tenure_fake, "job", each=pages([1]))(lambda run, item: run.step("mail", kill))
+    job = tenure.job(tenure_fake, "job", each=pages([1]), once_per="run")(lambda run, item: run.step("mail", kill))
     crash(job)
     storage = JobStorage(tenure_fake)
     loop = without_loop(storage.peek("job", "a"))

@@ -52,9 +52,13 @@ def test_rejected_call_is_logged_without_traceback_if_retried(
     has_traceback: bool,
     loop: bool,
 ) -> None:
-    tenure.job(tenure_local, "job", each=pages([1]) if loop else None, max_attempts=max_attempts)(
-        lambda run, *item: run.step("call", raising(error), key_ttl=DAY, retry_on=(ConnectionRefusedError,))
-    ).run("a")
+    tenure.job(
+        tenure_local,
+        "job",
+        each=pages([1]) if loop else None,
+        once_per="run" if loop else None,
+        max_attempts=max_attempts,
+    )(lambda run, *item: run.step("call", raising(error), key_ttl=DAY, retry_on=(ConnectionRefusedError,))).run("a")
     logged = [each for each in caplog.records if each.getMessage().startswith(("job.waiting", "job.failed"))]
     assert {bool(each.exc_info) for each in logged} == {has_traceback}
 
@@ -71,7 +75,7 @@ def test_non_retryable_error_fails_the_run_or_the_item_immediately(tenure_local:
         "NonRetryableError: declined",
         True,
     )
-    assert tenure.job(tenure_local, "loop", each=pages([1]))(declined).run("a").state == "done"
+    assert tenure.job(tenure_local, "loop", each=pages([1]), once_per="run")(declined).run("a").state == "done"
     assert states(tenure_local, "loop") == {"a:1": "failed"}
 
 
@@ -118,7 +122,7 @@ def test_on_error_receives_item_of_asyncio_loop(tenure_local: tenure.Coordinator
     async def on_error(run: AsyncRun, exception: BaseException) -> None:
         seen.append((run.item, type(exception)))
 
-    @tenure.aio.job(tenure_local, "job", each=pages([0, 1]), on_error=on_error)
+    @tenure.aio.job(tenure_local, "job", each=pages([0, 1]), once_per="run", on_error=on_error)
     async def job(run: AsyncRun, item: int) -> float:
         return 1 / item
 

@@ -31,13 +31,15 @@ def test_loop_with_slow_pages_makes_progress_although_an_item_is_always_due(tenu
         tenure_fake.clock.advance(YIELD_AFTER_S + 1)
         return pages(range(6))(run, after)
 
-    job = tenure.job(tenure_fake, "job", each=slow_page, **SHARED, **QUICK)(lambda run, item: done.append(6 // item))
+    job = tenure.job(tenure_fake, "job", each=slow_page, once_per="run", **SHARED, **QUICK)(
+        lambda run, item: done.append(6 // item)
+    )
     assert ([job.run("a").state for _ in range(3)], len(done)) == (["ready", "ready", "done"], 5)
 
 
 @pytest.mark.parametrize(("backoff", "state"), [(0, "ready"), (DAY, "done")])
 def test_loop_yields_only_to_due_items_of_any_loop(tenure_fake: FakeCoordinator, backoff: int, state: str) -> None:
-    @tenure.job(tenure_fake, "job", each=pages(range(3)), backoff=(backoff, backoff), **SHARED)
+    @tenure.job(tenure_fake, "job", each=pages(range(3)), once_per="run", backoff=(backoff, backoff), **SHARED)
     def job(run: Run, item: int) -> None:
         if run.id == "first":
             raise OSError
@@ -49,7 +51,7 @@ def test_loop_yields_only_to_due_items_of_any_loop(tenure_fake: FakeCoordinator,
 def test_loop_does_not_wait_for_a_slow_item_in_order_to_yield(tenure_fake: FakeCoordinator) -> None:
     last_done = threading.Event()
 
-    @tenure.job(tenure_fake, "job", each=pages(range(6), 6), item_concurrency=2, **SHARED, **QUICK)
+    @tenure.job(tenure_fake, "job", each=pages(range(6), 6), once_per="run", item_concurrency=2, **SHARED, **QUICK)
     def job(run: Run, item: int) -> None:
         if item == 0:
             assert last_done.wait(60)
@@ -66,7 +68,7 @@ def test_loop_does_not_wait_for_a_slow_item_in_order_to_yield(tenure_fake: FakeC
 def test_rate_limited_loop_keeps_scheduled_runs_from_piling_up(tenure_fake: FakeCoordinator) -> None:
     calls: list[tuple[str, int]] = []
 
-    @tenure.job(tenure_fake, "job", every=10, each=pages(range(3)))
+    @tenure.job(tenure_fake, "job", every=10, each=pages(range(3)), once_per="run")
     def job(run: Run, item: int) -> None:
         if run.attempt == 1:
             raise tenure.NotDone(retry_after=11)
@@ -116,7 +118,7 @@ def test_waiting_loop_that_cannot_continue_does_not_block_later_runs(tenure_fake
     ran: list[str] = []
 
     def declare(version: int) -> Any:
-        @tenure.job(tenure_fake, "job", cron=NEVER, each=pages([1]), version=version)
+        @tenure.job(tenure_fake, "job", cron=NEVER, each=pages([1]), once_per="run", version=version)
         def job(run: Run, item: int) -> None:
             ran.append(run.id)
             if len(ran) == 1:
@@ -137,7 +139,7 @@ def test_waiting_loop_that_cannot_continue_does_not_block_later_runs(tenure_fake
 
 
 def test_schedule_with_usually_slow_loop_is_healthy(tenure_fake: FakeCoordinator) -> None:
-    @tenure.job(tenure_fake, "job", every=10, each=pages(range(6)))
+    @tenure.job(tenure_fake, "job", every=10, each=pages(range(6)), once_per="run")
     def job(run: Run, item: int) -> None:
         if run.attempt == 1:
             raise tenure.NotDone(retry_after=11)

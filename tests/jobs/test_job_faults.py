@@ -202,7 +202,7 @@ def test_item_that_kills_its_process_fails_alone(coordinator: tenure.Coordinator
     """An item is saved by its first step, so with steps, the first crash is attributed to the previous item."""
     done: list[int] = []
 
-    @tenure.job(coordinator, "job", each=pages([1, 2, 3]), **QUICK, max_attempts=3)
+    @tenure.job(coordinator, "job", each=pages([1, 2, 3]), once_per="run", **QUICK, max_attempts=3)
     def job(run: Run, item: int) -> None:
         if item == 2:
             kill()
@@ -223,15 +223,15 @@ def test_started_item_finishes_after_each_stops_returning_it(tenure_fake: FakeCo
             tenants[:] = [0, 1, 4]
         run.step("mail", lambda key: mailed.append(tenant), key_ttl=DAY)
 
-    job = tenure.job(tenure_fake, "job", each=pages(tenants))(bill)
+    job = tenure.job(tenure_fake, "job", each=pages(tenants), once_per="run")(bill)
     assert JobDriver(job, Crash("before", skip=1)).run("a").state == "done"
     assert mailed == [1, 2, 4]
 
 
 def test_item_is_not_lost_to_another_run_with_its_id(coordinator: tenure.Coordinator) -> None:
-    job = tenure.job(coordinator, "job", each=lambda run, after: [1] if run.id == "a" and not after else [])(
-        lambda run, item: 1 / 0
-    )
+    job = tenure.job(
+        coordinator, "job", each=lambda run, after: [1] if run.id == "a" and not after else [], once_per="run"
+    )(lambda run, item: 1 / 0)
     job.submit("a:1")
     assert job.run("a").state == "failed"
     assert job.run("a:1").state == "done"
@@ -312,9 +312,9 @@ def test_retry_with_version_also_reassigns_item_being_split_off(
 ) -> None:
     each = pages([1])
     before_write(monkeypatch, lambda key, _: key == "job/run/job/a:1", kill)
-    crash(tenure.job(coordinator, "job", each=each, version=2)(lambda run, item: 1 / 0))
+    crash(tenure.job(coordinator, "job", each=each, once_per="run", version=2)(lambda run, item: 1 / 0))
     coordinator.jobs.retry("job", "a", version=1)
-    tenure.job(coordinator, "job", each=each)(lambda run, item: None).run("a")
+    tenure.job(coordinator, "job", each=each, once_per="run")(lambda run, item: None).run("a")
     assert (only(coordinator).id, only(coordinator).version) == ("a:1", 1)
 
 
@@ -385,7 +385,7 @@ def test_result_that_is_reported_during_the_last_lookup_prevents_the_repeat(
 @pytest.mark.shows("K11")
 def test_stale_resolution_does_not_resolve_later_call(coordinator: tenure.Coordinator) -> None:
     """A split-off item must not reuse its loop's tokens, even on a backend that counts versions per key."""
-    job = tenure.job(coordinator, "job", each=pages([1]), **QUICK)(
+    job = tenure.job(coordinator, "job", each=pages([1]), once_per="run", **QUICK)(
         lambda run, item: run.step("charge", lambda key: 1 / 0)
     )
     job.run("a")
@@ -454,7 +454,7 @@ def test_worker_that_starts_while_a_durable_store_may_lose_writes_retries_too(mo
 
 
 def test_id_is_forgotten_after_its_retention_unless_an_open_run_needs_it(tenure_fake: FakeCoordinator) -> None:
-    job = tenure.job(tenure_fake, "job", each=pages([1]), **QUICK, retention=100)(
+    job = tenure.job(tenure_fake, "job", each=pages([1]), once_per="run", **QUICK, retention=100)(
         lambda run, item: run.id == "a" and run.step("charge", lambda key: 1 / 0)
     )
     with JobDriver(job, raise_errors=False) as driver:
@@ -585,7 +585,7 @@ def test_deleted_cursor_does_not_repeat_runs_that_were_deleted(tenure_fake: Fake
 
 def test_item_that_keeps_killing_its_worker_backs_off_while_the_loop_continues(tenure_fake: FakeCoordinator) -> None:
     crashing, handled = {1}, []
-    job = tenure.job(tenure_fake, "job", each=pages([1, 2]))(
+    job = tenure.job(tenure_fake, "job", each=pages([1, 2]), once_per="run")(
         lambda run, item: run.step(
             "call", lambda key: kill() if item in crashing else handled.append(item), key_ttl=3600
         )

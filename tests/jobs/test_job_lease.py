@@ -53,7 +53,7 @@ def test_item_counts_its_own_attempts_and_its_tokens_rise_above_those_of_its_loo
     seen: list[tuple[str, int, int]] = []
     tokens: list[int] = []
 
-    @tenure.job(coordinator, "job", each=pages([1, 2, 3]), **QUICK)
+    @tenure.job(coordinator, "job", each=pages([1, 2, 3]), once_per="run", **QUICK)
     def job(run: Run, item: int) -> None:
         seen.append((run.id, item, run.attempt))
         if item == 2:
@@ -86,7 +86,9 @@ def test_item_counts_its_own_attempts_and_its_tokens_rise_above_those_of_its_loo
 def test_idempotency_key_is_unchanged(tenure_fake: FakeCoordinator, id: str, item: Any, step: str, key: str) -> None:
     keys: list[str] = []
 
-    @tenure.job(tenure_fake, "billing", each=None if item is None else pages([item]))
+    @tenure.job(
+        tenure_fake, "billing", each=None if item is None else pages([item]), once_per=None if item is None else "run"
+    )
     def job(run: Run, *_: object) -> None:
         if run.attempt == 1:
             # Fail the first attempt, so that a loop item reaches the step only after being split off.

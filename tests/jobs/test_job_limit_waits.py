@@ -144,7 +144,7 @@ def test_shutdown_returns_a_waiting_run_to_the_queue(coordinator: tenure.Coordin
         finally:
             cleaned.set()
 
-    declare = tenure.job(coordinator, "job", each=each, max_attempts=1)
+    declare = tenure.job(coordinator, "job", each=each, once_per="run" if each else None, max_attempts=1)
     with declare(function) as job:
         job.submit("a")
         eventually(lambda: coordinator.state("mail").waiters, 10)

@@ -176,7 +176,8 @@ def test_progress_of_a_scheduled_loop_is_shown_and_a_waiting_run_does_not_block_
         return pages([1, 2, 3])(run, after)
 
     with JobDriver(
-        tenure.job(tenure_fake, "job", every=HOUR, each=items, backoff=(DAY, DAY))(print), raise_errors=False
+        tenure.job(tenure_fake, "job", every=HOUR, each=items, once_per="run", backoff=(DAY, DAY))(print),
+        raise_errors=False,
     ) as driver:
         driver.advance(2 * HOUR)
     state = tenure_fake.jobs.state("job")
@@ -198,7 +199,7 @@ def test_requested_run_is_stopped_by_new_pause_but_not_by_second_request() -> No
     fake = FakeCoordinator()
     commands: list[Any] = [fake.jobs.run_now, fake.jobs.pause, str, str, str, str]
 
-    @tenure.job(fake, "job", every=DAY, each=pages([1, 2, 3]))
+    @tenure.job(fake, "job", every=DAY, each=pages([1, 2, 3]), once_per="run")
     def job(run: Any, item: int) -> None:
         commands.pop(0)("job")
         fake.clock.advance(1)

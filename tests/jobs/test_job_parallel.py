@@ -24,7 +24,7 @@ pytestmark = pytest.mark.quick
 def test_items_run_concurrently_up_to_the_limit(coordinator: tenure.Coordinator) -> None:
     together, service, inside = threading.Barrier(8), Service(), set[int]()
 
-    @tenure.job(coordinator, "job", each=pages(range(32), 5), item_concurrency=8)
+    @tenure.job(coordinator, "job", each=pages(range(32), 5), once_per="run", item_concurrency=8)
     def job(run: Run, item: int) -> None:
         inside.add(item)
         assert len(inside) <= 8
@@ -43,7 +43,7 @@ def test_concurrent_asyncio_items_share_their_writes(
     async def charge(key: str) -> None:
         keys.append(key)
 
-    @tenure.aio.job(tenure_local, "job", each=pages(range(320), 320), item_concurrency=32)
+    @tenure.aio.job(tenure_local, "job", each=pages(range(320), 320), once_per="run", item_concurrency=32)
     async def job(run: AsyncRun, item: int) -> None:
         await run.step("charge", charge)
 
@@ -55,7 +55,9 @@ def test_concurrent_asyncio_items_share_their_writes(
 def test_item_that_kills_its_worker_uses_up_only_its_own_attempts(tenure_local: tenure.Coordinator) -> None:
     service, together = Service(knows_keys=True), threading.Barrier(4)
 
-    @tenure.job(tenure_local, "job", each=pages(range(8), 8), item_concurrency=4, max_attempts=3, **QUICK)
+    @tenure.job(
+        tenure_local, "job", each=pages(range(8), 8), once_per="run", item_concurrency=4, max_attempts=3, **QUICK
+    )
     def job(run: Run, item: int) -> None:
         def charge(key: str) -> str:
             if item < 4 and run.attempt == 1:
@@ -74,7 +76,7 @@ def test_item_that_kills_its_worker_uses_up_only_its_own_attempts(tenure_local: 
 def test_items_whose_results_overflow_the_record_finish_as_runs_of_their_own(tenure_local: tenure.Coordinator) -> None:
     service, together, receipts = Service(), threading.Barrier(32), list[int]()
 
-    @tenure.job(tenure_local, "job", each=pages(range(64), 64), item_concurrency=32)
+    @tenure.job(tenure_local, "job", each=pages(range(64), 64), once_per="run", item_concurrency=32)
     def job(run: Run, item: int) -> None:
         def charge(key: str) -> str:
             if item < 32:
@@ -93,7 +95,7 @@ def test_items_whose_results_overflow_the_record_finish_as_runs_of_their_own(ten
 def test_item_that_hangs_is_a_problem_while_the_others_make_progress(tenure_fake: FakeCoordinator) -> None:
     hanging, over, found = threading.Event(), threading.Event(), list[str]()
 
-    @tenure.job(tenure_fake, "job", each=pages(range(3), 3), item_concurrency=2, lease_time=3600)
+    @tenure.job(tenure_fake, "job", each=pages(range(3), 3), once_per="run", item_concurrency=2, lease_time=3600)
     def job(run: Run, item: int) -> None:
         if item == 0:
             run.step("hang", lambda key: (hanging.set(), over.wait(60)))  # type: ignore[func-returns-value]  # two calls
@@ -120,7 +122,7 @@ def test_items_begin_at_the_rate(tenure_local: tenure.Coordinator, monkeypatch: 
     monkeypatch.setattr(TaskCallPool, "clock", lambda pool: now[0])
     monkeypatch.setattr(TaskCallPool, "wait", wait)
 
-    @tenure.aio.job(tenure_local, "job", each=pages(range(10), 3), item_concurrency=4, item_rate=2)
+    @tenure.aio.job(tenure_local, "job", each=pages(range(10), 3), once_per="run", item_concurrency=4, item_rate=2)
     async def job(run: AsyncRun, item: int) -> None:
         began.append(now[0])
 
@@ -133,7 +135,7 @@ def test_retry_after_pauses_the_whole_loop_and_splits_nothing_off(tenure_fake: F
     calls: list[tuple[int, int]] = []
     refusals = Counter[int]()
 
-    @tenure.job(tenure_fake, "job", each=pages(range(9)))
+    @tenure.job(tenure_fake, "job", each=pages(range(9)), once_per="run")
     def job(run: Run, item: int) -> None:
         def charge(key: str) -> None:
             minute = int(tenure_fake.clock.now() - start) // 60
@@ -155,7 +157,7 @@ def test_retry_after_pauses_the_whole_loop_and_splits_nothing_off(tenure_fake: F
 def test_permanently_rate_limited_item_does_not_block_others(tenure_fake: FakeCoordinator) -> None:
     done: list[int] = []
 
-    @tenure.job(tenure_fake, "job", each=pages(range(3)))
+    @tenure.job(tenure_fake, "job", each=pages(range(3)), once_per="run")
     def job(run: Run, item: int) -> None:
         if item == 0:
             raise tenure.NotDone(retry_after=10)
@@ -168,7 +170,7 @@ def test_permanently_rate_limited_item_does_not_block_others(tenure_fake: FakeCo
 
 
 def test_loop_with_one_attempt_continues_after_retry_after(tenure_fake: FakeCoordinator) -> None:
-    @tenure.job(tenure_fake, "job", each=pages(range(3)), max_attempts=1)
+    @tenure.job(tenure_fake, "job", each=pages(range(3)), once_per="run", max_attempts=1)
     def job(run: Run, item: int) -> None:
         if item == 0:
             raise tenure.NotDone(retry_after=10)
@@ -181,7 +183,7 @@ def test_loop_with_one_attempt_continues_after_retry_after(tenure_fake: FakeCoor
 def test_rate_limited_concurrent_items_all_finish(coordinator: tenure.Coordinator) -> None:
     service, numbers = Service(), itertools.count()
 
-    @tenure.job(coordinator, "job", each=pages(range(40), 7), item_concurrency=8, **QUICK)
+    @tenure.job(coordinator, "job", each=pages(range(40), 7), once_per="run", item_concurrency=8, **QUICK)
     def job(run: Run, item: int) -> None:
         def charge(key: str) -> str:
             if next(numbers) % 20 > 13:
@@ -203,16 +205,18 @@ def test_rate_limited_concurrent_items_all_finish(coordinator: tenure.Coordinato
         {"item_concurrency": ITEM_CONCURRENCY_MAX + 1},
         {"item_rate": 0},
         {"item_rate": "1"},
-        {"item_concurrency": 2, "each": None},
+        {"item_concurrency": 2, "each": None, "once_per": None},
         {"timeout": 0},
         {"on_error": "alert"},
     ],
     ids=str,
 )
 def test_bad_option_is_refused(tenure_local: tenure.Coordinator, options: dict[str, Any]) -> None:
-    tenure.job(tenure_local, "job", each=pages([]), item_concurrency=ITEM_CONCURRENCY_MAX, item_rate=0.001)
+    tenure.job(
+        tenure_local, "job", each=pages([]), once_per="run", item_concurrency=ITEM_CONCURRENCY_MAX, item_rate=0.001
+    )
     with pytest.raises(tenure.UsageError, match=next(iter(options))):
-        tenure.job(tenure_local, "job", **{"each": pages([]), **options})
+        tenure.job(tenure_local, "job", **{"each": pages([]), "once_per": "run", **options})
 
 
 def test_cancelled_loop_keeps_steps_of_unfinished_items(
@@ -220,7 +224,7 @@ def test_cancelled_loop_keeps_steps_of_unfinished_items(
 ) -> None:
     charged, cancelled = threading.Barrier(2), threading.Event()
 
-    @tenure.job(tenure_local, "job", each=pages(range(4)), item_concurrency=2)
+    @tenure.job(tenure_local, "job", each=pages(range(4)), once_per="run", item_concurrency=2)
     def job(run: Run, item: int) -> None:
         run.step("charge", lambda key: "secret")
         if charged.wait(20):

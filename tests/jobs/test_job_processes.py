@@ -83,7 +83,7 @@ def test_kills_freeze_and_changing_items_neither_repeat_nor_lose_work(
     (workers.directory / "tenants" / "a-0001").unlink()
     for _ in range(4):
         workers.start()
-    tenure.job(operator, name, each=print)(print).submit("a")
+    tenure.job(operator, name, each=print, once_per="run")(print).submit("a")
     for turn, number in enumerate((signal.SIGKILL, signal.SIGKILL, signal.SIGSTOP, signal.SIGKILL)):
         workers.add(*range(turn * 40 + 2, turn * 40 + 42))
         holder = workers.holder(operator)
@@ -119,7 +119,7 @@ def test_sigterm_stops_worker_after_current_item(operator: tenure.Coordinator, w
     name = workers.directory.name
     workers.add(*range(2000))
     workers.start()
-    tenure.job(operator, name, each=print)(print).submit("a")
+    tenure.job(operator, name, each=print, once_per="run")(print).submit("a")
     holder = workers.holder(operator)
     holder.terminate()
     assert holder.wait(20) == 0
@@ -140,7 +140,7 @@ def test_partitioned_worker_starts_no_call_and_reports_result_later() -> None:
         return service.charge(item, key)
 
     with FakeCoordinator(real_time=True, timeout=0.2) as coordinator:
-        job = tenure.job(coordinator, "job", each=pages([1, 2]), **QUICK, lease_time=0.5)(
+        job = tenure.job(coordinator, "job", each=pages([1, 2]), once_per="run", **QUICK, lease_time=0.5)(
             lambda run, item: run.step("charge", lambda key: charge(run, item, key))
         )
         with job:

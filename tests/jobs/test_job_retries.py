@@ -26,7 +26,7 @@ def test_steps_with_keys_finish_after_ten_minutes_of_timeouts(tenure_fake: FakeC
             raise TimeoutError
         return result
 
-    job = tenure.job(tenure_fake, "job", each=pages([1, 2]))(
+    job = tenure.job(tenure_fake, "job", each=pages([1, 2]), once_per="run")(
         lambda run, item: run.step("charge", lambda key: charge(item, key), key_ttl=DAY)
     )
     with JobDriver(job, raise_errors=False) as driver:
@@ -79,7 +79,7 @@ def test_run_that_keeps_killing_its_worker_backs_off_and_then_fails(tenure_fake:
 @pytest.mark.full
 def test_bad_items_in_a_row_delay_the_good_ones_by_minutes(tenure_fake: FakeCoordinator, bad: int, pauses: int) -> None:
     done: list[int] = []
-    job = tenure.job(tenure_fake, "job", each=pages(range(3 * bad), 100), backoff=(3600, 3600))(
+    job = tenure.job(tenure_fake, "job", each=pages(range(3 * bad), 100), once_per="run", backoff=(3600, 3600))(
         lambda run, item: 1 / 0 if item < bad else done.append(item)
     )
     for _ in range(pauses):
@@ -93,7 +93,7 @@ def test_bad_items_in_a_row_delay_the_good_ones_by_minutes(tenure_fake: FakeCoor
 
 SHAPES: dict[str, Any] = {
     "plain": lambda coordinator: tenure.job(coordinator, "job", every=DAY),
-    "loop": lambda coordinator: tenure.job(coordinator, "job", every=DAY, each=pages([1, 2])),
+    "loop": lambda coordinator: tenure.job(coordinator, "job", every=DAY, each=pages([1, 2]), once_per="run"),
     "schedule": lambda coordinator: tenure.scheduled(coordinator, "job", every=DAY),
 }
 
@@ -118,7 +118,7 @@ def test_unfinished_run_fails_clearly_when_job_type_changes(tenure_fake: FakeCoo
 
 
 def test_split_off_item_fails_clearly_when_the_job_is_no_longer_a_loop(tenure_local: tenure.Coordinator) -> None:
-    tenure.job(tenure_local, "job", each=pages([1]), **QUICK)(lambda run, item: 1 / 0).run("a")
+    tenure.job(tenure_local, "job", each=pages([1]), once_per="run", **QUICK)(lambda run, item: 1 / 0).run("a")
     state = tenure.job(tenure_local, "job")(kill).run("a:1")
     assert (state.state, "with each=" in str(state.error)) == ("failed", True)
 
@@ -126,14 +126,14 @@ def test_split_off_item_fails_clearly_when_the_job_is_no_longer_a_loop(tenure_lo
 def test_retry_converts_unstarted_run_to_new_job_type(tenure_local: tenure.Coordinator) -> None:
     items: list[int] = []
     tenure.job(tenure_local, "job")(kill).submit("a")
-    job = tenure.job(tenure_local, "job", each=pages([1, 2]))(lambda run, item: items.append(item))
+    job = tenure.job(tenure_local, "job", each=pages([1, 2]), once_per="run")(lambda run, item: items.append(item))
     assert job.run("a").state == "failed"
     tenure_local.jobs.retry("job", "a")
     assert (job.run("a").state, items) == ("done", [1, 2])
 
 
 def test_retry_does_not_convert_unfinished_loop_to_plain_job(tenure_local: tenure.Coordinator) -> None:
-    crash(tenure.job(tenure_local, "job", each=pages([1, 2]))(lambda run, item: item == 2 and kill()))
+    crash(tenure.job(tenure_local, "job", each=pages([1, 2]), once_per="run")(lambda run, item: item == 2 and kill()))
     job = tenure.job(tenure_local, "job")(lambda run: None)
     tenure_local.jobs.retry("job", "a")
     assert job.run("a").state == "failed"

@@ -103,7 +103,14 @@ def test_abandoned_thread_begins_no_step_and_its_leases_fail(
                 refused.append(type(error).__name__)
         checked.set()
 
-    job = tenure.job(tenure_fake, "job", timeout=5, resources=["rows"], each=pages([1, 2]) if loop else None)(function)
+    job = tenure.job(
+        tenure_fake,
+        "job",
+        timeout=5,
+        resources=["rows"],
+        each=pages([1, 2]) if loop else None,
+        once_per="run" if loop else None,
+    )(function)
     assert hang.time_out(tenure_fake, lambda: job.run("a")).state == ("done" if loop else "waiting")
     hang.over.set()
     assert checked.wait(60)
@@ -279,7 +286,7 @@ def test_worker_with_too_many_hung_calls_reports_that_and_continues_when_they_re
 def test_runs_see_neither_the_context_nor_the_thread_state_of_earlier_ones(tenure_local: tenure.Coordinator) -> None:
     tenant, local, seen = contextvars.ContextVar("tenant", default=""), threading.local(), list[object]()
 
-    @tenure.job(tenure_local, "job", concurrency=1, each=pages([1, 2]))
+    @tenure.job(tenure_local, "job", concurrency=1, each=pages([1, 2]), once_per="run")
     def job(run: Run, item: int) -> None:
         seen.append((tenant.get(), getattr(local, "tenant", run.id) == run.id))
         tenant.set(run.id)

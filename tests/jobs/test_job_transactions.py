@@ -244,7 +244,7 @@ def test_loop_finishes_an_item_that_its_first_step_has_removed_from_the_query(sh
     with tenure.local() as coordinator:
         for each in every_crash():
             shop.query("DELETE FROM credits")
-            with JobDriver(shop.job(coordinator, function, each=unpaid, **QUICK), each) as driver:
+            with JobDriver(shop.job(coordinator, function, each=unpaid, once_per="run", **QUICK), each) as driver:
                 assert driver.run("a").state == "done"
             assert shop.credits == ["1", "1 mailed", "2", "2 mailed"], each
 

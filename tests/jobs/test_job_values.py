@@ -82,7 +82,7 @@ def test_items_keep_their_type_and_key_when_they_are_split_off(
 ) -> None:
     calls: list[tuple[str, str]] = []
 
-    @tenure.job(tenure_local, "job", each=pages(items, 1), **QUICK)
+    @tenure.job(tenure_local, "job", each=pages(items, 1), once_per="run", **QUICK)
     def job(run: Run, item: object) -> None:
         def do(key: str) -> None:
             calls.append((repr(item), key))
@@ -102,13 +102,17 @@ def test_uuid_item_has_the_key_of_its_string() -> None:
     keys: list[str] = []
     for item in (ADA, str(ADA)):
         with tenure.local() as coordinator:
-            tenure.job(coordinator, "job", each=pages([item]))(lambda run, _: run.step("charge", keys.append)).run("a")
+            tenure.job(coordinator, "job", each=pages([item]), once_per="run")(
+                lambda run, _: run.step("charge", keys.append)
+            ).run("a")
     assert keys[0] == keys[1]
 
 
 @pytest.mark.parametrize("items", [[1.5], [(1, None)], [(1, "a"), (1, 2)], [1, ADA]], ids=repr)
 def test_bad_item_fails_the_run(tenure_local: tenure.Coordinator, items: list[Any]) -> None:
-    state = tenure.job(tenure_local, "job", each=lambda run, after: items)(lambda run, item: None).run("a")
+    state = tenure.job(tenure_local, "job", each=lambda run, after: items, once_per="run")(lambda run, item: None).run(
+        "a"
+    )
     assert (state.state, str(state.error).startswith("each= returned")) == ("failed", True)
 
 
@@ -150,7 +154,7 @@ def test_result_that_cannot_be_stored_is_returned_as_it_is(
     tenure_local: tenure.Coordinator, result: object, caplog: pytest.LogCaptureFixture
 ) -> None:
     seen: list[object] = []
-    job = tenure.job(tenure_local, "job", each=pages([1, 2]))(
+    job = tenure.job(tenure_local, "job", each=pages([1, 2]), once_per="run")(
         lambda run, item: seen.append(run.step("charge", lambda key: result))
     )
     assert (job.run("a").state, states(tenure_local)) == ("done", {})

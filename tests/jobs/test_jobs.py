@@ -68,7 +68,9 @@ def test_item_with_one_step_takes_two_writes_of_one_small_record(
         return False
 
     before_write(monkeypatch, note, print)
-    job = tenure.job(coordinator, "job", each=pages(range(100), 30))(lambda run, item: run.step("charge", str))
+    job = tenure.job(coordinator, "job", each=pages(range(100), 30), once_per="run")(
+        lambda run, item: run.step("charge", str)
+    )
     assert job.run("night").state == "done"
     # The three extra writes create, claim and finish the run.
     assert [key for key, _ in written].count("job/run/job/night") == 2 * 100 + 3
@@ -91,7 +93,9 @@ def test_loop_keeps_one_record_and_constant_memory(items: int) -> None:
             blocks.append(sys.getallocatedblocks())
 
     with plain() as coordinator:
-        job = tenure.job(coordinator, "job", each=lambda run, after: range((after or 0) + 1, items + 1)[:100])(work)
+        job = tenure.job(
+            coordinator, "job", each=lambda run, after: range((after or 0) + 1, items + 1)[:100], once_per="run"
+        )(work)
         done = job.run("night")
     assert (done.state, done.after) == ("done", items)
     assert sorted(key.split("/")[1] for key in keys) == ["about", "queue", "run"]
@@ -126,7 +130,7 @@ def test_failed_item_is_split_off_with_its_keys_and_the_loop_continues(coordinat
             raise tenure.NotDone("refused")
         return service.charge(item, key)
 
-    job = tenure.job(coordinator, "job", each=pages([1, 2, 3]), **QUICK)(
+    job = tenure.job(coordinator, "job", each=pages([1, 2, 3]), once_per="run", **QUICK)(
         lambda run, item: run.step("charge", lambda key: charge(item, key))
     )
     assert job.run("night").state == "done"
@@ -138,14 +142,16 @@ def test_failed_item_is_split_off_with_its_keys_and_the_loop_continues(coordinat
 
 
 def test_loop_backs_off_after_ten_failures_in_a_row(coordinator: tenure.Coordinator) -> None:
-    state = tenure.job(coordinator, "job", each=pages(range(100)))(lambda run, item: 1 / 0).run("night")
+    state = tenure.job(coordinator, "job", each=pages(range(100)), once_per="run")(lambda run, item: 1 / 0).run("night")
     assert (state.state, state.after) == ("waiting", 9)
     assert len(states(coordinator)) == 11
 
 
 @pytest.mark.parametrize("page", [[2, 1], [1, 1], [1, "2"], [1.5], "ab"])
 def test_items_that_are_not_in_ascending_order_fail_the_run(tenure_local: tenure.Coordinator, page: Any) -> None:
-    state = tenure.job(tenure_local, "job", each=lambda run, after: page)(lambda run, item: None).run("night")
+    state = tenure.job(tenure_local, "job", each=lambda run, after: page, once_per="run")(lambda run, item: None).run(
+        "night"
+    )
     assert state.state == "failed"
     assert "each=" in str(state.error)
 
@@ -180,7 +186,7 @@ def test_close_stops_a_loop_after_its_current_item_and_leaves_no_doubt(coordinat
         run.step("charge", lambda key: charge(item, key))
         run.step("mail", lambda key: service.charge(-item, key))
 
-    job, successor = (tenure.job(coordinator, "job", each=pages([1, 2, 3]))(bill) for _ in range(2))
+    job, successor = (tenure.job(coordinator, "job", each=pages([1, 2, 3]), once_per="run")(bill) for _ in range(2))
     with job:
         job.submit("night")
         assert inside.wait(20)
@@ -195,7 +201,7 @@ def test_close_stops_a_loop_after_its_current_item_and_leaves_no_doubt(coordinat
 
 @pytest.mark.parametrize(("command", "state"), [("pause", "ready"), ("cancel", "cancelled")])
 def test_operator_stops_a_running_loop(coordinator: tenure.Coordinator, command: str, state: str) -> None:
-    @tenure.job(coordinator, "job", each=lambda run, after: [(after or 0) + 1], **QUICK)
+    @tenure.job(coordinator, "job", each=lambda run, after: [(after or 0) + 1], once_per="run", **QUICK)
     def endless(run: Run, item: int) -> None:
         if item == 3:
             coordinator.jobs.pause("job") if command == "pause" else coordinator.jobs.cancel("job", "night")
@@ -219,7 +225,7 @@ def test_asyncio_job_behaves_like_blocking_job(coordinator: tenure.Coordinator) 
     async def items(run: AsyncRun, after: int | None) -> list[int]:
         return pages([1, 2, 3])(run, after)
 
-    @tenure.aio.job(coordinator, "job", each=items, resources=["rows"], **QUICK)
+    @tenure.aio.job(coordinator, "job", each=items, once_per="run", resources=["rows"], **QUICK)
     async def job(run: AsyncRun, item: int) -> None:
         assert (
             await run.step("charge", lambda key: charge("charge", item, key), key_ttl=DAY) == f"charge-{'charge', item}"

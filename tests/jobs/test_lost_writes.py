@@ -185,7 +185,7 @@ def test_split_off_item_inherits_suspect_since(tenure_fake: FakeCoordinator) -> 
             raise NotDone
         service.charge(item, key)
 
-    @tenure.job(tenure_fake, "job", each=pages([1, 2, 3]), backoff=(2 * DAY, 2 * DAY))
+    @tenure.job(tenure_fake, "job", each=pages([1, 2, 3]), once_per="run", backoff=(2 * DAY, 2 * DAY))
     def job(run: Run, item: int) -> None:
         run.step("charge", lambda key: charge(item, key), key_ttl=DAY)
 

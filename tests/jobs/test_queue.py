@@ -152,7 +152,7 @@ def test_submit_pause_resume_cancel_and_run_now_need_no_poll(target: str, name: 
         def charge(run: Run, item: int) -> None:
             run.step("charge", lambda key: items.append(item), key_ttl=3600)
 
-        endless = tenure.job(coordinator, name, each=lambda run, after: [(after or 0) + 1])(charge)
+        endless = tenure.job(coordinator, name, each=lambda run, after: [(after or 0) + 1], once_per="run")(charge)
         return [endless, tenure.scheduled(coordinator, f"{name}-yearly", cron="@yearly")(requested.put)]
 
     with workers(target, 2, jobs) as client:

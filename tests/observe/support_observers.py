@@ -50,6 +50,8 @@ class Form:
     def run(self, coordinator: tenure.Coordinator, function: Any, **options: Any) -> RunState:
         """Make one attempt of the run with id "a", for a job named "job"."""
         options.setdefault("backoff", (0, 0))
+        if "each" in options:
+            options.setdefault("once_per", "run")
         if self.blocking:
             return tenure.job(coordinator, "job", **options)(lambda *args: without_loop(function(*args))).run("a")
         return asyncio.run(tenure.aio.job(coordinator, "job", **options)(function).run("a"))

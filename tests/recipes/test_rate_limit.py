@@ -127,7 +127,9 @@ def test_rate_limited_step_is_not_recorded_as_started(tenure_fake: FakeCoordinat
 @pytest.mark.quick
 def test_job_driver_does_not_wait_for_a_rate_limit(tenure_local: tenure.Coordinator) -> None:
     limit = Limit(tenure_local, "api", 1, per=3600, wait_time=0)
-    with JobDriver(tenure.job(tenure_local, "job", each=pages(range(3)))(limit(lambda run, item: None))) as driver:
+    with JobDriver(
+        tenure.job(tenure_local, "job", each=pages(range(3)), once_per="run")(limit(lambda run, item: None))
+    ) as driver:
         assert driver.run("a").state == "done"
     assert admitted(limit(lambda: None)) == 1
 

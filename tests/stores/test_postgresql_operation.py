@@ -225,7 +225,7 @@ def items(run, after):
     return [] if after else [1]
 
 for number in range(5):
-    job(f"job-{number}", cron="0 2 1 1 *", each=items)(lambda run, item: run.step("note", note))
+    job(f"job-{number}", cron="0 2 1 1 *", each=items, once_per="run")(lambda run, item: run.step("note", note))
 for number in range(3):
     scheduled(f"schedule-{number}", cron="0 2 1 1 *")(lambda due: note())
 django.core.management.execute_from_command_line(["manage.py", "tenure", "work"])

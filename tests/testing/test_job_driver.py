@@ -23,6 +23,8 @@ def declare(coordinator: tenure.Coordinator, form: str, function: Any, **options
     async def awaited(*args: object) -> None:
         function(*args)
 
+    if "each" in options:
+        options.setdefault("once_per", "run")
     if form == "blocking":
         return tenure.job(coordinator, "job", **options)(function)
     return tenure.aio.job(coordinator, "job", **options)(awaited)

@@ -107,7 +107,13 @@ def shop(url: str) -> Iterator[tenure.Coordinator]:
         simulated = ("exchange-rates", "database-backup", "search-index", "sync-inventory", "receipts")
         over = threading.Event()
 
-        @tenure.job(coordinator, "billing", cron="0 0 * * *", each=lambda run, after: range((after or 0) + 1, 121))
+        @tenure.job(
+            coordinator,
+            "billing",
+            cron="0 0 * * *",
+            each=lambda run, after: range((after or 0) + 1, 121),
+            once_per="run",
+        )
         def billing(run: Any, customer: int) -> None:
             if customer == 75:
                 run.step("charge", lambda key: over.wait(600))

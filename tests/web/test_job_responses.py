@@ -81,9 +81,9 @@ def test_response_size_does_not_grow_with_open_runs() -> None:
 
 
 def test_loop_is_not_shown_as_done_while_an_item_is_failed(tenure_fake: FakeCoordinator) -> None:
-    job = tenure.job(tenure_fake, "job", each=lambda run, after: [] if after else [1, 2], max_attempts=1)(
-        lambda run, item: 1 / (item - 1)
-    )
+    job = tenure.job(
+        tenure_fake, "job", each=lambda run, after: [] if after else [1, 2], once_per="run", max_attempts=1
+    )(lambda run, item: 1 / (item - 1))
     assert job.run("a").state == "done"
     assert [(run["id"], run["state"]) for run in job_details(tenure_fake)["recent"]] == [("a:1", "failed")]
     tenure_fake.jobs.cancel("job", "a:1")

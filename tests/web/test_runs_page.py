@@ -132,7 +132,7 @@ def test_parallel_items_share_one_progress_bar(browser: Browser, site: Site) -> 
     items: list[Any] = [(UUID(int=number), "eu") for number in range(1, 10)]
     over = threading.Event()
 
-    @tenure.job(coordinator, "billing", each=pages(items), item_concurrency=3)
+    @tenure.job(coordinator, "billing", each=pages(items), once_per="run", item_concurrency=3)
     def billing(run: Any, item: Any) -> None:
         run.step("charge", lambda key: item in items[:4] or over.wait(600))
 

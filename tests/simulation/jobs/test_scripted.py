@@ -240,7 +240,7 @@ def test_crash_that_keeps_an_items_new_run_does_not_stop_the_loop(
         errors.append(error)
 
     monkeypatch.setattr(JobStorage, "create", create_and_crash)
-    job = tenure.aio.job(coordinator, "job", each=items, on_error=on_error)(function)
+    job = tenure.aio.job(coordinator, "job", each=items, once_per="run", on_error=on_error)(function)
     assert (_finish(process, job.run("a")).state, len(errors)) == ("done", 1)
 
 
@@ -265,7 +265,9 @@ def test_recreated_item_is_suspect_although_its_loop_survived(world: World, monk
             await run.step("charge", charge)
 
     async def main() -> None:
-        define = tenure.aio.job(coordinator, "job", each=items, item_concurrency=2, concurrency=2, backoff=(0, 0))
+        define = tenure.aio.job(
+            coordinator, "job", each=items, once_per="run", item_concurrency=2, concurrency=2, backoff=(0, 0)
+        )
         async with define(function) as job:
             await asyncio.sleep(1)
             await job.submit("a")

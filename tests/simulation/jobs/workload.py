@@ -155,7 +155,15 @@ class Application:
 
         options = {"max_attempts": 100, "backoff": (1, 8), "retention": self.retention_s, **spec.options}
         each = items if spec.items else None
-        job = tenure.aio.job(coordinator, name, each=each, version=version, lease_time=LEASE_S, **options)(function)
+        job = tenure.aio.job(
+            coordinator,
+            name,
+            each=each,
+            once_per="run" if each else None,
+            version=version,
+            lease_time=LEASE_S,
+            **options,
+        )(function)
         return job
 
     async def _step(self, job: AsyncJob, run: AsyncRun, effect: Effect) -> None:
