@@ -41,3 +41,10 @@ def test_shared_sqlite_file_gets_warning(tmp_path: Path) -> None:
     with contextlib.closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
         connection.execute("CREATE TABLE orders (id integer)")
     assert "separate file" in warnings()[0]
+
+
+def test_sqlite_table_of_another_version_is_refused(tmp_path: Path) -> None:
+    with contextlib.closing(sqlite3.connect(tmp_path / "old.db")) as connection:
+        connection.execute("CREATE TABLE tenure_documents (namespace, key, version, value)")
+    with pytest.raises(tenure.UsageError, match="incompatible version"):
+        tenure.connect(f"sqlite:///{tmp_path}/old.db")

@@ -121,3 +121,8 @@ def test_unprivileged_account_works_after_setup_sql(server: Mysql) -> None:
     server.execute("USE locked", *lookup.find(url).store().setup().split(";")[:-1])
     with tenure.connect(url) as coordinator:
         take_and_release(coordinator)
+
+
+def test_table_of_another_version_is_refused(server: Mysql) -> None:
+    server.execute("CREATE DATABASE old", "CREATE TABLE old.tenure_documents (name INT, version INT, value INT)")
+    assert "incompatible version" in connection_error(server.url.replace("shop", "old"), tenure.UsageError)

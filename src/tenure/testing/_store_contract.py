@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import importlib
+import math
 import os
 import queue
 import time
@@ -12,11 +13,25 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 from tenure.core.errors import Unavailable
+from tenure.core.index import INDEXED_PREFIX, NUMBER_MAX, RESERVATION_S, Position, QueueSize, Want
 from tenure.core.runtime.threads import DaemonThread
 from tenure.stores import lookup
-from tenure.stores.store import BATCH_MAX_REQUESTS, DOCUMENT_MAX_BYTES, KEY_MAX_BYTES, Document, Read, Seen, Store, Swap
+from tenure.stores.rules.bodies import RecordBody, StoredPosition, encode
+from tenure.stores.store import (
+    BATCH_MAX_REQUESTS,
+    DOCUMENT_MAX_BYTES,
+    KEY_MAX_BYTES,
+    RECORDS,
+    WAITING_LIST,
+    Document,
+    Read,
+    Seen,
+    Store,
+    Swap,
+)
 
 TIMEOUT_S: Final = 10.0
+_JOBS: Final = RECORDS + INDEXED_PREFIX
 
 
 def _document(text: str = "", wake: str = "") -> Document:
@@ -45,6 +60,26 @@ def _many(store: Store, requests: Sequence[Read | Swap]) -> list[Any]:
     answers = store.many(requests, TIMEOUT_S)
     assert len(answers) == len(requests)
     return answers
+
+
+def _place(store: Store, name: str, position: Position | None) -> Seen:
+    """Write a job record over whatever is there."""
+    key, written = _JOBS + name, os.urandom(8).hex()
+    body = RecordBody(value="", position=StoredPosition(*position[:3]) if position else None)
+    new = Document(written, encode(body, written), position=position)
+    swapped, seen = store.swap(key, store.read(key, TIMEOUT_S).version, new, TIMEOUT_S)
+    assert swapped, f"the swap of {key} was refused"
+    return seen
+
+
+def _listed(store: Store, prefix: str = "") -> list[tuple[str, int, str]]:
+    page = store.indexed(prefix, (prefix, 0, ""), 100, TIMEOUT_S)
+    return [(each.queue, each.time, each.key.removeprefix(_JOBS)) for each in page]
+
+
+def _take(store: Store, *wants: Want) -> list[tuple[list[str], float]]:
+    answers = store.take(wants, TIMEOUT_S)
+    return [([key.removeprefix(_JOBS) for key in each.documents], each.next_in_s) for each in answers]
 
 
 class StoreContract:
@@ -207,6 +242,82 @@ class StoreContract:
             store.close()
             listener.join(3.0)
             assert not listener.is_alive()
+
+    def test_index_is_listed_by_queue_time_and_key(self, store_url: str) -> None:
+        places = [
+            ("a", 0, "z"), ("a", 9, "y"), ("a", 10, "B"), ("a", 10, "a"), ("a", 10, "a-"), ("a", NUMBER_MAX, "c"),
+            ("a/", 1, "d"), ("a/b", 0, "e"), ("aB", 0, "f"), ("a_", 0, "g"),
+        ]  # fmt: skip
+        with self.opened(store_url) as store, self.opened(store_url, store.namespace + "-2") as other:
+            written = {key: _place(store, key, Position(name, at)) for name, at, key in reversed(places)}
+            assert (_listed(store), _listed(other)) == (places, [])
+            assert (_listed(store, "a/"), _listed(store, "a_")) == (places[6:8], places[9:])
+            for index, (name, at, key) in enumerate(places, 1):
+                page = store.indexed("", (name, at, _JOBS + key), 2, TIMEOUT_S)
+                assert [each.seen[:2] for each in page] == [written[key][:2] for *_, key in places[index : index + 2]]
+
+    def test_position_changes_only_with_its_document(self, store_url: str) -> None:
+        with self.opened(store_url) as store:
+            stays = _place(store, "stays", Position("a", 7))
+            _place(store, "moves", Position("a", 5))
+            assert not store.swap(_JOBS + "moves", None, _document()._replace(position=Position("c", 1)), TIMEOUT_S)[0]
+            assert store.queue_sizes("", TIMEOUT_S) == {"a": QueueSize(2, 5)}
+            _place(store, "moves", Position("b", 6))
+            assert store.queue_sizes("", TIMEOUT_S) == {"a": QueueSize(1, 7), "b": QueueSize(1, 6)}
+            assert store.queue_sizes("b", TIMEOUT_S) == {"b": QueueSize(1, 6)}
+            _place(store, "moves", None)
+            assert _listed(store) == [("a", 7, "stays")]
+            assert store.swap(_JOBS + "stays", stays.version, None, TIMEOUT_S)[0]
+            assert (_listed(store), store.queue_sizes("", TIMEOUT_S)) == ([], {})
+
+    def test_take_returns_the_first_due_documents_for_each_want(self, store_url: str) -> None:
+        places = {
+            "a1": Position("a", 1), "b2": Position("b", 2, 1), "a3": Position("a", 3), "too-high": Position("a", 0, 2),
+            "a-later": Position("a", 2_000_003), "b-later": Position("b", 9_000_000),
+            "c1": Position("c", 1), "c2": Position("c", 2), "d1": Position("d", 1),
+        }  # fmt: skip
+        with self.opened(store_url) as store:
+            for name, position in places.items():
+                _place(store, name, position)
+            assert _take(
+                store,
+                Want("", (("a", 3), ("b", 8_000_000), ("empty", NUMBER_MAX)), 1, 10),
+                Want("", (("c", NUMBER_MAX),), 0, 1),
+                Want("", (("d", 1),), 0, 0),
+                Want("list", (), 0, 0),
+            ) == [(["a1", "b2", "a3"], 1.0), (["c1"], 0), ([], 0), ([], math.inf)]
+
+    def test_reservation_changes_no_version_and_ends_with_a_write_or_after_a_second(self, store_url: str) -> None:
+        want = Want("", (("a", 1),), 0, 1)
+        with self.opened(store_url) as store:
+            for _ in range(2):
+                written, began = _place(store, "a", Position("a", 1)), time.monotonic()
+                (seen,) = store.take([want], TIMEOUT_S)[0].documents.values()
+                assert (seen[:2], seen.epoch) == (written[:2], written.epoch)
+                assert store.read(_JOBS + "a", TIMEOUT_S)[:2] == written[:2]
+                assert _listed(store) == [("a", 1, "a")]
+            while not _take(store, want)[0][0]:
+                assert time.monotonic() - began < TIMEOUT_S, "the reservation did not end"
+                time.sleep(0.1)
+            assert time.monotonic() - began > RESERVATION_S / 2, "the document was not reserved"
+
+    def test_write_wakes_a_waiting_client_once(self, store_url: str) -> None:
+        notifications: queue.SimpleQueue[tuple[str, str]] = queue.SimpleQueue()
+        with (
+            ThreadPoolExecutor(1) as threads,
+            self.opened(store_url) as store,
+            self.opened(store_url, store.namespace) as other,
+        ):
+            if not store.keeps_waiting_lists or store.open(TIMEOUT_S).wakes != "push":
+                return
+            threads.submit(store.listen, lambda key, name: notifications.put((key, name)))
+            assert notifications.get(timeout=TIMEOUT_S) == ("", "")
+            _take(store, *(Want(name, (), 0, 1) for name in ("first", "left", "low", "last")))
+            _take(store, Want("left", (), 0, 1, wait=False))
+            for name in ("first", "first", "left", "low", "unknown", "last"):
+                _place(other, name, Position("a", 1, int(name == "low"), name))
+            for name in ("first", "last"):
+                assert notifications.get(timeout=TIMEOUT_S) == (WAITING_LIST, name)
 
     def test_batch_answers_each_request_separately_and_in_order(self, store_url: str) -> None:
         with self._batching(store_url) as store:

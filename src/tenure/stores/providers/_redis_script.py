@@ -5,14 +5,23 @@ member of the form ``KEY ID+VALUE``. A space sorts before every character that i
 and a prefix scan are range queries. Because there is only one Redis key, eviction and resharding affect either the
 whole namespace or none of it.
 
+A document with a position has ``QUEUE TIME LEVEL`` between its id and its value, enclosed in SOH characters. It also
+has an index entry, ``#q QUEUE TIME KEY LEVEL RESERVED``, whose time is padded to 16 digits. A client on a waiting list
+is a member ``#w LIST CLIENT LEVEL JOINED``, and is woken on its own channel. ``RESERVED`` and ``JOINED`` are the
+server's times in microseconds.
+
 The member ``#epoch`` records the epoch, its start time, the server on which it was last used, the time of the last
 write, and the time of the last write before the epoch started.
 
 ``ARGV[1]`` is ``*`` without Sentinel. With Sentinel, it is the configuration epoch, which increases with each failover,
 followed by the replication topology that the client has verified. ``ARGV[2]`` is the operation:
 
-- ``many``: each remaining argument is a read, ``KEY``, or a swap, ``KEY VERSION WAKE ID+VALUE``.
+- ``many``: each remaining argument is a read, ``KEY``, or a swap, ``KEY VERSION WAKE LIST ID+VALUE``.
 - ``scan``: the remaining arguments are the lower bound, the upper bound and the page size.
+- ``take``: the remaining arguments are the client, ``1`` to delete all expired waiters, and for each request
+  ``LIST LEVEL LIMIT WAIT QUEUE LATEST QUEUE LATEST ...``. Each answer is ``COUNT GAP`` followed by the documents.
+- ``indexed``: like ``scan``, for index entries. Each entry in the reply is followed by its document.
+- ``sizes``: the remaining arguments are the bounds. Returns ``QUEUE COUNT TIME`` for each queue.
 - ``describe``: returns the start time of the epoch, and the time of the last surviving write, or 0.
 - ``settings``: returns the sections of ``INFO`` from which the warnings are derived.
 
@@ -25,7 +34,19 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
-SCRIPT: Final = rb"""
+from tenure.core.index import RESERVATION_S, WAITING_S, WAKE_AHEAD_S
+from tenure.stores.index import TICKS_PER_S
+from tenure.stores.store import WAITING_LIST
+
+# The script blocks the server, so ``take`` gives up on a queue after this many entries that are reserved or whose level
+# is too high. The workers with a higher level also take the records behind them.
+SKIPPED_MAX: Final = 10_000
+
+_CONSTANTS: Final = f"""
+local RESERVATION, WAITING, WAKE_AHEAD = {RESERVATION_S * 1e6}, {WAITING_S * 1e6}, {WAKE_AHEAD_S * TICKS_PER_S}
+local SKIPPED_MAX, WAITING_LIST = {SKIPPED_MAX}, '{WAITING_LIST}'"""
+
+_BODY: Final = r"""
 local set, operation = KEYS[1], ARGV[2]
 if not set then return end
 local replication = redis.call('INFO', 'replication')
@@ -92,15 +113,107 @@ if replid ~= last_replid or failed_over then
     if not refused then mark = new_mark end
 end
 
+local microseconds = time[1] * 1e6 + time[2]
+
+-- Returns the start of a document's index entry and its level, or nothing if it has no position.
+local function entry_of(key, document)
+    local queue, at, level = string.match(document or '', '^\1(%S+) (%d+) (%d+)', #key + 18)
+    if queue then return '#q ' .. queue .. ' ' .. at .. ' ' .. key, level end
+end
+
+-- Returns the waiters whose members start with the prefix, and deletes those that have expired.
+local function waiters(prefix)
+    local found = {}
+    for _, member in ipairs(redis.call('ZRANGEBYLEX', set, '[' .. prefix .. ' ', '(' .. prefix .. '!')) do
+        local client, level, joined = string.match(member, '^#w %S+ (%S+) (%d+) (%d+)')
+        if microseconds - joined >= WAITING then
+            replace(member)
+        else
+            found[#found + 1] = {member = member, client = client, level = tonumber(level), joined = tonumber(joined)}
+        end
+    end
+    return found
+end
+
+local function wake_one(list, level)
+    local found = waiters('#w ' .. list)
+    table.sort(found, function(a, b) return a.joined > b.joined end)
+    for _, waiter in ipairs(found) do
+        if waiter.level >= level then
+            replace(waiter.member)
+            -- If nobody receives the message, that client has gone.
+            if redis.pcall('PUBLISH', set .. ':' .. waiter.client, WAITING_LIST .. ' ' .. list) ~= 0 then return end
+        end
+    end
+end
+
+-- Appends the first entries of a queue that are not reserved and whose level is low enough.
+local function add_heads(heads, queue, latest, highest, count)
+    local from, page, skipped = '[#q ' .. queue .. ' ', count + 16, 0
+    while skipped < SKIPPED_MAX do
+        local members = redis.call('ZRANGEBYLEX', set, from, '(#q ' .. queue .. '!', 'LIMIT', '0', page)
+        for _, member in ipairs(members) do
+            local at, key, level, reserved = string.match(member, '^#q %S+ (%d+) (%S+) (%d+) (%d+)')
+            if tonumber(level) > highest or math.abs(microseconds - reserved) < RESERVATION then
+                skipped = skipped + 1
+            else
+                heads[#heads + 1] = {member = member, key = key, at = tonumber(at), gap = at - latest, order = #heads}
+                count = count - 1
+                if count == 0 or at - latest > 0 then return end
+            end
+        end
+        if #members < page then return end
+        from, page = '(' .. members[page], page * 2
+    end
+end
+
+local function take(reply, client, request)
+    local list, level, limit, wait, queues = string.match(request, '^(%S*) (%d+) (%d+) (%d) (.*)')
+    local heads, header, taken, gap = {}, #reply + 1, 0, nil
+    for queue, latest in string.gmatch(queues, '(%S+) (%S+)') do
+        add_heads(heads, queue, tonumber(latest), tonumber(level), limit + 1)
+    end
+    table.sort(heads, function(a, b) return a.at < b.at or a.at == b.at and a.order < b.order end)
+    for _, head in ipairs(heads) do
+        if head.gap <= 0 and taken < tonumber(limit) then
+            replace(head.member, string.match(head.member, '^.* ') .. string.format('%.0f', microseconds))
+            taken = taken + 1
+            reply[header + taken] = get(head.key)
+        else
+            gap = math.min(gap or head.gap, head.gap)
+        end
+    end
+    reply[header] = taken .. ' ' .. (gap and string.format('%.0f', gap) or 'inf')
+    if list == '' then return end
+    local name = '#w ' .. list .. ' ' .. client
+    local waiter = get(name)
+    if wait == '1' and (taken == 0 or taken < tonumber(limit)) then
+        replace(waiter, name .. ' ' .. level .. string.format(' %.0f', microseconds))
+    else
+        if waiter then replace(waiter) end
+        if gap and gap <= WAKE_AHEAD then wake_one(list, 0) end
+    end
+end
+
 local reply = {epoch .. ' ' .. time[1] .. ' ' .. time[2]}
 if operation == 'many' then
     for index = 3, #ARGV do
         local request = ARGV[index]
-        local key, version, wake, stored = string.match(request, '^(%S+) (%S*) (%S*) ()')
+        local key, version, wake, list, stored = string.match(request, '^(%S+) (%S*) (%S*) (%S*) ()')
         key = key or request
         local old = get(key)
         if version == (old and string.sub(old, #key + 2, #key + 17) or '') then
-            local refused = replace(old, stored <= #request and key .. ' ' .. string.sub(request, stored))
+            local new = stored <= #request and key .. ' ' .. string.sub(request, stored)
+            local refused = replace(old, new)
+            -- The server accepts all further writes of a script once it has accepted one.
+            if not refused then
+                local old_entry = entry_of(key, old)
+                local new_entry, level = entry_of(key, new)
+                if old_entry or new_entry then
+                    replace(old_entry and get(old_entry), new_entry and new_entry .. ' ' .. level .. ' 0')
+                end
+                if list ~= '' then wake_one(list, tonumber(level)) end
+            end
             if not refused and wake ~= '' then redis.pcall('PUBLISH', set, key .. ' ' .. wake) end
             if not refused and written ~= time[1] then
                 written = time[1]
@@ -115,6 +228,22 @@ elseif operation == 'scan' then
     for index, member in ipairs(redis.call('ZRANGEBYLEX', set, ARGV[3], ARGV[4], 'LIMIT', '0', ARGV[5])) do
         reply[index + 1] = member
     end
+elseif operation == 'take' then
+    if ARGV[4] == '1' then waiters('#w') end
+    for index = 5, #ARGV do take(reply, ARGV[3], ARGV[index]) end
+elseif operation == 'indexed' then
+    for index, member in ipairs(redis.call('ZRANGEBYLEX', set, ARGV[3], ARGV[4], 'LIMIT', '0', ARGV[5])) do
+        reply[2 * index], reply[2 * index + 1] = member, get(string.match(member, '^#q %S+ %d+ (%S+)'))
+    end
+elseif operation == 'sizes' then
+    local from = ARGV[3]
+    while true do
+        local first = redis.call('ZRANGEBYLEX', set, from, ARGV[4], 'LIMIT', '0', '1')[1]
+        if not first then break end
+        local queue, at = string.match(first, '^#q (%S+) (%d+)')
+        from = '(#q ' .. queue .. '!'
+        reply[#reply + 1] = queue .. ' ' .. redis.call('ZLEXCOUNT', set, '[' .. first, from) .. ' ' .. at
+    end
 elseif operation == 'describe' then
     reply[2], reply[3] = began, survived
 elseif operation == 'settings' then
@@ -123,4 +252,5 @@ elseif operation == 'settings' then
 end
 return table.concat(reply, '\0')
 """  # noqa: E501
+SCRIPT: Final = (_CONSTANTS + _BODY).encode()
 DIGEST: Final = hashlib.sha1(SCRIPT, usedforsecurity=False).hexdigest().encode()

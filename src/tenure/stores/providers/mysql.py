@@ -8,16 +8,18 @@ without a compiler. It detects failovers by recording the identity of the last s
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 from urllib.parse import urlsplit
 
 from tenure.core.errors import AuthenticationError, UsageError
+from tenure.core.index import RESERVATION_S, QueueSize, Want
 from tenure.core.promises import Promises
 from tenure.core.runtime.extras import extra
 from tenure.stores.connections import Connections
+from tenure.stores.index import Entry, first_due
 from tenure.stores.providers._urls import parts
-from tenure.stores.store import FIRST_EPOCH, Document, Seen, Store
+from tenure.stores.store import FIRST_EPOCH, Document, Listed, Reserved, Seen, Store
 
 with extra("mysql"):
     import pymysql
@@ -26,7 +28,8 @@ PAGE: Final = 250
 TABLES: Final = (
     """CREATE TABLE IF NOT EXISTS tenure_documents (
     namespace VARBINARY(40) NOT NULL, name VARBINARY(260) NOT NULL, version VARBINARY(16) NOT NULL, value MEDIUMBLOB NOT NULL,
-    PRIMARY KEY (namespace, name)
+    queue VARBINARY(128), queue_time BIGINT, level BIGINT, reserved BIGINT NOT NULL DEFAULT 0,
+    PRIMARY KEY (namespace, name), KEY queues (namespace, queue, queue_time, name, level)
 ) ENGINE=InnoDB""",  # noqa: E501
     """CREATE TABLE IF NOT EXISTS tenure_epoch (
     id INT PRIMARY KEY, server VARBINARY(300) NOT NULL, epoch VARBINARY(64) NOT NULL
@@ -34,14 +37,22 @@ TABLES: Final = (
 )
 _SERVER: Final = "CAST(CONCAT(@@server_id, ' ', @@hostname) AS BINARY)"
 _ROW: Final = "namespace = %(namespace)s AND name = %(key)s"
+_WRITTEN: Final = """version = %(id)s, value = %(value)s,
+    queue = %(queue)s, queue_time = %(at)s, level = %(level)s, reserved = 0"""
 _READ: Final = f"""SELECT value, version, TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)),
     epoch, server = {_SERVER}, @@read_only
 FROM (SELECT 1) one LEFT JOIN tenure_epoch ON id = 1 LEFT JOIN tenure_documents ON {_ROW}"""
+_QUEUES: Final = "tenure_documents FORCE INDEX (queues) WHERE namespace = %s"
+# The column "reserved" holds the server's time in microseconds.
+_FREE: Final = f"ABS(reserved - %s) >= {round(RESERVATION_S * 1e6)}"
+_HEADS: Final = f"""(SELECT queue, queue_time, name, version FROM {_QUEUES} AND queue = %s AND level <= %s AND {_FREE}
+    ORDER BY queue_time, name LIMIT %s)"""
 # Limit lock waits, so that a statement does not linger on the server after its client has timed out.
 _SESSION: Final = "SET SESSION innodb_lock_wait_timeout = 5, lock_wait_timeout = 5"
 _MODES: Final = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
 _TLS: Final = ("ssl-mode", "ssl-ca", "ssl-cert", "ssl-key")
 _DUPLICATE, _NO_TABLE, _NO_DATABASE, _WRONG_PASSWORD = 1062, 1146, 1049, (1045, 1698)
+_NO_COLUMN: Final = 1054
 _FORBIDDEN: Final = (1044, 1142, 1143)
 
 
@@ -94,6 +105,12 @@ class MysqlStore(Store):
                 raise AuthenticationError(text, "check the user and the password in the URL") from None
             if code == _NO_DATABASE:
                 raise UsageError(text, "create the database, or specify a different one in the URL") from None
+            if code == _NO_COLUMN:
+                raise UsageError(
+                    "the tables were created by an incompatible version of tenure",
+                    "stop all processes and run DROP TABLE tenure_documents, tenure_epoch, "
+                    "which deletes all leases and records",
+                ) from None
             if code in (*_FORBIDDEN, _NO_TABLE):
                 raise UsageError(text, f"ask an administrator to run this SQL:\n{self.setup()}") from None
             raise
@@ -111,6 +128,8 @@ class MysqlStore(Store):
             if not {("tenure_documents",), ("tenure_epoch",)} <= set(cursor.fetchall()):
                 for table in TABLES:
                     cursor.execute(table)
+            # This fails if the table has an older layout.
+            cursor.execute("SELECT reserved FROM tenure_documents LIMIT 0")
             self._read(cursor, "root")
         return self.refresh(timeout)
 
@@ -161,10 +180,11 @@ class MysqlStore(Store):
         if new is None:
             sql = f"DELETE FROM tenure_documents WHERE {_ROW} AND version = %(old)s"
         elif version is None:
-            sql = "INSERT INTO tenure_documents VALUES (%(namespace)s, %(key)s, %(id)s, %(value)s)"
+            sql = f"INSERT INTO tenure_documents SET namespace = %(namespace)s, name = %(key)s, {_WRITTEN}"
         else:
-            sql = f"UPDATE tenure_documents SET version = %(id)s, value = %(value)s WHERE {_ROW} AND version = %(old)s"
+            sql = f"UPDATE tenure_documents SET {_WRITTEN} WHERE {_ROW} AND version = %(old)s"
         value, written = (None, None) if new is None else (new.value, new.id)
+        queue, at, level = new.position[:3] if new and new.position else (None, None, None)
         with self._cursor(timeout) as cursor:
             try:
                 swapped = cursor.execute(
@@ -175,6 +195,9 @@ class MysqlStore(Store):
                         "old": version,
                         "id": written,
                         "value": value and value.decode(),
+                        "queue": queue,
+                        "at": at,
+                        "level": level,
                     },
                 )
             except pymysql.IntegrityError as error:
@@ -200,6 +223,69 @@ class MysqlStore(Store):
                 key.decode(): Seen(value, version.decode(), None, epoch) for key, value, version in rows.fetchall()
             }
         return found, max(found) if len(found) == PAGE else None
+
+    def take(self, wants: Sequence[Want], timeout: float) -> list[Reserved]:
+        with self._cursor(timeout) as cursor:
+            server = self._read(cursor, "")
+            now = round((server.now or 0) * 1e6)
+            # Most queues of an idle worker are empty, so one query rules those out.
+            probes = [want._replace(limit=0) for want in wants]
+            in_use = {entry.queue for entry in self._heads(cursor, probes, now)}
+            narrowed = [
+                want._replace(queues=tuple(each for each in want.queues if each[0] in in_use)) for want in wants
+            ]
+            return [self._take(cursor, want, now, server.epoch) for want in narrowed]
+
+    def _heads(self, cursor: Any, wants: Sequence[Want], now: int) -> dict[Entry, bytes]:
+        """Return the first entries of each queue, as ``first_due`` needs them, with their versions."""
+        parts = [
+            cursor.mogrify(_HEADS, (self.namespace, queue, want.level, now, want.limit + 1))
+            for want in wants
+            for queue, _ in want.queues
+        ]
+        if not parts:
+            return {}
+        cursor.execute(" UNION ALL ".join(parts))
+        return {Entry(queue.decode(), at, key.decode()): version for queue, at, key, version in cursor.fetchall()}
+
+    def _take(self, cursor: Any, want: Want, now: int, epoch: str) -> Reserved:
+        """Reserve with a conditional update, because ``SKIP LOCKED`` would let a frozen client hold locks."""
+        heads = self._heads(cursor, [want], now)
+        chosen, next_in_s = first_due(want, heads)
+        if not chosen:
+            return Reserved({}, next_in_s)
+        table, rows = "tenure_documents FORCE INDEX (PRIMARY)", "namespace = %s AND name IN %s AND version IN %s"
+        values = (self.namespace, [each.key for each in chosen], [heads[each].decode() for each in chosen], now)
+        cursor.execute(f"UPDATE {table} SET reserved = %s WHERE {rows} AND {_FREE}", (now, *values))
+        cursor.execute(
+            f"SELECT name, value, version FROM {table} WHERE {rows} AND reserved = %s ORDER BY queue_time, name", values
+        )
+        found = {key.decode(): Seen(value, version.decode(), None, epoch) for key, value, version in cursor.fetchall()}
+        return Reserved(found, next_in_s)
+
+    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout: float) -> list[Listed]:
+        queue, at, key = after
+        with self._cursor(timeout) as cursor:
+            epoch = self._read(cursor, "").epoch
+            # MySQL does not use an index for a comparison of rows.
+            cursor.execute(
+                f"SELECT queue, queue_time, name, value, version FROM {_QUEUES} AND queue < %s"
+                " AND (queue > %s OR queue = %s AND (queue_time > %s OR queue_time = %s AND name > %s))"
+                " ORDER BY queue, queue_time, name LIMIT %s",
+                (self.namespace, prefix + "~", queue, queue, at, at, key, limit),
+            )
+            return [
+                Listed(queue.decode(), at, key.decode(), Seen(value, version.decode(), None, epoch))
+                for queue, at, key, value, version in cursor.fetchall()
+            ]
+
+    def queue_sizes(self, prefix: str, timeout: float) -> dict[str, QueueSize]:
+        with self._cursor(timeout) as cursor:
+            cursor.execute(
+                f"SELECT queue, COUNT(*), MIN(queue_time) FROM {_QUEUES} AND queue >= %s AND queue < %s GROUP BY queue",
+                (self.namespace, prefix, prefix + "~"),
+            )
+            return {queue.decode(): QueueSize(count, first) for queue, count, first in cursor.fetchall()}
 
     def trim(self) -> None:
         self._connections.trim()

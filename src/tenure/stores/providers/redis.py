@@ -8,19 +8,23 @@ but not its pool or its retries.
 from __future__ import annotations
 
 import contextlib
+import itertools
+import os
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, cast
 
 from tenure.core.errors import AuthenticationError, CoordinationError, Unavailable, UsageError
+from tenure.core.index import WAITING_S, QueueSize, Want
 from tenure.core.limits import FIRST_PAGE
 from tenure.core.promises import Promises
 from tenure.core.runtime.extras import extra
 from tenure.stores.connections import Connections
+from tenure.stores.index import TICKS_PER_S
 from tenure.stores.providers._redis_script import DIGEST, SCRIPT
 from tenure.stores.providers._redis_servers import RedisServers, address_of, execute, send, time_left
-from tenure.stores.store import Answer, Document, EpochInfo, Read, Seen, Store, Swap
+from tenure.stores.store import Answer, Document, EpochInfo, Listed, Read, Reserved, Seen, Store, Swap
 
 with extra("redis"):
     import redis
@@ -31,7 +35,9 @@ MAX_REDIRECTIONS: Final = 5
 LISTENER_PING_S = 5.0
 # A primary that is cut off from its replicas cannot detect a failover, so Sentinel is queried again at this interval.
 CONFIRMATION_S = 5.0
-_COMMANDS: Final = "+eval +evalsha +info +time +zrangebylex +zadd +zrem +del +publish +subscribe +ping +select +asking"
+_COMMANDS: Final = (
+    "+eval +evalsha +info +time +zrangebylex +zlexcount +zadd +zrem +del +publish +subscribe +ping +select +asking"
+)
 # The errors with which different Redis versions and hosted services report a disabled or forbidden command.
 _FORBIDDEN_COMMAND: Final = re.compile(
     "unknown (redis |valkey )?command|not allowed from script|ACL failure|can't run this|no replication id", re.I
@@ -48,12 +54,28 @@ def _encoded(request: Read | Swap) -> bytes:
         return request.key.encode()
     key, version, new = request
     if new is None:
-        return f"{key} {version}  ".encode()
-    return f"{key} {version or ''} {new.wake} {new.id}".encode() + new.value
+        return f"{key} {version}   ".encode()
+    place, wakes = "", ""
+    if new.position is not None:
+        queue, at, level, wakes = new.position
+        place = f"\1{queue} {at:016} {level}\1"
+    return f"{key} {version or ''} {new.wake} {wakes} {new.id}{place}".encode() + new.value
+
+
+def _encoded_want(want: Want) -> bytes:
+    queues = " ".join(f"{queue} {latest}" for queue, latest in dict(want.queues).items())
+    return f"{want.name} {want.level} {want.limit} {want.wait:d} {queues}".encode()
 
 
 def _seen(stored: bytes, now: float, epoch: str) -> Seen:
-    return Seen(stored[ID_BYTES:], stored[:ID_BYTES].decode(), now, epoch) if stored else Seen(None, None, now, epoch)
+    if not stored:
+        return Seen(None, None, now, epoch)
+    return Seen(stored[ID_BYTES:].rpartition(b"\1")[2], stored[:ID_BYTES].decode(), now, epoch)
+
+
+def _documents(members: Iterable[bytes], now: float, epoch: str) -> dict[str, Seen]:
+    pairs = (member.split(b" ", 1) for member in members)
+    return {key.decode(): _seen(stored, now, epoch) for key, stored in pairs}
 
 
 def _settings(info: str) -> dict[str, str]:
@@ -89,11 +111,14 @@ class RedisStore(Store):
     batches = True
     scans_in_order = True
     delivers_wake = True
+    keeps_waiting_lists = True
 
     def __init__(self, url: str, namespace: str) -> None:
         super().__init__(url, namespace)
         self._servers = RedisServers(url)
         self._key = f"tenure:{namespace}".encode()
+        self._client = os.urandom(8).hex().encode()
+        self._expire_waiters_at = 0.0
         # With Sentinel, the script refuses to run until the client has verified the current replication topology.
         self._unconfirmed = b"" if self._servers.service else _ANY_TOPOLOGY
         self._topology, self._confirmed_at = self._unconfirmed, 0.0
@@ -120,7 +145,8 @@ class RedisStore(Store):
         return EpochInfo(epoch, float(began), float(survived) or None)
 
     def setup(self) -> str:
-        return f"ACL SETUSER your_user ~{self._key.decode()} &{self._key.decode()} {_COMMANDS}"
+        key = self._key.decode()
+        return f"ACL SETUSER your_user ~{key} &{key} &{key}:* {_COMMANDS}"
 
     def many(self, requests: Sequence[Read | Swap], timeout: float) -> list[Answer]:
         epoch, now, replies = self._script(timeout, b"many", *map(_encoded, requests))
@@ -154,9 +180,30 @@ class RedisStore(Store):
         first = f"({cursor}!" if cursor else f"[{prefix or '-'}"
         limit = PAGE if cursor else FIRST_PAGE
         epoch, now, members = self._script(timeout, b"scan", first.encode(), f"({prefix}~".encode(), b"%d" % limit)
-        pairs = (member.split(b" ", 1) for member in members)
-        found = {key.decode(): _seen(stored, now, epoch) for key, stored in pairs}
+        found = _documents(members, now, epoch)
         return found, max(found) if len(members) == limit else None
+
+    def take(self, wants: Sequence[Want], timeout: float) -> list[Reserved]:
+        if expire := time.monotonic() >= self._expire_waiters_at:
+            self._expire_waiters_at = time.monotonic() + WAITING_S
+        epoch, now, reply = self._script(timeout, b"take", self._client, b"%d" % expire, *map(_encoded_want, wants))
+        parts, answers = iter(reply), []
+        for header in parts:
+            count, gap = header.split()
+            documents = _documents(itertools.islice(parts, int(count)), now, epoch)
+            answers.append(Reserved(documents, max(0.0, float(gap)) / TICKS_PER_S))
+        return answers
+
+    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout: float) -> list[Listed]:
+        first, last = "(#q {} {:016} {}!".format(*after), f"(#q {prefix}~"
+        epoch, now, parts = self._script(timeout, b"indexed", first.encode(), last.encode(), b"%d" % limit)
+        found = _documents(parts[1::2], now, epoch)
+        entries = (entry.decode().split() for entry in parts[::2])
+        return [Listed(queue, int(at), key, found[key]) for _, queue, at, key, *_ in entries]
+
+    def queue_sizes(self, prefix: str, timeout: float) -> dict[str, QueueSize]:
+        _, _, parts = self._script(timeout, b"sizes", f"[#q {prefix}".encode(), f"(#q {prefix}~".encode())
+        return {queue.decode(): QueueSize(int(count), int(at)) for queue, count, at in map(bytes.split, parts)}
 
     def clear(self, timeout: float) -> None:
         self._call(timeout, lambda connection, left: execute(connection, left, b"DEL", self._key))
@@ -165,7 +212,7 @@ class RedisStore(Store):
         with contextlib.ExitStack() as stack:
             connection = self._servers.connect(LISTENER_PING_S)
             stack.callback(connection.disconnect)
-            execute(connection, LISTENER_PING_S, b"SUBSCRIBE", self._key)
+            execute(connection, LISTENER_PING_S, b"SUBSCRIBE", self._key, self._key + b":" + self._client)
             woken("", "")
             quiet_since, pinged = time.monotonic(), False
             while not self._connections.closed:

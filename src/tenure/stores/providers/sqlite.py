@@ -11,21 +11,34 @@ import os
 import sqlite3
 import threading
 import time
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 from urllib.parse import unquote
 
 from tenure.core.errors import UsageError
+from tenure.core.index import RESERVATION_S, QueueSize, Want
 from tenure.core.promises import Promises
-from tenure.stores.store import Document, Seen, Store
+from tenure.stores.index import Entry, first_due
+from tenure.stores.store import Document, Listed, Reserved, Seen, Store
 
 PAGE: Final = 500
 TABLE: Final = """CREATE TABLE IF NOT EXISTS tenure_documents (
-    namespace TEXT NOT NULL, key TEXT NOT NULL, version TEXT NOT NULL, value BLOB NOT NULL, PRIMARY KEY (namespace, key)
+    namespace TEXT NOT NULL, key TEXT NOT NULL, version TEXT NOT NULL,
+    queue TEXT, queue_time INTEGER, level INTEGER, reserved REAL NOT NULL DEFAULT 0,
+    value BLOB NOT NULL, PRIMARY KEY (namespace, key)
 );"""
+INDEX: Final = """CREATE INDEX IF NOT EXISTS tenure_documents_queues
+    ON tenure_documents (namespace, queue, queue_time, key, level) WHERE queue IS NOT NULL;"""
+_IS_CURRENT: Final = "SELECT 1 FROM pragma_table_info('tenure_documents') WHERE name = 'reserved'"
+_QUEUES: Final = "tenure_documents INDEXED BY tenure_documents_queues WHERE namespace = :namespace"
+_HEADS: Final = f"""SELECT queue, queue_time, key FROM {_QUEUES}
+    AND queue = :queue AND level <= :level AND abs(:now - reserved) >= {RESERVATION_S}
+    ORDER BY queue_time, key LIMIT :limit + 1"""
 _SHARED_WITHOUT_WAL: Final = """SELECT 1 FROM sqlite_master, pragma_journal_mode
     WHERE type = 'table' AND name <> 'tenure_documents' AND journal_mode <> 'wal' LIMIT 1"""
 _READERS_BLOCK: Final = "Queries on the other tables in this file block lease renewals. Use a separate file for tenure"
 _ROW: Final = "namespace = :namespace AND key = :key"
+_READ: Final = f"SELECT CAST(value AS BLOB), version FROM tenure_documents WHERE {_ROW}"
 
 # A connection that is open during a fork breaks SQLite's locking in the child. Each call therefore opens its own
 # connection, and this lock delays any fork until that connection is closed.
@@ -45,11 +58,16 @@ class SqliteStore(Store):
             raise UsageError("the URL has no file path", "use sqlite:///relative.db or sqlite:////absolute.db")
         self._path = os.path.abspath(path)
 
-    def _run(self, sql: str, timeout: float, **values: object) -> tuple[list[Any], int]:
+    @contextlib.contextmanager
+    def _connected(self, timeout: float) -> Iterator[sqlite3.Connection]:
         with (
             _in_use,
             contextlib.closing(sqlite3.connect(self._path, timeout=timeout, isolation_level=None)) as connection,
         ):
+            yield connection
+
+    def _run(self, sql: str, timeout: float, **values: object) -> tuple[list[Any], int]:
+        with self._connected(timeout) as connection:
             cursor = connection.execute(sql, {"namespace": self.namespace, **values})
             return cursor.fetchall(), cursor.rowcount
 
@@ -60,14 +78,20 @@ class SqliteStore(Store):
                 "create the directory, or check the URL: an absolute path needs four slashes",
             )
         self._run(TABLE, timeout)
+        if not self._run(_IS_CURRENT, timeout)[0]:
+            raise UsageError(
+                f"the table in {self._path} was created by an incompatible version of tenure",
+                "stop all processes and run DROP TABLE tenure_documents, which deletes all leases and records",
+            )
+        self._run(INDEX, timeout)
         shared, _ = self._run(_SHARED_WITHOUT_WAL, timeout)
         return Promises("sqlite", poll_interval=1.0, warnings=(_READERS_BLOCK,) if shared else ())
 
     def setup(self) -> str:
-        return TABLE
+        return f"{TABLE}\n{INDEX}"
 
     def read(self, key: str, timeout: float) -> Seen:
-        rows, _ = self._run(f"SELECT CAST(value AS BLOB), version FROM tenure_documents WHERE {_ROW}", timeout, key=key)
+        rows, _ = self._run(_READ, timeout, key=key)
         value, version = rows[0] if rows else (None, None)
         return Seen(value, version, time.time())
 
@@ -75,11 +99,15 @@ class SqliteStore(Store):
         if new is None:
             sql = f"DELETE FROM tenure_documents WHERE {_ROW} AND version = :old"
         elif version is None:
-            sql = "INSERT OR IGNORE INTO tenure_documents VALUES (:namespace, :key, :id, :value)"
+            sql = """INSERT OR IGNORE INTO tenure_documents
+                VALUES (:namespace, :key, :id, :queue, :at, :level, 0, :value)"""
         else:
-            sql = f"UPDATE tenure_documents SET version = :id, value = :value WHERE {_ROW} AND version = :old"
+            sql = f"""UPDATE tenure_documents
+                SET version = :id, queue = :queue, queue_time = :at, level = :level, reserved = 0, value = :value
+                WHERE {_ROW} AND version = :old"""
         value, written = (None, None) if new is None else (new.value, new.id)
-        if self._run(sql, timeout, key=key, old=version, id=written, value=value)[1]:
+        queue, at, level = new.position[:3] if new and new.position else (None, None, None)
+        if self._run(sql, timeout, key=key, old=version, id=written, value=value, queue=queue, at=at, level=level)[1]:
             return True, Seen(value, written, time.time())
         return False, self.read(key, timeout)
 
@@ -92,6 +120,42 @@ class SqliteStore(Store):
         )  # fmt: skip
         found = {key: Seen(value, version, None) for key, value, version in rows}
         return found, rows[-1][0] if len(rows) == PAGE else None
+
+    def take(self, wants: Sequence[Want], timeout: float) -> list[Reserved]:
+        with self._connected(timeout) as connection:
+            connection.execute("BEGIN IMMEDIATE")
+            answers = [self._take(connection, want) for want in wants]
+            connection.execute("COMMIT")
+        return answers
+
+    def _take(self, connection: sqlite3.Connection, want: Want) -> Reserved:
+        values = {"namespace": self.namespace, "now": time.time(), "level": want.level, "limit": want.limit}
+        heads = (row for queue in dict(want.queues) for row in connection.execute(_HEADS, {**values, "queue": queue}))
+        chosen, next_in_s = first_due(want, (Entry(*row) for row in heads))
+        documents = {}
+        for entry in chosen:
+            values["key"] = entry.key
+            connection.execute(f"UPDATE tenure_documents SET reserved = :now WHERE {_ROW}", values)
+            value, version = connection.execute(_READ, values).fetchone()
+            documents[entry.key] = Seen(value, version, None)
+        return Reserved(documents, next_in_s)
+
+    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout: float) -> list[Listed]:
+        rows, _ = self._run(
+            f"SELECT queue, queue_time, key, CAST(value AS BLOB), version FROM {_QUEUES}"
+            " AND (queue, queue_time, key) > (:queue, :at, :key) AND queue < :prefix || '~'"
+            " ORDER BY queue, queue_time, key LIMIT :limit",
+            timeout, prefix=prefix, queue=after[0], at=after[1], key=after[2], limit=limit,
+        )  # fmt: skip
+        return [Listed(queue, at, key, Seen(value, version, None)) for queue, at, key, value, version in rows]
+
+    def queue_sizes(self, prefix: str, timeout: float) -> dict[str, QueueSize]:
+        rows, _ = self._run(
+            f"SELECT queue, count(*), min(queue_time) FROM {_QUEUES}"
+            " AND queue >= :prefix AND queue < :prefix || '~' GROUP BY queue",
+            timeout, prefix=prefix,
+        )  # fmt: skip
+        return {queue: QueueSize(count, first) for queue, count, first in rows}
 
     def close(self) -> None:
         """Do nothing, because each call closes its own connection."""

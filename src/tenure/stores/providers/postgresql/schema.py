@@ -285,9 +285,9 @@ BEGIN
     FOREACH want IN ARRAY string_to_array(wants, chr(30)) LOOP
         field := string_to_array(want, chr(31));
         WITH chosen AS (
-            UPDATE tenure_documents SET reserved = started WHERE namespace = space AND key = ANY (ARRAY(
-                SELECT key FROM {_QUEUES}, LATERAL (
-                SELECT key, queue_time {_FREE}
+            UPDATE tenure_documents SET reserved = started WHERE ctid = ANY (ARRAY(
+                SELECT ctid FROM {_QUEUES}, LATERAL (
+                SELECT ctid, key, queue_time {_FREE}
                     AND queue_time <= q.latest
                 ORDER BY queue_time, key LIMIT field[3]::integer FOR NO KEY UPDATE SKIP LOCKED) due
                 ORDER BY queue_time, key LIMIT field[3]::integer))
@@ -307,8 +307,9 @@ BEGIN
     SELECT space, name, caller, max(highest), started FROM unnest(joining, levels) w (name, highest) GROUP BY name ORDER BY name
     ON CONFLICT (namespace, list, client) DO UPDATE SET level = excluded.level, joined = excluded.joined;
     DELETE FROM tenure_waiting WHERE ctid = ANY (ARRAY(
-        SELECT ctid FROM tenure_waiting
-        WHERE namespace = space AND list = ANY (leaving) AND list <> ALL (joining) AND client = caller FOR UPDATE SKIP LOCKED));
+        SELECT ctid FROM unnest(leaving) name, LATERAL (
+            SELECT ctid FROM tenure_waiting WHERE namespace = space AND list = name AND client = caller FOR UPDATE SKIP LOCKED) own
+        WHERE name <> ALL (joining)));
     IF expire THEN
         DELETE FROM tenure_waiting WHERE ctid = ANY (ARRAY(
             SELECT ctid FROM tenure_waiting WHERE namespace = space AND {_EXPIRED} FOR UPDATE SKIP LOCKED));

@@ -1,0 +1,107 @@
+"""How ``StoreBackend`` uses the index, and the defaults of ``Store``. See also ``tests/contract/test_index.py``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.core.backend import Write
+from tenure.core.index import Position, Want
+from tenure.stores import Document, Store, lookup
+from tenure.stores.providers.memory import MemoryStore
+from tenure.stores.rules.bodies import Unsettled
+from tenure.testing import StoreContract
+from tests.stores.support_memory import coordinator as coordinator
+from tests.stores.support_memory import run
+from tests.stores.support_memory import url as url
+from tests.support import eventually
+
+pytestmark = pytest.mark.quick
+
+TIMEOUT_S = 30.0
+WANT = Want("", (("q", 9),), 0, 9)
+
+
+@pytest.fixture
+def without_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("take", "indexed", "queue_sizes", "keeps_waiting_lists"):
+        monkeypatch.setattr(MemoryStore, name, getattr(Store, name))
+
+
+@pytest.mark.usefixtures("without_index")
+class TestDefaults(StoreContract):
+    @pytest.fixture
+    def store_url(self) -> str:
+        return "memory:"
+
+
+def call(coordinator: tenure.Coordinator, method: str, *arguments: object) -> Any:
+    backend = coordinator._backend
+    return backend.run(getattr(backend, method)(*arguments, TIMEOUT_S))
+
+
+def put(coordinator: tenure.Coordinator, key: str, position: Position, **fields: Any) -> None:
+    call(coordinator, "write_record", Write(key.encode(), b"", None, None, position=position)._replace(**fields))
+
+
+def collect(coordinator: tenure.Coordinator, method: str) -> list[str]:
+    """Subscribe with this method of the backend, and return the list that receives everything but empty strings."""
+    backend, received, subscribed = coordinator._backend, list[str](), list[object]()
+    backend.loop.post(lambda: subscribed.append(getattr(backend, method)(lambda text: text and received.append(text))))
+    eventually(lambda: subscribed, TIMEOUT_S)
+    return received
+
+
+@pytest.mark.parametrize("how", ["take", "indexed"])
+def test_record_from_the_index_is_claimed_without_a_read(
+    url: str, coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    with tenure.connect(url) as other:
+        put(other, "job/a", Position("q", 1))
+    if how == "take":
+        ((_, record),) = call(coordinator, "take", [WANT])[0].records
+    else:
+        record = call(coordinator, "indexed", "", ("", 0, ""), 1)[0].record
+    loop: Any = coordinator._backend.loop
+    sent, dispatch = [], loop.sender._dispatch
+
+    def recorded(batch: list[Any]) -> None:
+        sent.extend(type(each.request).__name__ for each in batch if getattr(each.request, "key", "") == "r/job/a")
+        dispatch(batch)
+
+    monkeypatch.setattr(loop.sender, "_dispatch", recorded)
+    put(coordinator, "job/a", Position("running", 1), expected_version=record.version)
+    assert sent == ["Swap"]
+
+
+def test_invalidation_keeps_the_position(coordinator: tenure.Coordinator) -> None:
+    put(coordinator, "job/a", Position("q", 1))
+    run(coordinator, lambda backend: backend._rules.names.invalidate((Unsettled("job/a", 1),)))
+    assert [key for key, _ in call(coordinator, "take", [WANT])[0].records] == ["job/a"]
+
+
+def test_unreadable_record_does_not_end_a_listing(url: str, coordinator: tenure.Coordinator) -> None:
+    MemoryStore(url, lookup.NAMESPACE).swap("r/job/bad", None, Document("1", b"{}", position=Position("q", 2)), 1.0)
+    for time in (1, 3, 4):
+        put(coordinator, f"job/{time}", Position("q", time))
+    assert [row.time for row in call(coordinator, "indexed", "q", ("", 0, ""), 2)] == [1, 3]
+
+
+@pytest.mark.usefixtures("without_index")
+def test_without_waiting_lists_a_write_wakes_every_client(url: str) -> None:
+    with tenure.connect(url) as one, tenure.connect(url) as other:
+        woken, messages = [collect(each, "on_wake") for each in (one, other)], collect(other, "subscribe")
+        eventually(lambda: one._backend.is_woken_remotely() and other._backend.is_woken_remotely(), TIMEOUT_S)
+        put(one, "job/a", Position("q", 1), message="@first@")
+        put(one, "job/b", Position("q", 1, wakes="list"), message="second")
+        eventually(lambda: woken == [["list"], ["list"]] and messages == ["@first@", "second"], TIMEOUT_S)
+
+
+def test_without_notifications_a_write_wakes_its_own_process(url: str) -> None:
+    with tenure.connect(f"{url}?max_connections=2") as coordinator:
+        woken = collect(coordinator, "on_wake")
+        put(coordinator, "job/a", Position("q", 1, wakes="list"))
+        eventually(lambda: woken == ["list"], TIMEOUT_S)
+        assert not coordinator._backend.is_woken_remotely()
