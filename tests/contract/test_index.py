@@ -26,6 +26,7 @@ from tenure.core.index import (
 )
 from tenure.core.limits import RECORD_VALUE_MAX_BYTES
 from tenure.errors import VersionConflictError
+from tenure.stores.backend import StoreBackend
 from tests.contract.conftest import CoordinatorPair
 from tests.support import eventually
 
@@ -221,6 +222,9 @@ def test_reservation_ends_with_a_write_or_after_a_while(one: Client, other: Clie
 
 def test_write_wakes_a_waiting_client(one: Client) -> None:
     with one.listening():
+        if isinstance(one.backend, StoreBackend):
+            # A store's client joins waiting lists only once its connection for notifications is open.
+            eventually(one.backend.is_woken_remotely, TIMEOUT_S)
         one.take({"q": NUMBER_MAX}, 1, name="list")
         one.put("k", "q", 1, wakes="list")
         one.wait_for("list")
