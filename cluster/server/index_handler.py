@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from dataclasses import dataclass
 from typing import Any, Final
 
 from tenure.cluster.protocol.codes import Status
@@ -25,12 +24,12 @@ _FIRST: Final = (0, b"")
 _UNSENT: Final = replies.overloaded("RECORD_REPLIES_UNSENT_MAX_BYTES")
 
 
-@dataclass(slots=True)
 class _Budget:
     """What one request may still cost: bytes in its reply, and reserved records that its searches skip."""
 
-    size: int = RECORDS_PAGE_MAX_BYTES
-    skips: int = RESERVATIONS_MAX
+    def __init__(self) -> None:
+        self.size = RECORDS_PAGE_MAX_BYTES
+        self.skips = RESERVATIONS_MAX
 
 
 class IndexHandler:

@@ -172,6 +172,7 @@ def _read_value(data: bytes) -> object:
 def _requests() -> list[bytes]:
     author = BatchGenerator(random.Random(3))
     own: list[Any] = [[64], [65, b"job", True], [66, b"", b"", 0, 10], [67], [69, b"i" * 16]]
+    own += [[94, [[b"list", [[b"a/", 5], [b"b/", 0]], 1, 10, True]]], [95, b"", b"a/", 5, b"key", 10], [96, b"", b""]]
     operations = [author.operation() for _ in range(40)]
     return [pack(operation) for operation in [*own, *operations, *([68, 500, operation] for operation in operations)]]
 

@@ -15,6 +15,8 @@ from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op, Status
 from tenure.cluster.protocol.limits import CLIENT_KEY_BYTES
 from tenure.cluster.protocol.operations import ARGUMENTS, LOGGED
+from tenure.core.backend import Write
+from tenure.core.index import Position
 from tests.cluster.server.test_retries import NAME, Client, acquisition, run_on_node
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("J6")]
@@ -29,6 +31,9 @@ QUERIES: list[list[Any]] = [
     [Op.RECORD_GET, NAME],
     [Op.RECORDS, b"", b"", 10],
     [Op.RECORD_WATCH, OTHER, b"", 0],
+    [Op.TAKE, [[b"list", [[b"q", 0]], 0, 1, True]]],
+    [Op.INDEXED, b"", b"", 0, b"", 10],
+    [Op.QUEUES, b"", b""],
     [Op.CANDIDATES, NAME],
     [Op.WATCH, OTHER, b"", 0, True],
     [Op.EVENTS, b"", 0, True],
@@ -62,7 +67,9 @@ def test_no_reply_leaks_key_of_another_client() -> None:
         lease = holder.acquire("job", auto_extend=True)
         assert lease is not None
         holder.records.put("job", b"value", lease=lease)
-        dispatcher: Any = raft_of(holder).dispatcher
+        backend = raft_of(holder)
+        backend.run(backend.write_record(Write(b"job/run", b"", None, None, position=Position("q", 0)), 5.0))
+        dispatcher: Any = backend.dispatcher
 
         async def run_queries() -> bytes:
             other = await Client(dispatcher.link._connector.node, OTHER).open()

@@ -29,6 +29,7 @@ def main(more: int) -> None:
                 for operation in (
                     acquire(b"n%d" % i, i, node=b"n" * (i % 256), meta=b"m" * (i % 4_097)),
                     [14, i.to_bytes(16, "big"), b"k%d" % i, b"v" * (i % 1_000), b"", 0, None, None],
+                    [23, (i + 2**64).to_bytes(16, "big"), b"i%d" % i, b"", b"q%d" % i, i, 0, b"", b"", 0, None, None],
                 )
             ],
             0,
