@@ -20,7 +20,7 @@ from tenure.cluster.protocol.operations import arguments_of
 from tenure.cluster.server import replies
 from tenure.cluster.server.connections import ClientConnection
 from tenure.cluster.server.context import ServerContext
-from tenure.cluster.server.waiting_lists import WaitingLists
+from tenure.cluster.server.waiting_lists import WaitingClients
 from tenure.cluster.server.watch_handler import WatchHandler
 from tenure.core.errors import UsageError
 from tenure.core.runtime import logs
@@ -38,7 +38,7 @@ NO_GROUP = ChangeOutcome(
 class RecordHandler:
     """Reads and writes records. Queued writes are limited, so that large values cannot delay lease renewals."""
 
-    def __init__(self, context: ServerContext, watches: WatchHandler, waiting: WaitingLists) -> None:
+    def __init__(self, context: ServerContext, watches: WatchHandler, waiting: WaitingClients) -> None:
         self._context = context
         self._watches = watches
         self._waiting = waiting

@@ -19,7 +19,7 @@ Place = tuple[bytes, int]
 """The name of a list and the number of a connection."""
 
 
-class WaitingLists:
+class WaitingClients:
     """The waiting lists. The place of a closed connection is skipped and removed when its turn comes."""
 
     def __init__(self, context: ServerContext) -> None:
