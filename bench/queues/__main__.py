@@ -3,43 +3,52 @@
 from __future__ import annotations
 
 import argparse
-import importlib
-import multiprocessing
-import os
+import math
 import signal
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+import time
+from contextlib import ExitStack, closing
+from pathlib import Path
 
 from bench.billing import compare
 from bench.billing.workers import BACKENDS
 from bench.peers import install
-from bench.queues.loops import measure_loops
-from bench.queues.measure import RESUME_WITHIN_S, Bench
-from bench.queues.setting import Setting
-from bench.report import argument_parser, columns, print_line, surroundings
+from bench.queues.contestant import TENURE, Contestant, Measurement
+from bench.queues.loops import measure_pacing
+from bench.queues.measure import RESUME_WITHIN_S
+from bench.queues.setting import Load
+from bench.report import ROOT, argument_parser, columns, print_line, surroundings
 from tests.stores.support_postgresql import DurablePostgres
 
-LIBRARIES = ("tenure", "tenure-step", "procrastinate", "pgqueuer", "dbos")
-PEERS = LIBRARIES[2:]
-PARTS = ("latency", "throughput", "kill", "billing", "loop")
-WORKER_COUNTS = (1, 4)
+LIBRARIES = ("tenure", "procrastinate", "pgqueuer", "dbos")
+PEERS = LIBRARIES[1:]
+DEFAULT_PARTS = ("throughput", "raft", "submit", "loop", "latency")
+PARTS = (*DEFAULT_PARTS, "kill", "billing", "pacing")
+WORK_S = 0.05
+
+Results = dict[Measurement, dict[str, float]]
 
 DESCRIPTION = """\
-Compares tenure with Procrastinate, pgqueuer and DBOS on a new PostgreSQL server with fsync on. Each library has its
-own database. A run only reports that it started. In the row tenure-step, it does so inside a step with an idempotency
-key.
+Compares tenure with Procrastinate, pgqueuer and DBOS on a new PostgreSQL server with fsync on. Each measurement has
+its own database, and is taken for all libraries in turn.
 
+  throughput  completed runs per second while workers drain a backlog, from the first start until the library has
+              stored the last completion. It is measured with each library's defaults, and at equal --concurrency for
+              an empty task, one step and 50 ms of work. When DBOS is limited, it polls every 5 ms.
+  raft        the same for tenure on three Raft nodes with fsync on
+  submit      submits per second from one thread, one at a time and in bulk
+  loop        completed items per second in one tenure loop with an empty step
   latency     the time from calling submit until the run starts on an idle worker
-  throughput  submits per second from one thread, and runs per second while one or four workers drain that backlog
+
+These parts only run if you name them in --parts:
+
   kill        the time from the SIGKILL of a worker until its run starts on another worker on the same machine
   billing     items per second in "python -m bench.billing --calm", for tenure and DBOS. Both run twelve loops with
               one item at a time. tenure is also measured with --item-concurrency, which the DBOS application lacks.
-  loop        one tenure loop with --item-concurrency and 100 ms calls: the fraction of the ideal rate that it
+  pacing      one tenure loop with --item-concurrency and 100 ms calls: the fraction of the ideal rate that it
               reaches, and the accuracy of item_rate
 
-All libraries use their default settings unless you pass --concurrency. Use an otherwise idle machine.
-The other libraries are installed into build/peers/ if your environment lacks them.
+Use an otherwise idle machine. The other libraries are installed into build/peers/ if your environment lacks them.
 """
 
 
@@ -47,52 +56,101 @@ def parse() -> argparse.Namespace:
     parser = argument_parser("bench.queues", DESCRIPTION)
     add = parser.add_argument
     add("--only", nargs="+", choices=LIBRARIES, default=LIBRARIES, metavar="LIBRARY", help=", ".join(LIBRARIES))
-    add("--parts", nargs="+", choices=PARTS, default=PARTS, metavar="PART", help=", ".join(PARTS))
-    add("--runs", type=int, default=1000, help="the size of each backlog (default 1000)")
-    add("--samples", type=int, default=50, help="number of latency samples (default 50)")
+    add("--parts", nargs="+", choices=PARTS, default=DEFAULT_PARTS, metavar="PART", help=", ".join(PARTS))
+    add("--baseline", type=Path, metavar="PATH", help="also measure this checkout of tenure, which must be built")
+    add("--runs", type=int, default=1000, help="the size of each backlog and of the loop (default 1000)")
+    add("--concurrency", type=int, default=16, help="the equal concurrency, at least 2 (default 16)")
+    add("--samples", type=int, default=30, help="number of latency samples (default 30)")
     add("--kills", type=int, default=3, help="number of kills per library (default 3)")
-    add("--items", type=int, default=3000, help="number of customers to bill, and of items in the loop (default 3000)")
-    add("--item-concurrency", type=int, default=32, metavar="N", help="concurrent items in tenure's loops (default 32)")
-    add("--concurrency", type=int, help="concurrent runs in each worker, at least 2 (default: the library's own)")
+    add("--items", type=int, default=3000, help="number of items for billing and pacing (default 3000)")
+    add("--item-concurrency", type=int, default=32, metavar="N", help="for billing and pacing (default 32)")
     options = parser.parse_args()
-    if options.runs < 10 or min(options.samples, options.kills) < 1 or (options.concurrency or 2) < 2:
+    if options.runs < 10 or min(options.samples, options.kills) < 1 or options.concurrency < 2:
         parser.error("pass at least 10 runs, 1 sample, 1 kill and a concurrency of 2")
+    if options.baseline is not None and not (options.baseline / "src" / "tenure").is_dir():
+        parser.error(f"--baseline must be a checkout of tenure, but {options.baseline} has no src/tenure")
     return options
 
 
-def program_of(library: str) -> str:
-    return f"bench.queues.with_{library.removesuffix('-step')}"
+def plan(options: argparse.Namespace) -> list[Measurement]:
+    runs, width = options.runs, options.concurrency
+    empty = {"defaults": Load(), f"concurrency {width}": Load(width)}
+    loads = {f"empty task, {name}": load for name, load in empty.items()}
+    others = {
+        f"one step, concurrency {width}": Load(width, step=True),
+        f"50 ms, concurrency {width} (at best {width / WORK_S:.0f})": Load(width, work_s=WORK_S),
+        "empty task, defaults, 4 workers": Load(workers=4),
+    }
+    parts = {
+        "throughput": [
+            Measurement(f"runs/s, {name}", "complete", runs, load) for name, load in (loads | others).items()
+        ],
+        "raft": [Measurement(f"runs/s on Raft, {name}", "complete", runs, load, True) for name, load in loads.items()],
+        "submit": [
+            Measurement("submits/s, one at a time", "submit", runs // 2),
+            Measurement("submits/s, in bulk", "submit_many", runs * 2),
+        ],
+        "loop": [Measurement(f"items/s, item_concurrency {each}", "loop", runs, Load(each)) for each in (1, width)],
+        "latency": [Measurement("submit to start, median", "latency", options.samples)],
+        "kill": [Measurement("kill to resume, median", "kill", options.kills, Load(workers=2))],
+    }
+    return [each for part, measurements in parts.items() if part in options.parts for each in measurements]
 
 
-@contextmanager
-def bench_for(library: str, server: DurablePostgres, options: argparse.Namespace) -> Iterator[Bench]:
-    reader, writer = multiprocessing.Pipe(duplex=False)
-    setting = Setting(
-        program_of(library), server.new_database(), options.concurrency, library.endswith("-step"), writer
-    )
-    with reader, writer, importlib.import_module(setting.program).submitter(setting) as submit:
-        yield Bench(setting, reader, submit)
+def entrants(options: argparse.Namespace) -> dict[str, tuple[str, Path]]:
+    """Return the program and the checkout of tenure for each column of the table."""
+    found = {name: (f"bench.queues.with_{name}", ROOT) for name in LIBRARIES if name in options.only}
+    return found if options.baseline is None else found | {"baseline": (TENURE, options.baseline.resolve())}
 
 
-def measure(library: str, server: DurablePostgres, options: argparse.Namespace) -> dict[str, str]:
-    """Return one table row. Each measurement uses a new database, so that no runs of killed workers are left over."""
-    row = {}
-    if "latency" in options.parts:
-        with bench_for(library, server, options) as bench, bench.workers(1):
-            row["submit to start, p50"] = f"{bench.latency(options.samples) * 1000:.1f} ms"
-    for count in WORKER_COUNTS if "throughput" in options.parts else ():
-        with bench_for(library, server, options) as bench:
-            backlog, rate = bench.fill(options.runs)
-            row["submits/s"] = f"{rate:.0f}"
-            with bench.workers(count):
-                row[f"runs/s, {count} worker{'s' * (count > 1)}"] = f"{bench.drain(backlog):.0f}"
-    if "kill" in options.parts:
-        with bench_for(library, server, options) as bench, bench.workers(2):
-            seconds = bench.resumption(options.kills)
-            row["kill to resume, p50"] = (
-                f"over {RESUME_WITHIN_S:.0f} s" if seconds is None else f"{seconds * 1000:.0f} ms"
-            )
-    return row
+def measure(server: DurablePostgres, options: argparse.Namespace) -> Results:
+    results: Results = {}
+    with ExitStack() as stack:
+        contestants = {
+            name: stack.enter_context(closing(Contestant(program, checkout, BACKENDS if program == TENURE else ())))
+            for name, (program, checkout) in entrants(options).items()
+        }
+        for measurement in plan(options):
+            for name, contestant in contestants.items():
+                if not measurement.applies_to(contestant.program):
+                    continue
+                began = time.monotonic()
+                if (value := contestant.measure(measurement, server.new_database())) is not None:
+                    results.setdefault(measurement, {})[name] = value
+                    took = f"took {time.monotonic() - began:.1f} s"
+                    print_line(f"{measurement.title}, {name}: {shown(measurement, value)} ({took})", sys.stderr)
+    return results
+
+
+def is_rate(measurement: Measurement) -> bool:
+    return measurement.kind not in ("latency", "kill")
+
+
+def shown(measurement: Measurement, value: float) -> str:
+    if is_rate(measurement):
+        return f"{value:.0f}"
+    return f"over {RESUME_WITHIN_S:.0f} s" if value == math.inf else f"{value * 1000:.1f} ms"
+
+
+def tables(results: Results, names: list[str]) -> list[str]:
+    """Return the lines of the results, followed by tenure's rates as multiples of the others."""
+    figures = [
+        [each.title, *(shown(each, row[name]) if name in row else "-" for name in names)]
+        for each, row in results.items()
+    ]
+    lines = columns(["", *names], figures)
+    others = [name for name in names if name != "tenure"]
+    own = {each: row["tenure"] for each, row in results.items() if "tenure" in row and is_rate(each)}
+    if own and others:
+        ratios = [
+            [each.title, *(f"{rate / results[each][name]:.2f}" if name in results[each] else "-" for name in others)]
+            for each, rate in own.items()
+        ]
+        lines += ["", *columns(["tenure as a multiple of", *others], ratios)]
+    by_kind = {each.kind: rate for each, rate in own.items()}
+    if "submit_many" in by_kind:
+        lines += ["", f"submit_many is {by_kind['submit_many'] / by_kind['submit']:.1f} times as fast as submit"]
+    return lines
 
 
 def bill(server: DurablePostgres, options: argparse.Namespace) -> dict[str, float]:
@@ -112,26 +170,17 @@ def main() -> None:
     options = parse()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     install.libraries("job-peers", [library for library in options.only if library in PEERS])
-    # The fork server must import the libraries, and can only find them through PYTHONPATH.
-    os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
-    multiprocessing.set_forkserver_preload([*map(program_of, options.only), *BACKENDS])
-    about, rows, rates = surroundings((*PEERS, "psycopg")), {}, {}
+    about = surroundings((*PEERS, "psycopg"))
     with DurablePostgres().running() as server:
-        for library in options.only:
-            if row := measure(library, server, options):
-                print_line(f"{library}: {', '.join(row.values())}", sys.stderr)
-                rows[library] = row
-        if "billing" in options.parts:
-            rates = bill(server, options)
-        if "loop" in options.parts and "tenure" in options.only:
-            for line in measure_loops(server.new_database(), options.items, options.item_concurrency):
+        if results := measure(server, options):
+            print_line("\n".join(tables(results, list(entrants(options)))))
+        rates = bill(server, options) if "billing" in options.parts else {}
+        for name, rate in rates.items():
+            ratio = f" ({rate / rates['dbos']:.2f} times DBOS)" if name != "dbos" and "dbos" in rates else ""
+            print_line(f"billing items per second, {name}: {rate:.0f}{ratio}")
+        if "pacing" in options.parts and "tenure" in options.only:
+            for line in measure_pacing(server.new_database(), options.items, options.item_concurrency):
                 print_line(f"one loop, {line}")
-    if rows:
-        head = ["", *next(iter(rows.values()))]
-        print_line("\n".join(columns(head, [[library, *row.values()] for library, row in rows.items()])))
-    for name, rate in rates.items():
-        ratio = f" ({rate / rates['dbos']:.2f} times DBOS)" if name != "dbos" and "dbos" in rates else ""
-        print_line(f"billing items per second, {name}: {rate:.0f}{ratio}")
     print_line("\n".join(f"{name}: {text}" for name, text in about.items()))
 
 

@@ -1,13 +1,15 @@
-"""Measure one tenure loop with concurrent items. Each item has one step, which sleeps to simulate a remote call."""
+"""Measure one tenure loop. Each item has one step, which may sleep to simulate a remote call."""
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import time
 from collections.abc import Iterator
 from typing import Any
 
 import tenure
+from bench.queues.measure import wait_until
 from tenure.jobs import AsyncRun, Run
 
 LATENCY_S = 0.1
@@ -15,10 +17,14 @@ PAGE = 200
 RATES = (10, 100, 200)
 # Each rate is measured for ``items / ITEMS_PER_SECOND_OF_RATE`` seconds.
 ITEMS_PER_SECOND_OF_RATE = 600
+# The checkout that was passed as --baseline may lack this option, and then behaves like "run".
+ONCE_PER: dict[str, Any] = {"once_per": "run"} if "once_per" in inspect.signature(tenure.job).parameters else {}
 
 
-def _call_times(coordinator: tenure.Coordinator, form: str, items: int, **options: Any) -> tuple[list[float], float]:
-    """Run one loop. Returns when each call began, and how long the whole run took."""
+def _call_times(
+    coordinator: tenure.Coordinator, form: str, items: int, latency_s: float, **options: Any
+) -> tuple[list[float], float]:
+    """Run one loop on a worker. Returns when each call began, and the seconds from the first until all were stored."""
     times: list[float] = []
     name = f"{form}-{options.get('item_rate')}"
 
@@ -27,11 +33,12 @@ def _call_times(coordinator: tenure.Coordinator, form: str, items: int, **option
 
     def call(key: str) -> None:
         times.append(time.monotonic())
-        time.sleep(LATENCY_S)
+        if latency_s:
+            time.sleep(latency_s)
 
     async def call_async(key: str) -> None:
         times.append(time.monotonic())
-        await asyncio.sleep(LATENCY_S)
+        await asyncio.sleep(latency_s)
 
     def blocking(run: Run, item: int) -> None:
         run.step("call", call, key_ttl=3600)
@@ -39,32 +46,46 @@ def _call_times(coordinator: tenure.Coordinator, form: str, items: int, **option
     async def awaiting(run: AsyncRun, item: int) -> None:
         await run.step("call", call_async, key_ttl=3600)
 
-    began = time.monotonic()
+    def await_end() -> float:
+        wait_until(lambda: len(times) >= items and not any(coordinator.jobs.runs(name)), "the loop has finished")
+        return time.monotonic()
+
+    async def serve_async() -> float:
+        async with tenure.aio.job(coordinator, name, each=page, **ONCE_PER, **options)(awaiting) as job:
+            await job.submit("loop")
+            return await asyncio.to_thread(await_end)
+
     if form == "asyncio":
-        state = asyncio.run(
-            tenure.aio.job(coordinator, name, each=page, once_per="run", **options)(awaiting).run("loop")
-        )
+        ended = asyncio.run(serve_async())
     else:
-        state = tenure.job(coordinator, name, each=page, once_per="run", **options)(blocking).run("loop")
-    if (state.state, len(times)) != ("done", items):
-        raise SystemExit(f"the loop has made {len(times)} of {items} calls: {state}")
-    return sorted(times), time.monotonic() - began
+        with tenure.job(coordinator, name, each=page, **ONCE_PER, **options)(blocking) as job:
+            job.submit("loop")
+            ended = await_end()
+    if len(times) != items:
+        raise SystemExit(f"the loop has made {len(times)} calls for {items} items")
+    return sorted(times), ended - min(times)
 
 
-def measure_loops(url: str, items: int, concurrency: int) -> Iterator[str]:
+def item_rate(url: str, items: int, concurrency: int) -> float:
+    """Return the completed items per second of a blocking loop whose step does nothing."""
+    with tenure.connect(url) as coordinator:
+        return items / _call_times(coordinator, "blocking", items, 0.0, item_concurrency=concurrency)[1]
+
+
+def measure_pacing(url: str, items: int, concurrency: int) -> Iterator[str]:
     """Yields a line for each measurement. A rate that this concurrency cannot reach is skipped."""
     ideal = concurrency / LATENCY_S
     with tenure.connect(url) as coordinator:
-        # The first request creates the tables.
-        coordinator.jobs.names()
         for form in ("blocking", "asyncio"):
-            rate = items / _call_times(coordinator, form, items, item_concurrency=concurrency)[1]
+            rate = items / _call_times(coordinator, form, items, LATENCY_S, item_concurrency=concurrency)[1]
             yield (
                 f"{form}, item_concurrency={concurrency}: {rate:.0f} items/s, "
                 f"{rate / ideal:.0%} of the ideal {ideal:.0f}"
             )
             for wanted in (each for each in RATES if each < ideal):
                 count = max(2, items * wanted // ITEMS_PER_SECOND_OF_RATE)
-                times, _ = _call_times(coordinator, form, count, item_concurrency=concurrency, item_rate=wanted)
+                times, _ = _call_times(
+                    coordinator, form, count, LATENCY_S, item_concurrency=concurrency, item_rate=wanted
+                )
                 rate = (count - 1) / (times[-1] - times[0])
                 yield f"{form}, item_rate={wanted}: {rate:.1f} items/s, {rate / wanted - 1:+.1%}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import multiprocessing
 import os
 import random
@@ -10,24 +11,34 @@ import signal
 import statistics
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 
-from bench.queues.setting import Setting, Start
+from bench.queues.setting import Client, Setting, Start
 
 PATIENCE_S = 120.0
-# Time limits, because a library that polls would take too long for all samples or for the whole backlog.
-SAMPLING_S = 4.0
-DRAINING_S = 8.0
+# A time limit, because a library that polls would take too long for all samples.
+SAMPLING_S = 3.0
+DRAINED_POLL_S = 0.01
+FILLING_THREADS = 4
 RESUME_WITHIN_S = 2.0
 
 
-class Bench:
-    """One library with an empty database. ``submit`` takes the number of a run."""
+def wait_until(condition: Callable[[], object], what: str) -> None:
+    deadline = time.monotonic() + PATIENCE_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise SystemExit(f"timed out after {PATIENCE_S:.0f} s waiting until {what}")
+        time.sleep(DRAINED_POLL_S)
 
-    def __init__(self, setting: Setting, reports: Connection, submit: Callable[[int], object]) -> None:
-        self._setting, self._reports, self._submit = setting, reports, submit
+
+class Bench:
+    """One library with an empty backend."""
+
+    def __init__(self, setting: Setting, reports: Connection, client: Client) -> None:
+        self._setting, self._reports, self._client = setting, reports, client
         self._numbers = itertools.count(1)
         self._workers: list[BaseProcess] = []
 
@@ -43,10 +54,14 @@ class Bench:
             self._workers.clear()
 
     def _add_workers(self, count: int) -> None:
+        forks = multiprocessing.get_context("forkserver")
+        # The workers wait for each other, so that their start-up times do not count.
+        together = forks.Barrier(count + 1)
         for _ in range(count):
-            worker = multiprocessing.get_context("forkserver").Process(target=self._setting.work)
+            worker = forks.Process(target=self._setting.work, args=(together,))
             worker.start()
             self._workers.append(worker)
+        together.wait(PATIENCE_S)
 
     def _next_start(self, wanted: Callable[[int], bool], within_s: float) -> Start | None:
         deadline = time.monotonic() + within_s
@@ -63,7 +78,7 @@ class Bench:
 
     def _time_one(self, number: int) -> tuple[float, Start]:
         began = time.monotonic()
-        self._submit(number)
+        self._client.submit(number)
         start = self._await_start(number.__eq__)
         return start.at - began, start
 
@@ -79,22 +94,39 @@ class Bench:
             seconds.append(self._time_one(next(self._numbers))[0])
         return statistics.median(seconds)
 
-    def fill(self, runs: int) -> tuple[set[int], float]:
-        """Submit a backlog from one thread. Returns its numbers, and the submits per second."""
-        numbers, began = list(itertools.islice(self._numbers, runs)), time.monotonic()
-        for number in numbers:
-            self._submit(number)
-        return set(numbers), runs / (time.monotonic() - began)
+    def _take(self, count: int) -> list[int]:
+        return list(itertools.islice(self._numbers, count))
 
-    def drain(self, backlog: set[int]) -> float:
-        """The runs started per second. The first fifth does not count, because some workers are still starting then."""
-        times: list[float] = []
-        while backlog and (len(times) < 10 or times[-1] - times[0] < DRAINING_S):
-            start = self._await_start(backlog.__contains__)
-            backlog.remove(start.number)
-            times.append(start.at)
-        counted = sorted(times)[len(times) // 5 :]
-        return (len(counted) - 1) / (counted[-1] - counted[0])
+    def submit_rate(self, runs: int, *, bulk: bool) -> float | None:
+        """Return the submits per second from one thread, or None if the library cannot submit in bulk."""
+        self._client.submit(next(self._numbers))
+        numbers, began = self._take(runs), time.monotonic()
+        if not bulk:
+            for number in numbers:
+                self._client.submit(number)
+        elif self._client.submit_many is None:
+            return None
+        else:
+            self._client.submit_many(numbers)
+        return runs / (time.monotonic() - began)
+
+    def completion_rate(self, runs: int) -> float:
+        """Drain a backlog. Return the runs per second from the first start until the last completion is stored."""
+        numbers = self._take(runs)
+        if self._client.submit_many is None:
+            with ThreadPoolExecutor(FILLING_THREADS) as threads:
+                list(threads.map(self._client.submit, numbers))
+        else:
+            self._client.submit_many(numbers)
+        backlog, began = set(numbers), math.inf
+        with self.workers(self._setting.load.workers):
+            while backlog:
+                start = self._await_start(backlog.__contains__)
+                backlog.remove(start.number)
+                began = min(began, start.at)
+            # Polling only begins now, so that it does not slow the workers down.
+            wait_until(self._client.is_drained, f"{self._setting.program} has completed every run")
+            return runs / (time.monotonic() - began)
 
     def resumption(self, kills: int) -> float | None:
         """Return the median seconds from a SIGKILL until the run restarts on another worker, or None on a timeout."""

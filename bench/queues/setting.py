@@ -1,8 +1,8 @@
 """The settings that are passed to each ``with_*`` module, which must define two functions.
 
-``submitter(setting)`` is a context manager that creates the library's tables and yields a function that submits run
-number N. ``work(setting)`` runs a worker that calls ``setting.started(N)`` in each run, and then sleeps for the number
-of seconds that this returns.
+``client(setting)`` is a context manager that creates the library's tables and yields a ``Client``. ``work(setting,
+ready)`` prepares a worker, calls ``ready()``, and then executes runs. Each run calls ``setting.started(N)`` and sleeps
+for the number of seconds that this returns.
 """
 
 from __future__ import annotations
@@ -10,9 +10,14 @@ from __future__ import annotations
 import importlib
 import os
 import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
+from multiprocessing.synchronize import Barrier
 from typing import Any, Final, NamedTuple
+
+import psycopg
 
 # Runs with a negative number take this long, so that their worker can be killed meanwhile.
 LONG_RUN_S: Final = 3600.0
@@ -24,34 +29,65 @@ class Start(NamedTuple):
     at: float
 
 
-@dataclass(frozen=True)
-class Setting:
-    """One library on its own database.
+class Client(NamedTuple):
+    """The operations of one library. A run is identified by its number.
+
+    Attributes:
+        submit_many: None if the library cannot submit in bulk, in which case ``submit`` must be thread-safe.
+        is_drained: returns whether the library has stored the successful completion of every run.
+    """
+
+    submit: Callable[[int], object]
+    submit_many: Callable[[Sequence[int]], object] | None
+    is_drained: Callable[[], bool]
+
+
+class Load(NamedTuple):
+    """What the workers do.
 
     Attributes:
         concurrency: how many runs a worker executes concurrently. None leaves the library's default.
-        step: tenure's run reports from inside a step.
+        step: whether a run does its work inside a step.
+        work_s: how long a run sleeps.
+    """
+
+    concurrency: int | None = None
+    step: bool = False
+    work_s: float = 0.0
+    workers: int = 1
+
+
+@dataclass(frozen=True)
+class Setting:
+    """One library on its own backend.
+
+    Attributes:
         reports: all workers share this pipe, which is safe because each report is one short write.
     """
 
     program: str
     url: str
-    concurrency: int | None
-    step: bool
+    load: Load
     reports: Connection
 
     def limit(self, option: str) -> dict[str, Any]:
-        return {} if self.concurrency is None else {option: self.concurrency}
+        return {} if self.load.concurrency is None else {option: self.load.concurrency}
+
+    @contextmanager
+    def finds_nothing(self, query: str) -> Iterator[Callable[[], bool]]:
+        """Yield a function that returns whether an SQL query has no rows."""
+        with psycopg.connect(self.url, autocommit=True) as connection:
+            yield lambda: connection.execute(f"{query} LIMIT 1").fetchone() is None
 
     def started(self, number: int) -> float:
         """Report that a run has started, and return how long it must take."""
         self.reports.send(Start(number, os.getpid(), time.monotonic()))
-        return LONG_RUN_S if number < 0 else 0.0
+        return LONG_RUN_S if number < 0 else self.load.work_s
 
     def execute(self, number: int) -> None:
         """The whole run, for a library that calls blocking functions."""
         if seconds := self.started(number):
             time.sleep(seconds)
 
-    def work(self) -> None:
-        importlib.import_module(self.program).work(self)
+    def work(self, together: Barrier) -> None:
+        importlib.import_module(self.program).work(self, together.wait)

@@ -9,9 +9,11 @@ from contextlib import contextmanager
 
 from dbos import DBOS, DBOSClient
 
-from bench.queues.setting import Setting
+from bench.queues.setting import Client, Setting
 
 VERSION = "1"
+# With a concurrency limit, DBOS starts at most that many runs per poll, so its default of a second would cap its rate.
+LIMITED_POLL_S = 0.005
 
 
 def configure(setting: Setting) -> None:
@@ -27,24 +29,33 @@ def configure(setting: Setting) -> None:
 
 
 @contextmanager
-def submitter(setting: Setting) -> Iterator[Callable[[int], object]]:
+def client(setting: Setting) -> Iterator[Client]:
     # Launching creates the tables.
     configure(setting)
     DBOS.launch()
     DBOS.destroy()
-    client = DBOSClient(system_database_url=setting.url)
+    dbos = DBOSClient(system_database_url=setting.url)
     try:
-        yield lambda number: client.enqueue({"workflow_name": "task", "queue_name": "tasks"}, number)
+        with setting.finds_nothing("SELECT 1 FROM dbos.workflow_status WHERE status <> 'SUCCESS'") as is_drained:
+            yield Client(
+                lambda number: dbos.enqueue({"workflow_name": "task", "queue_name": "tasks"}, number), None, is_drained
+            )
     finally:
-        client.destroy()
+        dbos.destroy()
 
 
-def work(setting: Setting) -> None:
-    def task(number: int) -> None:
+def work(setting: Setting, ready: Callable[[], object]) -> None:
+    def call(number: int) -> None:
         setting.execute(number)
 
+    def task(number: int) -> None:
+        body(number)
+
     configure(setting)
+    body = DBOS.step(name="call")(call) if setting.load.step else call
     DBOS.workflow(name="task")(task)
     DBOS.launch()
-    DBOS.register_queue("tasks", **setting.limit("worker_concurrency"))
+    ready()
+    polling = {} if setting.load.concurrency is None else {"polling_interval_sec": LIMITED_POLL_S}
+    DBOS.register_queue("tasks", **setting.limit("worker_concurrency"), **polling)
     threading.Event().wait()
