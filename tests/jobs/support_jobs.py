@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -10,11 +11,12 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
+from tenure.core.runtime.io_thread import on_io_thread
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Doubt, Job, RunState
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.records import StoredRun
-from tenure.jobs.storage import JobStorage
+from tenure.jobs.storage import JobStorage, queues
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.sweep import sweep
 from tenure.testing import FakeCoordinator
@@ -106,13 +108,16 @@ def stepping(
 def before_write(
     monkeypatch: pytest.MonkeyPatch, when: Callable[[str, bytes], bool], act: Callable[[], object], times: int = 1
 ) -> None:
-    """Call ``act`` before the next ``times`` writes that match ``when(key, value)``. Deletions have an empty value."""
+    """Call ``act`` before the next ``times`` writes that match ``when(key, value)``. Deletions have an empty value.
+
+    ``act`` may block, because it never runs on the I/O thread.
+    """
     real, left = BackendAccess._write, [times]
 
     async def interrupted(self: BackendAccess, write: Write) -> Any:
         if left[0] and when(write.key.decode(), write.value or b""):
             left[0] -= 1
-            act()
+            await asyncio.to_thread(act) if on_io_thread() else act()
         return await real(self, write)
 
     monkeypatch.setattr(BackendAccess, "_write", interrupted)
@@ -135,14 +140,18 @@ def stored_keys(coordinator: tenure.Coordinator, *prefixes: str) -> list[str]:
     return sorted(key for prefix in prefixes for key, _ in coordinator.records.list(prefix))
 
 
-def entries(coordinator: tenure.Coordinator) -> list[str]:
-    """Return the keys of all queue entries, including those of delayed runs and runs waiting for an operator."""
-    return stored_keys(coordinator, "job/queue/", "job/later/", "job/parked/")
+def open_keys(coordinator: tenure.Coordinator) -> list[str]:
+    """Return the keys of all unfinished runs and items, as the index lists them."""
+
+    async def read() -> list[str]:
+        return sorted([run.key async for run in JobStorage(coordinator).runs(queues.OPEN)])
+
+    return without_loop(read())
 
 
 def stored(coordinator: tenure.Coordinator, id: str = "a") -> StoredRun:
     """Return a run's stored record, which includes the fields that ``RunState`` does not expose."""
-    run = without_loop(JobStorage(coordinator).peek("job", id))
+    run = without_loop(JobStorage(coordinator).find("job", id))
     assert run is not None
     return run
 

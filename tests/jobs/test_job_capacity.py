@@ -21,8 +21,8 @@ from tests.jobs.support_jobs import (
     Killed,
     before_write,
     crash,
-    entries,
     kill,
+    open_keys,
     pages,
     states,
     stored_keys,
@@ -75,7 +75,7 @@ def test_archived_id_does_not_run_again(tenure_fake: FakeCoordinator, job: Job, 
         with JobDriver(job) as fresh:
             assert fresh.run(id).state == state
         assert (job.submit(id), job.run(id).state) == (False, state)
-    assert (ran, details(tenure_fake), entries(tenure_fake)) == (["a", "b", "c"], ["c"], [])
+    assert (ran, details(tenure_fake), open_keys(tenure_fake)) == (["a", "b", "c"], ["c"], [])
 
 
 def test_archived_id_expires_after_the_retention(tenure_fake: FakeCoordinator, job: Job, ran: list[str]) -> None:
@@ -119,7 +119,7 @@ def test_archived_id_does_not_run_again_after_its_submitter_has_crashed(
     crash(job)
     assert job.run("a").state == "done"
     JobDriver(job).advance(0)
-    assert (ran, states(tenure_fake), entries(tenure_fake)) == (["a", "b"], {}, [])
+    assert (ran, states(tenure_fake), open_keys(tenure_fake)) == (["a", "b"], {}, [])
 
 
 def test_started_worker_does_not_run_an_archived_id_that_an_operator_retries(
@@ -137,7 +137,7 @@ def test_started_worker_does_not_run_an_archived_id_that_an_operator_retries(
         # The worker may already have found and discarded the run by polling.
         with contextlib.suppress(tenure.UsageError):
             tenure_local.jobs.retry("job", "a")
-        eventually(lambda: not entries(tenure_local), 20)
+        eventually(lambda: not open_keys(tenure_local), 20)
     assert ran == ["a", "b", "c"]
 
 
@@ -182,7 +182,7 @@ def test_submit_is_refused_while_open_runs_can_still_finish_and_be_cancelled(
     assert not job.submit("0", "")
     tenure_local.jobs.cancel("job", "0")
     with job:
-        eventually(lambda: not entries(tenure_local), 100)
+        eventually(lambda: not open_keys(tenure_local), 100)
         assert job.submit("later", "")
     assert [tenure_local.jobs.run("job", id).state for id in "01"] == ["cancelled", "done"]
 
@@ -215,7 +215,7 @@ def test_failing_runs_do_not_use_up_the_space_that_they_need_to_finish(
         eventually(lambda: caplog.text.count("job.storage_nearly_full") >= 2 or "RECORDS_MAX" in caplog.text, 60)
         recovered.set()
         assert "RECORDS_MAX" not in caplog.text
-        eventually(lambda: not entries(tenure_local), 60)
+        eventually(lambda: not open_keys(tenure_local), 60)
     assert sorted(sent) == list(range(300))
 
 

@@ -23,10 +23,10 @@ from tests.jobs.support_jobs import (
     Charges,
     before_write,
     crash,
-    entries,
     frozen,
     kill,
     only,
+    open_keys,
     pages,
     states,
     stepping,
@@ -54,10 +54,10 @@ def test_frozen_worker_cannot_end_a_run_that_it_has_lost(tenure_fake: FakeCoordi
 
     def meanwhile() -> None:
         successor.run("a")
-        seen.append((tenure_fake.records.get(RUN), entries(tenure_fake)))
+        seen.append((tenure_fake.records.get(RUN), open_keys(tenure_fake)))
 
     tenure.job(tenure_fake, "job")(frozen(tenure_fake, meanwhile, ending)).run("a")
-    assert seen == [(tenure_fake.records.get(RUN), entries(tenure_fake))]
+    assert seen == [(tenure_fake.records.get(RUN), open_keys(tenure_fake))]
     assert only(tenure_fake).error == "IndexError: pop from empty list"
 
 
@@ -71,7 +71,7 @@ def test_frozen_worker_does_not_recreate_deleted_run(tenure_fake: FakeCoordinato
         sweep_now(successor)
 
     tenure.job(tenure_fake, "job")(frozen(tenure_fake, meanwhile, ending)).run("a")
-    assert stored_keys(tenure_fake, "job/run/") + entries(tenure_fake) == []
+    assert stored_keys(tenure_fake, "job/run/") + open_keys(tenure_fake) == []
 
 
 @pytest.mark.parametrize("id_is_reused", [False, True])
@@ -97,7 +97,7 @@ def test_frozen_worker_does_not_recreate_deleted_item(
     before_write(monkeypatch, lambda key, _: key == "job/run/job/a:1", freeze)
     sleeper.run("a")
     other.advance(1)
-    assert (charges.effects, states(tenure_fake), entries(tenure_fake)) == ({"ada": 1}, {}, [])
+    assert (charges.effects, states(tenure_fake), open_keys(tenure_fake)) == ({"ada": 1}, {}, [])
 
 
 @pytest.mark.full
@@ -118,7 +118,7 @@ def test_frozen_worker_does_not_recreate_deleted_scheduled_run(
     sleeper.advance(10)
     other.advance(10)
     assert len(ids) == len(set(ids)) > 25
-    assert (states(tenure_fake), entries(tenure_fake)) == ({}, [])
+    assert (states(tenure_fake), open_keys(tenure_fake)) == ({}, [])
 
 
 def test_worker_that_loses_claim_race_does_not_call_function(
@@ -146,7 +146,7 @@ def test_entry_of_a_slow_submitter_survives_a_worker_and_a_sweep(
 def test_sweep_recreates_missing_queue_entry(tenure_fake: FakeCoordinator) -> None:
     job = stepping(tenure_fake, str)
     job.submit("a")
-    tenure_fake.records.delete(*entries(tenure_fake))
+    tenure_fake.records.delete(*open_keys(tenure_fake))
     sweep_now(job)
     JobDriver(job).advance(0)
     assert stored(tenure_fake).state == "done"
@@ -334,6 +334,6 @@ def test_cancel_succeeds_when_loop_wins_every_write_conflict(
         before_write(monkeypatch, lambda key, _: key == RUN and threading.current_thread() is operator, fall_behind, -1)
         coordinator.jobs.cancel("job", "a")
         count = len(items)
-    assert (stored(coordinator).state, len(items), entries(coordinator)) == ("cancelled", count, [])
+    assert (stored(coordinator).state, len(items), open_keys(coordinator)) == ("cancelled", count, [])
     # The cancellation request must be removed, so that it cannot affect a later run with the same id.
     assert b"cancelling" not in coordinator.records.get("job/control/job").value  # type: ignore[union-attr]  # it was written

@@ -25,7 +25,7 @@ from tenure.jobs.worker import dispatcher
 from tenure.jobs.worker.inline import InlineWorker
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.contract.support_backend import plain
-from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, entries, pages, sweep_now
+from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, open_keys, pages, sweep_now
 from tests.support import eventually
 
 KINDS = ("idempotent", "has a lookup", "neither")
@@ -264,11 +264,11 @@ def by_fresh_workers(billing: Billing) -> None:
             driver.advance(0)
 
     billing.finish(work)
-    if entries(fake):
+    if open_keys(fake):
         fake.clock.advance(PENDING_S + 1)
         with billing.faults.suspended():
             sweep_now(billing.job)
-        assert entries(fake) == [], billing.faults.chosen
+        assert open_keys(fake) == [], billing.faults.chosen
 
 
 def by_submit_and_fresh_workers(billing: Billing) -> None:

@@ -8,6 +8,7 @@ import time
 from typing import Any
 
 import pytest
+from tenure.jobs.worker.finder import Finder
 
 import tenure
 from tenure.core.backend import Write
@@ -19,9 +20,8 @@ from tenure.jobs.records import Entry, Resolution, StoredRun
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.worker import dispatcher, served
-from tenure.jobs.worker.finder import Finder
 from tenure.testing import FakeCoordinator, JobDriver, eventually
-from tests.jobs.support_jobs import before_write, crash, entries, kill, pages
+from tests.jobs.support_jobs import before_write, crash, kill, open_keys, pages
 
 pytestmark = pytest.mark.quick
 
@@ -127,7 +127,7 @@ def test_queue_entry_survives_retried_write_after_run_was_claimed(
         thread = threading.Thread(target=successor.advance, args=(0,))
         try:
             assert job.run("a").state == "running"
-            assert len(entries(tenure_fake)) == 1
+            assert len(open_keys(tenure_fake)) == 1
         finally:
             may_end.set()
             thread.join()

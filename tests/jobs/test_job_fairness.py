@@ -7,10 +7,10 @@ import threading
 from typing import Any
 
 import pytest
+from tenure.jobs.attempt.loops import YIELD_AFTER_S
 
 import tenure
 from tenure.jobs import Run
-from tenure.jobs.attempt.loops import YIELD_AFTER_S
 from tenure.jobs.health import OVERDUE_S, findings
 from tenure.jobs.records import Owner, Registration, StoredRun, Work
 from tenure.jobs.status import JobStatus

@@ -29,10 +29,10 @@ from tests.jobs.support_jobs import (
     before_write,
     crash,
     doubt_of,
-    entries,
     frozen,
     kill,
     only,
+    open_keys,
     pages,
     states,
     stepping,
@@ -500,7 +500,7 @@ def test_delayed_run_of_newer_release_does_not_block_promotion(tenure_fake: Fake
     tenure_fake.records.put("job/run/job/a", b'{"format":3}')
     tenure_fake.clock.advance(1000)
     without_loop(promote(definition_of(job).storage))
-    assert [key.split("/")[1] for key in entries(tenure_fake)] == ["later", "queue"]
+    assert [key.split("/")[1] for key in open_keys(tenure_fake)] == ["later", "queue"]
 
 
 # Mistakes in the function.

@@ -9,10 +9,10 @@ from collections import Counter
 from typing import Any
 
 import pytest
+from tenure.jobs.attempt.pools import TaskCallPool
 
 import tenure
 from tenure.jobs import AsyncRun, Run
-from tenure.jobs.attempt.pools import TaskCallPool
 from tenure.jobs.definition import ITEM_CONCURRENCY_MAX
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, Service, crash, kill, pages, record_writes, states, stored

@@ -19,7 +19,18 @@ from tenure.jobs.sweep import promote
 from tenure.stores.lookup import NAMESPACE
 from tenure.stores.providers.memory import MemoryStore
 from tenure.testing import FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, before_write, crash, entries, frozen, kill, states, stepping, stored, sweep_now
+from tests.jobs.support_jobs import (
+    DAY,
+    before_write,
+    crash,
+    frozen,
+    kill,
+    open_keys,
+    states,
+    stepping,
+    stored,
+    sweep_now,
+)
 
 pytestmark = pytest.mark.quick
 
@@ -195,7 +206,7 @@ def test_slow_submitters_entry_survives_concurrent_deletion(
 
     def freeze() -> None:
         tenure_fake.clock.advance(PENDING_S + 1)
-        (entry,) = entries(tenure_fake)
+        (entry,) = open_keys(tenure_fake)
         pool.submit(without_loop, storage.drop_entry(entry, None, watch=False))
         assert deleting.wait(20)
 
@@ -213,7 +224,7 @@ def test_slow_submitters_entry_survives_concurrent_deletion(
 
 def test_stalled_worker_does_not_delete_entry_of_newly_written_run(tenure_fake: FakeCoordinator) -> None:
     tenure.job(tenure_fake, "job")(lambda run: None).submit("a")
-    (entry,), storage = entries(tenure_fake), JobStorage(tenure_fake)
+    (entry,), storage = open_keys(tenure_fake), JobStorage(tenure_fake)
     for _ in range(2):
         tenure_fake.clock.advance(PENDING_S + 1)
         assert not without_loop(storage.drop_entry(entry, None))
@@ -227,7 +238,7 @@ def test_entry_from_submitter_with_slow_clock_is_not_deleted(
     monkeypatch.setattr(definition_of(job).storage, "clocks", lambda: (worker.now() - DAY,) * 2)
 
     def consider() -> None:
-        without_loop(worker.drop_entry(entries(tenure_fake)[0], None))
+        without_loop(worker.drop_entry(open_keys(tenure_fake)[0], None))
 
     before_write(monkeypatch, lambda key, _: key == "job/run/job/a", consider)
     assert job.submit("a")

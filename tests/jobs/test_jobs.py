@@ -15,7 +15,7 @@ import pytest
 import tenure
 from tenure.jobs import AsyncRun, Run
 from tests.contract.support_backend import plain
-from tests.jobs.support_jobs import DAY, QUICK, Service, before_write, entries, only, pages, states, stored_keys
+from tests.jobs.support_jobs import DAY, QUICK, Service, before_write, only, open_keys, pages, states, stored_keys
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick
@@ -34,7 +34,7 @@ def test_submitted_run_is_done_once_by_a_process_that_started_the_job(coordinato
         eventually(lambda: not states(coordinator), 20)
         assert not submitter.submit(people[0], people[0])
     assert service.effects == dict.fromkeys(people, 1)
-    assert entries(coordinator) == []
+    assert open_keys(coordinator) == []
     assert {uuid.UUID(key).version for key in service.by_key} == {5}
     assert sorted(run.id for run in coordinator.jobs.runs(state="done")) == sorted(people)
 

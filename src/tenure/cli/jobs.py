@@ -276,19 +276,18 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
     if args.id is None:
         return _show_job(coordinator, args)
     run = coordinator.jobs.run(args.job, args.id)
-    # An archived run no longer has a record, so use an empty one.
     record = without_loop(status.read_record(JobStorage(coordinator), args.job, run.id)) or StoredRun(run.id, "", 0, 0)
-    items = [work.item for work in record.work if work.item is not None and not record.finished]
-    missing = [name for name, step in record.current.steps.items() if step.result_missing]
-    calls = status.open_calls(record) if run.doubt is not None or run.state == "waiting" else []
+    items = [] if record.loop is None else record.loop.pending
+    missing = [name for name, step in record.work.steps.items() if step.result_missing]
+    call = status.open_call(record) if run.doubt is not None or run.state == "waiting" else None
+    calls = [] if call is None else [call]
     begun = [
         (
-            None if work.item is None else item_text(work.item),
+            record.item and item_text(record.item.value),
             name,
             "done" if step.done else "unknown" if step.intents else "not done",
         )
-        for work in (record.work if run.state != "done" else ())
-        for name, step in work.steps.items()
+        for name, step in record.work.steps.items()
     ]
     if args.json:
         details = {"items_in_progress": items, "steps_begun": begun, "missing_results": missing, "unknown_calls": calls}
@@ -297,14 +296,14 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
     emit(_runs_table([run]))
     if items:
         emit(f"\nIds of the unfinished items: {printable(', '.join(map(item_text, items)))}\n")
-    if record.items_split:
-        emit(f"\nItems that failed and became separate runs: {record.items_split}. ")
+    if record.loop and record.loop.unfinished:
+        emit(f"\nItems that failed and became separate runs: {record.loop.unfinished}. ")
         emit(f"'tenure jobs list {printable(run.job)}' shows those that are still unfinished.\n")
     _section("Steps that have started", begun and table(("item", "step", "outcome"), begun))
     for failure in record.failures[-1:]:
         title = f"Last failed attempt, at {moment(values.moment(failure.at))}"
         _section(title, job_runs.traceback_text(record.traceback, failure.error))
-        if record.current.open_step() and len(record.failures) > 1:
+        if record.work.open_step() and len(record.failures) > 1:
             emit("This error may come from a later attempt than the call whose outcome is unknown.\n")
     for name in missing:
         emit(f"\nStep {printable(name)} is done, but its result could not be stored. If the run needs it, supply it ")

@@ -18,7 +18,6 @@ from tenure.core.runtime.steps import without_loop
 from tenure.health.check import find_problems
 from tenure.jobs import health, states, status
 from tenure.jobs.definition import version_of
-from tenure.jobs.executor import LEASE_WAIT_S, has_ended
 from tenure.jobs.records import (
     PAUSES_KEPT,
     RESULT_MAX_BYTES,
@@ -31,8 +30,9 @@ from tenure.jobs.records import (
     Step,
     StoredRun,
 )
+from tenure.jobs.rescue import has_ended, rescue
 from tenure.jobs.status import Doubt, JobState, RunFailure, RunState
-from tenure.jobs.storage import JobStorage, job_name, run_lease_name, slot
+from tenure.jobs.storage import JobStorage, job_name, slot
 from tenure.jobs.submission import add_run, new_run, not_submittable, start_time
 from tenure.jobs.times import ms_of
 from tenure.jobs.transactions.outbox import OutboxMover
@@ -107,9 +107,7 @@ class AsyncJobs:
         storage, runs = self._storage, list[StoredRun]()
         if state in ("done", "cancelled"):
             for job in sorted(await storage.read_all(Registration)) if name is None else [job_name(name)]:
-                runs += sorted(
-                    [run async for run in storage.runs(job) if run.state == state], key=lambda run: run.ended or 0
-                )
+                runs += [run for run in await status.finished_runs(storage, job) if run.state == state]
         else:
             opened = await status.read_open_runs(storage, "" if name is None else job_name(name))
             runs = [run for job in sorted(opened) for run in opened[job] if state in (None, run.state)]
@@ -204,7 +202,7 @@ class AsyncJobs:
         _check_same_call(run, call, step, token, done=done)
         requested = Resolution(done, "operator", max(storage.clocks()), stored, new_key=new_key)
         effective = await storage.resolve(run, call.key, call.token, requested)
-        await storage.wake_if_resolved(name, id)
+        await storage.wake_if_resolved(run.key)
         if replace(effective, at=requested.at, by="operator") != requested:
             answer = "done" if effective.done else "not done"
             raise VersionConflictError(
@@ -239,46 +237,43 @@ class AsyncJobs:
         raise Unavailable(f"run {id!r} of {name!r} is running", "wait until this attempt has ended, or pause the job")
 
     async def _was_abandoned(self, run: StoredRun) -> bool:
-        """Return whether the run's worker has lost its lease and can no longer commit fenced transactions."""
+        """Requeue the run if its worker has lost its lease, and return whether that was the case."""
         assert run.owner is not None
-        if run.single_attempt:
+        if run.origin.single_attempt:
             raise UsageError(
                 f"{run.job!r} was declared with @scheduled, so its runs are never retried",
                 "use run_now to start a new run",
             )
-        storage = self._storage
-        if not await has_ended(storage, run.owner):
-            return False
-        if (barrier := await storage.acquire(run_lease_name(run.job, run.id), LEASE_WAIT_S)) is not None:
-            await storage.release(barrier)
-        return barrier is not None
+        return await has_ended(self._storage, run.owner) and await rescue(self._storage, run)
 
     async def cancel(self, name: str, id: RunId) -> None:
         """Cancel a run permanently. If it is running, it starts no more steps or items and loses its lease.
 
         A call that has not returned after half a second is abandoned, as it would be after a ``timeout``, so it may
-        overlap with the job's next run. The cancelled run still shows any step whose outcome is unknown. In a job with
-        ``each``, failed items that are being retried as separate runs are not cancelled.
+        overlap with the job's next run. The cancelled run still shows any step whose outcome is unknown. Cancelling a
+        loop also cancels the items that it is executing, but not those that are waiting for a retry or an operator.
+        With ``once_per="item"``, a later loop continues the cancelled items.
 
         Raises:
             UsageError: the run does not exist or has already finished.
         """
         storage, id, cancel_requested = self._storage, id_text(id), False
         run: StoredRun | None = await self._open_run(name, id, skip_loss_check=True)
+        key = run.key if run else ""
         try:
             while run is not None and not run.finished:
                 try:
                     await storage.apply(run, states.cancelled())
                 except VersionConflictError:
                     if not cancel_requested:
-                        # A run that is processing many items is updated so often that this write could conflict
+                        # A busy run is updated so often that this write could conflict
                         # forever, so also ask its worker to cancel it.
                         cancel_requested = True
-                        await storage.change_control(name, functools.partial(_request_cancel, id, True))
-                    run = await storage.peek(name, slot(id))
+                        await storage.change_control(name, functools.partial(_request_cancel, key, True))
+                    run = await storage.peek(key)
         finally:
             if cancel_requested:
-                await storage.change_control(name, functools.partial(_request_cancel, id, False))
+                await storage.change_control(name, functools.partial(_request_cancel, key, False))
         await self._record_history(name)
         if run is not None and run.state != "cancelled":
             raise UsageError(f"run {id!r} of {name!r} is {run.state}", "it finished before it could be cancelled")
@@ -421,15 +416,13 @@ class AsyncJobs:
         storage = self._storage
         if not skip_loss_check:
             await storage.refresh_controls()
-        read = storage.peek if skip_loss_check else storage.load
-        run = await read(job_name(name), slot(id))
-        if run is None:
+        if (run := await storage.find(job_name(name), id)) is None:
             await OutboxMover(storage).move(name, [id])
-            run = await read(name, slot(id))
+            run = await storage.find(name, id)
         if run is None or run.finished:
             hint = "it was never submitted, or it has finished" if run is None else f"it is {run.state}"
             raise UsageError(f"job {name!r} has no open run {id!r}", hint)
-        return run
+        return run if skip_loss_check else await storage.checked(run)
 
     async def _why_missing(self, name: str) -> str:
         outbox = self._storage.backend.outbox
@@ -459,9 +452,9 @@ def _check_same_call(run: StoredRun, call: status.Doubt, step: str | None, token
 
 def _step_without_result(run: StoredRun, name: str | None) -> Step | None:
     """Return the step whose missing result the operator is supplying, or None if there is no such step."""
-    if run.owner is not None or run.state == "ready" or (name is None and run.current.open_step() is not None):
+    if run.owner is not None or run.state == "ready" or (name is None and run.work.open_step() is not None):
         return None
-    found = {each: step for each, step in run.current.steps.items() if step.result_missing and name in (None, each)}
+    found = {each: step for each, step in run.work.steps.items() if step.result_missing and name in (None, each)}
     if len(found) > 1:
         raise UsageError(f"the steps {', '.join(found)} of run {run.id!r} have no result", "pass step= to choose one")
     return next(iter(found.values()), None)
@@ -473,8 +466,8 @@ def _unknown(name: str) -> UsageError:
     )
 
 
-def _request_cancel(id: str, wanted: bool, control: Control) -> None:
-    control.cancelling = [*(each for each in control.cancelling if each != id), *[id] * wanted][-CANCELLING_KEPT:]
+def _request_cancel(key: str, wanted: bool, control: Control) -> None:
+    control.cancelling = [*(each for each in control.cancelling if each != key), *[key] * wanted][-CANCELLING_KEPT:]
 
 
 def _blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:

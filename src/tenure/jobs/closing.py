@@ -77,7 +77,7 @@ class ActiveJob:
 
     @property
     def is_busy(self) -> bool:
-        return self.served is None or self.served.busy > 0
+        return self.served is None or not self.served.idle.done()
 
 
 def is_called_from(job: Definition) -> bool:

@@ -16,8 +16,6 @@ from tenure.core.codec import MALFORMED, NOT_STORED, Codec
 from tenure.core.errors import UsageError
 from tenure.jobs.values import Item, load_item, tagged
 
-OLDEST_FORMAT: Final = 2
-
 
 class Unreadable(UsageError):
     """Raised for a record under ``job/`` that this release cannot decode."""
@@ -38,14 +36,15 @@ class Part:
 class Stored(Part):
     """Base class for records. ``revision`` is the version last read or written, or 0 if the record is new."""
 
-    FORMAT: ClassVar[int] = OLDEST_FORMAT
+    FORMAT: ClassVar[int] = 2
+    OLDEST_FORMAT: ClassVar[int] = 2
     revision: int = field(default=0, kw_only=True, compare=False, metadata=NOT_STORED)
 
 
 S = TypeVar("S", bound=Stored)
 # Only loop items can have types that JSON lacks.
 _ENCODER: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, default=tagged)
-_LOADERS: Final = {Item | None: lambda value: None if value is None else load_item(value)}
+_LOADERS: Final = {Item: load_item, Item | None: lambda value: None if value is None else load_item(value)}
 _codec: Final[Callable[[type], Codec]] = functools.cache(functools.partial(Codec, check_types=True, loaders=_LOADERS))
 
 
@@ -53,9 +52,9 @@ def encode(record: Stored) -> bytes:
     return _bytes_of({"format": record.FORMAT, **_codec(type(record)).dump(record)})
 
 
-def size_of(part: Part) -> int:
-    """Return the serialized size of ``part`` in bytes."""
-    return len(_bytes_of(_codec(type(part)).dump(part)))
+def size_of(item: Item) -> int:
+    """Return the serialized size of a loop item in bytes."""
+    return len(_bytes_of(item))
 
 
 def _bytes_of(value: object) -> bytes:
@@ -67,7 +66,7 @@ def decode(kind: type[S], key: str, data: bytes, revision: int = 0) -> S:
     try:
         found = json.loads(data.decode("utf-8", "surrogatepass"))
         number = found.pop("format")
-        if OLDEST_FORMAT <= number <= kind.FORMAT:
+        if kind.OLDEST_FORMAT <= number <= kind.FORMAT:
             record: S = _codec(kind).load(found)
             record.revision = revision
             return record

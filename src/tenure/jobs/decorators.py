@@ -17,8 +17,9 @@ from tenure.core.errors import UsageError
 from tenure.core.runtime.forks import this_process
 from tenure.core.runtime.io_thread import on_io_thread, threads_stopped
 from tenure.core.runtime.steps import without_loop
-from tenure.core.runtime.thread_pool import ThreadPool
+from tenure.core.runtime.waiters import ALIVE_CHECK_S
 from tenure.electors import context
+from tenure.jobs.attempt.runners import Runner, Tasks, Threads
 from tenure.jobs.children import reset_sigterm_in_children
 from tenure.jobs.client import Client
 from tenure.jobs.closing import UNREGISTER_WAIT_S, ActiveJob, close_jobs_at_exit, is_called_from
@@ -28,7 +29,7 @@ from tenure.jobs.status import RunState
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.values import RunId
 from tenure.jobs.worker.dispatcher import serve
-from tenure.jobs.worker.served import Runner, ServedJob
+from tenure.jobs.worker.served import ServedJob
 
 J = TypeVar("J", bound="_JobBase")
 F = TypeVar("F", bound=Callable[..., object])
@@ -69,12 +70,15 @@ def job(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> Blocki
             never overlap.
         each: turns each run into a loop over items. ``each(run, after)`` must return the next page of items greater
             than ``after``, in ascending order. ``after`` is None for the first page, and an empty page ends the run. An
-            item is an integer, string, ``UUID``, ``Decimal``, ``date`` or ``datetime``, or a tuple of these. An item
-            that fails is retried as a separate run, and the loop continues.
-        item_concurrency: how many items of a loop are processed concurrently, up to 128. They all run in the process
-            that executes the loop. A crash can leave this many steps in doubt, unless they have ``key_ttl``.
-        item_rate: the maximum number of items that one loop starts per second. Items that are retried as separate runs
-            are not counted.
+            item is an integer, string, ``UUID``, ``Decimal``, ``date`` or ``datetime``, or a tuple of these. Each
+            item is a run of its own, so one that fails is retried while the loop continues.
+        once_per: required with ``each``. With ``"run"``, every run processes each of its items. With ``"item"``, an
+            item is processed once across all runs, and its idempotency keys do not depend on the run. Later runs skip
+            it while it is open, and for ``retention`` after one last returned it, so recurring work needs the period in
+            its item, such as ``(customer, month)``.
+        item_concurrency: how many items of a loop are processed concurrently, including retries, up to 128. They all
+            run in one process. A crash can leave this many steps in doubt, unless they have ``key_ttl``.
+        item_rate: the maximum number of items that one loop starts per second, including retries.
         timeout: the time limit for one call of the function, which in a loop means one item. When it is exceeded, the
             attempt fails with ``TimeoutError``, and an async function is cancelled. A thread cannot be killed, so a
             blocking function may overlap with the next attempt or the next holder of a resource, although it loses
@@ -85,8 +89,8 @@ def job(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> Blocki
             time, except for a call that was abandoned after a timeout or cancellation.
         version: increase this when you change the job's steps. Workers skip runs that a higher version has submitted
             or worked on.
-        max_attempts: the run fails after this many attempts without progress. Completing a step or item resets the
-            count.
+        max_attempts: the run fails after this many attempts without progress. Completing a step resets the count.
+            Deaths of workers are counted separately: after two, the run is retried slowly, and after five it fails.
         backoff: the initial and maximum delay between attempts. The delay doubles after each failure, and is then
             reduced by a random jitter of up to 50 %.
         retention: how long a finished run is kept. After that, the same id can be submitted again. For scheduled runs,
@@ -216,61 +220,6 @@ def _may_await(function: Callable[..., object]) -> bool:
     return inspect.iscoroutinefunction(function) or function.__name__ == "<lambda>"
 
 
-class _Threads:
-    """A ``Runner`` that executes a blocking job on a thread pool."""
-
-    alive = True
-
-    def __init__(self, job: Definition) -> None:
-        self.pool = ThreadPool(f"tenure {job.name}", job.concurrency)
-
-    def spawn(self, work: Callable[[], Coroutine[Any, Any, None]], skipped: Callable[[], object]) -> None:
-        try:
-            self.pool.submit(lambda: without_loop(work()))
-        except RuntimeError:
-            skipped()
-
-
-class _Tasks:
-    """A ``Runner`` that executes an asyncio job in tasks. Must be created inside the event loop."""
-
-    def __init__(self, job: Definition) -> None:
-        self._job, self._loop = job, asyncio.get_running_loop()
-        self.tasks: set[asyncio.Task[None]] = set()
-        # Runs inherit the context in which the job was started, but not the leases held there.
-        self._context = contextvars.copy_context()
-        self._context.run(context.leases.set, ())
-
-    @property
-    def alive(self) -> bool:
-        return not self._loop.is_closed()
-
-    def spawn(self, work: Callable[[], Coroutine[Any, Any, None]], skipped: Callable[[], object]) -> None:
-        began = False
-
-        async def run() -> None:
-            nonlocal began
-            began = True
-            await work()
-
-        def ended(task: asyncio.Task[None]) -> None:
-            self.tasks.discard(task)
-            if not began:
-                skipped()
-
-        def create() -> None:
-            if self._job.stopping.is_set():
-                skipped()
-            else:
-                self.tasks.add(task := asyncio.create_task(run(), name=f"tenure {self._job.name}"))
-                task.add_done_callback(ended)
-
-        try:
-            self._loop.call_soon_threadsafe(create, context=self._context.copy())
-        except RuntimeError:
-            skipped()
-
-
 class _JobBase(Generic[F_co]):
     """Base class of ``Job`` and ``AsyncJob``."""
 
@@ -339,8 +288,6 @@ class Job(_JobBase[F_co]):
     with ``each``. The plain annotation ``Job`` accepts any job and any arguments, while ``Job[Callable[[Run, str],
     object]]`` describes a job that takes one string.
     """
-
-    _threads: _Threads
 
     @typed_submit
     def submit(
@@ -426,24 +373,25 @@ class Job(_JobBase[F_co]):
         runs get up to 30 seconds to finish. Raises UsageError if the job has already been started or closed, or the
         main thread has ended.
         """
-        threads = _Threads(self._job)
-        self._start(threads)
-        self._threads = threads
+        self._start(Threads(f"tenure {self.name}", contextvars.Context()))
 
     def close(self) -> None:
-        """Stop starting new runs, and wait for those in progress. A loop stops after its current items.
+        """Stop starting new runs, and wait for those in progress.
 
-        Calling this more than once is safe. When called from the job's own function, it does not wait.
+        A loop stops after its current items. A run that needs more than three more seconds returns to the queue before
+        its next step, without using an attempt. Calling this more than once is safe. When called from the job's own
+        function, it does not wait.
         """
         self._stop_new_runs()
         if self._served is not None and self._may_wait() and not on_io_thread() and not threads_stopped():
             try:
-                while not self._threads.pool.close(60.0):
-                    pass
+                while not self._served.idle.done() and self._active.backend.alive():
+                    concurrent.futures.wait([self._served.idle], ALIVE_CHECK_S)
             finally:
                 # If Ctrl-C interrupted the wait, do not wait again when the coordinator closes or at exit.
                 self._active.forget()
-            concurrent.futures.wait([self._served.gone], UNREGISTER_WAIT_S)
+            if self._active.backend.alive():
+                concurrent.futures.wait([self._served.gone], UNREGISTER_WAIT_S)
 
     def __enter__(self) -> Job[F_co]:
         self.start()
@@ -458,8 +406,6 @@ class AsyncJob(_JobBase[F_co]):
 
     To execute its runs in this process, use it in an ``async with`` block or pass it to ``tenure.aio.serve``.
     """
-
-    _tasks: _Tasks
 
     @typed_submit
     async def submit(
@@ -491,20 +437,23 @@ class AsyncJob(_JobBase[F_co]):
 
     def start(self) -> None:
         """Start executing runs as tasks in the running event loop, and return immediately. See ``Job.start``."""
-        tasks = _Tasks(self._job)
-        self._start(tasks)
-        self._tasks = tasks
+        # Runs inherit the context in which the job was started, but not the leases held there.
+        inherited = contextvars.copy_context()
+        inherited.run(context.leases.set, ())
+        self._start(Tasks(f"tenure {self.name}", inherited))
 
     async def close(self) -> None:
         """See ``Job.close``. Cancelling this call does not cancel the runs in progress."""
         self._stop_new_runs()
         if self._served is not None and self._may_wait():
             try:
-                while self._tasks.tasks:
-                    await asyncio.wait(self._tasks.tasks)
+                idle = asyncio.wrap_future(self._served.idle)
+                while not idle.done() and self._active.backend.alive():
+                    await asyncio.wait({idle}, timeout=ALIVE_CHECK_S)
             finally:
                 self._active.forget()
-            await asyncio.wait({asyncio.wrap_future(self._served.gone)}, timeout=UNREGISTER_WAIT_S)
+            if self._active.backend.alive():
+                await asyncio.wait({asyncio.wrap_future(self._served.gone)}, timeout=UNREGISTER_WAIT_S)
 
     async def __aenter__(self) -> AsyncJob[F_co]:
         self.start()

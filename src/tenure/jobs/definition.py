@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, fields, replace
 from datetime import timedelta, timezone, tzinfo
-from typing import Any, Concatenate, Final, Literal, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from tenure.core import arguments
 from tenure.core.arguments import Seconds
@@ -19,11 +19,11 @@ from tenure.core.errors import UsageError
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.runtime.forks import exit_forked_child
 from tenure.electors.callables import check_returned
-from tenure.jobs.records import Registration, StoredRun
+from tenure.jobs.records import OncePer, Origin, Registration, StoredRun
 from tenure.jobs.states import RetryPolicy
 from tenure.jobs.storage import JobStorage, job_name
+from tenure.jobs.storage.queues import RunKind, due_queues
 from tenure.jobs.times import CatchUp, Plan, zone_of
-from tenure.observe.jobs import current_call
 
 P = ParamSpec("P")
 First = TypeVar("First")
@@ -74,7 +74,7 @@ class JobSettings(Timing):
     """The options of ``tenure.job``."""
 
     each: Callable[[Any, Any], Any] | None = None
-    once_per: Literal["run", "item"] | None = None
+    once_per: OncePer | None = None
     resources: Iterable[str] = ()
     version: int = 1
     max_attempts: int = 20
@@ -164,6 +164,7 @@ class Definition:
     """A job's validated options, together with its runtime state in this process.
 
     Attributes:
+        storage: for the job's own threads or event loop. The I/O thread uses ``io`` instead.
         resources: the sorted lease names that each run holds. A scheduled job also holds its own name.
         queues: True if the job has shared resources, in which case it waits in their queues.
         single_attempt: the job was created by ``tenure.scheduled``, so its function only receives the scheduled time.
@@ -180,6 +181,7 @@ class Definition:
         follows_django: ``submit`` takes part in the current Django transaction.
         cleanup_at: the monotonic time at which each step with ``connection=`` next checks for old rows to delete.
         warned_steps: the steps for which this process has already warned that the result cannot be stored.
+        attempts: the number of attempts that this process has made since the last cleanup.
         unwritable_since: when writes started failing during shutdown.
         started_at: the monotonic time at which this process started the job. Reset to None once the schedule's cursor
             has been read.
@@ -192,6 +194,7 @@ class Definition:
     plan: Plan | None
     lease_time: float
     each: Callable[..., Any] | None = None
+    once_per: OncePer = "run"
     resources: tuple[str, ...] = ()
     queues: bool = False
     version: int = 1
@@ -215,6 +218,7 @@ class Definition:
     cleanup_at: dict[str, float] = field(default_factory=dict)
     abandoned: AbandonedCalls = field(default_factory=AbandonedCalls)
     warned_steps: set[str] = field(default_factory=set)
+    attempts: int = 0
     unwritable_since: float | None = None
     started_at: float | None = None
     cursor_ms: int | None = None
@@ -253,6 +257,7 @@ class Definition:
             common,
             plan=Plan(given.every, given.cron, 0.0, given.catch_up, zone) if timed else None,
             each=given.each,
+            once_per=_once_per(given),
             resources=tuple(sorted({name, *shared} if timed else shared)),
             queues=bool(shared),
             version=version_of(given.version),
@@ -281,6 +286,10 @@ class Definition:
             cursor_ms=None,
         )
 
+    @functools.cached_property
+    def io(self) -> JobStorage:
+        return JobStorage(self.storage.coordinator.aio)
+
     @property
     def registration(self) -> Registration:
         found = Registration(self.name, "schedule" if self.single_attempt else "job")
@@ -291,19 +300,19 @@ class Definition:
             found.zone, found.jitter_ms = str(plan.zone), plan.jitter_ms
         return found
 
-    def accepts_work(self, *, direct: bool) -> bool:
-        """Return whether this process can start another run or loop item. Pauses are checked separately."""
-        return not (self.stopping.is_set() or self.abandoned.is_full or self.waits_for_drain(direct=direct))
+    def due_queues(self, kind: RunKind) -> tuple[tuple[str, int], ...]:
+        """Return the queues from which this process may take the job's runs or items, given its pause state."""
+        control, scheduled = self.storage.control(self.name), self.plan is not None
+        if self.version < control.below:
+            return ()
+        return due_queues(self.name, kind, self.storage.clocks(), paused=control.paused, scheduled=scheduled)
 
     def waits_for_drain(self, *, direct: bool) -> bool:
         """Return whether a drain delays new work. ``direct`` is true for a call of ``job.run``.
 
-        Such a call may belong to a web request that the drain is waiting for, so it may proceed at first. A call from
-        inside another job is never delayed, because that would leave the outer step in doubt.
+        Such a call may belong to a web request that the drain is waiting for, so it may proceed at first.
         """
-        if direct:
-            return self.storage.backend.is_draining(DIRECT_RUN_DRAIN_S) and current_call.get() is None
-        return self.storage.backend.is_draining()
+        return self.storage.backend.is_draining(DIRECT_RUN_DRAIN_S if direct else 0.0)
 
     def should_retry_write(self) -> bool:
         """Return whether to retry a failed write that does not need a lease. During shutdown, retries are limited."""
@@ -320,8 +329,7 @@ class Definition:
             storage.new_id(),
             round(storage.earliest(), 6),
             self.version,
-            loop=self.each is not None,
-            single_attempt=self.single_attempt,
+            origin=Origin(loop=self.each is not None, single_attempt=self.single_attempt),
             job=self.name,
         )
 
@@ -359,6 +367,19 @@ def _count(value: object, name: str, most: int | None = None) -> int:
     if most is not None and value > most:
         raise UsageError(f"{name} must be at most {most}, got {value}", "pass a smaller number")
     return value
+
+
+def _once_per(given: JobSettings) -> OncePer:
+    if given.each is None and given.once_per is not None:
+        raise UsageError("once_per applies only to a loop", "pass each=, or omit once_per")
+    if given.each is not None and given.once_per not in ("run", "item"):
+        raise UsageError(
+            f'a job with each= needs once_per="run" or once_per="item", got {arguments.shown(given.once_per)}',
+            'with "run", every run processes each of its items, as for a nightly report to every tenant. With "item", '
+            "an item is processed only once across all runs, as for unpaid invoices. A bare customer id would then be "
+            "billed only once, ever, so recurring work needs the period in its item, such as (customer, month)",
+        )
+    return given.once_per or "run"
 
 
 def _rate(value: object) -> float:

@@ -99,7 +99,7 @@ def _resumed_at(job: JobStatus) -> float:
 
 
 def _is_paused(job: JobStatus, run: StoredRun) -> bool:
-    return job.control.paused_since_ms not in (None, run.bypassed_pause)
+    return job.control.paused_since_ms not in (None, run.origin.bypassed_pause)
 
 
 def _runs(runs: Sequence[StoredRun], singular: str, plural: str) -> str:
@@ -210,10 +210,10 @@ def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
 
 def _no_slot(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     waiting = [run for run in job.open if run.error == states.NO_SLOT and not _is_paused(job, run)]
-    if runs := [run for run in waiting if run.current.attempt >= NO_SLOT_ATTEMPTS]:
+    if runs := [run for run in waiting if run.work.attempt >= NO_SLOT_ATTEMPTS]:
         what = "repeatedly found no free slot of a Limit"
         message = f"{_runs(runs, f'has {what}', f'have {what}')}. Check who holds the slots, or raise the limit."
-        yield Diagnosis("overdue", min(run.began or now for run in runs), message, len(runs), runs[0])
+        yield Diagnosis("overdue", min(run.execution.began or now for run in runs), message, len(runs), runs[0])
 
 
 def _outbox(job: JobStatus, now: float) -> Iterator[Diagnosis]:
@@ -255,7 +255,7 @@ def _skipping(job: JobStatus, now: float) -> Iterator[Diagnosis]:
 
 def _in_doubt(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if runs := [run for run in job.open if run.state == "in_doubt"]:
-        sent = [found[1].intents[-1].sent for run in runs if (found := run.current.open_step())]
+        sent = [found[1].intents[-1].sent for run in runs if (found := run.work.open_step())]
         message = f"{_runs(runs, 'is in doubt', 'are in doubt')}: {runs[0].error}"
         yield Diagnosis("in_doubt", min(sent, default=runs[0].updated), message, len(runs), runs[0])
 
@@ -279,36 +279,31 @@ def _too_long(job: JobStatus, now: float) -> Iterator[Diagnosis]:
             "were cancelled are still hanging. Restart it, and add timeouts to the calls that the job's function makes."
         )
         yield Diagnosis("too_long", now, message, len(job.saturated))
-    stalled = [run for run in job.open if run.owner is not None and now - _progress_at(run) > limit]
-    if runs := sorted(stalled, key=_progress_at):
-        since = _progress_at(runs[0])
+    running = [run for run in job.open if run.owner is not None]
+    # A loop makes no progress while it waits for a slow item, which is reported itself.
+    has_items = any(run.item is not None for run in running)
+    stalled = [run for run in running if now - run.updated > limit and not (run.origin.loop and has_items)]
+    if runs := sorted(stalled, key=lambda run: run.updated):
+        since = runs[0].updated
         message = f"{_runs(runs, 'is running', 'are running')}, but it has made no progress for {now - since:.0f} s."
         yield Diagnosis("too_long", since, message, len(runs), runs[0])
 
 
-def _progress_at(run: StoredRun) -> float:
-    """Return when the run last made progress. With concurrent items, use the item that has been stuck longest."""
-    items = [max(work.progress_at, run.attempt_began or 0.0) for work in run.work if work.progress_at is not None]
-    return min([run.updated, *items])
-
-
 def _retrying(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     failing = [
-        run for run in job.open if run.state in ("ready", "running", "waiting") and run.failing_since is not None
+        run for run in job.open if run.state in ("ready", "running", "waiting") and run.work.failing_since is not None
     ]
-    healthy_loops = {run.id for run in job.open if run.owner is not None and run.items and not run.misses}
 
     def is_repeated(run: StoredRun) -> bool:
-        if run.state != "waiting":
-            # Losing a worker once is normal, and the attempt that takes over may legitimately take a long time.
-            return run.current.attempts > 2
-        # The first retry of a failed loop item may be late just because the parent run is still processing other items.
-        return not (run.parent in healthy_loops and run.current.attempts <= 1 and (run.wake_at or 0.0) <= now)
+        # Losing a worker once is normal, and the attempt that takes over may legitimately take a long time.
+        return run.state == "waiting" or run.work.attempts + run.work.deaths > 2
 
     repeated = list(filter(is_repeated, failing))
     since = now - RETRYING_S
     if runs := [
-        run for run in repeated if max(run.failing_since or now, _resumed_at(job)) < since and not _is_paused(job, run)
+        run
+        for run in repeated
+        if max(run.work.failing_since or now, _resumed_at(job)) < since and not _is_paused(job, run)
     ]:
         message = f"{_runs(runs, 'keeps failing', 'keep failing')}: {runs[0].error}"
-        yield Diagnosis("retrying", min(run.failing_since or now for run in runs), message, len(runs), runs[0])
+        yield Diagnosis("retrying", min(run.work.failing_since or now for run in runs), message, len(runs), runs[0])

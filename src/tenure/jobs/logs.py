@@ -14,15 +14,15 @@ log = logs.Logger(__name__)
 
 
 def call_of(run: StoredRun, work: Work, kind: CallKind = "attempt") -> JobCall:
-    item = None if work.item is None else item_text(work.item)
-    return JobCall(kind, run.job, run.parent or run.id, item, max(1, work.attempt), None, run.traceparent)
+    id, item = (run.id, None) if run.item is None else (run.item.loop, item_text(run.item.value))
+    return JobCall(kind, run.job, id, item, max(1, work.attempt), None, run.origin.traceparent)
 
 
 def log_transition(run: StoredRun, work: Work, event: Event, cause: BaseException | None) -> None:
     """Log a run's state change. ``work`` is passed separately because a finished run no longer contains it."""
-    if event in ("claimed", "requeued") or (run.state == "done" and not log.isEnabledFor(logging.INFO)):
+    if event in ("claimed", "worker_lost") or (run.state == "done" and not log.isEnabledFor(logging.INFO)):
         return
-    job, id, attempts, error = run.job, run.id, run.current.attempts, run.error
+    job, id, attempts, error = run.job, run.id, run.work.attempts, run.error
     extra = log_fields(call_of(run, work))
     if event in FAILURES:
         extra[FAILURE_FIELD] = True
@@ -36,7 +36,7 @@ def log_transition(run: StoredRun, work: Work, event: Event, cause: BaseExceptio
         log.warning(
             "job.waiting name=%s id=%s attempts=%d error=%s", job, id, attempts, error, exc_info=cause, extra=extra
         )
-    elif run.state == "done":
+    elif run.state == "done" and (run.item is None or run.failures):
         log.info("job.done name=%s id=%s", job, id, extra=extra)
     elif run.state == "cancelled":
         log.info("job.cancelled name=%s id=%s", job, id, extra=extra)

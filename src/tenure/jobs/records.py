@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import traceback
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal
+from typing import Any, ClassVar, Final, Literal
 
 from tenure.core.codec import NOT_STORED
 from tenure.jobs.codec import Part, Stored
@@ -17,6 +17,7 @@ from tenure.jobs.values import Item
 
 State = Literal["scheduled", "ready", "running", "waiting", "in_doubt", "failed", "done", "cancelled"]
 Kind = Literal["job", "schedule", "celery", "apscheduler"]
+OncePer = Literal["run", "item"]
 SkipReason = Literal["paused", "missed", "lost_writes"]
 
 RESULT_MAX_BYTES: Final = 4096
@@ -126,22 +127,67 @@ class Step(Part):
 
 
 @dataclass
-class Work(Part):
-    """The progress of the job's function for one run or loop item, across all of its attempts.
+class Failure(Part):
+    at: float
+    error: str
+    node_id: str | None = None
+    traceback: str | None = None
+
+
+@dataclass
+class Group(Part):
+    """Base class for a group of a run's fields."""
+
+    # Unlike in ``Part``, this field is compared, because a group that equals its default is not serialized.
+    unknown: dict[str, Any] | None = field(default=None, kw_only=True, metadata=NOT_STORED)
+
+
+@dataclass
+class Origin(Group):
+    """How a run was created.
+
+    Attributes:
+        loop: whether the job had ``each`` when the run was submitted. If None, the next worker decides.
+        single_attempt: the run belongs to a ``tenure.scheduled`` function.
+        due_ms: the scheduled time, for a scheduled run.
+        requested: the run was created by ``run_now``.
+        bypassed_pause: the start time of the pause that this ``run_now`` run ignores.
+        unverified: the run was created by a schedule, and no worker has checked yet whether it is a stale duplicate of
+            a run that has already finished.
+        outbox_written: when the outbox row was inserted, for a run that was submitted in a transaction.
+        traceparent: the W3C trace context in which the run was submitted.
+    """
+
+    loop: bool | None = False
+    single_attempt: bool = False
+    due_ms: int | None = None
+    requested: bool = False
+    bypassed_pause: int | None = None
+    unverified: bool = False
+    outbox_written: float | None = None
+    traceparent: str | None = None
+
+
+@dataclass
+class Work(Group):
+    """The progress of the job's function, across all attempts of a run. Progress means completing a step or an item.
 
     Attributes:
         attempts: the number of attempts started since the last progress. This is what ``max_attempts`` limits.
         attempt: the total number of attempts started.
-        progress_at: when the item last made progress. Only set when items run concurrently.
+        deaths: how many workers have died during an attempt since the last progress.
+        interrupted: the latest attempt ended with the death of its worker, and no other worker has reacted yet.
+        failing_since: the time of the first failed attempt since the last progress.
+        steps_done: the names of the first few completed steps, which replace ``steps`` when the run has finished.
     """
 
-    item: Item | None = None
     steps: dict[str, Step] = field(default_factory=dict)
     attempts: int = 0
     attempt: int = 0
-    progress_at: float | None = None
-    # Unlike in ``Part``, this field is compared, because a ``Work`` that equals the default is not serialized.
-    unknown: dict[str, Any] | None = field(default=None, kw_only=True, metadata=NOT_STORED)
+    deaths: int = 0
+    interrupted: bool = False
+    failing_since: float | None = None
+    steps_done: list[str] = field(default_factory=list)
 
     def open_step(self) -> tuple[str, Step] | None:
         """Return the name and state of the step whose outcome is unknown, or None.
@@ -152,11 +198,71 @@ class Work(Part):
 
 
 @dataclass
-class Failure(Part):
-    at: float
-    error: str
+class Execution(Group):
+    """When the first and the latest attempt began, and the worker and fencing token of the latest one."""
+
+    began: float | None = None
+    attempt_began: float | None = None
     node_id: str | None = None
-    traceback: str | None = None
+    token: int = 0
+
+
+@dataclass
+class LossCheck(Group):
+    """Whether the store may have lost writes to a run.
+
+    Attributes:
+        first_revision: the version with which the record was created. Filled in when it is first read.
+        suspect_since: the store may have lost writes to this run from this time on.
+        checked_until: ``suspect_since`` already reflects possible write losses up to this time.
+        copied: the record is in a logical copy of the store, and no operator has confirmed that the run should continue
+            here.
+    """
+
+    first_revision: int = 0
+    suspect_since: float | None = None
+    checked_until: float = 0.0
+    copied: bool = False
+
+
+@dataclass
+class LoopProgress(Part):
+    """How far a loop has got. Each of its items is a run of its own.
+
+    Attributes:
+        after: every item up to this one has a run, or was skipped.
+        pending: the items that follow ``after`` and may already have a run.
+        items, skipped: the number of items up to ``after``, and how many of them an earlier loop had already taken.
+        unfinished: the number of items whose first attempt did not complete them.
+        misses, pauses: the number of consecutive such items, and how often the loop has paused because of them.
+        slowed: the loop is waiting in order to spare an external service, so it still counts as in progress.
+        cleaned: the loop has finished, and the records of its items may have been deleted.
+    """
+
+    once_per: OncePer
+    after: Item | None = None
+    pending: list[Item] = field(default_factory=list)
+    items: int = 0
+    skipped: int = 0
+    unfinished: int = 0
+    misses: int = 0
+    pauses: int = 0
+    slowed: bool = False
+    cleaned: bool = False
+
+
+@dataclass
+class LoopItem(Part):
+    """The item that a run processes, and the id of the loop that created the run.
+
+    Attributes:
+        released: the run was cancelled only because its loop was, so a later loop may continue it.
+    """
+
+    value: Item
+    loop: str
+    once_per: OncePer
+    released: bool = False
 
 
 @dataclass
@@ -166,39 +272,21 @@ class StoredRun(Stored):
     Every write is conditional on the record's previous version.
 
     Attributes:
-        instance: a random id that distinguishes this run from earlier runs with the same id. Loop items that are
-            retried as separate runs inherit it.
+        instance: a random id that distinguishes this run from earlier runs with the same id. An item inherits it from
+            its loop.
         version: the highest job version that has submitted or worked on the run.
-        entry: the key of the queue entry that workers use to find the run. None once it has finished.
-        first_revision: the version with which the record was created. Filled in when it is first read.
-        loop: whether the job had ``each`` when the run was submitted. If None, the next worker decides.
-        single_attempt: the run belongs to a ``tenure.scheduled`` function.
-        due_ms: the scheduled time, for a scheduled run.
-        outbox_written: when the outbox row was inserted, for a run that was submitted in a transaction.
-        requested: the run was created by ``run_now``.
-        bypassed_pause: the start time of the pause that this ``run_now`` run ignores.
-        parent: if this run retries one item of a loop, the id of the loop's run.
-        unverified: the run was created by a schedule or loop, and no worker has checked yet whether it is a stale
-            duplicate of a run that has already finished.
         wake_at: when a delayed or waiting run is due, or when an in-doubt run repeats its lookup.
-        work: the work in progress, never empty. A loop has one element for each item in progress, in ascending order. A
-            cancelled run keeps the steps that it had started, without their results.
-        after: the highest item that has ended. Lower items may still be in ``work``.
-        split: an item that is being moved into its own run, whose record may not exist yet.
-        misses: the number of consecutive items that failed and were moved into their own runs.
-        items, items_split: how many items the loop has processed, and how many of those got their own runs.
-        began, attempt_began, ended: the start of the first attempt, the start of the latest attempt, and the time at
-            which the run finished.
-        node_id, token: the worker and fencing token of the latest attempt.
-        failing_since: the time of the first failed attempt since the last progress.
+        ended: when the run finished.
+        seen: when a later loop last skipped this finished item.
         failures: the most recent failed attempts, oldest first.
-        steps_done: the names of the first few completed steps, kept after the run has finished.
-        suspect_since: the store may have lost writes to this run from this time on.
-        checked_until: ``suspect_since`` already reflects possible write losses up to this time.
-        copied: the record is in a logical copy of the store, and no operator has confirmed that the run should continue
-            here.
-        traceparent: the W3C trace context in which the run was submitted.
+        work: a cancelled run keeps the steps that it had started, without their results.
+        loop, item: set for a loop that has started, and for one of its items.
+        key: the key of the record, or an empty string until it is first needed.
+        stub: only the run's identity and outcome are stored, to save space.
     """
+
+    FORMAT: ClassVar[int] = 3
+    OLDEST_FORMAT: ClassVar[int] = 3
 
     id: str
     instance: str
@@ -206,48 +294,23 @@ class StoredRun(Stored):
     version: int
     state: State = "ready"
     updated: float = 0.0
-    entry: str | None = None
-    first_revision: int = 0
-    args: list[Any] = field(default_factory=list)
-    loop: bool | None = False
-    single_attempt: bool = False
-    due_ms: int | None = None
-    outbox_written: float | None = None
-    requested: bool = False
-    bypassed_pause: int | None = None
-    parent: str | None = None
-    unverified: bool = False
-    owner: Owner | None = None
     wake_at: float | None = None
+    ended: float | None = None
+    seen: float | None = None
+    owner: Owner | None = None
+    args: list[Any] = field(default_factory=list)
     error: str | None = None
     traceback: str | None = None
-    work: list[Work] = field(default_factory=lambda: [Work()])
-    after: Item | None = None
-    split: StoredRun | None = None
-    misses: int = 0
-    items: int = 0
-    items_split: int = 0
-    began: float | None = None
-    attempt_began: float | None = None
-    ended: float | None = None
-    node_id: str | None = None
-    token: int = 0
-    failing_since: float | None = None
     failures: list[Failure] = field(default_factory=list)
-    steps_done: list[str] = field(default_factory=list)
-    suspect_since: float | None = None
-    checked_until: float = 0.0
-    copied: bool = False
-    traceparent: str | None = None
+    origin: Origin = field(default_factory=Origin)
+    work: Work = field(default_factory=Work)
+    execution: Execution = field(default_factory=Execution)
+    loss: LossCheck = field(default_factory=LossCheck)
+    loop: LoopProgress | None = None
+    item: LoopItem | None = None
     job: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
-
-    def __post_init__(self) -> None:
-        if not self.work:
-            raise ValueError("a run must have at least one Work element")
-
-    @property
-    def current(self) -> Work:
-        return self.work[0]
+    key: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
+    stub: bool = field(default=False, kw_only=True, compare=False, metadata=NOT_STORED)
 
     @property
     def finished(self) -> bool:
@@ -260,27 +323,14 @@ class StoredRun(Stored):
 
 
 @dataclass
-class Entry(Stored):
-    """A queue entry, through which workers and listings find an unfinished run.
-
-    An entry can be stale. The run's own record is authoritative.
-
-    Attributes:
-        run: a copy of the run at the time it was enqueued, without its arguments and step results.
-        claimed_by: the worker that is executing the run. Only set after it has been running for a while.
-    """
-
-    run: StoredRun
-    claimed_by: Owner | None = None
-    key: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
-
-
-@dataclass
 class Resolution(Stored):
     """Records whether one call of a step took effect. Once written, a resolution is never overwritten.
 
     A resolution by a worker covers only that worker's own call. One by an operator or a lookup also covers the step's
     earlier calls.
+
+    Attributes:
+        run: the key of the run's record. The resolution is kept for as long as that run is open.
     """
 
     done: bool
@@ -289,6 +339,7 @@ class Resolution(Stored):
     result: Any = None
     result_missing: bool = False
     new_key: bool = False
+    run: str = field(default="", compare=False)
 
 
 @dataclass
@@ -347,7 +398,7 @@ class Control(Stored):
         pauses: the most recent pauses, oldest first.
         below: workers with a job version lower than this are paused.
         requested_ms: when ``run_now`` was last called.
-        cancelling: the ids of runs that their workers should cancel, because the operator's own write kept conflicting
+        cancelling: the keys of runs that their workers should cancel, because the operator's own write kept conflicting
             with the worker's.
     """
 
@@ -460,10 +511,16 @@ class JobHistory(Stored):
 
 @dataclass
 class Swept(Stored):
-    """The start times of a job's last periodic cleanup, and of its last completed queue repair after a data loss."""
+    """The start time of a job's last periodic cleanup."""
 
     at: float
-    repaired: float = 0.0
+
+
+@dataclass
+class RetryPause(Stored):
+    """The time until which none of a job's failed items may be retried, because its loops have slowed down."""
+
+    until: float = 0.0
 
 
 @dataclass
@@ -471,8 +528,7 @@ class WorkerRecord(Stored):
     """Advertises the jobs and job versions that a worker executes. Only valid while the worker holds its lease.
 
     Attributes:
-        fingerprints: a hash of each job's registration. Closed jobs stay listed, so that other workers can tell which
-            definition has stopped.
+        fingerprint: a hash of the registrations of those jobs.
         saturated: the jobs that the worker has stopped executing because too many calls hang, with the number of
             hanging calls.
     """
@@ -480,7 +536,7 @@ class WorkerRecord(Stored):
     lease: Owner
     node_id: str
     jobs: dict[str, int] = field(default_factory=dict)
-    fingerprints: dict[str, int] = field(default_factory=dict)
+    fingerprint: int = 0
     saturated: dict[str, int] = field(default_factory=dict)
 
 

@@ -6,12 +6,26 @@ logs it. See ``docs/jobs.md`` for the state diagram.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from tenure.core.backend import Loss
-from tenure.jobs.records import Failure, Owner, Resolution, State, Step, StoredRun, Summary, Work, error_text
+from tenure.jobs.records import (
+    Execution,
+    Failure,
+    LoopItem,
+    LossCheck,
+    Origin,
+    Owner,
+    Resolution,
+    State,
+    StoredRun,
+    Summary,
+    Work,
+    error_text,
+)
 from tenure.jobs.values import Item, item_text
 
 Event = Literal[
@@ -24,36 +38,44 @@ Event = Literal[
     "postponed",
     "handed_back",
     "abandoned",
+    "released",
+    "worker_lost",
+    "held_back",
     "resolved",
     "retried",
-    "requeued",
     "cancelled",
 ]
 
 FAILURES: Final[tuple[Event, ...]] = ("attempt_failed", "rejected")
 """The events that represent a failed attempt."""
 
+_CLAIMABLE: Final[tuple[State, ...]] = ("scheduled", "ready", "waiting", "in_doubt")
 _CLAIMED: Final[tuple[State, ...]] = ("running", "in_doubt")
 _OPEN: Final[tuple[State, ...]] = ("scheduled", "ready", "running", "waiting", "in_doubt", "failed")
 SOURCES: Final[dict[Event, tuple[State, ...]]] = {
-    "claimed": ("scheduled", "ready", "running", "waiting", "in_doubt"),
+    "claimed": _CLAIMABLE,
     "completed": _CLAIMED,
-    "completed_late": ("failed",),
+    "completed_late": ("ready", "running", "failed"),
     "attempt_failed": _CLAIMED,
     "rejected": _CLAIMED,
     "marked_in_doubt": _CLAIMED,
     "postponed": _CLAIMED,
     "handed_back": _CLAIMED,
     "abandoned": _CLAIMED,
+    "released": _CLAIMED,
+    "worker_lost": _CLAIMED,
+    "held_back": _CLAIMABLE,
     "resolved": ("waiting", "in_doubt", "failed"),
     "retried": _OPEN,
-    "requeued": _OPEN,
     "cancelled": _OPEN,
 }
 """The states in which each event is allowed."""
 
 # An idempotency key is trusted for this fraction of ``key_ttl``. The rest is a margin for clock skew and call duration.
 KEY_TTL_FRACTION: Final = 0.9
+# A run that was in progress at this many deaths of workers may be their cause, and it fails after ``DEATHS_MAX``.
+SUSPICIOUS_DEATHS: Final = 2
+DEATHS_MAX: Final = 5
 FAILURES_KEPT: Final = 10
 FAILURES_MAX_BYTES: Final = 2048
 STEP_NAMES_KEPT: Final = 10
@@ -80,8 +102,7 @@ class Transition:
     """The changes that an event makes to a run.
 
     Attributes:
-        attempts: the new number of attempts since the last progress. With None, the current loop item keeps its count,
-            or the count becomes 0 if there is no item.
+        attempts: the new number of attempts since the last progress.
         owner, node_id: the worker that holds the run after the transition.
         failure: append ``error`` to the run's list of failed attempts.
         version: reassign the run to this job version.
@@ -89,7 +110,7 @@ class Transition:
 
     event: Event
     state: State
-    attempts: int | None
+    attempts: int
     error: str | None = None
     wake_at: float | None = None
     owner: Owner | None = None
@@ -106,31 +127,32 @@ def ready_at(run: StoredRun) -> float | None:
     """Return the earliest time at which a worker may claim the run, or None if it is finished or needs an operator."""
     if run.finished or run.state == "failed":
         return None
-    return 0.0 if run.state in ("ready", "running") or run.owner is not None else run.wake_at
+    return 0.0 if run.state == "ready" or run.owner is not None else run.wake_at
 
 
 def is_exhausted(run: StoredRun, retry: RetryPolicy) -> bool:
-    return run.current.attempts >= (1 if run.single_attempt else retry.max_attempts)
+    attempts_max = 1 if run.origin.single_attempt else retry.max_attempts
+    return run.work.attempts >= attempts_max or run.work.deaths >= DEATHS_MAX
+
+
+def may_kill_worker(run: StoredRun) -> bool:
+    """Return whether the run has been in progress at so many deaths that it may be their cause."""
+    return run.work.deaths >= SUSPICIOUS_DEATHS
 
 
 def key_is_valid(sent: float, key_ttl: float, now: float) -> bool:
     return abs(now - sent) < key_ttl * KEY_TTL_FRACTION
 
 
+def is_unsafe_to_repeat(run: StoredRun, now: float) -> bool:
+    """Return whether the run has a call with an unknown outcome that no idempotency key protects."""
+    found = run.work.open_step()
+    return found is not None and not key_is_valid(found[1].intents[0].sent, found[1].key_ttl, now)
+
+
 def is_slowed_down(run: StoredRun) -> bool:
     """Return whether a partly processed loop is backing off, in which case it still counts as in progress."""
-    return run.state == "waiting" and run.parent is None and (run.misses > 0 or run.current.item is not None)
-
-
-def position(run: StoredRun) -> Item | None:
-    """Return the highest item that the loop has started."""
-    items: list[Any] = [each for each in (run.after, run.work[-1].item) if each is not None]
-    return max(items, default=None)
-
-
-def item_id(run: StoredRun, item: Item) -> str:
-    """Return the id of the separate run in which a loop item is retried if it fails."""
-    return f"{run.id}:{item_text(item)}"
+    return run.state == "waiting" and run.loop is not None and (run.loop.slowed or may_kill_worker(run))
 
 
 # Changes made on submission.
@@ -141,19 +163,38 @@ def delay(run: StoredRun, until: float) -> None:
     run.state, run.wake_at = "scheduled", until
 
 
+def new_item(loop: StoredRun, item: Item, now: float) -> StoredRun:
+    """Return the run that processes one item of a loop.
+
+    If the store may have lost writes to the loop, it may also have lost this run, so the run inherits that suspicion.
+    """
+    assert loop.loop is not None
+    origin = loop.origin
+    return StoredRun(
+        f"{loop.id}:{item_text(item)}",
+        loop.instance,
+        round(now, 6),
+        loop.version,
+        args=loop.args,
+        origin=Origin(due_ms=origin.due_ms, bypassed_pause=origin.bypassed_pause, traceparent=origin.traceparent),
+        execution=Execution(token=loop.execution.token),
+        loss=LossCheck(0, loop.loss.suspect_since, loop.loss.checked_until),
+        item=LoopItem(item, loop.id, loop.loop.once_per),
+        job=loop.job,
+    )
+
+
 # Events caused by a worker.
 
 
 def claimed(run: StoredRun, owner: Owner, node_id: str | None, version: int, counts: bool) -> Transition:
     """A worker claims the run.
 
-    The attempt is counted before it starts, so that a run that keeps crashing its worker eventually fails. An in-doubt
-    run stays in doubt while it repeats its lookup, so that an operator can still resolve it.
+    An in-doubt run stays in doubt while it repeats its lookup, so that an operator can still resolve it.
     """
     state: State = "in_doubt" if run.state == "in_doubt" else "running"
-    attempts, lost = run.current.attempts + counts, run.state == "running"
-    error = WORKER_LOST if lost else run.error
-    return Transition("claimed", state, attempts, error, owner=owner, node_id=node_id, failure=lost, version=version)
+    attempts = run.work.attempts + counts
+    return Transition("claimed", state, attempts, run.error, owner=owner, node_id=node_id, version=version)
 
 
 def completed() -> Transition:
@@ -161,7 +202,7 @@ def completed() -> Transition:
 
 
 def completed_late() -> Transition:
-    """A schedule's function succeeded after its run was marked as failed. Only this event applies to a finished run."""
+    """A schedule's function succeeded after its worker had lost the run. Only this event applies to a finished run."""
     return Transition("completed_late", "done", 0)
 
 
@@ -179,28 +220,24 @@ def attempt_failed(
     When no attempts are left, a call with an unknown outcome puts the run in doubt, unless its idempotency key is still
     valid.
     """
-    attempts, wake_at = run.current.attempts, None
+    attempts, wake_at = run.work.attempts, None
     state: State = "failed"
     if not is_exhausted(run, retry):
         state, wake_at = "waiting", now + max(retry.delay(attempts, random), retry_after or 0.0)
-    elif (found := run.current.open_step()) and not key_is_valid(found[1].intents[0].sent, found[1].key_ttl, now):
+    elif is_unsafe_to_repeat(run, now):
         state = "in_doubt"
     return Transition("attempt_failed", state, attempts, error, wake_at, failure=True, traceback=traceback)
 
 
-def attempt_lost(run: StoredRun, error: str, now: float, retry: RetryPolicy, random: float) -> Transition:
-    """Like ``attempt_failed``, for an attempt whose worker died. The failure was already recorded on takeover."""
-    return replace(attempt_failed(run, error, now, retry, random), failure=False)
-
-
-def throttled(failed: Transition, until: float) -> Transition:
-    """An external service rate-limited one item, so the whole loop waits. The items keep their attempt counts."""
-    return Transition("attempt_failed", "waiting", None, failed.error, until, failure=True, traceback=failed.traceback)
+def attempt_lost(run: StoredRun, now: float, retry: RetryPolicy) -> Transition:
+    """Like ``attempt_failed``, for a last attempt that was interrupted. Its failure is already in the run's list."""
+    error = f"{DEATHS_MAX} workers died during its attempts" if run.work.deaths >= DEATHS_MAX else run.error
+    return replace(attempt_failed(run, error or WORKER_LOST, now, retry, 0.0), failure=False)
 
 
 def rejected(run: StoredRun, error: str, traceback: str | None = None) -> Transition:
     """The run fails without retries, because the job's code, configuration or data must be fixed first."""
-    return Transition("rejected", "failed", run.current.attempts, error, failure=True, traceback=traceback)
+    return Transition("rejected", "failed", run.work.attempts, error, failure=True, traceback=traceback)
 
 
 def marked_in_doubt(run: StoredRun, error: str, lookup_at: float | None = None) -> Transition:
@@ -212,27 +249,44 @@ def postponed(run: StoredRun, reason: str, until: float) -> Transition:
     return Transition("postponed", "waiting", _not_counted(run), reason, until)
 
 
-def handed_back(run: StoredRun, behind: float | None = None) -> Transition:
-    """A loop stops between two items and returns to the queue.
-
-    The run keeps its place in the queue. If ``behind`` is given, it is instead placed after all runs that are due by
-    that time.
-    """
-    return Transition("handed_back", "ready", _not_counted(run), wake_at=behind)
+def handed_back(run: StoredRun) -> Transition:
+    """The attempt stops between two steps or items, and the run returns to its place in the queue."""
+    return Transition("handed_back", "ready", _not_counted(run))
 
 
 def abandoned(run: StoredRun) -> Transition:
     """The worker could not save the outcome of its attempt and releases its claim. The attempt is still counted."""
     return Transition(
-        "abandoned", "ready", run.current.attempts, "its attempt was interrupted, or could not be saved", failure=True
+        "abandoned", "ready", run.work.attempts, "its attempt was interrupted, or could not be saved", failure=True
     )
 
 
+def released() -> Transition:
+    """Cancel an item because its loop was cancelled. It keeps its steps, so that a later loop can continue it."""
+    return Transition("released", "cancelled", 0, "its loop was cancelled")
+
+
 def _not_counted(run: StoredRun) -> int:
-    return max(0, run.current.attempts - 1)
+    return max(0, run.work.attempts - 1)
 
 
 # Events for a run that no live worker holds, which any process may apply.
+
+
+def worker_lost(run: StoredRun, now: float) -> Transition:
+    """The run's worker has lost its lease. Deaths are counted apart from attempts, except in a schedule's only one."""
+    if run.state == "in_doubt":
+        return Transition("worker_lost", "in_doubt", _not_counted(run), run.error, now)
+    attempts = run.work.attempts if run.origin.single_attempt else _not_counted(run)
+    return Transition("worker_lost", "ready", attempts, WORKER_LOST, failure=True)
+
+
+def held_back(run: StoredRun, until: float) -> Transition:
+    """Delay a run that may be killing its workers, so that the other runs on them can finish."""
+    if run.state == "in_doubt":
+        return Transition("held_back", "in_doubt", run.work.attempts, run.error, until)
+    why = f"{run.work.deaths} workers died during its attempts, so it is retried slowly, in case it is the cause"
+    return Transition("held_back", "waiting", run.work.attempts, why, until)
 
 
 def resolved(run: StoredRun, resolutions: Sequence[Resolution]) -> Transition | None:
@@ -242,19 +296,14 @@ def resolved(run: StoredRun, resolutions: Sequence[Resolution]) -> Transition | 
     backoff still applies.
     """
     if any(each.done or each.by != "worker" for each in resolutions):
-        return Transition("resolved", "ready", run.current.attempts if run.state == "waiting" else 0, run.error)
+        return Transition("resolved", "ready", run.work.attempts if run.state == "waiting" else 0, run.error)
     if resolutions and run.state == "in_doubt":
-        return Transition("resolved", "ready", run.current.attempts, run.error)
+        return Transition("resolved", "ready", run.work.attempts, run.error)
     return None
 
 
 def retried(run: StoredRun, version: int | None = None) -> Transition:
     return Transition("retried", "ready", 0, run.error, version=version)
-
-
-def requeued(run: StoredRun) -> Transition:
-    """Write a new queue entry for the run without changing its state, for example because it will be due soon."""
-    return Transition("requeued", run.state, run.current.attempts, run.error, run.wake_at)
 
 
 def cancelled() -> Transition:
@@ -267,83 +316,89 @@ def cancelled() -> Transition:
 
 def apply(run: StoredRun, transition: Transition, now: float) -> None:
     """Apply a transition to the run in memory. Raises ValueError if the event is not allowed in the run's state."""
-    # Copy the work instead of mutating it, because a call in progress may still hold a reference to it.
-    event, work = transition.event, replace(run.current)
-    if run.finished != (event == "completed_late") or run.state not in SOURCES[event]:
+    event = transition.event
+    if (run.finished and event != "completed_late") or run.state not in SOURCES[event]:
         raise ValueError(f"the event {event!r} cannot be applied to a run in state {run.state!r}")
-    run.work = [work, *run.work[1:]]
-    if (attempts := transition.attempts) is None:
-        attempts = 0 if work.item is None else work.attempts
+    # Copy the work instead of mutating it, because a call in progress may still hold a reference to it.
+    run.work = copy.copy(run.work)
     error = transition.error and error_text(transition.error)
     if transition.failure and error:
-        _note_failure(run, Failure(round(now, 3), error, run.node_id))
+        _note_failure(run, Failure(round(now, 3), error, run.execution.node_id))
         run.traceback = transition.traceback
+    _count(run, transition)
     if event == "claimed":
-        work.attempt += attempts - work.attempts
-        run.began, run.attempt_began = run.began or now, now
-        run.node_id = transition.node_id or run.node_id
+        execution = run.execution
+        execution.attempt_began = round(now, 6)
+        execution.began = execution.began or execution.attempt_began
+        execution.node_id = transition.node_id or execution.node_id
     elif event == "retried":
         _reset_failures(run)
     run.state, run.error, run.wake_at, run.owner = transition.state, error, transition.wake_at, transition.owner
-    run.current.attempts, run.version = attempts, transition.version or run.version
-    if run.split is not None and event == "retried":
-        run.split.version = run.version
-    if run.state in ("done", "cancelled") or (run.state == "failed" and run.single_attempt):
-        _finish(run, now)
+    run.version = transition.version or run.version
+    if run.state in ("done", "cancelled") or (run.state == "failed" and run.origin.single_attempt):
+        _finish(run, event, now)
+
+
+def _count(run: StoredRun, transition: Transition) -> None:
+    work, event = run.work, transition.event
+    if event == "claimed":
+        work.attempt += transition.attempts - work.attempts
+    elif event == "worker_lost":
+        work.deaths += 1
+    elif event == "retried" or (event == "resolved" and not transition.attempts):
+        work.deaths = 0
+    work.attempts, work.interrupted = transition.attempts, event == "worker_lost"
 
 
 def _note_failure(run: StoredRun, failure: Failure) -> None:
     failures = [*run.failures, failure][-FAILURES_KEPT:]
     while len(failures) > 1 and sum(len(ascii(each.error)) for each in failures) > FAILURES_MAX_BYTES:
         del failures[0]
-    run.failures, run.failing_since = failures, run.failing_since or failure.at
+    run.failures, run.work.failing_since = failures, run.work.failing_since or failure.at
 
 
 def _reset_failures(run: StoredRun) -> None:
-    """Reset the run's failure state and attempt counts when an operator retries it."""
-    run.failing_since, run.copied = None, run.copied and run.state != "failed"
-    if run.after is None and run.current.item is None and not run.current.steps:
-        run.loop = None
-    run.work = [replace(work, attempts=0) for work in run.work]
+    """Reset the run's failure state when an operator retries it."""
+    run.work.failing_since, run.loss.copied = None, run.loss.copied and run.state != "failed"
+    has_items = run.loop is not None and (run.loop.after is not None or bool(run.loop.pending))
+    if run.item is None and not has_items and not run.work.steps:
+        run.origin.loop = run.loop = None
 
 
-def _finish(run: StoredRun, now: float) -> None:
+def _finish(run: StoredRun, event: Event, now: float) -> None:
     """Mark the run as finished, and drop everything that is not needed for deduplication or display."""
-    works = [*run.work, *(run.split.work if run.split else ())]
-    if run.state == "cancelled" and (begun := [work for work in works if work.steps]):
+    steps = run.work.steps
+    run.ended, run.args, run.origin = now, [], replace(run.origin, traceparent=None)
+    if event == "released" and run.item is not None:
+        run.work, run.item = Work(steps), replace(run.item, released=True)
+        return
+    if run.state == "cancelled":
         # Keep the started steps, because an operator may need to complete or undo them manually.
-        kept = [Work(work.item, {name: _without_result(step) for name, step in work.steps.items()}) for work in begun]
+        run.work = Work({name: replace(step, result=None, result_missing=False) for name, step in steps.items()})
     else:
-        run.steps_done, kept = (
-            [name for name, step in run.current.steps.items() if step.done][:STEP_NAMES_KEPT],
-            [Work()],
-        )
-    run.ended, run.args, run.work, run.split = now, [], kept, None
-    run.first_revision, run.misses, run.failing_since, run.checked_until = 0, 0, None, 0.0
-    run.traceparent = None
-
-
-def _without_result(step: Step) -> Step:
-    return replace(step, result=None, result_missing=False)
+        run.work = Work(steps_done=[name for name, step in steps.items() if step.done][:STEP_NAMES_KEPT])
+    run.loss = LossCheck()
+    if run.loop is not None:
+        run.loop = replace(run.loop, pending=[], misses=0, pauses=0, slowed=False)
 
 
 def summary(run: StoredRun) -> Summary:
     """Return the history entry for a finished run."""
     assert run.ended is not None
     assert run.state == "done" or run.state == "cancelled" or run.state == "failed"
-    took = None if run.attempt_began is None else max(0.0, run.ended - run.attempt_began)
+    execution, loop = run.execution, run.loop
     return Summary(
         run.id,
         run.state,
         run.ended,
-        run.began,
-        took,
-        run.due_ms,
-        run.node_id,
-        run.token,
-        run.items,
+        execution.began,
+        None if execution.attempt_began is None else max(0.0, run.ended - execution.attempt_began),
+        run.origin.due_ms,
+        execution.node_id,
+        execution.token,
+        loop.items if loop else 0,
         run.error,
-        run.items_split,
+        loop.unfinished if loop else 0,
         traceback=run.traceback if run.state == "failed" else None,
     )
 
@@ -356,8 +411,10 @@ def without_owner(run: StoredRun) -> StoredRun:
 # Progress within an attempt. These changes are saved by the next write.
 
 
-def step_done(run: StoredRun) -> None:
-    run.current.attempts, run.state, run.failing_since = 1, "running", None
+def progressed(run: StoredRun) -> None:
+    """Record that a step has completed, or that a loop has started another item."""
+    work = run.work
+    run.state, work.attempts, work.deaths, work.failing_since = "running", 1, 0, None
 
 
 def call_begins(run: StoredRun) -> None:
@@ -365,65 +422,11 @@ def call_begins(run: StoredRun) -> None:
     run.state = "running"
 
 
-def progressed(run: StoredRun, before: Work, work: Work, private: StoredRun) -> bool:
-    """Merge a call's progress into the run. Return False if ``before`` is no longer part of it."""
-    if not any(each is before for each in run.work):
-        return False
-    run.work = [work if each is before else each for each in run.work]
+def merge(run: StoredRun, work: Work, private: StoredRun) -> None:
+    """Merge the progress of a call, which has made it on a private copy of the run."""
+    run.work = work
     if private.state == "running":
         run.state = "running"
-    if private.failing_since is None:
-        run.failing_since = None
-    return True
-
-
-def item_begins(run: StoredRun, item: Item, progress_at: float | None) -> Work:
-    work = Work(item, attempts=1, attempt=1, progress_at=progress_at)
-    run.work = [*(each for each in run.work if each.item is not None), work]
-    return work
-
-
-def item_resumes(run: StoredRun, before: Work) -> Work:
-    """Count a new attempt for an item that was in progress when the previous attempt ended.
-
-    ``claimed`` only counts the attempt for the first of these items.
-    """
-    work = replace(before, attempts=before.attempts + 1, attempt=before.attempt + 1)
-    run.work = [work if each is before else each for each in run.work]
-    return work
-
-
-def item_ends(run: StoredRun, work: Work, unfinished: Transition | None, now: float) -> None:
-    """Record that a loop item has ended. If unfinished, it continues as a new run with the same idempotency keys."""
-    item: Any = work.item
-    if unfinished is not None:
-        split = StoredRun(
-            item_id(run, item),
-            run.instance,
-            now,
-            run.version,
-            run.state,
-            due_ms=run.due_ms,
-            bypassed_pause=run.bypassed_pause,
-            parent=run.id,
-            unverified=True,
-            work=[replace(work, progress_at=None)],
-            began=now,
-            node_id=run.node_id,
-            token=run.token,
-            suspect_since=run.suspect_since,
-            checked_until=run.checked_until,
-            traceparent=run.traceparent,
-            job=run.job,
-        )
-        apply(split, unfinished, now)
-        run.split = split
-    run.work = [each for each in run.work if each.item != item] or [Work(attempts=1)]
-    run.after = item if run.after is None else max(run.after, item)
-    run.state, run.error, run.failing_since = "running", None, None
-    run.items, run.items_split = run.items + 1, run.items_split + (unfinished is not None)
-    if unfinished is None or unfinished.event != "handed_back":
-        run.misses = 0 if unfinished is None else run.misses + 1
 
 
 # Handling of lost writes.
@@ -434,31 +437,30 @@ def mark_suspect(run: StoredRun, losses: Iterable[Loss]) -> None:
 
     Once ``suspect_since`` is set, later losses do not change it.
     """
+    check = run.loss
+    for loss in losses:
+        if run.finished or loss.until <= check.checked_until or (since := _exposed_since(run, loss)) is None:
+            continue
+        # A run that was not due yet cannot have started. If this database is a copy, still flag the run, because it may
+        # also execute in the original.
+        due = run.wake_at or 0.0 if run.state == "scheduled" else 0.0
+        if due <= loss.until and check.suspect_since is None:
+            check.suspect_since = min(max(loss.since, since, due), loss.until)
+        check.checked_until, check.copied = loss.until, check.copied or loss.copy
+
+
+def _exposed_since(run: StoredRun, loss: Loss) -> float | None:
+    """Return the time from which ``loss`` can have included writes to the run, or None if it cannot."""
+    if 0 < (run.loss.first_revision or run.revision) < loss.first_version:
+        return run.updated if run.revision < loss.first_version else run.created
     # If the store lost a run entirely, it can be recreated from its schedule or outbox row. In that case, the run may
     # have existed since its scheduled time or since the row was inserted.
-    origin = run.outbox_written if run.due_ms is None else run.due_ms / 1000
-    for loss in losses:
-        existed = 0 < (run.first_revision or run.revision) < loss.first_version
-        was_due = origin is not None and run.parent is None and origin <= loss.until
-        if run.finished or loss.until <= run.checked_until or not (existed or was_due):
-            continue
-        if run.state == "scheduled" and loss.until < (run.wake_at or 0.0):
-            # The run was not due yet, so it cannot have started. If this database is a copy, still flag the run,
-            # because it may also execute in the original.
-            run.checked_until, run.copied = loss.until, run.copied or loss.copy
-            continue
-        # Writes to this run can only have been lost after its last surviving write, and after it was due.
-        last_write = run.updated if run.revision < loss.first_version else run.created
-        earliest = last_write if existed else origin or 0.0
-        if run.state == "scheduled":
-            earliest = max(earliest, run.wake_at or 0.0)
-        if run.suspect_since is None:
-            run.suspect_since = min(max(loss.since, earliest), loss.until)
-        run.checked_until, run.copied = loss.until, run.copied or loss.copy
+    origin = run.origin.outbox_written if run.origin.due_ms is None else run.origin.due_ms / 1000
+    return origin if origin is not None and run.item is None and origin <= loss.until else None
 
 
 def clear_suspect(run: StoredRun) -> None:
     """Undo ``mark_suspect`` after an operator has confirmed that no step ran while the store was losing writes."""
-    run.suspect_since, run.copied = None, False
-    for step in (step for work in run.work for step in work.steps.values()):
+    run.loss.suspect_since, run.loss.copied = None, False
+    for step in run.work.steps.values():
         step.intents = [intent for intent in step.intents if intent.node_id]

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import Final, Literal
+from typing import Literal
 
 from tenure.core.errors import Unavailable
 from tenure.core.values import moment
@@ -19,7 +19,6 @@ from tenure.jobs.records import (
     Control,
     Cursor,
     Duplicate,
-    Entry,
     Intent,
     JobHistory,
     Kind,
@@ -30,13 +29,9 @@ from tenure.jobs.records import (
     StoredRun,
     WorkerRecord,
 )
-from tenure.jobs.storage import JobStorage, UnreadableRecords, is_worker_lease, name_slot, slot
+from tenure.jobs.storage import JobStorage, UnreadableRecords, is_worker_lease, name_slot, queues, run_key
 from tenure.jobs.times import at
 from tenure.jobs.values import Item
-
-# Listings use the copy of a run in its queue entry, which may be stale. For this many of the oldest runs per job and
-# state, they read the up-to-date record instead.
-RECORDS_READ: Final = 50
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,7 +293,7 @@ def _has_due_work(job: JobStatus, now: float) -> bool:
 
 
 def _busy_times(job: JobStatus) -> list[tuple[float, float]]:
-    running = [(run.attempt_began or 0.0, math.inf) for run in job.open if run.owner is not None]
+    running = [(run.execution.attempt_began or 0.0, math.inf) for run in job.open if run.owner is not None]
     return sorted([*running, *((run.ended - (run.took or 0.0), run.ended) for run in job.history.runs)])
 
 
@@ -307,11 +302,11 @@ async def _add_newest_run(storage: JobStorage, job: JobStatus) -> None:
     newest = job.cursor.newest
     if newest and newest not in {each.id for each in job.history.runs} | {run.id for run in job.open}:
         try:
-            run = await storage.peek(name_slot(job.name), slot(newest))
+            run = await storage.peek(run_key(name_slot(job.name), newest))
         except Unreadable as error:
             job.unreadable = error.detail
         else:
-            if run is not None and run.finished:
+            if run is not None and run.finished and not run.stub:
                 job.history.add(states.summary(run))
 
 
@@ -319,24 +314,11 @@ async def read_open_runs(
     storage: JobStorage, job: str = "", problems: UnreadableRecords | None = None
 ) -> dict[str, list[StoredRun]]:
     """Return the unfinished runs grouped by job name, oldest first."""
-    found: defaultdict[str, dict[str, StoredRun]] = defaultdict(dict)
-    counts: Counter[tuple[str, str]] = Counter()
-    for entry in sorted(await storage.open_entries(job, problems), key=_age):
-        run: StoredRun | None = entry.run
-        name, id = entry.run.job, entry.run.id
-        counts[name, entry.run.state] += entry.claimed_by is None
-        if entry.claimed_by is not None or id in found[name] or counts[name, entry.run.state] <= RECORDS_READ:
-            try:
-                run = await storage.peek(name, slot(id))
-            except Unreadable as error:
-                run = None
-                if problems is not None:
-                    problems.append((name, error))
-        if run is None or run.finished:
-            found[name].pop(id, None)
-        else:
-            found[name][id] = run
-    runs = await _with_pending_changes(storage, [run for of_job in found.values() for run in of_job.values()])
+    # A run that moves to a queue that was already listed would be missed, so list the running ones first and last.
+    states_listed = ("running", "scheduled", "waiting", "in_doubt", "failed", "forced", "ready", "running")
+    prefixes = [queues.of_state(state, job) if job else f"{queues.OPEN}{state}/" for state in states_listed]
+    found = {run.key: run for prefix in prefixes async for run in storage.runs(prefix, problems)}
+    runs = await _with_pending_changes(storage, list(found.values()))
     by_job: dict[str, list[StoredRun]] = {}
     for run in sorted(runs, key=lambda run: (run.created, run.id)):
         by_job.setdefault(run.job, []).append(run)
@@ -355,7 +337,8 @@ async def read_failures(storage: JobStorage, name: str) -> list[RunFailure]:
             found[each.id] = RunFailure(
                 name, each.id, "failed", moment(each.ended), each.node_id, each.error, traceback
             )
-    async for run in storage.runs(name_slot(name)):
+    opened = await read_open_runs(storage, name_slot(name))
+    for run in [*await finished_runs(storage, name_slot(name)), *opened.get(name_slot(name), ())]:
         for failure in run.failures[-1:]:
             found[run.id] = RunFailure(
                 name, run.id, run.state, moment(failure.at), failure.node_id, failure.error, run.traceback
@@ -370,10 +353,6 @@ def group_failures(failures: Iterable[RunFailure], utc_offset_s: float = 0.0) ->
         day = (each.at.timestamp() + utc_offset_s) // 86_400
         groups.setdefault((day, each.error.partition(":")[0], each.traceback), []).append(each)
     return list(groups.values())
-
-
-def _age(entry: Entry) -> float:
-    return entry.run.wake_at or entry.run.created
 
 
 async def _with_pending_changes(storage: JobStorage, runs: list[StoredRun]) -> list[StoredRun]:
@@ -406,14 +385,8 @@ def _doubt(job: str, id: str, step: str, key: str, call: Intent) -> Doubt:
 
 def open_call(run: StoredRun) -> Doubt | None:
     """Return the run's most recent call whose outcome is unknown, or None."""
-    found = run.current.open_step()
+    found = run.work.open_step()
     return found and _doubt(run.job, run.id, found[0], found[1].key, found[1].intents[-1])
-
-
-def open_calls(run: StoredRun) -> list[Doubt]:
-    """Return the most recent call with an unknown outcome for each item in progress."""
-    steps = [found for work in run.work if (found := work.open_step())]
-    return [_doubt(run.job, run.id, name, step.key, step.intents[-1]) for name, step in steps]
 
 
 def duplicate_call(duplicate: Duplicate) -> Doubt:
@@ -426,44 +399,46 @@ def run_state(run: StoredRun) -> RunState:
         run.id,
         run.state,
         run.version,
-        run.current.attempts,
-        run.after,
+        run.work.attempts,
+        run.loop.after if run.loop else None,
         run.error,
         open_call(run) if run.state in ("in_doubt", "failed", "cancelled") else None,
         None if run.finished else moment(run.created),
-        None if run.finished or run.suspect_since is None else moment(run.suspect_since),
+        None if run.finished or run.loss.suspect_since is None else moment(run.loss.suspect_since),
         moment(run.wake_at) if run.state in ("scheduled", "waiting") and run.wake_at else None,
         run.traceback,
-        run.items,
+        run.loop.items if run.loop else 0,
     )
 
 
 async def read_record(storage: JobStorage, job: str, id: str) -> StoredRun | None:
-    """Read a run's record for display. A run whose worker has died is shown as ready."""
-    run = await storage.peek(job, slot(id))
-    if run is not None and run.state == "cancelled":
-        await _apply_late_results(storage, run)
+    """Read the record of a run or an item for display. A run whose worker has died is shown as ready."""
+    return await _for_display(storage, await storage.find(job, id))
+
+
+async def _for_display(storage: JobStorage, run: StoredRun | None) -> StoredRun | None:
+    if run is not None and run.state == "cancelled" and (found := run.work.open_step()) is not None:
+        # Calls that were still in progress when the run was cancelled may have finished since.
+        step = found[1]
+        for intent in list(step.intents):
+            if (resolution := await storage.resolution(run, step.key, intent.token)) is not None:
+                step.intents = [] if resolution.done else [each for each in step.intents if each != intent]
+                step.done |= resolution.done
     return run and (await _with_pending_changes(storage, [run]))[0]
 
 
-async def _apply_late_results(storage: JobStorage, run: StoredRun) -> None:
-    """Apply the outcomes of calls that were still in progress when the run was cancelled and have finished since."""
-    for work in run.work:
-        if (found := work.open_step()) is not None:
-            step = found[1]
-            for intent in list(step.intents):
-                if (resolution := await storage.resolution(run, step.key, intent.token)) is not None:
-                    step.intents = [] if resolution.done else [each for each in step.intents if each != intent]
-                    step.done |= resolution.done
-    run.work.sort(key=lambda work: work.open_step() is None)
+async def read_run(storage: JobStorage, job: str, id: str, *, items: bool = True) -> RunState | None:
+    """Return the state of a run, or with ``items`` also of an item. Return None if the id is unknown or has expired."""
+    run = await (storage.find(job, id) if items else storage.peek(run_key(job, id)))
+    run = await _for_display(storage, run)
+    return None if run is None else run_state(replace(run, id=id))
 
 
-async def read_run(storage: JobStorage, job: str, id: str) -> RunState | None:
-    """Return the state of a run, checking the archive too. Return None if the id is unknown or has expired."""
-    if (run := await read_record(storage, job, id)) is not None:
-        return run_state(run)
-    archived = await storage.archived(job, id)
-    return archived and RunState(job, id, "cancelled" if archived[1] else "done", 0, 0, None, None, None)
+async def finished_runs(storage: JobStorage, job: str) -> list[StoredRun]:
+    """Return the finished runs whose details are stored, oldest first. Of the items, only those that were retried."""
+    shelves: tuple[queues.Shelf, ...] = ("example", "run", "scheduled", "retried")
+    found = {run.id: run for shelf in shelves async for run in storage.runs(queues.kept(job, shelf))}
+    return sorted(found.values(), key=lambda run: run.ended or 0.0)
 
 
 def job_state(job: JobStatus) -> JobState:
@@ -487,19 +462,19 @@ def job_state(job: JobStatus) -> JobState:
 
 def _scheduled_runs(job: JobStatus) -> Iterable[ScheduledRun]:
     for run in job.open:
-        if run.due_ms is not None and run.parent is None:
-            lost = run.single_attempt and run.state == "ready" and run.current.attempts > 0
-            began = moment(run.began or run.created)
+        if run.origin.due_ms is not None and run.item is None:
+            lost = run.origin.single_attempt and run.state == "ready" and run.work.attempts > 0
+            began = moment(run.execution.began or run.created)
             yield ScheduledRun(
-                moment(run.due_ms / 1000),
+                moment(run.origin.due_ms / 1000),
                 began,
                 None,
                 "unknown" if lost else run.state,
-                run.node_id or "",
-                run.token,
+                run.execution.node_id or "",
+                run.execution.token,
                 run.error,
             )
-    open_items = Counter(run.parent for run in job.open)
+    open_items = Counter(run.item.loop for run in job.open if run.item is not None)
     for each in job.history.runs:
         if each.due_ms is not None:
             outcome: State | Literal["completed", "sent"] = "completed" if each.state == "done" else each.state

@@ -13,11 +13,11 @@ from weakref import WeakSet
 from tenure.core.arguments import Seconds, shown
 from tenure.core.errors import CoordinationError, Indeterminate, UsageError
 from tenure.core.runtime.waiters import Awaited
-from tenure.jobs import capacity, states, status
+from tenure.jobs import capacity, states
 from tenure.jobs.codec import NewerFormat, encode
 from tenure.jobs.definition import YEARS_MS, Definition, seconds
-from tenure.jobs.records import Registration, StoredRun
-from tenure.jobs.storage import ID_MAX_CHARACTERS, JobStorage
+from tenure.jobs.records import Origin, Registration, StoredRun
+from tenure.jobs.storage import ID_MAX_CHARACTERS, JobStorage, key_of
 from tenure.jobs.transactions import outbox
 from tenure.jobs.values import RunId, id_text, pack
 from tenure.observe.jobs import submitter_traceparent
@@ -52,9 +52,9 @@ def new_run(storage: JobStorage, name: str, id: RunId, args: Sequence[object], s
             f"the run id has {len(text)} characters, and the limit is {ID_MAX_CHARACTERS}",
             "use a shorter id, such as a hash of this one",
         )
-    run = StoredRun(text, storage.new_id(), round(storage.earliest(), 6), 1, loop=None, job=name)
+    run = StoredRun(text, storage.new_id(), round(storage.earliest(), 6), 1, job=name)
     run.args = pack(args, "the list of arguments", ARGUMENTS_MAX_BYTES)
-    run.traceparent = submitter_traceparent()
+    run.origin = Origin(loop=None, traceparent=submitter_traceparent())
     if start is not None:
         states.delay(run, start)
     return run
@@ -81,12 +81,12 @@ def signature_of(function: Callable[..., object]) -> inspect.Signature | None:
 async def add_run(storage: JobStorage, run: StoredRun) -> bool:
     """Store a new run. Returns False if its id is already in use, and raises Unavailable if the backend is full."""
     try:
-        await capacity.check_room(storage, 2 * len(encode(run)))
+        await capacity.check_room(storage, len(encode(run)))
     except CoordinationError:
-        if await status.read_run(storage, run.job, run.id) is None:
+        if await storage.peek(key_of(run)) is None:
             raise
         return False
-    return await storage.create(run, notify=run.owner is None)
+    return await storage.create(run)
 
 
 async def add_runs(storage: JobStorage, runs: Sequence[StoredRun]) -> int:
@@ -175,7 +175,7 @@ class Submitter:
     ) -> bool:
         run = await self.prepare(id, args, at, delay)
         added = await self._add_in_transaction([run], connection)
-        return await self.create(run) if added is None else bool(added)
+        return await self._create(run) if added is None else bool(added)
 
     async def submit_many(
         self, entries: Iterable[Sequence[Any]], at: datetime | None, delay: Seconds | None, connection: object
@@ -190,15 +190,15 @@ class Submitter:
     async def prepare(
         self, id: RunId, args: Sequence[object], at: datetime | None = None, delay: Seconds | None = None
     ) -> StoredRun:
-        """Build a run for ``create``, and make sure that the job is registered."""
+        """Build a run, and make sure that the job is registered."""
         self._check_submittable()
         run = self._new_run(id, args, start_time(self._storage, at, delay))
         await self._register()
         return run
 
-    async def create(self, run: StoredRun) -> bool:
+    async def _create(self, run: StoredRun) -> bool:
         """Store a run outside any transaction, like ``add_run``."""
-        if self._expects_duplicates and await status.read_run(self._storage, run.job, run.id) is not None:
+        if self._expects_duplicates and await self._storage.peek(key_of(run)) is not None:
             return False
         created = await add_run(self._storage, run)
         self._expects_duplicates = not created
@@ -244,7 +244,7 @@ class Submitter:
     def _new_run(self, id: RunId, args: Sequence[object], start: float | None) -> StoredRun:
         job = self._job
         run = new_run(self._storage, job.name, id, args, start)
-        run.version, run.loop = job.version, job.each is not None
+        run.version, run.origin.loop = job.version, job.each is not None
         self._check_arguments(args)
         return run
 

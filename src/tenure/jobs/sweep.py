@@ -1,35 +1,38 @@
-"""Periodic cleanup: deletes runs past their retention, repairs the queue and enqueues delayed runs when due."""
+"""Periodic cleanup: deletes the records of a job whose retention has passed.
+
+Each kind of record has its own queue in the index, oldest first, so the cleanup reads little more than it deletes.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import math
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import Final, NamedTuple
+from typing import Final
 
 from tenure.core.errors import VersionConflictError
-from tenure.jobs import states
-from tenure.jobs.codec import Unreadable
+from tenure.core.index import Indexed
+from tenure.jobs.codec import Unreadable, decode
 from tenure.jobs.definition import Definition
-from tenure.jobs.records import HISTORY_LENGTH, Cursor, Entry, StoredRun, Swept
-from tenure.jobs.storage import DUE_SOON_S, PENDING_S, JobStorage, slot
+from tenure.jobs.records import HISTORY_LENGTH, Cursor, Resolution, StoredRun, Swept
+from tenure.jobs.storage import JobStorage, keys, queues, readable_runs
+from tenure.jobs.storage.access import FIRST_PAGE
 
 SWEEPS_PER_RETENTION: Final = 24
 SWEEP_MIN_S: Final = 1.0
-# A repair that has not completed after this long is started again.
-RETRY_S: Final = 15.0
-# On a backend with limited capacity, full records are kept for this many finished runs per job. Older runs are
-# archived.
+# On a backend with limited capacity, full records are kept for this many finished runs per job, and for as many items
+# that were retried. Older ones shrink to stubs.
 DETAILS_KEPT: Final = 1000
-# Up to this many older runs with a failed attempt are also kept until their retention expires. Only one run per hour is
-# kept for each distinct error.
-FAILED_RUNS_KEPT: Final = 500
-ARCHIVE_AFTER_ATTEMPTS: Final = 500
+SHRINK_AFTER_ATTEMPTS: Final = 500
+# When a run with a failed attempt loses its details early, a copy is kept until its retention expires. There is one per
+# hour for each distinct error, and at most this many.
+EXAMPLES_KEPT: Final = 500
 # When this fraction of the backend's capacity is used, all jobs are swept early, before new runs are rejected.
 EARLY_SWEEP_THRESHOLD: Final = 0.5
-# A loop retries its failed items as separate runs. This long after the loop has finished, all of those runs are visible
-# in a listing.
-SETTLED_S: Final = 5.0
+# A loop that skips a finished item only records that if the last record is older than this fraction of the retention.
+# Such items are kept that much longer.
+SEEN_RESOLUTION: Final = 0.1
 
 
 def interval(job: Definition) -> float:
@@ -38,9 +41,8 @@ def interval(job: Definition) -> float:
     return max(min(job.retention / SWEEPS_PER_RETENTION, frequent), SWEEP_MIN_S)
 
 
-def needs_early_sweep(storage: JobStorage, attempts: int) -> bool:
-    """Return whether to sweep early, given the number of attempts that this worker has made since its last sweep."""
-    return storage.backend.limits_records and attempts >= ARCHIVE_AFTER_ATTEMPTS
+def needs_early_sweep(job: Definition) -> bool:
+    return job.attempts >= SHRINK_AFTER_ATTEMPTS and job.io.backend.limits_records
 
 
 async def next_sweep_at(job: Definition, storage: JobStorage) -> float:
@@ -48,155 +50,149 @@ async def next_sweep_at(job: Definition, storage: JobStorage) -> float:
     now = storage.earliest()
     if (last := await storage.read(Swept, job.name)) is None:
         await storage.write(job.name, last := Swept(now))
-    return min(min(last.at, now) + interval(job), _repair_start_at(await _repair_due(storage, last), last, now))
+    return min(last.at, now) + interval(job)
 
 
-async def _repair_due(storage: JobStorage, last: Swept) -> float:
-    """Return when the queue next needs to be repaired, or infinity.
-
-    A run and its queue entry are written separately, so lost writes can leave a run without an entry. The job is
-    therefore swept right after a loss, and again once all writes that were in flight must have arrived.
-    """
-    times = [loss.until + delay_s for loss in await storage.losses() for delay_s in (0.0, PENDING_S)]
-    return min((each for each in times if each > last.repaired), default=math.inf)
-
-
-def _repair_start_at(due: float, last: Swept, now: float) -> float:
-    """Return when to start the repair, postponing it if another worker may be performing it right now."""
-    return last.at + RETRY_S if due <= last.at <= now else due
-
-
-async def sweep_if_due(job: Definition, storage: JobStorage, *, early: bool = False) -> None:
+async def sweep_if_due(job: Definition, storage: JobStorage) -> None:
     """Sweep the job unless any process has done so recently. The time of the last sweep is stored in the backend."""
+    early, job.attempts = needs_early_sweep(job), 0
     last, now = await storage.read(Swept, job.name) or Swept(0.0), storage.earliest()
-    due = await _repair_due(storage, last)
-    if now < _repair_start_at(due, last, now) and abs(now - last.at) < (SWEEP_MIN_S if early else 0.99 * interval(job)):
-        return
-    last.at, repairs = now, due <= now
-    if await storage.write(job.name, last):
-        await sweep(job, storage)
-        while repairs and not job.stopping.is_set():
-            last = await storage.read(Swept, job.name) or Swept(now)
-            last.repaired = max(last.repaired, now)
-            repairs = not await storage.write(job.name, last)
+    if abs(now - last.at) >= (SWEEP_MIN_S if early else 0.99 * interval(job)):
+        last.at = now
+        if await storage.write(job.name, last):
+            await sweep(job, storage)
 
 
 async def sweep(job: Definition, storage: JobStorage) -> None:
-    """Delete a job's expired records and repair its queue. A record must be expired by both local and server time."""
-    began = storage.earliest()
-    before = began - job.retention
-    found = await _scan(job, storage, before)
-    loops = set(found.loops)
+    """Delete a job's expired records. A record must be expired by both the local and the server's time."""
+    await _Sweep(job, storage).run()
 
-    async def delete(unwanted: tuple[StoredRun, bool]) -> None:
-        run, archives = unwanted
-        unsettled = run.items_split and (run.instance in found.open_instances or (run.ended or 0) > began - SETTLED_S)
-        if job.stopping.is_set() or unsettled:
+
+class _Sweep:
+    def __init__(self, job: Definition, storage: JobStorage) -> None:
+        self._job, self._storage = job, storage
+        self._before = storage.earliest() - job.retention
+        self._loops: dict[str, StoredRun | None] = {}
+        self._examples: set[str] = set()
+
+    async def run(self) -> None:
+        job, storage = self._job, self._storage
+        shelf: queues.Shelf
+        for shelf in ("run", "id", "example"):
+            await self._drain(shelf, self._delete, before=self._before)
+        await self._drain("resolution", self._expire_resolution, before=self._before)
+        # Loops go before their items, because ``rescue`` relies on that order.
+        await self._expire_scheduled()
+        for shelf in ("item", "retried"):
+            await self._expire_items(shelf)
+        for shelf in ("run", "retried") if storage.backend.limits_records else ():
+            await self._drain(shelf, self._shrink, count=await self._size(shelf) - DETAILS_KEPT)
+        if self._examples:
+            await self._drain("example", self._delete, count=await self._size("example") - EXAMPLES_KEPT)
+        for duplicate in await storage.duplicates(job.name):
+            if duplicate.listed < self._before:
+                await storage.delete_duplicate(duplicate)
+
+    async def _size(self, shelf: queues.Shelf) -> int:
+        sizes = await self._storage.queue_sizes(queues.kept(self._job.name, shelf))
+        return sum(size.records for size in sizes.values())
+
+    async def _drain(
+        self,
+        shelf: queues.Shelf,
+        handle: Callable[[Indexed], Awaitable[object]],
+        before: float = math.inf,
+        count: float = math.inf,
+    ) -> None:
+        """Pass the oldest records of a shelf to ``handle``: at most ``count``, and only those older than ``before``."""
+        if count <= 0:
             return
-        if run.parent is not None and run.instance in loops:
-            # The record must outlive its loop, but a long loop could fill the backend with the details.
-            if run.failures:
+        async for page in self._storage.index_pages(queues.kept(self._job.name, shelf)):
+            old = [each for place, each in enumerate(page) if place < count and each.time / 1e6 < before]
+            await self._storage.for_each(old, handle)
+            if (count := count - len(old)) <= 0 or len(old) < len(page) or self._job.stopping.is_set():
+                return
+
+    async def _delete(self, entry: Indexed) -> None:
+        await self._storage.discard(entry.key, entry.record.version)
+
+    async def _delete_early(self, entry: Indexed) -> None:
+        for run in readable_runs([(entry.key, entry.record)]):
+            await self._keep_example(run)
+            await self._delete(entry)
+
+    async def _shrink(self, entry: Indexed) -> None:
+        for run in readable_runs([(entry.key, entry.record)]):
+            await self._keep_example(run)
+            # A released item needs its steps, because a later loop continues it.
+            if run.item is None or not run.item.released:
                 with contextlib.suppress(VersionConflictError):
-                    await storage.save(replace(run, failures=[], traceback=None))
-            return
-        if archives:
-            await storage.archive(run)
-        if await storage.discard(run) and run.parent is None:
-            loops.discard(run.instance)
+                    await self._storage.save(replace(run, stub=True))
 
-    # Delete a loop before the runs created for its items, because ``_verify_origin`` relies on that order.
-    await storage.for_each([each for each in found.unwanted if each[0].parent is None], delete)
-    await storage.for_each([each for each in found.unwanted if each[0].parent is not None], delete)
-    if job.stopping.is_set():
-        return
-    await _repair_entries(job, storage, found.entries)
-    await storage.expire_resolutions(job.name, before, found.open_instances)
-    for duplicate in await storage.duplicates(job.name):
-        if duplicate.listed < before:
-            await storage.delete_duplicate(duplicate)
-    if storage.backend.limits_records:
-        await storage.expire_archive(job.name, before)
+    async def _keep_example(self, run: StoredRun) -> None:
+        if run.failures and (run.ended or 0.0) >= self._before and keys.example_key(run) not in self._examples:
+            self._examples.add(keys.example_key(run))
+            await self._storage.keep_example(run)
 
-
-class _ScanResult(NamedTuple):
-    """The result of scanning all runs of a job.
-
-    Attributes:
-        unwanted: the finished runs to delete, each with a flag for whether its id must be archived.
-        loops: the instance ids of the loops that have created separate runs to retry failed items.
-        entries: the ids of the unfinished runs, keyed by queue entry.
-    """
-
-    unwanted: list[tuple[StoredRun, bool]]
-    loops: set[str]
-    open_instances: set[str]
-    entries: dict[str, str]
-
-
-async def _scan(job: Definition, storage: JobStorage, before: float) -> _ScanResult:
-    found = _ScanResult([], set(), set(), {})
-    scheduled: list[StoredRun] = []
-    recent: list[StoredRun] = []
-    # Read the schedule's position first, so that only runs scheduled up to that position are deleted.
-    cursor = await storage.read(Cursor, job.name) or Cursor()
-    async for run in storage.runs(job.name):
-        if run.items_split:
-            found.loops.add(run.instance)
-        if run.ended is None:
-            found.open_instances.add(run.instance)
-            found.entries[run.entry or ""] = run.id
-        elif run.due_ms is not None and run.parent is None:
-            passed = run.due_ms <= (cursor.followed_ms if run.requested else cursor.last_ms)
-            scheduled += [run] if run.id != cursor.newest and passed else []
-        elif run.ended < before:
-            found.unwanted.append((run, False))
-        elif storage.backend.limits_records:
-            recent.append(run)
-    scheduled.sort(key=lambda run: run.due_ms or 0)
-    recent.sort(key=lambda run: run.ended or 0.0)
-    found.unwanted.extend((run, False) for run in _without_failures(scheduled[: -(HISTORY_LENGTH - 1)], before))
-    found.unwanted.extend((run, run.parent is None) for run in _without_failures(recent[:-DETAILS_KEPT], before))
-    return found
-
-
-def _without_failures(runs: list[StoredRun], before: float) -> list[StoredRun]:
-    """Return ``runs``, which must be sorted oldest first, without those that are kept as examples of a failure."""
-    first: dict[tuple[str, float], str] = {}
-    for run in runs:
-        if run.failures and (run.ended or 0.0) >= before:
-            first.setdefault((run.traceback or run.failures[-1].error, run.failures[-1].at // 3600), run.id)
-    kept = set(list(first.values())[-FAILED_RUNS_KEPT:])
-    return [run for run in runs if run.id not in kept]
-
-
-async def _repair_entries(job: Definition, storage: JobStorage, named: dict[str, str]) -> None:
-    """Delete orphaned queue entries and recreate missing ones. Both only occur after crashes or lost writes."""
-    listed = {entry.key: entry.run.id for entry in await storage.open_entries(job.name)}
-    for key in sorted(listed.keys() ^ named.keys()):
-        try:
-            run = await storage.peek(job.name, slot(listed.get(key) or named[key]))
-        except Unreadable:
-            continue
-        if run is not None and run.entry == key:
-            if key not in listed:
-                await storage.write_entry(run)
-        elif key in listed:
-            await storage.drop_entry(key, run, watch=False)
-
-
-async def promote(storage: JobStorage) -> None:
-    """Move runs that will be due soon into the queue. Any worker can do this for all jobs."""
-    horizon = storage.now() + DUE_SOON_S - 1.0
-
-    async def move(entry: Entry) -> None:
-        with contextlib.suppress(Unreadable, VersionConflictError):
-            run = await storage.load(entry.run.job, slot(entry.run.id))
-            if run is None or run.entry != entry.key:
-                await storage.drop_entry(entry.key, run)
+    async def _expire_resolution(self, entry: Indexed) -> None:
+        with contextlib.suppress(Unreadable):
+            resolution = decode(Resolution, entry.key, entry.record.value, entry.record.version)
+            run = await self._storage.peek(resolution.run)
+            if run is None or run.finished:
+                await self._delete(entry)
             else:
-                await storage.apply(run, states.requeued(run))
+                await self._storage.keep_resolution(self._job.name, entry.key, resolution)
 
-    async for entries, _ in storage.later():
-        await storage.for_each([each for each in entries if (each.run.wake_at or 0.0) <= horizon], move)
-        if entries and storage.is_due_after(entries[-1].key, horizon):
+    async def _expire_scheduled(self) -> None:
+        """Delete all but the latest scheduled runs, and mark the loops among those whose retention has passed."""
+        storage, name = self._storage, self._job.name
+        # Read the schedule's position first, so that only runs scheduled up to that position are deleted.
+        if (cursor := await storage.read(Cursor, name)) is None:
             return
+        excess = await self._size("scheduled") - HISTORY_LENGTH
+
+        async def delete(entry: Indexed) -> None:
+            for run in readable_runs([(entry.key, entry.record)]):
+                passed = (run.origin.due_ms or 0) <= (cursor.followed_ms if run.origin.requested else cursor.last_ms)
+                if passed and run.id != cursor.newest:
+                    await self._delete_early(entry)
+
+        async def mark(entry: Indexed) -> None:
+            for run in readable_runs([(entry.key, entry.record)]):
+                if run.loop is not None and not run.loop.cleaned and (run.ended or math.inf) < self._before:
+                    run.loop.cleaned = True
+                    with contextlib.suppress(VersionConflictError):
+                        await storage.save(run)
+
+        await self._drain("scheduled", delete, count=excess)
+        if self._job.each is not None:
+            await self._drain("scheduled", mark, before=self._before)
+
+    async def _expire_items(self, shelf: queues.Shelf) -> None:
+        """Delete finished items, up to the first that must be kept. The items of an open loop are passed over."""
+        storage, queue = self._storage, queues.kept(self._job.name, shelf)
+        since: float | None = 0.0
+        while since is not None and not self._job.stopping.is_set():
+            pages, since = storage.index_pages(queue, queues.micros(since), FIRST_PAGE), None
+            async for page in pages:
+                old = []
+                for entry in page:
+                    if (resume_at := await self._keeps_item(entry)) is not None:
+                        break
+                    old.append(entry)
+                await storage.for_each(old, self._delete_early)
+                if resume_at is not None or self._job.stopping.is_set():
+                    since = None if resume_at == math.inf else resume_at
+                    break
+
+    async def _keeps_item(self, entry: Indexed) -> float | None:
+        """Return None if the item has expired, or else the earliest time of a later item that may have."""
+        time = entry.time / 1e6
+        if (key := keys.loop_key(entry.key)) is None:
+            return None if time < self._before - SEEN_RESOLUTION * self._job.retention else math.inf
+        if key not in self._loops:
+            self._loops[key] = await self._storage.peek(key)
+        if (loop := self._loops[key]) is None or (loop.loop is not None and loop.loop.cleaned):
+            # The id may have been submitted again since the loop was read, so check that the item is older than that.
+            return None if time < self._before + self._job.retention else math.inf
+        return math.inf if loop.finished else max(loop.updated, time) + 1.0

@@ -17,13 +17,15 @@ from tenure.core.errors import VersionConflictError
 from tenure.core.runtime import logs
 from tenure.electors.context import AnyLease
 from tenure.jobs import states
-from tenure.jobs.attempt.claim import Worker
+from tenure.jobs.attempt.claim import LEASE_WAIT_S, Worker
+from tenure.jobs.attempt.runners import Runner
 from tenure.jobs.codec import NewerFormat
 from tenure.jobs.definition import Definition
-from tenure.jobs.executor import LEASE_WAIT_S, Disposition, attempt, check_claimable, holding, may_claim
+from tenure.jobs.executor import Disposition, holding, may_claim
 from tenure.jobs.records import SKIPS_KEPT, Control, Cursor, Registration, Skip, SkipReason, StoredRun
-from tenure.jobs.storage import JobStorage, slot
+from tenure.jobs.storage import JobStorage, run_key
 from tenure.jobs.times import Plan, ms_of, run_id
+from tenure.jobs.turns import attempt
 
 log = logs.Logger(__name__)
 
@@ -124,7 +126,7 @@ def _new_cursor(job: Definition, losses: Sequence[Loss]) -> Cursor:
     The start time uses the server's clock, because a worker with a slow clock would otherwise catch up on runs from
     before the job existed.
     """
-    storage = job.storage
+    storage = job.io
     running_s = 0.0 if job.started_at is None else storage.monotonic() - job.started_at
     start_ms = ms_of(storage.now() - running_s)
     seen_ms = job.cursor_ms or start_ms
@@ -141,9 +143,9 @@ def _remember_cursor(job: Definition, cursor: Cursor) -> None:
     job.started_at, job.cursor_ms = None, cursor.last_ms
 
 
-async def tick(job: Definition, worker: Worker, waiting_since_ms: int) -> Tick:
+async def tick(job: Definition, worker: Worker, runner: Runner, waiting_since_ms: int) -> Tick:
     """Create and execute a run if a scheduled time is due or ``run_now`` was called."""
-    storage, plan = job.storage, job.plan
+    storage, plan = job.io, job.plan
     assert plan is not None
     await storage.refresh_controls(worker.controls_age_s)
     # Read the clock first, because a scheduled time can pass while ``_next`` writes the cursor.
@@ -156,17 +158,17 @@ async def tick(job: Definition, worker: Worker, waiting_since_ms: int) -> Tick:
         return Tick(Disposition("not_now"), again_ms / 1000)
     # With ``catch_up="none"``, wait only briefly for the resources, because a late run is skipped anyway.
     wait_s = LEASE_WAIT_S if plan.catch_up == "none" else worker.resource_wait_s
-    async with holding(job, job.resources, wait_s if job.queues else 0.0, run) as resources:
+    async with holding(job, job.resources, wait_s if job.queues else 0.0, lambda: may_claim(job, run)) as resources:
         if resources is None:
             return Tick(Disposition("blocked"), 0.0)
         try:
-            return Tick(await _start(job, worker, resources, waiting_since_ms), 0.0)
+            return Tick(await _start(job, worker, runner, resources, waiting_since_ms), 0.0)
         except VersionConflictError:
             return Tick(Disposition("taken"), 0.0)
 
 
 def _is_paused(job: Definition) -> bool:
-    return job.storage.control(job.name).blocks_run(job.version)
+    return job.io.control(job.name).blocks_run(job.version)
 
 
 async def _next(job: Definition, waiting_since_ms: int) -> tuple[Cursor, StoredRun | None]:
@@ -181,7 +183,7 @@ async def _next(job: Definition, waiting_since_ms: int) -> tuple[Cursor, StoredR
 
 
 async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decision, StoredRun | None]:
-    storage, plan = job.storage, job.plan
+    storage, plan = job.io, job.plan
     assert plan is not None
     found = await storage.read(Cursor, job.name)
     control, losses = storage.control(job.name), await storage.losses()
@@ -198,14 +200,14 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
         decision = decide(plan, cursor.last_ms, ms_of(storage.earliest()), gaps, waiting_since_ms)
     if decision.due_ms is not None:
         run = job.new_run(run_id(decision.due_ms))
-        run.due_ms = decision.due_ms
+        run.origin.due_ms = decision.due_ms
     elif control.requested_ms > cursor.followed_ms and not control.request_is_paused and job.version >= control.below:
         # All workers derive the same id from the request. It is shifted by 1 ms if it coincides with a scheduled time.
         due_ms = control.requested_ms + (plan.newest(control.requested_ms) == control.requested_ms)
         run = job.new_run(run_id(due_ms))
-        run.due_ms, run.requested, run.bypassed_pause = due_ms, True, control.paused_since_ms
+        run.origin.due_ms, run.origin.requested, run.origin.bypassed_pause = due_ms, True, control.paused_since_ms
     if run is not None:
-        run.unverified = True
+        run.origin.unverified = True
         states.mark_suspect(run, losses)
     return cursor, decision, run
 
@@ -214,42 +216,49 @@ async def _newest_was_lost(job: Definition, cursor: Cursor, due_ms: int, losses:
     """Return whether the newest run was due at ``due_ms``, and the store lost it but kept the cursor update."""
     if cursor.newest != run_id(due_ms) or not any(ms_of(loss.until) >= due_ms for loss in losses):
         return False
-    return await job.storage.peek(job.name, slot(cursor.newest)) is None
+    return await job.io.peek(run_key(job.name, cursor.newest)) is None
 
 
-async def _start(job: Definition, worker: Worker, resources: Sequence[AnyLease], waiting_since_ms: int) -> Disposition:
-    storage = job.storage
+async def _start(
+    job: Definition, worker: Worker, runner: Runner, resources: Sequence[AnyLease], waiting_since_ms: int
+) -> Disposition:
+    storage = job.io
     # Reload the pause state, because the notification of a very recent pause may not have arrived yet.
     await storage.refresh_controls()
     cursor, decision, run = await _decide(job, waiting_since_ms)
     if run is None or job.stopping.is_set():
         return Disposition("taken")
-    previous = None if cursor.newest is None else await storage.load(job.name, slot(cursor.newest))
-    if previous is not None and previous.finished:
-        # The previous run's worker may have died before adding it to the history.
-        storage.note_for_history(previous)
-    elif previous is not None and states.is_slowed_down(previous) and may_claim(job, previous):
-        return Disposition("not_now")
-    elif previous is not None and previous.state in ("ready", "running"):
-        refusal = await check_claimable(job, worker, previous)
-        if refusal is None and previous.wake_at is None:
-            return await attempt(job, worker, previous, resources)
-        if refusal is None or refusal.owner is not None:
-            # The previous run still has items that are being retried, or its worker still holds its lease.
-            return Disposition("not_now")
-        if previous.unverified:
-            # Mark the previous run as verified now, because ``_verify_origin`` only accepts the newest run.
-            previous.unverified = False
-            await storage.save(previous)
-    created = await storage.create(run, notify=False)
+    previous = None if cursor.newest is None else await storage.load(run_key(job.name, cursor.newest))
+    if previous is not None and (outcome := await _finish_previous(job, worker, runner, resources, previous)):
+        return outcome
+    created = await storage.create(run, wake=False)
     if not await _advance(job, cursor, decision, run):
         return Disposition("taken")
-    found = run if created else await storage.load(job.name, slot(run.id))
+    found = run if created else await storage.load(run.key)
     if found is None:
         return Disposition("taken")
-    return (None if created else await check_claimable(job, worker, found)) or await attempt(
-        job, worker, found, resources
-    )
+    # This worker has just advanced the cursor to the run.
+    found.origin.unverified = False
+    return await attempt(job, worker, runner, found, resources)
+
+
+async def _finish_previous(
+    job: Definition, worker: Worker, runner: Runner, resources: Sequence[AnyLease], previous: StoredRun
+) -> Disposition | None:
+    """Continue the previous run if it is still in progress. Return None if the next run may start."""
+    if previous.finished:
+        # The previous run's worker may have died before adding it to the history.
+        job.io.note_for_history(previous)
+    elif may_claim(job, previous) and states.is_slowed_down(previous):
+        return Disposition("not_now")
+    elif may_claim(job, previous) and previous.state in ("ready", "running"):
+        outcome = await attempt(job, worker, runner, previous, resources)
+        return Disposition("not_now") if outcome.owner is not None else outcome
+    elif previous.origin.unverified:
+        # Mark the previous run as verified now, because ``_verify_origin`` only accepts the newest run.
+        previous.origin.unverified = False
+        await job.io.save(previous)
+    return None
 
 
 async def _advance(job: Definition, cursor: Cursor, decision: Decision, run: StoredRun | None) -> bool:
@@ -264,8 +273,8 @@ async def _advance(job: Definition, cursor: Cursor, decision: Decision, run: Sto
     cursor.last_ms, cursor.next_ms = decision.last_ms, job.plan.after(decision.last_ms)
     if run is not None:
         cursor.newest = run.id
-        cursor.followed_ms = (run.due_ms or 0) if run.requested else cursor.followed_ms
-    if not await job.storage.write(job.name, cursor):
+        cursor.followed_ms = (run.origin.due_ms or 0) if run.origin.requested else cursor.followed_ms
+    if not await job.io.write(job.name, cursor):
         return False
     _remember_cursor(job, cursor)
     for skip in decision.skipped:

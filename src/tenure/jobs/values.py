@@ -130,5 +130,5 @@ def item_key(item: Item | None) -> Any:
 
 
 def item_text(item: Item) -> str:
-    """Format a loop item for display, and for the id of the separate run that retries it after a failure."""
+    """Format a loop item for display. This text also identifies the item's run."""
     return _ENCODER.encode(item_key(item)) if isinstance(item, tuple) else str(item_key(item))

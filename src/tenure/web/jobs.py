@@ -63,34 +63,33 @@ def shown_state(run: StoredRun, now: float) -> str:
     """Return the state to display: a delayed run that is due is "ready", and a run in backoff is "retrying"."""
     if run.state == "scheduled" and (run.wake_at or 0.0) <= now:
         return "ready"
-    return "retrying" if run.state == "waiting" and run.failing_since is not None else run.state
+    return "retrying" if run.state == "waiting" and run.work.failing_since is not None else run.state
 
 
 def from_record(run: StoredRun, now: float) -> RunView:
-    steps: list[dict[str, Any]] = [{"name": name, "done": True} for name in run.steps_done]
-    for work in run.work:
-        item = None if work.item is None else item_text(work.item)
-        for name, step in work.steps.items():
-            steps.append({"name": name, "done": step.done, "item": item, "result_missing": step.result_missing})
-            for call in step.intents[-1:]:
-                steps[-1].update(key=step.key, token=call.token, node_id=call.node_id, sent=call.sent)
+    steps: list[dict[str, Any]] = [{"name": name, "done": True} for name in run.work.steps_done]
+    item = None if run.item is None else item_text(run.item.value)
+    for name, step in run.work.steps.items():
+        steps.append({"name": name, "done": step.done, "item": item, "result_missing": step.result_missing})
+        for call in step.intents[-1:]:
+            steps[-1].update(key=step.key, token=call.token, node_id=call.node_id, sent=call.sent)
     return RunView(
         run.id,
         shown_state(run, now),
-        run.began,
+        run.execution.began,
         run.ended,
-        run.node_id,
+        run.execution.node_id,
         run.error,
         run.traceback,
-        running_for=max(0.0, now - (run.attempt_began or now)) if run.state == "running" else None,
+        running_for=max(0.0, now - (run.execution.attempt_began or now)) if run.state == "running" else None,
         created=run.created,
         wake_at=run.wake_at,
         version=run.version,
-        attempts=run.current.attempts,
-        in_progress=[item_text(work.item) for work in run.work if work.item is not None and not run.finished],
-        items=run.items if run.loop and run.parent is None else None,
-        parent=run.parent,
-        suspect_since=None if run.finished else run.suspect_since,
+        attempts=run.work.attempts,
+        in_progress=[] if item is None or run.finished else [item],
+        items=run.loop.items if run.loop else None,
+        parent=run.item.loop if run.item else None,
+        suspect_since=None if run.finished else run.loss.suspect_since,
         failures=run.failures,
         steps=steps,
     )
@@ -165,30 +164,29 @@ def summarize(statuses: Sequence[JobStatus], now: float, runs_max: int) -> list[
 
 
 def _since(run: StoredRun) -> float:
-    return (run.wake_at if run.state == "scheduled" else run.began) or run.created
+    return (run.wake_at if run.state == "scheduled" else run.execution.began) or run.created
 
 
 def _job(status: JobStatus, now: float, runs_max: int) -> JobView:
     job = JobView(replace(status, open=[]), health.findings(status, now))
     job.counts = Counter(shown_state(run, now) for run in status.open)
-    job.doubts = Counter(
-        found[0] for run in status.open if run.state == "in_doubt" and (found := run.current.open_step())
-    )
+    job.doubts = Counter(found[0] for run in status.open if run.state == "in_doubt" and (found := run.work.open_step()))
     times = [(shown_state(run, now) == "scheduled", _since(run)) for run in status.open]
     job.oldest = min((time for ahead, time in times if not ahead), default=None)
     job.next_due = min((time for ahead, time in times if ahead), default=None)
-    job.suspect = sum(run.suspect_since is not None for run in status.open)
+    job.suspect = sum(run.loss.suspect_since is not None for run in status.open)
     urgent = sorted(
-        status.open, key=lambda run: (OPEN_STATES.index(shown_state(run, now)), run.suspect_since is None, _since(run))
+        status.open,
+        key=lambda run: (OPEN_STATES.index(shown_state(run, now)), run.loss.suspect_since is None, _since(run)),
     )
     job.urgent = [from_record(run, now) for run in urgent[:runs_max]]
     if running := [run for run in status.open if run.state == "running"]:
-        job.running = from_record(min(running, key=lambda run: run.attempt_began or now), now)
-    begun = sorted((run for run in status.open if run.began and run.parent is None), key=lambda run: run.began or 0)
+        job.running = from_record(min(running, key=lambda run: run.execution.attempt_began or now), now)
+    begun = sorted((run for run in status.open if run.execution.began and run.item is None), key=_since)
     recent = [*(from_record(run, now) for run in begun[-HISTORY_LENGTH:]), *map(_from_summary, status.history.runs)]
     job.recent = sorted(recent, key=lambda run: -(run.began or run.ended or 0))[:HISTORY_LENGTH]
     # Iterate in reverse, so that each loop ends up mapped to its most urgent item.
-    items = {run.parent: run for run in reversed(urgent) if run.parent is not None}
+    items = {run.item.loop: run for run in reversed(urgent) if run.item is not None}
     job.outcomes = [
         from_record(items[run.id], now) if run.state == "done" and run.id in items else run for run in job.recent
     ]

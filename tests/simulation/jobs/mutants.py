@@ -6,12 +6,14 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+from tenure.jobs.attempt.loops import Loop, _Pace
+from tenure.jobs.worker.roster import Roster
+
 from tenure.core.backend import Loss
 from tenure.jobs import health, states, sweep, ticker
 from tenure.jobs.attempt import supervisor
 from tenure.jobs.attempt.claim import Claim
 from tenure.jobs.attempt.invocation import Invocation
-from tenure.jobs.attempt.loops import Loop, _Pace
 from tenure.jobs.attempt.placeholder import MissingResult
 from tenure.jobs.attempt.steps import Steps, _Call
 from tenure.jobs.records import Step, StoredRun, Work
@@ -19,7 +21,6 @@ from tenure.jobs.storage import JobStorage
 from tenure.jobs.transactions.outbox import OutboxMover
 from tenure.jobs.transactions.step_table import StepTransaction
 from tenure.jobs.worker.dispatcher import JobDispatcher
-from tenure.jobs.worker.roster import Roster
 from tests.simulation.jobs.run import run
 from tests.simulation.jobs.transactions import TransactionWorld
 from tests.simulation.jobs.world import World

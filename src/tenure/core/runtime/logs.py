@@ -80,6 +80,10 @@ class BackgroundThread:
         self._thread: threading.Thread | None = None
         self._dropped = 0
 
+    @property
+    def is_running(self) -> bool:
+        return self._thread is not None
+
     def submit(self, call: Callable[[], object]) -> bool:
         """Queue a call, or drop it if the queue is full. Returns False if the thread could not be started."""
         if self._calls.qsize() >= self._max_queued:
@@ -135,6 +139,18 @@ def _new_thread() -> BackgroundThread:
 
 
 _threads: Final = PerProcess(_new_thread)
+
+
+def after_queued(callback: Callable[[], object]) -> bool:
+    """Call ``callback`` once the queued log records have been handled. Return False if it was called at once.
+
+    Otherwise it is called on the logging thread, or never if the queue is full.
+    """
+    thread = _threads.get()
+    if thread.is_running and thread.submit(callback):
+        return True
+    callback()
+    return False
 
 
 def flush(limit_s: float = EXIT_S) -> bool:

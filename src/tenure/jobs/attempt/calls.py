@@ -19,22 +19,19 @@ from tenure.jobs.transactions import uncommitted
 from tenure.jobs.values import Item
 
 
-def job_function(*, lost: str | None = None, save_first: bool = False) -> Body:
+def job_function(*, lost: bool) -> Body:
     """Return an invocation body that calls the job's function for a run or a loop item.
 
     Args:
-        lost: the error of an interrupted previous attempt that must be recorded as failed. If set, the body reports
-            that failure instead of calling the function, unless a resolution has arrived in the meantime.
-        save_first: save the item in the run's record before calling the function.
+        lost: the previous attempt was the last one, and was interrupted. The body then reports that failure instead of
+            calling the function, unless a resolution has arrived in the meantime.
     """
 
     async def body(invocation: Invocation) -> EndAttempt | None:
         run, storage = invocation.run, invocation.storage
-        if not await apply_resolutions(invocation) and lost is not None:
-            return EndAttempt(states.attempt_lost(run, lost, storage.now(), invocation.job.retry, storage.random()))
-        if save_first:
-            await invocation.save()
-        return await (_call_schedule if run.single_attempt else _call_function)(invocation)
+        if not await apply_resolutions(invocation) and lost:
+            return EndAttempt(states.attempt_lost(run, storage.now(), invocation.job.retry))
+        return await (_call_schedule if run.origin.single_attempt else _call_function)(invocation)
 
     return body
 
@@ -80,13 +77,15 @@ def _without_steps(invocation: Invocation, option: str) -> Run | AsyncRun:
 
 
 async def _call_function(invocation: Invocation) -> EndAttempt | None:
-    """Call the job's function for a run, or for the current item of a loop."""
-    steps, item = Steps(invocation), invocation.run.current.item
+    """Call the job's function for a run or a loop item."""
+    steps, item = Steps(invocation), invocation.run.item
     handle = handle_of(steps)
     uncommitted.watch()
     invocation.check()
     try:
-        value = await invocation.job.call(invocation.job.function, handle, *(handle.args if item is None else [item]))
+        value = await invocation.job.call(
+            invocation.job.function, handle, *(handle.args if item is None else [item.value])
+        )
         if inspect.isgenerator(value) or inspect.isasyncgen(value):
             raise invocation.rejection(
                 "the job's function returned a generator, so its body never ran: use a regular function without yield"
@@ -110,7 +109,7 @@ async def _call_function(invocation: Invocation) -> EndAttempt | None:
         await invocation.storage.sleep(0.01)
     if isinstance(ended, ClaimLost):
         raise ended
-    found = invocation.run.current.open_step()
+    found = invocation.run.work.open_step()
     return ended or (None if found is None else unreached(invocation.run, found[0]))
 
 
@@ -120,7 +119,7 @@ async def _call_schedule(invocation: Invocation) -> EndAttempt | None:
 
     async def call() -> EndAttempt | None:
         try:
-            value = await job.call(job.function, at(invocation.run.due_ms or 0).astimezone(job.zone))
+            value = await job.call(job.function, at(invocation.run.origin.due_ms or 0).astimezone(job.zone))
             if (refused := check_returned(job.function, value)) is not None:
                 raise refused
             job.probe("end", "")

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import copy
+import math
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from typing import Protocol
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final
 
 from tenure.core.errors import CoordinationError, LossReason, UsageError, VersionConflictError, lost_error
 from tenure.core.lease import LeaseBase
-from tenure.core.runtime.steps import settled, without_loop
+from tenure.core.runtime.steps import without_loop
 from tenure.electors.context import AnyLease
 from tenure.jobs import states
 from tenure.jobs.attempt.views import ViewState, verify_lease
@@ -19,8 +20,12 @@ from tenure.jobs.definition import Definition
 from tenure.jobs.errors import NonRetryableError
 from tenure.jobs.records import Owner, StoredRun
 from tenure.jobs.states import Transition
-from tenure.jobs.storage import JobStorage, run_lease_name, slot
+from tenure.jobs.storage import JobStorage, key_of, run_lease_name
 from tenure.observe.jobs import JobCall
+
+# How long a worker waits for a run's leases before moving on to other work.
+LEASE_WAIT_S: Final = 1.0
+WRITE_POLL_S: Final = 0.005
 
 
 class EndAttempt(BaseException):
@@ -32,7 +37,6 @@ class EndAttempt(BaseException):
         cause: the exception raised by user code, if any.
         refused: the external service rejected the call, so the call is known to have had no effect.
         retry_after: the delay in seconds that the external service requested.
-        reported: observers and ``on_error`` have already been notified.
         timed_out: the call exceeded the job's timeout.
         got_no_slot: the call stopped waiting for a ``Limit``.
         call, step: the call of user code and the step in which the attempt ended, if any.
@@ -41,7 +45,7 @@ class EndAttempt(BaseException):
     def __init__(self, transition: Transition, cause: BaseException | None = None) -> None:
         super().__init__(transition.error)
         self.transition, self.cause = transition, cause
-        self.refused = self.reported = self.timed_out = self.got_no_slot = False
+        self.refused = self.timed_out = self.got_no_slot = False
         self.call: JobCall | None = None
         self.step: str | None = None
         self.retry_after: float | None = None
@@ -63,33 +67,35 @@ class ClaimLost(BaseException):
     """Raised when this attempt can no longer write the run. The next worker to claim the run continues it."""
 
 
-class Worker(Protocol):
-    """Executes runs under a single lease. Implemented by the dispatcher and by direct calls of ``job.run``.
-
-    All methods are thread-safe.
+@dataclass(eq=False)
+class Worker:
+    """Executes runs under a single lease. Its claims end with that lease. Only used on the I/O thread.
 
     Attributes:
+        direct: a caller is waiting for this worker, as in ``job.run``. It gets no notifications and hands no run back.
+        nested: that caller is itself a run of a job.
         controls_age_s: how long cached pause and cancel commands may be used before they are read again.
         resource_wait_s: how long a run waits for resources that it shares with other jobs.
-        in_callers_thread: call the job's function in the current thread, if the job's options allow it.
+        ended: called after each attempt. Unless ``claim.settled`` is set, the stored run may still list this worker as
+            its owner. The worker must then clear the claim or release its lease, because nobody else can claim the run.
+        claims: the attempts in progress.
     """
 
-    controls_age_s: float
-    resource_wait_s: float
-    in_callers_thread: bool
+    lease: AnyLease
+    direct: bool = False
+    nested: bool = False
+    controls_age_s: float = 0.0
+    resource_wait_s: float = LEASE_WAIT_S
+    ended: Callable[[Claim], object] = lambda claim: None
+    claims: dict[Claim, None] = field(default_factory=dict)
 
-    @property
-    def lease(self) -> AnyLease: ...
-    def is_alive(self, owner: Owner) -> bool | None:
-        """Return whether another worker still holds its lease, or None if unknown. Never return False as a guess."""
+    def is_executing(self, key: str) -> bool:
+        return any(claim.key == key for claim in self.claims)
 
-    def began(self, claim: Claim) -> None: ...
-    def ended(self, claim: Claim) -> None:
-        """Called when the attempt has ended.
-
-        Unless ``claim.settled`` is set, the stored run may still list this worker as its owner. The worker must then
-        clear the claim or release its lease, because no other worker can claim the run until it does.
-        """
+    def accepts_work(self, job: Definition) -> bool:
+        """Return whether this worker can start another run or loop item. Pauses are checked separately."""
+        delayed = not self.nested and job.waits_for_drain(direct=self.direct)
+        return not (job.stopping.is_set() or job.abandoned.is_full or delayed)
 
 
 def owner_of(lease: AnyLease) -> Owner:
@@ -103,74 +109,65 @@ def check(state: ViewState) -> None:
         raise ClaimLost(error) from error
 
 
-class _Mutex:
-    """Wraps a threading lock or an asyncio lock, so that code shared by both job types can use ``async with``."""
-
-    def __init__(self, blocks: bool) -> None:
-        self._lock = threading.Lock() if blocks else asyncio.Lock()
-
-    async def __aenter__(self) -> None:
-        await settled(self._lock.acquire())
-
-    async def __aexit__(self, *_: object) -> None:
-        self._lock.release()
-
-
 class Claim:
-    """A worker's exclusive hold on a run for the duration of one attempt.
+    """A worker's exclusive hold on a run for the duration of one attempt. Create it on the I/O thread.
 
     Args:
         resources: the leases held for the job's ``resources``.
-        run_lease: the lease named after the run, if the caller already holds it.
 
     Attributes:
-        guard: protects ``run`` while calls are in progress. Elements of ``run.work`` must be replaced rather than
-            mutated.
-        writing: serializes writes of the run.
+        storage: for use on the I/O thread. Methods that a call of user code also needs take the caller's storage.
+        guard: protects ``run`` while a call is in progress. ``run.work`` must be replaced rather than mutated.
         lease_state: tracks whether the claim is still valid.
+        changed: set when a call has returned or the run was cancelled.
+        exhausted: the run has no attempts left, so this claim only records that its last one was interrupted.
         settled: the stored run is known to no longer refer to this claim.
-        cancelled: an operator has cancelled the run. ``on_cancelled`` is then called, from any thread.
+        needs_check: see ``recheck``.
+        cancellation: how the attempt must end, once an operator has cancelled the run or its loop.
         writes: the number of confirmed writes.
     """
 
-    def __init__(
-        self, job: Definition, worker: Worker, run: StoredRun, resources: Sequence[AnyLease], run_lease: AnyLease | None
-    ) -> None:
-        self.job, self.storage, self.worker, self.run, self.resources = job, job.storage, worker, run, resources
-        self.worker_lease = worker.lease
-        self.owner = owner_of(self.worker_lease)
-        self.slot = slot(run.id)
-        self.guard, self.writing = threading.RLock(), _Mutex(job.storage.blocks)
-        leases = [each._state for each in (self.worker_lease, *resources)]
-        self.lease_state = ViewState(run_lease_name(run.job, run.id), 0, leases)
-        self.settled = self.cancelled = False
-        self.on_cancelled: Callable[[], object] = lambda: None
+    def __init__(self, job: Definition, worker: Worker, run: StoredRun, resources: Sequence[AnyLease]) -> None:
+        self.job, self.storage, self.worker, self.run, self.resources = job, job.io, worker, run, resources
+        self.owner = owner_of(worker.lease)
+        self.key = key_of(run)
+        self.guard = threading.RLock()
+        self.lease_state = ViewState(run_lease_name(run), 0, [each._state for each in (worker.lease, *resources)])
+        self.changed = asyncio.Event()
+        self.exhausted = states.is_exhausted(run, job.retry)
+        self.settled = self.needs_check = False
+        self.cancellation: Transition | None = None
         self.writes = 0
-        self._claimed_at = self._changes = self._saved = 0
+        self._claimed_at = 0
+        self._winding_down_since = math.inf
         self._unwritable: object = None
-        self._run_lease, self._own_run_lease = run_lease, False
-        self._acquiring = threading.Lock()
+        self._run_lease = worker.lease if worker.lease.name == self.lease_state.shown else None
+        self._own_run_lease = False
+        self._writing, self._acquiring = threading.Lock(), threading.Lock()
+        worker.claims[self] = None
+        self._dangerous = self.storage.shared.dangerous
+        if states.may_kill_worker(run):
+            self._dangerous[self.key] = run
 
-    async def begin(self, counts: bool) -> None:
-        """Store this worker as the run's owner, and increment the attempt count if ``counts`` is true.
+    async def begin(self) -> None:
+        """Store this worker as the run's owner, and count the attempt.
 
-        Raises VersionConflictError if another worker claimed the run first.
+        This creates the run if it is new. Raises VersionConflictError if another worker wrote the run first.
         """
-        run, job = self.run, self.job
+        run, job, execution = self.run, self.job, self.run.execution
         # A schedule's run is never retried, so it keeps the node id of the worker that made its only attempt.
-        keeps_node_id = run.single_attempt and not counts
-        node_id = None if keeps_node_id else self.worker_lease.node_id
-        run.unverified = False
-        if run.parent is not None:
-            # A loop item that is retried as a separate run needs a higher fencing token than its parent run, even on
-            # stores that count versions separately for each key.
-            run.token += 1
-        await self.storage.apply(
-            run, states.claimed(run, self.owner, node_id, job.version, counts), self._is_lease_valid
-        )
+        keeps_node_id = run.origin.single_attempt and self.exhausted
+        node_id = None if keeps_node_id else self.worker.lease.node_id
+        run.origin.unverified = False
+        if run.item is not None:
+            # An item needs a higher fencing token than its loop, even on stores that count versions for each key.
+            execution.token += 1
+        claimed = states.claimed(run, self.owner, node_id, job.version, not self.exhausted)
+        await self.storage.apply(run, claimed, self._is_lease_valid)
         self._claimed_at = run.revision
-        self.lease_state.token = max(run.revision, run.token)
-        run.token = run.token if keeps_node_id else self.lease_state.token
+        run.loss.first_revision = run.loss.first_revision or run.revision
+        self.lease_state.token = max(run.revision, execution.token)
+        execution.token = execution.token if keeps_node_id else self.lease_state.token
 
     @property
     def token(self) -> int:
@@ -182,85 +179,109 @@ class Claim:
     def check(self) -> None:
         check(self.lease_state)
 
-    async def save(self) -> None:
+    async def save(self, storage: JobStorage) -> None:
         """Save the run's progress, or raise ClaimLost if the write is not confirmed.
 
-        Concurrent callers share one write. The lease is not checked, because the write is conditional on the record's
-        version, and a step result is worth saving even after the lease has expired.
+        The lease is not checked, because the write is conditional on the record's version, and a step result is worth
+        saving even after the lease has expired.
         """
-        with self.guard:
-            wanted = self._changes = self._changes + 1
-        async with self.writing:
-            if self._saved < wanted:
-                with self._write():
-                    with self.guard:
-                        changes, snapshot = self._changes, copy.copy(self.run)
-                    await self.storage.save(snapshot, self._is_lease_valid)
-                self.run.revision, self.run.updated, self._saved = snapshot.revision, snapshot.updated, changes
+        await self._write(storage, lambda: storage.save(self.run, self._is_lease_valid))
 
     async def end(self, transition: Transition, cause: BaseException | None = None) -> None:
         """Save the outcome of the attempt, or raise ClaimLost if the write fails.
 
-        This succeeds even after the lease has expired, provided that no other worker has taken over the run.
+        This succeeds even after the lease has expired, provided that nobody has requeued the run.
         """
+        storage = self.storage
         self.withdraw(LossReason.RELEASED)
-        async with self.writing:
-            with self._write():
-                await self.storage.apply(self.run, transition, self.job.should_retry_write, cause)
-            self.settled, self._unwritable = True, "the attempt has ended"
+        await self._write(storage, lambda: storage.apply(self.run, transition, self.job.should_retry_write, cause))
+        self.settled, self._unwritable = True, "the attempt has ended"
 
-    @contextlib.contextmanager
-    def _write(self) -> Iterator[None]:
-        if self._unwritable is not None:
-            raise ClaimLost(self._unwritable)
-        # The conditional write succeeds only if the store still has all earlier writes made under this claim. A
-        # successful write therefore proves that none of them has been lost. It proves nothing about the separate run
-        # of an item in ``run.split``, which would inherit ``checked_until`` if it had to be created again.
-        losses = self.storage.backend.known_losses() if self.run.split is None else None
-        for loss in losses or ():
-            if self._claimed_at < loss.first_version and not self.worker_lease._state.over():
-                self.run.checked_until = max(self.run.checked_until, loss.until)
+    async def _write(self, storage: JobStorage, write: Callable[[], Awaitable[None]]) -> None:
+        # Writes only compete when the supervisor abandons a call that is saving, so polling is enough.
+        while not self._writing.acquire(blocking=False):
+            await storage.sleep(WRITE_POLL_S)
         try:
-            yield
+            if self._unwritable is not None:
+                raise ClaimLost(self._unwritable)
+            if self.run.loop is None:
+                # The conditional write succeeds only if the store still has all earlier writes made under this claim.
+                # That proves nothing about the items of a loop, so a loop checks them first.
+                self.rule_out_losses()
+            await write()
         except CoordinationError as error:
             self.withdraw(LossReason.NOT_HELD)
             conflict = "the run was cancelled, another worker has taken over, or the store lost writes"
             self._unwritable = conflict if isinstance(error, VersionConflictError) else str(error)
             raise ClaimLost(self._unwritable) from error
+        finally:
+            self._writing.release()
         self.writes += 1
         self.job.unwritable_since = None
 
-    async def is_paused(self) -> bool:
+    def rule_out_losses(self) -> None:
+        """Note, for the next write, that the store has lost none of the writes that were made under this claim."""
+        for loss in self.storage.backend.known_losses() or ():
+            if self._claimed_at < loss.first_version and not self.worker.lease._state.over():
+                self.run.loss.checked_until = max(self.run.loss.checked_until, loss.until)
+
+    async def is_paused(self, storage: JobStorage) -> bool:
         """Return whether the job is paused for this run. Raises EndAttempt if an operator is cancelling the run."""
         # Errors can be ignored here, because a lasting outage also makes the next write fail.
         with contextlib.suppress(CoordinationError):
-            await self.storage.refresh_controls(self.worker.controls_age_s)
-        control = self.storage.control(self.job.name)
-        if self.run.id in control.cancelling:
-            self._note_cancelled()
-            raise EndAttempt(states.cancelled())
-        return control.blocks_run(self.job.version, self.run.bypassed_pause)
+            await storage.refresh_controls(self.worker.controls_age_s)
+        control = storage.control(self.job.name)
+        if self.key in control.cancelling:
+            self.cancel(states.cancelled())
+        if self.cancellation is not None:
+            raise EndAttempt(self.cancellation)
+        return control.blocks_run(self.job.version, self.run.origin.bypassed_pause)
 
-    def _note_cancelled(self) -> None:
-        self.cancelled = True
-        self.on_cancelled()
+    def cancel(self, transition: Transition) -> None:
+        """Make the attempt end with ``transition`` at its next step, or after a short grace period. Thread-safe."""
+        self.cancellation = self.cancellation or transition
+        self.storage.backend.loop.post(self.changed.set)
+
+    def recheck(self) -> None:
+        """Make the supervisor read the run, because an operator may have cancelled it."""
+        self.needs_check = True
+        self.changed.set()
+
+    def is_winding_down(self, for_s: float = 0.0) -> bool:
+        """Return whether the run should go back to the queue, as it has been noticed for at least ``for_s`` seconds.
+
+        This never applies to ``job.run``, because there may be no worker to continue the run.
+        """
+        job, now = self.job, self.storage.monotonic()
+        if self.worker.direct or not (job.stopping.is_set() or job.waits_for_drain(direct=False)):
+            self._winding_down_since = math.inf
+            return False
+        self._winding_down_since = min(self._winding_down_since, now)
+        return now - self._winding_down_since >= for_s
 
     def withdraw(self, reason: LossReason) -> None:
         """Invalidate the claim locally, so that no more steps start and ``run.lease`` is lost. Thread-safe."""
         self.lease_state.finish(reason)
 
     def close(self) -> None:
-        """Release the claim's local resources. Call this after the job's function has returned or raised."""
+        """Release the claim's local resources, and tell the worker that the attempt has ended. This is idempotent."""
+        if self not in self.worker.claims:
+            return
+        del self.worker.claims[self]
+        self._dangerous.pop(self.key, None)
         self.withdraw(LossReason.RELEASED)
-        with self._acquiring:
-            if self._own_run_lease and self._run_lease is not None:
-                with contextlib.suppress(UsageError):
-                    self._run_lease._release_soon()
+        self._release_run_lease()
+        self.worker.ended(self)
+
+    def _release_run_lease(self) -> None:
+        if self._own_run_lease and self._run_lease is not None:
+            with contextlib.suppress(UsageError):
+                self._run_lease._release_soon()
 
     def fencing_lease(self) -> LeaseBase | None:
         """Return the lease that fences this run's transactions and record writes, or None if the claim has ended.
 
-        Few runs need this lease, so it is acquired on first use, with a blocking call. A worker that takes over the run
+        Few runs need this lease, so it is acquired on first use, with a blocking call. A worker that requeues the run
         must acquire the same lease. If this worker acquires it first, the takeover waits. Otherwise, this worker
         detects the takeover when it checks the run's owner after acquiring the lease.
         """
@@ -275,17 +296,20 @@ class Claim:
                 finally:
                     if lease is not None:
                         lease._release_soon()
+            if self not in self.worker.claims:
+                # ``close`` must not wait for this method, so it may have missed the new lease.
+                self._release_run_lease()
             return self._run_lease if self._is_lease_valid() else None
 
     async def is_current(self, storage: JobStorage) -> bool:
         """Read the run from the backend and return whether this claim still owns it."""
-        found = await storage.peek(self.run.job, self.slot)
+        found = await storage.peek(self.key)
         if found is None or found.owner != self.owner:
             self.withdraw(LossReason.NOT_HELD)
         if found is not None and (found.instance, found.state) == (self.run.instance, "cancelled"):
-            self._note_cancelled()
+            self.cancel(states.cancelled())
         return self._is_lease_valid()
 
     async def verify(self, *, blocking: bool) -> None:
-        await verify_lease(self.worker_lease, blocking=blocking)
+        await verify_lease(self.worker.lease, blocking=blocking)
         await self.is_current(JobStorage(self.storage.coordinator.blocking) if blocking else self.storage)

@@ -20,15 +20,16 @@ L = TypeVar("L", Lease, AsyncLease)
 class _RunBase(Generic[L]):
     def __init__(self, steps: Steps) -> None:
         self._steps, self._invocation = steps, steps.invocation
-        self._args, self._attempt = steps.invocation.run.args, steps.invocation.run.current.attempt
+        self._args, self._attempt = steps.invocation.run.args, steps.invocation.run.work.attempt
 
     @property
     def id(self) -> str:
         """The run id as a string. For a scheduled run, this is its scheduled time in UTC.
 
-        In a job with ``each``, a failed item is retried as a separate run, but this is still the original run's id.
+        For an item, this is the id of the loop that started it.
         """
-        return self._invocation.run.parent or self._invocation.run.id
+        run = self._invocation.run
+        return run.id if run.item is None else run.item.loop
 
     @property
     def args(self) -> tuple[Any, ...]:
@@ -38,12 +39,13 @@ class _RunBase(Generic[L]):
     @property
     def item(self) -> Any:
         """The loop item being processed, or None if the job has no ``each``."""
-        return self._invocation.run.current.item
+        item = self._invocation.run.item
+        return item and item.value
 
     @property
     def due(self) -> datetime | None:
         """The scheduled time of this run in the job's time zone, or None for a submitted run."""
-        due_ms = self._invocation.run.due_ms
+        due_ms = self._invocation.run.origin.due_ms
         return None if due_ms is None else at(due_ms).astimezone(self._invocation.job.zone)
 
     @property

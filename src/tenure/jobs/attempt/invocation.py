@@ -8,7 +8,6 @@ This is needed because a Python thread cannot be killed.
 from __future__ import annotations
 
 import contextlib
-import contextvars
 import copy
 import math
 from collections.abc import Awaitable, Callable, Iterator
@@ -17,6 +16,7 @@ from types import FrameType, TracebackType
 from typing import Final
 
 from tenure.core.errors import LossReason
+from tenure.core.lease import AsyncLease
 from tenure.electors import context
 from tenure.electors.context import AnyLease
 from tenure.jobs import states
@@ -43,17 +43,16 @@ Body = Callable[["Invocation"], Awaitable[EndAttempt | None]]
 
 
 class Invocation:
-    """One call of user code. Must be created on the supervisor's thread or task.
+    """One call of user code. Must be created on the I/O thread.
 
     Args:
         timeout: the time limit in seconds, or None.
-        clock: the clock that the supervisor uses for waiting.
+        clock: the clock of the runner.
 
     Attributes:
-        run: a private copy of the run that contains only this call's work.
+        run: a private copy of the run.
         published: the snapshot of this call's progress that was last merged into the claim.
         lease: the lease that user code sees as ``run.lease``.
-        fits: returns whether the given work fits into the run's record.
         stack: returns the call's current stack frames, outermost first.
         refusal: the last exception from a step's ``do`` that proved that the call had no effect.
         outcome: the exception that ended the call, or None. Anything other than EndAttempt and ClaimLost is treated
@@ -62,23 +61,19 @@ class Invocation:
         withdrawn: the supervisor abandoned the call before it returned, for example after a timeout.
         shielded: a write is in flight, so the task must not be cancelled.
         in_step: a step is in progress.
-        writes: the number of confirmed writes made by this call.
     """
 
     def __init__(
         self, claim: Claim, work: Work, body: Body, timeout: float | None, clock: Callable[[], float], kind: CallKind
     ) -> None:
-        self.claim, self.job, self.storage, self.token = claim, claim.job, claim.storage, claim.token
+        self.claim, self.job, self.storage, self.token = claim, claim.job, claim.job.storage, claim.token
         self.published = work
         self.run = self._run_with(_copy_of(work))
-        self.fits: Callable[[Work], bool] = lambda work: True
         self.stack: Callable[[], list[FrameType]] = list
-        self.context = contextvars.copy_context()
         self.observation = Observation(call_of(claim.run, work, kind), clock)
         self.refusal: BaseException | None = None
         self.outcome: BaseException | None = None
         self.finished = self.withdrawn = self.shielded = self.in_step = False
-        self.writes = 0
         self._body, self._timeout, self._clock, self._kind = body, timeout, clock, kind
         self._began = (clock(), self.storage.monotonic())
         self.limit_waits = LimitWaits(self.age, lambda: self.withdrawn, self.job.resources)
@@ -87,7 +82,7 @@ class Invocation:
 
     def _run_with(self, work: Work) -> StoredRun:
         run = copy.copy(self.claim.run)
-        run.work, run.split = [work], None
+        run.work = work
         return run
 
     def _view(self, name: str, token: int, viewed: Viewed) -> AnyLease:
@@ -98,14 +93,10 @@ class Invocation:
 
     async def perform(self) -> None:
         """Run the body and record its outcome."""
-        resources = list(self.claim.resources)
-        if self.job.each is not None and self._timeout is not None:
-            # When one item times out, the run keeps its resource leases. Each item therefore gets its own proxies for
-            # them, which can be invalidated without affecting the other items.
-            resources = [self._view(each.name, each.token, ViewedResource(each)) for each in resources]
+        resources = [self._shown(each) for each in self.claim.resources]
         # The last lease pushed becomes ``current_lease()``. For a job, that must be the run's lease. For a schedule, it
         # must be the lease on the schedule's name.
-        for lease in [self.lease, *resources] if self.run.single_attempt else [*resources, self.lease]:
+        for lease in [self.lease, *resources] if self.run.origin.single_attempt else [*resources, self.lease]:
             context.push(lease)
         context.limit_wait.set(self.limit_waits.waiting)
         try:
@@ -118,13 +109,20 @@ class Invocation:
             outcome = error
         self.finish(outcome)
 
+    def _shown(self, resource: AnyLease) -> AnyLease:
+        """Return the lease on a resource as user code sees it."""
+        if self.job.each is not None and self._timeout is not None:
+            # When one item times out, the worker keeps the resources. Each item therefore gets its own proxies for
+            # them, which can be invalidated without affecting the other items.
+            return self._view(resource.name, resource.token, ViewedResource(resource))
+        return resource._for_threads() if self.storage.blocks and isinstance(resource, AsyncLease) else resource
+
     def finish(self, outcome: BaseException | None) -> None:
         with self.claim.guard:
             if not self.withdrawn and not self.finished:
                 self.outcome = outcome
                 if outcome is None or isinstance(outcome, EndAttempt):
-                    # A completed item is about to be removed from the record, so its size does not matter.
-                    self._publish(check_size=outcome is not None)
+                    self._publish()
         if self.outcome is None:
             self.expire_if_overdue()
         with self.claim.guard:
@@ -145,21 +143,19 @@ class Invocation:
     async def save(self) -> None:
         """Publish this call's progress and save the run. Raises ClaimLost if the write is not confirmed."""
         with self.claim.guard:
-            if not self.withdrawn and not self.finished:
-                self._publish(check_size=True)
             if self.withdrawn or self.finished:
                 raise ClaimLost(self.outcome or "the call has ended")
+            self._publish()
         with self.shield():
-            await self.claim.save()
-        self.writes += 1
+            await self.claim.save(self.storage)
         self.check_not_withdrawn()
 
     @contextlib.contextmanager
     def shield(self) -> Iterator[None]:
         """Protect a write from cancellation. After the block, the caller must raise or call ``check_not_withdrawn``.
 
-        If a write were cancelled, the loop's other items might not learn the record's new version, and the outcome of a
-        step could be lost.
+        If a write were cancelled, the claim might not learn the record's new version, and the outcome of a step could
+        be lost.
         """
         self.shielded = True
         try:
@@ -172,23 +168,17 @@ class Invocation:
         """Whether the call timed out or its run was cancelled. Any other task cancellation is treated like a crash."""
         return self.withdrawn and isinstance(self.outcome, EndAttempt)
 
-    def _publish(self, *, check_size: bool) -> None:
-        work = _copy_of(self.run.current)
-        if work.progress_at is not None:
-            work.progress_at = round(self.storage.now(), 3)
-        if self.fits(work) or not check_size:
-            if states.progressed(self.claim.run, self.published, work, self.run):
-                self.published = work
-        else:
-            # The run's record has reached its size limit, so stop this item and continue it as a separate run.
-            self.withdrawn, self.outcome = True, EndAttempt(states.handed_back(self._run_with(self.published)))
+    def _publish(self) -> None:
+        if self._kind == "attempt":
+            self.published = _copy_of(self.run.work)
+            states.merge(self.claim.run, self.published, self.run)
 
     def failure(self, error: BaseException) -> EndAttempt:
         """Convert an exception from user code into the outcome of the attempt."""
         if isinstance(error, NeverRan):
             return self.rejection(str(error))
-        if self.limit_waits.got_no_slot(error) and not self.run.single_attempt:
-            until = self.storage.now() + LIMIT_BACKOFF.delay(self.run.current.attempt, self.storage.random())
+        if self.limit_waits.got_no_slot(error) and not self.run.origin.single_attempt:
+            until = self.storage.now() + LIMIT_BACKOFF.delay(self.run.work.attempt, self.storage.random())
             return _without_slot(states.postponed(self.run, states.NO_SLOT, until))
         return self._failure(self.run, error)
 
@@ -212,7 +202,7 @@ class Invocation:
     def age(self) -> float:
         """Return the seconds since the call started.
 
-        This uses whichever of the supervisor's and the coordinator's clocks has advanced further, so that a test can
+        This uses whichever of the runner's and the coordinator's clocks has advanced further, so that a test can
         trigger a timeout by advancing the coordinator's clock.
         """
         return max(self._clock() - self._began[0], self.storage.monotonic() - self._began[1])
@@ -226,7 +216,7 @@ class Invocation:
     def hand_back_if_queued(self) -> bool:
         """End the call if it is only waiting for a ``Limit``. Return True if its task must be cancelled for that."""
         work = self.published
-        if self.limit_waits.queued_s() < LIMIT_HAND_BACK_S or self.run.single_attempt or self._kind != "attempt":
+        if self.limit_waits.queued_s() < LIMIT_HAND_BACK_S or self.run.origin.single_attempt or self._kind != "attempt":
             return False
         if self.in_step or any(step.result_missing for step in work.steps.values()):
             return False

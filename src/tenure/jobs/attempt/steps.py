@@ -28,7 +28,6 @@ from tenure.jobs.codec import encode
 from tenure.jobs.definition import Definition, NeverRan, seconds
 from tenure.jobs.errors import NotDone
 from tenure.jobs.records import FOREVER_S, RESULT_MAX_BYTES, Duplicate, Intent, Resolution, Step, StoredRun, describe
-from tenure.jobs.storage import slot
 from tenure.jobs.times import ms_of, run_id
 from tenure.jobs.transactions.databases import Database, database_of
 from tenure.jobs.transactions.step_table import StepTransaction
@@ -46,14 +45,19 @@ INTENTS_KEPT: Final = 3
 # How long a worker keeps trying to report a step's outcome, as a multiple of the job's ``lease_time``.
 REPORT_TIMEOUT_FACTOR: Final = 60
 LOOKUP_RETRY_MIN_S: Final = 1.0
+# A run that has not finished this long after a shutdown began returns to the queue before its next step.
+HAND_BACK_AFTER_S: Final = 3.0
 # Never change this UUID, because it would change the idempotency keys of unfinished runs.
 _KEY_SPACE: Final = uuid.UUID("8f0b6c1e52a7493db1c4e07a9d35f268")
 
 
 def key_of(run: StoredRun, step: str, new_keys: int) -> str:
     """Return a step's idempotency key, which is the same for every attempt, worker and job version."""
-    parts = [run.job, run.parent or run.id, item_key(run.current.item), step, new_keys]
-    return str(uuid.uuid5(_KEY_SPACE, dumps(parts)))
+    if (item := run.item) is None:
+        identity = [run.id, None]
+    else:
+        identity = [item.loop if item.once_per == "run" else None, item_key(item.value)]
+    return str(uuid.uuid5(_KEY_SPACE, dumps([run.job, *identity, step, new_keys])))
 
 
 async def apply_resolutions(invocation: Invocation, default: Resolution | None = None) -> bool:
@@ -63,7 +67,7 @@ async def apply_resolutions(invocation: Invocation, default: Resolution | None =
     attempt as a result. A worker's report that its own call failed is not enough for that.
     """
     run, storage = invocation.run, invocation.storage
-    if (found := run.current.open_step()) is None:
+    if (found := run.work.open_step()) is None:
         return False
     name, step = found
     unknown: list[Intent] = []
@@ -78,7 +82,7 @@ async def apply_resolutions(invocation: Invocation, default: Resolution | None =
             unknown.insert(0, intent)
         elif resolution.done:
             step.finish(resolution)
-            states.step_done(run)
+            states.progressed(run)
             return True
         elif resolution.by != "worker":
             default = default or resolution
@@ -161,7 +165,7 @@ class Steps:
         invocation.in_step = True
         try:
             options = self._checked(request)
-            step = invocation.run.current.steps.get(name)
+            step = invocation.run.work.steps.get(name)
             if step is None or not step.done:
                 with invocation.observation.around_step(name):
                     step = await self._finish(options)
@@ -247,7 +251,7 @@ class Steps:
         if step.intents:
             await self._handle_unknown_calls(step, options)
         if not step.done:
-            if any(each.result_missing for each in self.invocation.run.current.steps.values()):
+            if any(each.result_missing for each in self.invocation.run.work.steps.values()):
                 refuse_if_captured(options.do)
             await self._refuse_open_transaction(options)
             if options.database is None:
@@ -275,7 +279,7 @@ class Steps:
 
     def _find_or_create(self, name: str) -> Step:
         """Find or create the record of a step that is not done. Raises EndAttempt if the step must not execute."""
-        invocation, run, work = self.invocation, self.invocation.run, self.invocation.run.current
+        invocation, run, work = self.invocation, self.invocation.run, self.invocation.run.work
         if (found := work.open_step()) is not None and found[0] != name:
             raise unreached(run, found[0])
         if name in work.steps:
@@ -302,15 +306,15 @@ class Steps:
         """
         run = self.invocation.run
         if (
-            run.suspect_since is None
-            or step.checked_until >= run.checked_until
+            run.loss.suspect_since is None
+            or step.checked_until >= run.loss.checked_until
             or self.invocation.job.accept_lost_writes
         ):
             return
         step.key_ttl = min(key_ttl, step.key_ttl) if step.intents else key_ttl
-        sent = min([run.suspect_since, *(intent.sent for intent in step.intents)])
-        step.intents.insert(0, Intent(ms_of(run.checked_until), "", sent))
-        step.checked_until = run.checked_until
+        sent = min([run.loss.suspect_since, *(intent.sent for intent in step.intents)])
+        step.intents.insert(0, Intent(ms_of(run.loss.checked_until), "", sent))
+        step.checked_until = run.loss.checked_until
 
     async def _handle_unknown_calls(self, step: Step, options: _StepOptions) -> None:
         """Handle earlier calls whose outcome is unknown.
@@ -334,7 +338,7 @@ class Steps:
         noticed = step.noticed = now if step.noticed is None else step.noticed
         if found := await invocation.job.call(options.lookup, step.key):
             step.finish(replace(self._done(options.name, found), by="lookup"))
-            states.step_done(run)
+            states.progressed(run)
         elif options.repeat_after is None or found is not None:
             # A falsy value such as False or [] is ambiguous: it could mean "not found" or be the step's result.
             detail = "found nothing" if found is None else f"returned {found!r}: return None for 'not found'"
@@ -348,12 +352,22 @@ class Steps:
         if step.done:
             await invocation.save()
 
-    async def _perform(self, step: Step, options: _StepOptions) -> None:
-        invocation, storage = self.invocation, self.invocation.storage
+    async def _check_may_begin(self) -> None:
+        """Raise if the attempt must end instead of starting another step."""
+        invocation, run = self.invocation, self.invocation.run
         invocation.expire_if_overdue()
         invocation.check()
-        await invocation.claim.is_paused()
-        intent = Intent(invocation.token, invocation.claim.worker_lease.node_id, storage.now())
+        await invocation.claim.is_paused(invocation.storage)
+        # A result that could not be stored exists only in this attempt.
+        if invocation.claim.is_winding_down(HAND_BACK_AFTER_S) and not any(
+            step.result_missing for step in run.work.steps.values()
+        ):
+            raise EndAttempt(states.handed_back(run))
+
+    async def _perform(self, step: Step, options: _StepOptions) -> None:
+        invocation, storage = self.invocation, self.invocation.storage
+        await self._check_may_begin()
+        intent = Intent(invocation.token, invocation.claim.worker.lease.node_id, storage.now())
         if len(step.intents) >= INTENTS_KEPT:
             # Merge the entries of the two oldest calls to limit the record's size. The merged entry gets a negative
             # token, so that a late result from just one of the calls is not taken as the outcome of both.
@@ -394,7 +408,7 @@ class Steps:
             )
         invocation.job.probe("after", options.name)
         step.finish(resolution := self._done(options.name, value))
-        states.step_done(invocation.run)
+        states.progressed(invocation.run)
         await call.record(resolution)
 
     async def _transact(self, step: Step, options: _StepOptions, database: Database) -> None:
@@ -404,12 +418,10 @@ class Steps:
         is never in doubt.
         """
         invocation, job = self.invocation, self.invocation.job
-        invocation.expire_if_overdue()
-        invocation.check()
-        await invocation.claim.is_paused()
+        await self._check_may_begin()
         step.key_ttl, step.noticed, step.version = 0.0, None, job.version
         states.call_begins(invocation.run)
-        # In a loop, the item must be saved first, because ``each`` may no longer return it after the commit.
+        # This write fails if the run was cancelled, and shows an operator which step is in progress.
         await invocation.save()
         job.probe("before", options.name)
         invocation.expire_if_overdue()
@@ -439,7 +451,7 @@ class Steps:
                 why = f"the store crashed or failed over during step {options.name!r}"
                 raise EndAttempt(states.postponed(invocation.run, why, storage.now()))
         step.finish(resolution)
-        states.step_done(invocation.run)
+        states.progressed(invocation.run)
         await invocation.save()
         await transaction.delete_old_rows()
 
@@ -466,7 +478,7 @@ class Steps:
             return MissingResult.permanent(options.name)
         invocation.expire_if_overdue()
         invocation.check()
-        intent = Intent(invocation.token, invocation.claim.worker_lease.node_id, storage.now())
+        intent = Intent(invocation.token, invocation.claim.worker.lease.node_id, storage.now())
         repeated = replace(step, intents=[replace(intent, sent=sent), intent], key_ttl=key_ttl)
         call = _Call(invocation, options.name, repeated, intent)
         try:
@@ -488,7 +500,6 @@ class _Call:
         self._invocation, self._storage, self._intent = invocation, invocation.storage, intent
         self._is_repeat = any(each.node_id for each in step.intents[:-1])
         self._key_expires_at = step.intents[0].sent + step.key_ttl if step.key_ttl else math.inf
-        self._item = invocation.run.current.item
         self._duplicate = Duplicate(invocation.run.job, invocation.run.id, name, step.key, intent)
 
     async def record(self, outcome: Resolution | None) -> None:
@@ -545,22 +556,16 @@ class _Call:
             log.error(
                 "job.not_sent name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key, extra=log_fields()
             )
-        for id in self._run_ids() if outcome is not None else ():
-            await storage.wake_if_resolved(run.job, id)
-
-    def _run_ids(self) -> list[str]:
-        """Return the ids of the runs that may contain the step. Another worker may have moved the item to a new run."""
-        run = self._invocation.run
-        return [run.id] if self._item is None or run.parent is not None else [run.id, states.item_id(run, self._item)]
+        if outcome is not None:
+            await storage.wake_if_resolved(run.key)
 
     async def _is_only_call(self) -> bool:
         """Return whether this is the step's only call with an unknown outcome."""
-        for id in self._run_ids():
-            run = await self._storage.peek(self._duplicate.job, slot(id))
-            for work in run.work if run is not None else ():
-                if (step := work.steps.get(self._duplicate.step)) is not None and step.key == self._duplicate.key:
-                    return [each for each in step.intents if each.node_id] == [self._intent]
-        return False
+        run = await self._storage.peek(self._invocation.run.key)
+        step = None if run is None else run.work.steps.get(self._duplicate.step)
+        if step is None or step.key != self._duplicate.key:
+            return False
+        return [each for each in step.intents if each.node_id] == [self._intent]
 
     async def _record_duplicate(self) -> None:
         storage, call = self._storage, self._duplicate

@@ -1,19 +1,19 @@
-"""Starts the invocations of one attempt, and abandons them when they time out or the run is cancelled."""
+"""Starts the calls of user code in one attempt, and abandons them when they time out or the run is cancelled."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Final
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final
 
 from tenure.core.errors import CoordinationError
 from tenure.core.runtime import logs
-from tenure.jobs import states
 from tenure.jobs.attempt.calls import error_handler
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import Body, Invocation
-from tenure.jobs.attempt.pools import CallPool, InlineCallPool, TaskCallPool, ThreadCallPool
+from tenure.jobs.attempt.runners import UNWIND_S, Runner, UserCall
 from tenure.jobs.logs import call_of
 from tenure.jobs.records import Work
 from tenure.observe.jobs import CallKind, JobFailure, log_fields, observers
@@ -30,179 +30,188 @@ STOPPING_LOG_S: Final = (2.0, 60.0)
 ON_ERROR_TIMEOUT_S: Final = 60.0
 
 
-class AttemptSupervisor:
-    """Starts and monitors the calls of user code in one attempt. Create it with ``supervising``. Not thread-safe.
+class Crashed(BaseException):
+    """Carries an exception that is treated like a crash, such as KeyboardInterrupt, which would stop the I/O thread."""
 
-    Attributes:
-        width: the maximum number of concurrent invocations.
-        running: the invocations that have been started and not yet returned by ``next_ended``.
-    """
+    def __init__(self, error: BaseException) -> None:
+        super().__init__(repr(error))
+        self.error = error
 
-    def __init__(self, claim: Claim, *, loop: bool) -> None:
-        self.claim, job = claim, claim.job
-        self.width = job.item_concurrency if loop else 1
-        self.running: list[Invocation] = []
-        name, around = f"tenure {job.name}", job.around_loop if loop else contextlib.nullcontext
-        self.pool: CallPool
-        if not claim.storage.blocks:
-            self.pool = TaskCallPool(name)
-        elif claim.worker.in_callers_thread and ((job.timeout is None and self.width == 1) or job.is_thread_bound()):
-            self.pool, self.width = InlineCallPool(around), 1
-        else:
-            self.pool = ThreadCallPool(name, around)
+
+async def wait_for(event: asyncio.Event, seconds: float) -> None:
+    """Wait until the event is set or ``seconds`` have passed, and then clear it."""
+    if not event.is_set():
+        timer = asyncio.get_running_loop().call_later(seconds, event.set)
+        try:
+            await event.wait()
+        finally:
+            timer.cancel()
+    event.clear()
+
+
+class _Started:
+    """A call that was passed to a runner. ``returned`` is set, on the I/O thread, once the runner is free again."""
+
+    def __init__(self, claim: Claim, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self.returned = False
+        self._claim, post = claim, claim.storage.backend.loop.post
+        self.call = UserCall(work, lambda: post(self._note))
+
+    def _note(self) -> None:
+        self.returned = True
+        self._claim.changed.set()
+        # These two refer to each other, and most of the attempt, so do not leave them to the garbage collector.
+        del self.call
+
+
+class Supervisor:
+    """Starts and monitors the calls of user code in one attempt, one at a time. Runs on the I/O thread."""
+
+    def __init__(self, claim: Claim, runner: Runner) -> None:
+        self.claim, self.runner = claim, runner
+        self.clock = asyncio.get_running_loop().time
         self._give_up_at = self._log_at = math.inf
-        self._writes, self._checked_at = claim.writes, self.pool.clock()
-        claim.on_cancelled = self.pool.wake
+        self._writes, self._checked_at = claim.writes, self.clock()
 
-    def prepare(self, work: Work, body: Body, kind: CallKind = "attempt", timeout: float | None = None) -> Invocation:
-        """Create an invocation without starting it. ``timeout`` is used only if the job has no timeout."""
-        return Invocation(self.claim, work, body, self.claim.job.timeout or timeout, self.pool.clock, kind)
+    async def call(
+        self, work: Work, body: Body, kind: CallKind = "attempt", timeout: float | None = None
+    ) -> EndAttempt | None:
+        """Make one call and return its outcome. ``timeout`` is used only if the job has none.
 
-    def start(self, invocation: Invocation) -> None:
-        self.pool.start(invocation)
-        self.running.append(invocation)
+        Raises ClaimLost, or Crashed if user code raised an exception such as KeyboardInterrupt.
+        """
+        invocation = Invocation(self.claim, work, body, self.claim.job.timeout or timeout, self.runner.clock, kind)
+        started = _Started(self.claim, invocation.perform)
+        call = started.call
+        invocation.stack = call.stack
+        try:
+            self.runner.start(call)
+        except RuntimeError as error:
+            # Failing the attempt makes the lack of threads visible, and retries it after a backoff.
+            invocation.finish(invocation.failure(error))
+        else:
+            await self._supervise(invocation, started, call)
+        if isinstance(outcome := invocation.outcome, EndAttempt):
+            outcome.call, outcome.step = invocation.observation.call, invocation.observation.step
+        elif outcome is not None:
+            raise outcome if isinstance(outcome, ClaimLost) else Crashed(outcome)
+        return outcome
 
-    async def call(self, work: Work, body: Body) -> EndAttempt | None:
-        """Run a single invocation and return its outcome, for a run that is not a loop. May raise ClaimLost."""
-        self.start(invocation := self.prepare(work, body))
-        await self.next_ended()
-        if isinstance(invocation.outcome, ClaimLost):
-            raise invocation.outcome
-        assert invocation.outcome is None or isinstance(invocation.outcome, EndAttempt)
-        return invocation.outcome
+    async def _supervise(self, invocation: Invocation, started: _Started, call: UserCall) -> None:
+        try:
+            while not started.returned and self.runner.alive and (left_s := self._time_left(invocation)) > 0:
+                await self.wait(left_s)
+        except BaseException as error:
+            # The attempt is treated as if the process had crashed. A coroutine that is being closed must not await.
+            invocation.withdraw(lambda: ClaimLost("its attempt was interrupted"))
+            waits = not isinstance(error, GeneratorExit) and not self.claim.storage.backend.loop.stopped
+            if waits and self.runner.cancel(call, lambda: False):
+                await self._until_returned(started, math.inf)
+            raise
+        if not started.returned and self.runner.alive:
+            await self._abandon(invocation, started, call)
+        elif not invocation.finished:
+            # The task was cancelled before it started, or its event loop was closed.
+            invocation.finish(asyncio.CancelledError())
+        invocation.stack = list
 
-    async def notify_failure(
-        self, work: Work, ended: EndAttempt, save: Callable[[], Awaitable[None]] | None = None
-    ) -> None:
+    def _time_left(self, invocation: Invocation) -> float:
+        """Return the seconds until the call must be abandoned."""
+        claim, now = self.claim, self.clock()
+        if not self.runner.can_abandon or invocation.finished:
+            return math.inf
+        if claim.cancellation is not None:
+            self._give_up_at = min(self._give_up_at, now + CANCEL_GRACE_S)
+        if claim.is_winding_down() and invocation.hand_back_if_queued():
+            return 0.0
+        return min(self._give_up_at - now, invocation.time_left())
+
+    async def _abandon(self, invocation: Invocation, started: _Started, call: UserCall) -> None:
+        claim, job = self.claim, self.claim.job
+        if (cancellation := claim.cancellation) is not None:
+            invocation.withdraw(lambda: EndAttempt(cancellation))
+        invocation.expire_if_overdue()
+        if not invocation.withdrawn:
+            # The call has just returned, or has begun to wait for a ``Limit``, which suspends its timeout.
+            await self._supervise(invocation, started, call)
+            return
+        if self.runner.cancel(call, lambda: invocation.shielded):
+            await self._until_returned(started, UNWIND_S)
+        if started.returned and not invocation.finished:
+            invocation.finish(None)
+        with claim.guard:
+            if hangs := not invocation.finished:
+                job.abandoned.add(invocation)
+        if hangs:
+            invocation.limit_waits.release_slots()
+            log.warning(
+                "job.abandoned name=%s id=%s hung_calls=%d", job.name, claim.run.id, len(job.abandoned),
+                extra=log_fields(invocation.observation.call),
+            )  # fmt: skip
+
+    async def _until_returned(self, started: _Started, limit_s: float) -> None:
+        until = self.clock() + limit_s
+        while not started.returned and self.runner.alive and (left_s := until - self.clock()) > 0:
+            await wait_for(self.claim.changed, min(left_s, WAIT_MAX_S))
+
+    async def wait(self, seconds: float) -> None:
+        """Wait for ``claim.changed`` for at most ``seconds``, and watch for a shutdown or a cancellation."""
+        await wait_for(self.claim.changed, min(seconds, WAIT_MAX_S))
+        self._log_if_stopping()
+        await self._poll_for_cancel()
+
+    async def notify_failure(self, work: Work, ended: EndAttempt, save: Callable[[], Awaitable[None]]) -> None:
         """If the attempt failed, notify the observers, then call the job's ``on_error`` and wait for it.
 
         ``save`` is always awaited between these two. That way, observers see the exception even if saving fails, and
         ``on_error`` sees the run in its new state.
         """
-        job, exception = self.claim.job, None if ended.reported else ended.exception
-        if exception is not None:
-            failure = JobFailure(
-                ended.call or call_of(self.claim.run, work), ended.step, exception, ended.transition.state
-            )
-            for each in observers():
-                each.call("on_job_failure", failure)
-        if save is not None:
-            await save()
+        job, run, exception = self.claim.job, self.claim.run, ended.exception
+        if exception is not None and observers():
+            call = ended.call or call_of(run, work)
+            await self._tell_observers(JobFailure(call, ended.step, exception, ended.transition.state))
+        await save()
         if exception is not None and ended.transition.failure:
             job.probe_failure(exception, ended.transition.state == "waiting")
         if job.on_error is None or exception is None:
             return
-        self.start(invocation := self.prepare(work, error_handler(exception), "on_error", ON_ERROR_TIMEOUT_S))
-        await self.next_ended(only=invocation)
-        if isinstance(outcome := invocation.outcome, EndAttempt):
-            log.error(
-                "job.on_error_failed name=%s id=%s error=%s",
-                job.name,
-                self.claim.run.id,
-                outcome,
-                exc_info=outcome.cause,
-                extra=log_fields(invocation.observation.call),
-            )
-            job.probe_failure(outcome.exception or exception, False)
+        with contextlib.suppress(ClaimLost):
+            if (failed := await self.call(work, error_handler(exception), "on_error", ON_ERROR_TIMEOUT_S)) is not None:
+                log.error(
+                    "job.on_error_failed name=%s id=%s error=%s", job.name, run.id, failed,
+                    exc_info=failed.cause, extra=log_fields(failed.call),
+                )  # fmt: skip
+                job.probe_failure(failed.exception or exception, False)
 
-    async def next_ended(self, wait_s: float = math.inf, only: Invocation | None = None) -> Invocation | None:
-        """Wait for an invocation to finish or be abandoned, and return it. Return None after ``wait_s`` seconds.
+    async def _tell_observers(self, failure: JobFailure) -> None:
+        async def tell() -> None:
+            for each in observers():
+                each.call("on_job_failure", failure)
 
-        If user code raised an exception that is treated like a crash, such as KeyboardInterrupt, it is re-raised here.
-        """
-        pool = self.pool
-        until = pool.clock() + wait_s
-        while True:
-            now = pool.clock()
-            if self.claim.cancelled:
-                self._give_up_at = min(self._give_up_at, now + CANCEL_GRACE_S)
-            left_s = min(until, self._give_up_at if self.running else math.inf) - now
-            for invocation in self.running if only is None else [only]:
-                if invocation.finished or now >= self._give_up_at or (own_s := invocation.time_left()) <= 0:
-                    return await self._collect(invocation)
-                if self._is_winding_down() and invocation.hand_back_if_queued():
-                    return await self._collect(invocation)
-                left_s = min(left_s, own_s)
-            if now >= until:
-                return None
-            await pool.wait(min(max(left_s, 0.0), WAIT_MAX_S))
-            self._log_if_stopping()
-            await self._poll_for_cancel()
-
-    def _is_winding_down(self) -> bool:
-        # This never applies to ``job.run``, because there may be no worker to continue the run.
-        job = self.claim.job
-        return not self.claim.worker.in_callers_thread and (job.stopping.is_set() or job.waits_for_drain(direct=False))
-
-    async def _collect(self, invocation: Invocation) -> Invocation:
-        def withdraw() -> None:
-            if self.claim.cancelled:
-                invocation.withdraw(lambda: EndAttempt(states.cancelled()))
-            invocation.expire_if_overdue()
-
-        if not invocation.finished:
-            await self.pool.interrupt(invocation, withdraw)
-        self._forget(invocation)
-        if isinstance(outcome := invocation.outcome, EndAttempt):
-            outcome.call, outcome.step = invocation.observation.call, invocation.observation.step
-        elif outcome is not None and not isinstance(outcome, ClaimLost):
-            raise outcome
-        return invocation
-
-    def _forget(self, invocation: Invocation) -> None:
-        job = self.claim.job
-        self.running.remove(invocation)
-        self.pool.collect(invocation)
-        with self.claim.guard:
-            if abandoned := not invocation.finished:
-                job.abandoned.add(invocation)
-        if abandoned:
-            invocation.limit_waits.release_slots()
-            log.warning(
-                "job.abandoned name=%s id=%s hung_calls=%d",
-                job.name,
-                self.claim.run.id,
-                len(job.abandoned),
-                extra=log_fields(invocation.observation.call),
-            )
+        started = _Started(self.claim, tell)
+        with contextlib.suppress(RuntimeError):
+            self.runner.start(started.call)
+            await self._until_returned(started, ON_ERROR_TIMEOUT_S)
 
     def _log_if_stopping(self) -> None:
-        claim, now = self.claim, self.pool.clock()
+        claim, now = self.claim, self.clock()
         if claim.job.stopping.is_set() and now >= self._log_at:
             self._log_at = now + STOPPING_LOG_S[1]
             log.warning(
                 "job.delays_shutdown name=%s id=%s hint=its function is still running, or waiting for the backend to "
                 "save a step",
-                claim.job.name, claim.run.id, extra=log_fields(call_of(claim.run, claim.run.current)),
+                claim.job.name, claim.run.id, extra=log_fields(call_of(claim.run, claim.run.work)),
             )  # fmt: skip
         elif claim.job.stopping.is_set() and self._log_at == math.inf:
             self._log_at = now + STOPPING_LOG_S[0]
 
     async def _poll_for_cancel(self) -> None:
-        claim, now = self.claim, self.pool.clock()
+        claim, now = self.claim, self.clock()
         # This costs one request for each run, so it is less frequent than the single poll for all other commands.
         interval_s = max(CANCEL_POLL_S, 2 * claim.worker.controls_age_s)
-        if claim.writes != self._writes or claim.settled:
+        if claim.writes != self._writes or not self.runner.can_abandon:
             self._writes, self._checked_at = claim.writes, now
-        elif now - self._checked_at >= interval_s:
-            self._checked_at = now
+        if not claim.settled and (claim.needs_check or now - self._checked_at >= interval_s):
+            self._checked_at, claim.needs_check = now, False
             with contextlib.suppress(CoordinationError):
                 await claim.is_current(claim.storage)
-
-
-@contextlib.asynccontextmanager
-async def supervising(claim: Claim, *, loop: bool) -> AsyncIterator[AttemptSupervisor]:
-    """Provide a supervisor for a claim. Invocations still running on exit are treated as if the process had crashed."""
-    supervisor, closing = AttemptSupervisor(claim, loop=loop), False
-    try:
-        yield supervisor
-    except GeneratorExit:
-        # A coroutine that is being closed must not await.
-        closing = True
-        raise
-    finally:
-        for invocation in supervisor.running:
-            invocation.withdraw(lambda: ClaimLost("its attempt was interrupted"))
-        supervisor.pool.stop()
-        if not closing:
-            await supervisor.pool.join()

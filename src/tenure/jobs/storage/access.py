@@ -17,11 +17,12 @@ from tenure.core import arguments
 from tenure.core.backend import Backend, Page, Write
 from tenure.core.coordinator import AnyCoordinator, BaseCoordinator
 from tenure.core.errors import CoordinationError, VersionConflictError
-from tenure.core.lease import AsyncLease, Lease
+from tenure.core.index import TAKE_MAX, Indexed, Position, QueueSize, Taken, Want
+from tenure.core.lease import AsyncLease
 from tenure.core.runtime import logs
 from tenure.core.runtime.call_loop import Call
 from tenure.core.runtime.steps import settled
-from tenure.core.runtime.waiters import TaskWaiter, ThreadWaiter
+from tenure.core.runtime.waiters import TaskWaiter
 from tenure.core.values import LeaseInfo, Record
 from tenure.electors.context import AnyLease
 from tenure.jobs.codec import S, Stored, Unreadable, decode, encode
@@ -37,6 +38,8 @@ SKEW_TOLERANCE_S: Final = 2.0
 # The interval at which a pending acquisition checks whether the lease is still needed.
 STILL_NEEDED_CHECK_S: Final = 0.2
 PARALLEL_REQUESTS: Final = 16
+# A listing of the index starts with a small page, because its reader often needs only the first few records.
+FIRST_PAGE: Final = 8
 RETRY_PAUSES_S: Final = (0.0, 0.05, 0.1, 0.2, 0.5, *[1.0] * 10)
 
 
@@ -81,18 +84,20 @@ class BackendAccess:
         else:
             await asyncio.sleep(seconds)
 
-    async def for_each(self, items: Sequence[T], work: Callable[[T], Awaitable[object]]) -> None:
-        """Call ``work`` for each item, several at a time with asyncio and sequentially with a blocking coordinator."""
+    async def for_each(
+        self, items: Sequence[T], work: Callable[[T], Awaitable[object]], width: int = PARALLEL_REQUESTS
+    ) -> None:
+        """Call ``work`` for each item, ``width`` at a time with asyncio and one by one with a blocking coordinator."""
         remaining = iter(items)
 
         async def consume() -> None:
             for item in remaining:
                 await work(item)
 
-        if self.blocks:
+        if self.blocks or len(items) < 2:
             await consume()
             return
-        for result in await asyncio.gather(*(consume() for _ in items[:PARALLEL_REQUESTS]), return_exceptions=True):
+        for result in await asyncio.gather(*(consume() for _ in items[:width]), return_exceptions=True):
             if isinstance(result, BaseException):
                 raise result
 
@@ -109,12 +114,12 @@ class BackendAccess:
         return lease
 
     async def acquire_all(
-        self, names: Sequence[str], lease_time: float, wait_time: float, wanted: Callable[[], Awaitable[bool]]
+        self, names: Sequence[str], lease_time: float, wait_time: float, wanted: Callable[[], bool]
     ) -> list[AnyLease] | None:
         """Acquire leases on all ``names`` or on none. Stop waiting as soon as ``wanted`` returns False.
 
         If the backend has no atomic ``acquire_all``, the leases are acquired one at a time and held while waiting for
-        the next. All callers must therefore use the same order to avoid deadlocks.
+        the next. All callers must therefore use the same order to avoid deadlocks. This needs an asyncio coordinator.
         """
         together = len(names) > 1 and self.backend.promises.acquire_all
         held: list[AnyLease] = []
@@ -129,7 +134,7 @@ class BackendAccess:
         return held if len(held) == len(names) else None
 
     async def _wait_in_queue(
-        self, names: Sequence[str], lease_time: float, wait_time: float, wanted: Callable[[], Awaitable[bool]]
+        self, names: Sequence[str], lease_time: float, wait_time: float, wanted: Callable[[], bool]
     ) -> list[AnyLease]:
         backend, timeout_s = self.coordinator._open("acquire", None)
         spec = arguments.acquire_spec(
@@ -137,22 +142,13 @@ class BackendAccess:
         )
         call = backend.acquire(spec, timeout_s) if len(names) == 1 else backend.acquire_all(spec, timeout_s)
         leases: list[AnyLease] = []
+        backend.loop.start(call, task := TaskWaiter())
         try:
-            if self.blocks:
-                backend.check_blocking()
-                backend.loop.start(call, thread := ThreadWaiter())
-                while not thread.wait_for(STILL_NEEDED_CHECK_S) and await wanted() and backend.alive():
-                    pass
-                leases = [Lease(backend, each) for each in (thread.take() if thread.done else None) or ()]
-            else:
-                backend.loop.start(call, task := TaskWaiter())
-                try:
-                    while not (await asyncio.wait({task.future}, timeout=STILL_NEEDED_CHECK_S))[0] and await wanted():
-                        pass
-                    leases = [AsyncLease(backend, each) for each in (task.future.done() and task.future.result()) or ()]
-                finally:
-                    task.future.cancel()
+            while not (await asyncio.wait({task.future}, timeout=STILL_NEEDED_CHECK_S))[0] and wanted():
+                pass
+            leases = [AsyncLease(backend, each) for each in (task.future.done() and task.future.result()) or ()]
         finally:
+            task.future.cancel()
             if not leases:
                 # This also releases the lease if it was granted at the last moment.
                 backend.loop.post(call.give_up)
@@ -193,6 +189,26 @@ class BackendAccess:
     def _raw_pages(self, prefix: str) -> AsyncIterator[tuple[list[tuple[str, Record]], bool]]:
         return self._pages(lambda backend, cursor, timeout_s: backend.records(prefix.encode(), cursor, timeout_s))
 
+    async def take(self, wants: Sequence[Want]) -> list[Taken]:
+        """See ``Backend.take``."""
+        return await self._call(lambda backend, timeout_s: backend.take(wants, timeout_s))
+
+    async def queue_sizes(self, prefix: str) -> dict[str, QueueSize]:
+        return await self._call(lambda backend, timeout_s: backend.queue_sizes(prefix, timeout_s))
+
+    async def index_page(self, prefix: str, after: tuple[str, int, str], limit: int) -> list[Indexed]:
+        """See ``Backend.indexed``."""
+        return await self._call(lambda backend, timeout_s: backend.indexed(prefix, after, limit, timeout_s))
+
+    async def index_pages(self, prefix: str, since: int = 0, limit: int = FIRST_PAGE) -> AsyncIterator[list[Indexed]]:
+        """Yield the records of the queues with this prefix in growing pages. ``since`` needs a whole queue's name."""
+        after = (prefix, since, "")
+        while page := await self.index_page(prefix, after, limit):
+            yield page
+            if len(page) < limit:
+                return
+            after, limit = page[-1][:3], min(4 * limit, TAKE_MAX)
+
     async def _get(self, key: str) -> Record | None:
         return await self._call(lambda backend, timeout_s: backend.read_record(key.encode(), timeout_s))
 
@@ -212,24 +228,24 @@ class BackendAccess:
             found.update(readable(kind, page, unreadable))
         return found
 
-    async def _save(self, key: str, record: Stored, message: str = "", persist: RetryPredicate | None = None) -> None:
-        """Write a record if its version has not changed since it was read, and raise VersionConflictError otherwise.
+    async def _save(self, write: Write, persist: RetryPredicate | None = None) -> int:
+        """Make a conditional write and return the new version, or raise VersionConflictError.
 
         With ``persist``, the write is retried during a short outage. If a retry conflicts only because an earlier
         request succeeded and its response was lost, the write counts as successful.
         """
-        data, retried = encode(record), False
-        write = Write(key.encode(), data, None, record.revision, message)
+        retried = False
         for pause_s in itertools.chain(RETRY_PAUSES_S, [None]):
             try:
                 try:
                     written: Record | None = await self._write(write)
                 except VersionConflictError:
-                    if not retried or (written := await self._get(key)) is None or written.value != data:
+                    if not retried or (written := await self._get(write.key.decode())) is None:
+                        raise
+                    if written.value != write.value:
                         raise
                 assert written is not None
-                record.revision = written.version
-                return
+                return written.version
             except VersionConflictError:
                 raise
             except CoordinationError as error:
@@ -242,13 +258,14 @@ class BackendAccess:
                     raise
                 retried = True
             await self.sleep(pause_s)
+        raise AssertionError("the last error is always raised")
 
-    async def _try_save(
-        self, key: str, record: Stored, message: str = "", persist: RetryPredicate | None = None
-    ) -> bool:
-        """Like ``_save``, but return False instead of raising on a version conflict."""
+    async def _try_save(self, key: str, record: Stored, message: str = "", position: Position | None = None) -> bool:
+        """Write a record. Return False if its version has changed since it was read."""
         try:
-            await self._save(key, record, message, persist)
+            record.revision = await self._save(
+                Write(key.encode(), encode(record), None, record.revision, message, position=position)
+            )
         except VersionConflictError:
             return False
         return True

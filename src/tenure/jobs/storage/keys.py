@@ -2,51 +2,45 @@
 
 ==========================================  ===================================================================
 ``job/run/JOB/ID``                          a ``StoredRun``, kept until its retention expires
-``job/queue/JOB/TIME.BASE.RANDOM``          an ``Entry`` for a run that is ready, running or due soon
-``job/later/TIME.BASE.RANDOM/JOB``          an ``Entry`` for a run that is due later
-``job/parked/JOB/TIME.BASE.RANDOM``         an ``Entry`` for a run that is waiting for an operator
-``job/archive/JOB/HASH``                    hashes of older finished runs, on a backend with limited capacity
+``job/item/JOB/ITEM/LOOP``                  the ``StoredRun`` of an item, with ``once_per="run"``
+``job/item/JOB/ITEM/``                      the ``StoredRun`` of an item, with ``once_per="item"``
+``job/example/JOB/HASH``                    a copy of a ``StoredRun`` that shows one kind of failure
 ``job/resolution/JOB/INSTANCE/KEY/TOKEN``   a ``Resolution``, written once
 ``job/duplicate/JOB/KEY``                   a ``Duplicate``
 ``job/about/JOB``                           a ``Registration``
 ``job/control/JOB``                         a ``Control``; ``job/control/.losses`` holds the ``DeclaredLosses``
 ``job/cursor/JOB``, ``job/history/JOB``     a ``Cursor`` and a ``JobHistory``
-``job/swept/JOB``                           a ``Swept``
+``job/swept/JOB``, ``job/slowed/JOB``       a ``Swept`` and a ``RetryPause``
 ``job/worker/ID``                           a ``WorkerRecord``, valid while the lease ``job/.worker/ID`` is held
 ``job/notify/N``                            a recent notification, if the backend cannot attach it to a write
 ==========================================  ===================================================================
 
-There are no multi-key transactions, so the order of writes ensures that an unfinished run always has a queue entry:
-first write the new entry, then the run that refers to it, and finally delete the old entry. ``BASE`` is the version of
-the run that the second write expects. An entry that its run does not refer to can be deleted once the run's version
-differs from ``BASE``.
+Workers do not search these keys. They use the backend's index, whose layout is in ``queues.py``.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from hashlib import sha256
-from typing import Final, NamedTuple
+from typing import Final
 
 from tenure.core import arguments
 from tenure.core.errors import UsageError
 from tenure.core.limits import JOB_REGISTRATIONS
-from tenure.jobs.records import Control, Cursor, JobHistory, Registration, StoredRun, Swept
+from tenure.jobs.records import Control, Cursor, JobHistory, Registration, RetryPause, StoredRun, Swept
+from tenure.jobs.values import item_text
 
 ID_MAX_CHARACTERS: Final = 255
-ARCHIVE_BUCKETS: Final = 16_384
 
 NOTIFY: Final = "job/notify/"
-QUEUE: Final = "job/queue/"
-LATER: Final = "job/later/"
-PARKED: Final = "job/parked/"
+ITEMS: Final = "job/item/"
 CONTROL: Final = "job/control/"
 DECLARED: Final = CONTROL + ".losses"
 WORKER_LEASE: Final = "job/.worker/"
 _is_job_name: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_\-:.]{0,99}").fullmatch
 # A plain id is shorter than a SHA-256 hex digest, so it can never collide with the hash of another id.
 _is_plain_id: Final = re.compile(r"[A-Za-z0-9_\-:./]{1,63}").fullmatch
-_entry_key: Final = re.compile(r"job/(?:later/|\w+/([^/]+)/)(\d+)\.(\d+)\.\w+(?:/([^/]+))?").fullmatch
 
 FOLDERS: Final[dict[type, str]] = {
     Registration: JOB_REGISTRATIONS,
@@ -54,6 +48,7 @@ FOLDERS: Final[dict[type, str]] = {
     Cursor: "job/cursor/",
     JobHistory: "job/history/",
     Swept: "job/swept/",
+    RetryPause: "job/slowed/",
 }
 
 
@@ -80,8 +75,53 @@ def _hashed(text: str) -> str:
     return sha256(text.encode("utf-8", "surrogatepass")).hexdigest()
 
 
-def run_lease_name(job: str, id: str) -> str:
-    return f"job/{job}/{slot(id)}"
+def run_key(job: str, id: str) -> str:
+    return f"job/run/{job}/{slot(id)}"
+
+
+def item_prefix(job: str, item: str) -> str:
+    """Return the prefix of all runs of the item with this ``item_text``."""
+    return f"{ITEMS}{job}/{item if _is_plain_id(item) and '/' not in item else _hashed(item)}/"
+
+
+def key_of(run: StoredRun) -> str:
+    if not run.key:
+        if (item := run.item) is None:
+            run.key = run_key(run.job, run.id)
+        else:
+            run.key = item_prefix(run.job, item_text(item.value)) + (slot(item.loop) if item.once_per == "run" else "")
+    return run.key
+
+
+def item_keys(job: str, id: str) -> Iterator[str]:
+    """Yield the keys that the run of an item can have if its id is ``LOOP:ITEM``. Both parts may contain colons."""
+    for colon in reversed(range(1, len(id))):
+        if id[colon] == ":":
+            prefix = item_prefix(job, id[colon + 1 :])
+            yield from (prefix + slot(id[:colon]), prefix)
+
+
+def is_item(key: str) -> bool:
+    return key.startswith(ITEMS)
+
+
+def loop_key(item_key: str) -> str | None:
+    """Return the key of the loop that an item belongs to, or None if it belongs to no single loop."""
+    _, _, job, _, loop = item_key.split("/", 4)
+    return f"job/run/{job}/{loop}" if loop else None
+
+
+def job_of(key: str) -> str:
+    return key.split("/", 3)[2]
+
+
+def run_lease_name(run: StoredRun) -> str:
+    return f"job/{run.job}/{slot(run.id) if run.item is None else '.item/' + _hashed(key_of(run))[:32]}"
+
+
+def retries_lease_name(job: str) -> str:
+    """Return the lease whose holder may retry the items of a job that has no other leases."""
+    return f"job/{job}/.retries"
 
 
 def is_run_lease_of(job: str, name: str) -> bool:
@@ -97,23 +137,6 @@ def is_worker_lease(name: str) -> bool:
     return name.startswith(WORKER_LEASE)
 
 
-class EntryKey(NamedTuple):
-    """The fields encoded in a queue entry's key. ``time`` is when the run is due, or else when it was submitted."""
-
-    job: str
-    time: float
-    base: int
-
-    @classmethod
-    def of(cls, key: str) -> EntryKey | None:
-        found = _entry_key(key)
-        return found and cls(found[1] or found[4] or "", int(found[2]) / 1e6, int(found[3]))
-
-
-def is_queued(entry: str | None) -> bool:
-    return entry is not None and entry.startswith(QUEUE)
-
-
 def resolution_key(run: StoredRun, key: str, token: int) -> str:
     return f"job/resolution/{run.job}/{run.instance}/{key}/{token}"
 
@@ -122,6 +145,11 @@ def worker_key(lease_name: str) -> str:
     return "job/worker/" + lease_name.removeprefix(WORKER_LEASE)
 
 
-def bucket(job: str, id: str) -> tuple[str, bytes]:
-    digest = sha256(slot(id).encode()).digest()
-    return f"job/archive/{job}/{int.from_bytes(digest[-4:], 'big') % ARCHIVE_BUCKETS:x}", digest[:8]
+def worker_lease_name(key: str) -> str:
+    return WORKER_LEASE + key.rpartition("/")[2]
+
+
+def example_key(run: StoredRun) -> str:
+    """Return the same key for all runs of a job that failed in the same way within the same hour."""
+    last = run.failures[-1]
+    return f"job/example/{run.job}/{_hashed(f'{last.at // 3600} {run.traceback or last.error}')[:32]}"

@@ -181,36 +181,27 @@ def submit_deferred_in_test() -> bool:
 
 
 class OutboxMover:
-    """Turns the outbox rows of all jobs into runs. An instance must only be used by one thread.
-
-    Attributes:
-        wanted: set this when there may be new rows, then call ``drain`` unless it is already running.
-    """
+    """Turns the outbox rows of all jobs into runs."""
 
     def __init__(self, storage: JobStorage) -> None:
         self._storage = storage
-        self.wanted = False
 
     async def drain(self) -> None:
-        # Each pass restarts from the lowest id, because rows can commit out of order.
-        while self.wanted:
-            self.wanted, after = False, 0
-            while after := await self._move_page(after):
-                pass
+        """Move all rows. Each pass starts from the lowest id, because rows can commit out of order."""
+        await self._move(lambda run: True)
 
     async def move(self, job: str, ids: Collection[str]) -> None:
         """Move the rows of these runs, or of the whole job if ``ids`` is empty, so that a command can act on them."""
+        await self._move(lambda run: run.job == job and (not ids or run.id in ids))
 
-        def selects(run: StoredRun) -> bool:
-            return run.job == job and (not ids or run.id in ids)
-
+    async def _move(self, selects: Callable[[StoredRun], bool]) -> None:
         if self._storage.backend.outbox is None:
             return
         after = 0
         while after := await self._move_page(after, selects):
             pass
 
-    async def _move_page(self, after: int, selects: Callable[[StoredRun], bool] = lambda run: True) -> int:
+    async def _move_page(self, after: int, selects: Callable[[StoredRun], bool]) -> int:
         """Move one page of rows. Return the last row id to continue from, or 0 if this was the last page."""
         storage, outbox = self._storage, self._storage.backend.outbox
         assert outbox is not None
@@ -237,5 +228,5 @@ def _run_of(row: OutboxRow) -> StoredRun | None:
         run = decode(StoredRun, f"tenure_outbox {row.id}", row.value)
     except Unreadable:
         return None
-    run.job, run.outbox_written = row.job, row.written
+    run.job, run.origin.outbox_written = row.job, row.written
     return run

@@ -20,7 +20,6 @@ from tenure.jobs.attempt.claim import EndAttempt
 from tenure.jobs.attempt.invocation import Invocation
 from tenure.jobs.errors import NonRetryableError
 from tenure.jobs.records import Resolution, describe
-from tenure.jobs.storage import slot
 from tenure.jobs.transactions.databases import (
     Database,
     DjangoDatabase,
@@ -37,7 +36,7 @@ CREATE: Final = """CREATE TABLE IF NOT EXISTS tenure_steps (
     namespace VARCHAR(40) NOT NULL,
     step_key VARCHAR(36) NOT NULL,
     job VARCHAR(100) NOT NULL,
-    run VARCHAR(64) NOT NULL,
+    run VARCHAR(255) NOT NULL,
     instance VARCHAR(32) NOT NULL,
     result TEXT NOT NULL,
     written DOUBLE PRECISION NOT NULL,
@@ -182,7 +181,7 @@ class StepTransaction:
         mysql, for_update = database.dialect == "mysql", "" if database.dialect == "sqlite" else " FOR UPDATE"
 
         def values(result: str) -> tuple[Any, ...]:
-            return run.job, slot(run.parent or run.id), run.instance, result, now, now + self._job.retention, *self._row
+            return run.job, run.key, run.instance, result, now, now + self._job.retention, *self._row
 
         rows: list[Any] = []
         while not rows:
@@ -212,7 +211,8 @@ class StepTransaction:
         earlier run with the same id.
         """
         storage, run = self._storage, self._run
-        reusable = run.due_ms is None and (run.began or storage.now()) - written >= self._job.retention
+        unique = run.origin.due_ms is not None and (run.item is None or run.item.once_per == "run")
+        reusable = not unique and (run.execution.began or storage.now()) - written >= self._job.retention
         return not reusable and (storage.may_lose_writes() or bool(await storage.losses()))
 
     async def _call(self, do: Callable[[], Awaitable[Resolution]]) -> Resolution:
@@ -271,12 +271,12 @@ class StepTransaction:
             rows = await database.execute(select, *values)
         if not rows:
             return 0
-        runs = {each: await storage.peek(self._job.name, each) for each in {row[1] for row in rows}}
+        runs = {each: await storage.peek(each) for each in {row[1] for row in rows}}
         changes: dict[tuple[str, tuple[float, ...]], list[str]] = {}
-        for key, run_slot, instance, ended in rows:
-            run = runs[run_slot]
-            # A loop's record is kept until the retries of its failed items have ended, so wait for it to be deleted.
-            over = run is None or run.instance != instance or (run.finished and not run.items_split)
+        for key, run_key, instance, ended in rows:
+            run = runs[run_key]
+            # A later loop may continue an item that was cancelled with its loop.
+            over = run is None or run.instance != instance or (run.finished and not (run.item and run.item.released))
             postpone = f"UPDATE tenure_steps SET ended = {int(over)}, check_at = ?", (now + self._job.retention,)
             changes.setdefault(("DELETE FROM tenure_steps", ()) if over and ended else postpone, []).append(key)
         async with database.transaction():

@@ -4,33 +4,38 @@ from __future__ import annotations
 
 import math
 
+from tenure.core.index import Want
 from tenure.core.limits import LEASE_MAX_MS
-from tenure.jobs import states, sweep
-from tenure.jobs.attempt.claim import owner_of
-from tenure.jobs.client import DirectWorker
+from tenure.jobs import direct, sweep
+from tenure.jobs.attempt.claim import Worker, owner_of
+from tenure.jobs.attempt.runners import Runner
 from tenure.jobs.definition import Definition
-from tenure.jobs.executor import work_on
 from tenure.jobs.records import WorkerRecord
-from tenure.jobs.storage import slot
+from tenure.jobs.rescue import rescue_all
+from tenure.jobs.storage import queues
 from tenure.jobs.ticker import register, tick
 from tenure.jobs.times import ms_of
+from tenure.jobs.turns import take_turn
 
 
 class InlineWorker:
     """Executes one job's due runs on demand. ``attempts`` increases whenever it has made an attempt."""
 
     def __init__(self, job: Definition) -> None:
-        self._job, self._storage = job, job.storage
+        self._job, self._storage = job, job.io
         self.attempts = 0
-        self._worker: DirectWorker | None = None
+        self._worker: Worker | None = None
         self._advertised: str | None = None
         self._registered = False
         self._sweep_at = math.inf
         self._waiting_since_ms = ms_of(job.storage.earliest())
         job.started_at = job.storage.monotonic()
 
-    async def start(self) -> DirectWorker:
-        """Register the job and acquire a worker lease, unless that has already been done."""
+    async def start(self) -> None:
+        """Register the job and acquire a worker lease."""
+        await direct.call(self._job, lambda runner: self._join())
+
+    async def _join(self) -> Worker:
         job, storage = self._job, self._storage
         if not self._registered:
             await register(job, storage, first=True)
@@ -41,8 +46,7 @@ class InlineWorker:
             lease = await storage.acquire(storage.new_worker_name(), LEASE_MAX_MS / 1000)
             assert lease is not None
             lease.lost.on_set(lease._release_soon)
-            self._worker = DirectWorker(lease)
-            self._worker.controls_age_s = 0.0
+            self._worker = Worker(lease, direct=True)
             await storage.advertise(WorkerRecord(owner_of(lease), lease.node_id, {job.name: job.version}))
             previous, self._advertised = self._advertised, lease.name
             if previous is not None:
@@ -58,34 +62,42 @@ class InlineWorker:
     async def work(self) -> float:
         """Execute runs until none is due, and return the Unix time at which the next one will be."""
         try:
-            await self.start()
-            while (next_at := await self._once()) is None:
-                self.attempts += 1
+            return await direct.call(self._job, self._work)
         except BaseException:
             self.stop()
             raise
+
+    async def _work(self, runner: Runner) -> float:
         job, storage = self._job, self._storage
+        while (next_at := await self._once(await self._join(), runner)) is None:
+            self.attempts += 1
         await storage.record_history(job.name)
         if storage.earliest() >= self._sweep_at:
             self._sweep_at = storage.earliest() + sweep.interval(job)
             await sweep.sweep_if_due(job, storage)
         return next_at
 
-    async def _once(self) -> float | None:
-        """Make one pass over the due work. Return None if an attempt was made, or else the next due time."""
-        job, storage = self._job, self._storage
-        next_at, changed = math.inf, False
-        for entry in sorted(
-            await storage.open_entries(job.name), key=lambda entry: entry.run.wake_at or entry.run.created
-        ):
-            if (due := states.ready_at(entry.run)) is not None and due > storage.now():
-                next_at = min(next_at, due)
-            elif due is not None and not job.stopping.is_set():
-                changed |= (await work_on(job, await self.start(), slot(entry.run.id), entry.key)).kind == "attempted"
-        if job.plan is not None and not changed and not job.stopping.is_set():
-            outcome, again_at = await tick(job, await self.start(), self._waiting_since_ms)
-            changed = outcome.kind == "attempted"
+    async def _once(self, worker: Worker, runner: Runner) -> float | None:
+        """Start whatever is due first. Return None if a run has changed, or else the next due time."""
+        job, storage, next_at = self._job, self._storage, math.inf
+        if job.stopping.is_set():
+            return next_at
+        await storage.refresh_controls()
+        await rescue_all(storage, worker, queues.of_state("running", job.name))
+        kinds: tuple[queues.RunKind, ...] = ("run", "item") if job.each else ("run",)
+        answers = await storage.take([Want("", job.due_queues(kind), job.version, 0) for kind in kinds])
+        for kind, taken in zip(kinds, answers, strict=True):
+            if (wait_s := taken.next_in_s) <= 0:
+                outcome = await take_turn(job, worker, runner, kind)
+                if outcome.kind in ("attempted", "taken"):
+                    return None
+                wait_s = outcome.again_in_s
+            next_at = min(next_at, storage.now() + wait_s)
+        if job.plan is not None:
+            outcome, again_at = await tick(job, worker, runner, self._waiting_since_ms)
             if outcome.kind in ("attempted", "blocked"):
                 self._waiting_since_ms = ms_of(storage.earliest())
+            if outcome.kind in ("attempted", "taken"):
+                return None
             next_at = min(next_at, again_at or job.plan.after(ms_of(storage.earliest())) / 1000)
-        return None if changed else next_at
+        return next_at

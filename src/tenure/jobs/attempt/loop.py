@@ -1,0 +1,254 @@
+"""One attempt of a loop (a job with ``each``), which only produces the runs of its items. ``items.py`` executes them.
+
+The loop works in small batches. It saves a batch as ``pending`` before it creates the runs of those items, and moves
+its cursor past them with the save after the next. In every saved state, each item up to the cursor has a run.
+
+The delay of one save protects against lost writes. If a failover loses an item's run, either it also loses the save
+that followed, so the loop's next save fails, or the response to that save has revealed the failover.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from dataclasses import replace
+from typing import Any, Final
+
+from tenure.core.errors import Unavailable, VersionConflictError
+from tenure.jobs import capacity, states
+from tenure.jobs.attempt.calls import next_page
+from tenure.jobs.attempt.claim import EndAttempt
+from tenure.jobs.attempt.supervisor import Supervisor
+from tenure.jobs.codec import size_of
+from tenure.jobs.records import LoopProgress, StoredRun
+from tenure.jobs.storage import ID_MAX_CHARACTERS, key_of
+from tenure.jobs.sweep import SEEN_RESOLUTION
+from tenure.jobs.values import Item, as_item, item_text
+
+# A batch should take about this long, because the loop notices a cancellation at the latest when it saves the next.
+BATCH_S: Final = 0.2
+BATCH_MAX: Final = 128
+BATCH_MAX_BYTES: Final = 8192
+# An estimate of the space that the run of an item needs.
+ITEM_BYTES: Final = 512
+FULL_RETRY_S: Final = 30.0
+# A loop pauses after this many consecutive items have failed, because the external service is probably down. The
+# thresholds get further apart, because the cause may just be a series of bad items followed by good ones.
+PAUSE_AFTER_MISSES: Final = (10, 20, 40, 80, 160)
+PAUSE_EVERY_MISSES: Final = 100
+PAUSE_MAX_S: Final = 60.0
+
+
+def pauses_after(misses: int, leaves_doubt: bool) -> bool:
+    """Return whether a loop pauses after this many failed items. If failures leave doubts, it probes one at a time."""
+    beyond = misses - PAUSE_AFTER_MISSES[-1]
+    probes = leaves_doubt and misses >= PAUSE_AFTER_MISSES[0]
+    return probes or misses in PAUSE_AFTER_MISSES or (beyond > 0 and beyond % PAUSE_EVERY_MISSES == 0)
+
+
+class Loop:
+    """Produces the runs of one loop's items. Its methods can raise EndAttempt, ClaimLost and CoordinationError.
+
+    Attributes:
+        exhausted: every item has a run.
+    """
+
+    def __init__(self, supervisor: Supervisor) -> None:
+        self.supervisor, self.claim = supervisor, supervisor.claim
+        self._run, self._job, self._storage = self.claim.run, self.claim.job, self.claim.storage
+        # The identity of the items must not change in the middle of a loop, even if a new release changes ``once_per``.
+        self.progress = self._run.loop = self._run.loop or LoopProgress(self._job.once_per)
+        self.progress.slowed = self.exhausted = False
+        self._page: deque[Any] = deque()
+        # The pending items move from the first of these to the second, and then to the third, which says whether each
+        # was skipped.
+        self._unread = list(self.progress.pending)
+        self._to_create: deque[StoredRun] = deque()
+        self._met: dict[Item, bool] = {}
+        self._resumed = set(self._unread)
+        self._reads_first = self.progress.once_per == "item"
+        self._epoch = self._current_epoch()
+        self._batch_began, self._batch_size = supervisor.clock(), 0
+
+    async def next_items(self, count: int) -> list[StoredRun]:
+        """Return up to ``count`` runs to claim, possibly none. Pass each to ``created`` or ``conflicted``."""
+        if self._unread:
+            await self._read()
+        elif not self._to_create:
+            await self._next_batch(count)
+        return [self._to_create.popleft() for _ in range(min(count, len(self._to_create)))]
+
+    def created(self, run: StoredRun) -> None:
+        assert run.item is not None
+        self._met[run.item.value] = False
+        states.progressed(self._run)
+
+    def conflicted(self, run: StoredRun) -> None:
+        assert run.item is not None
+        self._unread.append(run.item.value)
+        self._reads_first = True
+
+    def owns(self, run: StoredRun) -> bool:
+        return run.item is not None and run.item.loop == self._run.id
+
+    async def before_items(self) -> None:
+        """Clear the loop's count of deaths before items start, so that it is not blamed for what one of them does."""
+        if self._run.work.deaths:
+            self._run.work.deaths = 0
+            await self.claim.save(self._storage)
+
+    def succeeded(self) -> None:
+        self.progress.misses = self.progress.pauses = 0
+
+    def missed(self, item: StoredRun) -> float | None:
+        """Count an item that its first attempt did not complete, and return the seconds to pause, if any."""
+        progress = self.progress
+        progress.misses, progress.unfinished = progress.misses + 1, progress.unfinished + 1
+        if progress.slowed or not pauses_after(progress.misses, states.is_unsafe_to_repeat(item, self._storage.now())):
+            return None
+        progress.pauses += 1
+        return min(PAUSE_MAX_S, self._job.retry.delay(progress.pauses, self._storage.random()))
+
+    async def finish(self) -> None:
+        """Bring the cursor up to date for the write that ends the attempt, and drop the items that have not started."""
+        pending = self.progress.pending
+        while pending and pending[-1] not in self._met and pending[-1] not in self._resumed:
+            pending.pop()
+        if self._met:
+            await self._save()
+
+    async def _next_batch(self, least: int) -> None:
+        if self._resumed:
+            # Move past these first, so that repeated crashes cannot make ``pending`` grow.
+            self._resumed.clear()
+            await self._save()
+        if not self._page:
+            await self._fetch_page()
+            return
+        batch = self._take_batch(least)
+        try:
+            await capacity.check_room(self._storage, ITEM_BYTES * len(batch))
+        except Unavailable as error:
+            raise EndAttempt(states.postponed(self._run, error.detail, self._storage.now() + FULL_RETRY_S)) from None
+        self.progress.pending += batch
+        await self._save()
+        if self._reads_first:
+            self._unread = batch
+        else:
+            self._to_create.extend(map(self._new_item, batch))
+
+    async def _fetch_page(self) -> None:
+        if ended := await self.supervisor.call(self._run.work, next_page(self._position(), self._page), "each"):
+            raise ended
+        self.exhausted = not self._page
+
+    def _position(self) -> Item | None:
+        return self.progress.pending[-1] if self.progress.pending else self.progress.after
+
+    def _take_batch(self, least: int) -> list[Item]:
+        now, wanted = self.supervisor.clock(), least
+        # A direct worker gets no notification of a cancellation, so it saves before it starts anything.
+        if not self.claim.worker.direct:
+            in_time = int(self._batch_size * BATCH_S / max(now - self._batch_began, 1e-3))
+            wanted = max(least, min(in_time, 2 * self._batch_size, BATCH_MAX))
+        batch, size = [self._checked(self._page.popleft(), self._position())], 0
+        # An invalid item starts a batch of its own, so that the items before it are processed.
+        with contextlib.suppress(EndAttempt):
+            while self._page and len(batch) < wanted and (size := size + size_of(batch[-1])) < BATCH_MAX_BYTES:
+                batch.append(self._checked(self._page[0], batch[-1]))
+                self._page.popleft()
+        self._batch_began, self._batch_size = now, len(batch)
+        return batch
+
+    def _checked(self, value: Any, after: Any) -> Item:
+        try:
+            item: Any = as_item(value)
+        except TypeError as error:
+            raise self._rejection(
+                f"each= returned a {error}: an item must be an int, str, UUID, Decimal, date or datetime, "
+                "or a tuple of these"
+            ) from None
+        if len(item_text(item)) > ID_MAX_CHARACTERS:
+            raise self._rejection(f"each= returned an item of more than {ID_MAX_CHARACTERS} characters: return an id")
+        with contextlib.suppress(TypeError, ArithmeticError):
+            if after is None or (type(item) is type(after) and item > after):
+                checked: Item = item
+                return checked
+        raise self._rejection(
+            f"each= returned {item!r} after {after!r}: return only items greater than `after`, in ascending order"
+        )
+
+    def _rejection(self, message: str) -> EndAttempt:
+        return EndAttempt(states.rejected(self._run, message))
+
+    def _new_item(self, item: Item) -> StoredRun:
+        return states.new_item(self._run, item, self._storage.now())
+
+    # Methods that handle items which may already have a run.
+
+    async def _read(self) -> None:
+        items, self._unread = self._unread, []
+        wanted: dict[Item, StoredRun] = {}
+
+        async def read(item: Item) -> None:
+            run = self._new_item(item)
+            while True:
+                with contextlib.suppress(VersionConflictError):
+                    if await self._needs_run(item, run, await self._storage.peek(key_of(run))):
+                        wanted[item] = run
+                    return
+
+        await self._storage.for_each(items, read)
+        self._to_create.extend(wanted[item] for item in items if item in wanted)
+
+    async def _needs_run(self, item: Item, run: StoredRun, found: StoredRun | None) -> bool:
+        """Return whether the item must be processed, in which case ``run`` is prepared to replace ``found``."""
+        if found is None:
+            return True
+        is_own, per_item = found.instance == run.instance, self.progress.once_per == "item"
+        if per_item and found.item is not None and found.item.released:
+            run.revision, run.instance, run.work, run.loss = found.revision, found.instance, found.work, found.loss
+            run.execution.token = max(run.execution.token, found.execution.token)
+            return True
+        if not per_item and not is_own and found.finished:
+            # The record is left over from an earlier loop with the same id.
+            run.revision = found.revision
+            return True
+        now = max(self._storage.clocks())
+        if found.ended is not None and now - (found.seen or found.ended) > SEEN_RESOLUTION * self._job.retention:
+            await self._storage.save(replace(found, seen=round(now, 3)))
+        self._met[item] = not is_own
+        return False
+
+    # Methods that move the cursor.
+
+    async def _save(self) -> None:
+        """Save the loop, and then move its cursor, in memory, past the items whose runs existed before that."""
+        await self.claim.save(self._storage)
+        if self._current_epoch() != self._epoch:
+            await self._check_nothing_lost()
+        self.claim.check()
+        progress = self.progress
+        while progress.pending and progress.pending[0] in self._met:
+            progress.after = progress.pending.pop(0)
+            progress.items, progress.skipped = progress.items + 1, progress.skipped + self._met.pop(progress.after)
+
+    def _current_epoch(self) -> object:
+        backend = self._storage.backend
+        return backend.epoch_changes(), backend.known_losses()
+
+    async def _check_nothing_lost(self) -> None:
+        storage = self._storage
+        await storage.losses()
+        epoch = self._current_epoch()
+
+        async def check(item: Item) -> None:
+            if await storage.peek(key_of(self._new_item(item))) is None:
+                # The next attempt creates the run again, after it has noted which steps may already have been executed.
+                raise EndAttempt(states.postponed(self._run, "the store has lost the run of an item", storage.now()))
+
+        await storage.for_each(list(self._met), check)
+        if self._current_epoch() != epoch:
+            raise EndAttempt(states.postponed(self._run, "the store crashed or failed over twice", storage.now()))
+        self._epoch = epoch
+        self.claim.rule_out_losses()

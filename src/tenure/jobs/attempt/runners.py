@@ -1,0 +1,217 @@
+"""Runners execute user code: on the job's threads, on its event loop, or in the thread that called ``job.run``."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import queue
+import sys
+import threading
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractContextManager
+from types import FrameType
+from typing import Any, Final
+
+from tenure.core.runtime.env import boot_clock
+from tenure.core.runtime.steps import without_loop
+from tenure.core.runtime.threads import DaemonThread, call_user_code
+
+# How long to wait for a cancelled task to run its ``finally`` blocks, or for a thread to close its connections.
+UNWIND_S: Final = 1.0
+IDLE_S: Final = 5.0
+
+Around = Callable[[], AbstractContextManager[object]]
+
+
+class UserCall:
+    """Something for a runner to execute.
+
+    Args:
+        work: must not raise. On a thread, it must not suspend either.
+        returned: called once, from any thread, when ``work`` has returned or will never start.
+    """
+
+    def __init__(self, work: Callable[[], Coroutine[Any, Any, None]], returned: Callable[[], object]) -> None:
+        self.work, self.returned = work, returned
+        self.thread = 0
+        self.task: asyncio.Task[None] | None = None
+
+    def stack(self) -> list[FrameType]:
+        """Return the call's current stack frames, outermost first."""
+        return _stack_of(self.thread) if self.task is None else _awaited_by(self.task.get_coro())
+
+
+class Runner:
+    """Base class of the runners. Each call gets its own copy of ``context``. All methods are thread-safe.
+
+    Attributes:
+        can_abandon: whether other calls can start while one hangs.
+    """
+
+    can_abandon = True
+
+    def __init__(self, context: contextvars.Context) -> None:
+        self.context = context
+
+    @property
+    def alive(self) -> bool:
+        return True
+
+    def clock(self) -> float:
+        return boot_clock()
+
+    def start(self, call: UserCall) -> None:
+        """Raises RuntimeError if the call cannot be started, for example because no thread can."""
+        raise NotImplementedError
+
+    def cancel(self, call: UserCall, unless: Callable[[], bool]) -> bool:
+        """Cancel a call if that is possible, and return whether it is worth waiting for it to return."""
+        return False
+
+    def for_items(self, around: Around) -> Runner:
+        """Return the runner for a series of items, whose threads stay inside ``around``. Call ``close`` on it."""
+        return self
+
+    def close(self) -> Callable[[], bool]:
+        """Let idle threads exit, and return a function that tells whether they have."""
+        return lambda: True
+
+
+class Threads(Runner):
+    """Runs calls on daemon threads, which are reused until they have been idle for ``IDLE_S``.
+
+    The caller limits the number of calls. A thread whose call was abandoned is not idle, so a new one is started.
+    """
+
+    def __init__(self, name: str, context: contextvars.Context, around: Around = contextlib.nullcontext) -> None:
+        super().__init__(context)
+        self._name, self._around = name, around
+        self._lock = threading.Lock()
+        self._idle: dict[queue.SimpleQueue[UserCall | None], Callable[[], bool]] = {}
+        self._closed = False
+
+    def start(self, call: UserCall) -> None:
+        with self._lock:
+            mailbox = self._idle.popitem()[0] if self._idle else None
+        if mailbox is None:
+            DaemonThread(self._name, self._serve, mailbox := queue.SimpleQueue()).start()
+        mailbox.put(call)
+
+    def _serve(self, mailbox: queue.SimpleQueue[UserCall | None]) -> None:
+        with contextlib.ExitStack() as stack:
+            # A setup error can be ignored here. The framework integration repeats its setup for each call, and the same
+            # error then fails the attempt.
+            with contextlib.suppress(Exception):
+                stack.enter_context(self._around())
+            while self._serve_one(mailbox):
+                pass
+
+    def _serve_one(self, mailbox: queue.SimpleQueue[UserCall | None]) -> bool:
+        try:
+            call = mailbox.get(timeout=IDLE_S)
+        except queue.Empty:
+            with self._lock:
+                return self._idle.pop(mailbox, None) is None
+        if call is None:
+            return False
+        call_user_code(_run_here, call, self.context)
+        with self._lock:
+            if stays := not self._closed:
+                self._idle[mailbox] = threading.current_thread().is_alive
+        call.returned()
+        return stays
+
+    def for_items(self, around: Around) -> Runner:
+        return Threads(self._name, self.context, around)
+
+    def close(self) -> Callable[[], bool]:
+        with self._lock:
+            idle, self._idle, self._closed = self._idle, {}, True
+        for mailbox in idle:
+            mailbox.put(None)
+        return lambda: not any(is_alive() for is_alive in idle.values())
+
+
+class CallingThread(Runner):
+    """Runs calls in the thread that is waiting in ``serve``.
+
+    A call cannot be abandoned here, so its timeout only takes effect when it reaches its next step or returns.
+    """
+
+    can_abandon = False
+
+    def __init__(self) -> None:
+        super().__init__(contextvars.copy_context())
+        self._mailbox: queue.SimpleQueue[UserCall | None] = queue.SimpleQueue()
+
+    def start(self, call: UserCall) -> None:
+        self._mailbox.put(call)
+
+    def wake(self) -> None:
+        self._mailbox.put(None)
+
+    def serve(self, seconds: float) -> None:
+        """Run the next call, unless ``wake`` is called first or ``seconds`` pass."""
+        try:
+            call = self._mailbox.get(timeout=seconds)
+        except queue.Empty:
+            return
+        if call is not None:
+            _run_here(call, self.context)
+            call.returned()
+
+
+class Tasks(Runner):
+    """Runs each call in its own asyncio task. Must be created inside the event loop."""
+
+    def __init__(self, name: str, context: contextvars.Context) -> None:
+        super().__init__(context)
+        self._name, self._loop = name, asyncio.get_running_loop()
+
+    @property
+    def alive(self) -> bool:
+        return not self._loop.is_closed()
+
+    def clock(self) -> float:
+        return self._loop.time()
+
+    def start(self, call: UserCall) -> None:
+        def create() -> None:
+            task = call.task = self._loop.create_task(call.work(), name=self._name)
+            task.add_done_callback(lambda _: call.returned())
+
+        self._loop.call_soon_threadsafe(create, context=self.context.copy())
+
+    def cancel(self, call: UserCall, unless: Callable[[], bool]) -> bool:
+        def cancel() -> None:
+            if call.task is not None and not unless():
+                call.task.cancel()
+
+        try:
+            self._loop.call_soon_threadsafe(cancel)
+        except RuntimeError:
+            return False
+        return True
+
+
+def _run_here(call: UserCall, context: contextvars.Context) -> None:
+    call.thread = threading.get_ident()
+    context.copy().run(without_loop, call.work())
+
+
+def _stack_of(thread: int) -> list[FrameType]:
+    frames: list[FrameType] = []
+    frame = sys._current_frames().get(thread)
+    while frame is not None:
+        frames.insert(0, frame)
+        frame = frame.f_back
+    return frames
+
+
+def _awaited_by(coroutine: Any) -> list[FrameType]:
+    frames = []
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        frames.append(frame)
+        coroutine = coroutine.cr_await
+    return frames

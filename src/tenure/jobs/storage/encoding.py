@@ -1,0 +1,53 @@
+"""Converts runs to records and back. This module does no I/O.
+
+On a backend with limited capacity, a finished run can shrink to a stub, which only keeps its id from being used again.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import tenure.jobs.storage.keys as keys
+from tenure.core.values import Record
+from tenure.jobs.codec import Unreadable, decode, encode
+from tenure.jobs.records import State, StoredRun
+
+UnreadableRecords = list[tuple[str, Unreadable]]
+"""Collects the records that a listing could not decode, as pairs of job name and error."""
+
+_stub: Final = re.compile(rb"(done|cancelled) (\d{1,12}) (\w*)").fullmatch
+
+
+def encode_run(run: StoredRun) -> bytes:
+    if run.stub:
+        return f"{run.state} {math.ceil(run.seen or run.ended or 0)} {run.instance}".encode()
+    return encode(run)
+
+
+def decode_run(key: str, record: Record) -> StoredRun:
+    """Raises Unreadable if the record is invalid. A stub has no id, because its key may contain only a hash of it."""
+    if found := _stub(record.value):
+        state: State = "done" if found[1] == b"done" else "cancelled"
+        ended = float(found[2])
+        run = StoredRun("", found[3].decode(), ended, 0, state, ended, ended=ended, revision=record.version, stub=True)
+    else:
+        run = decode(StoredRun, key, record.value, record.version)
+    run.job, run.key = keys.job_of(key), key
+    return run
+
+
+def readable_runs(
+    records: Iterable[tuple[str, Record]], problems: UnreadableRecords | None = None
+) -> Iterator[StoredRun]:
+    """Decode runs. Those that cannot be decoded are skipped, and appended to ``problems``."""
+    for key, record in records:
+        try:
+            run = decode_run(key, record)
+        except Unreadable as error:
+            if problems is not None:
+                problems.append((keys.job_of(key), error))
+        else:
+            yield run

@@ -1,0 +1,99 @@
+"""The places of job records in the backend's index. This module does no I/O.
+
+============================  ==========================================================================
+``open/STATE/JOB/KIND/``      the unfinished runs that no worker holds, by the time at which they are due
+``open/running/JOB/KIND/``    the runs that a worker holds, by the start of the attempt
+``open/forced/JOB/KIND/``     the runs that ``run_now`` created during a pause, whatever their state
+``kept/JOB/SHELF/``           what the cleanup deletes, oldest first
+``workers/``                  the workers, by their place in the ring
+============================  ==========================================================================
+
+``KIND`` is ``run`` or ``item``. A run's position is written with the run, so the two cannot disagree.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+from typing import Final, Literal
+
+import tenure.jobs.storage.keys as keys
+from tenure.core.index import NUMBER_MAX, WAKE_AHEAD_S, Position
+from tenure.jobs import states
+from tenure.jobs.records import StoredRun
+
+RunKind = Literal["run", "item"]
+Shelf = Literal["run", "scheduled", "id", "item", "retried", "example", "resolution"]
+"""Finished runs are ``"run"`` or ``"scheduled"``, or ``"id"`` as stubs. Finished items are ``"retried"`` unless their
+first attempt completed them.
+"""
+
+OPEN: Final = "open/"
+RUNNING: Final = "open/running/"
+WORKERS: Final = "workers/"
+OUTBOX: Final = "outbox"
+"""The waiting list of the workers that move submitted runs out of the outbox."""
+RING_SIZE: Final = 1 << 52
+# This is added to the time of a run that waits for an operator, so that it is never due.
+NEVER: Final = 1 << 52
+
+
+def micros(seconds: float) -> int:
+    return min(max(0, round(seconds * 1e6)), NEVER - 1)
+
+
+def of_state(state: str, job: str, kind: RunKind | None = None) -> str:
+    """Return the name of a queue, or without ``kind`` the prefix of both queues."""
+    return f"open/{state}/{job}/{kind}/" if kind else f"open/{state}/{job}/"
+
+
+def kept(job: str, shelf: Shelf) -> str:
+    return f"kept/{job}/{shelf}/"
+
+
+def waiting_list(job: str, kind: RunKind) -> str:
+    return f"{job}/{kind}"
+
+
+def ring_place(text: str) -> int:
+    return int.from_bytes(sha256(text.encode()).digest()[:8], "big") % RING_SIZE
+
+
+def shelf_of(run: StoredRun) -> Shelf:
+    if keys.is_item(keys.key_of(run)):
+        return "item" if run.stub or (run.state == "done" and not run.failures) else "retried"
+    return "id" if run.stub else "run" if run.origin.due_ms is None else "scheduled"
+
+
+def position_of(run: StoredRun, now: float) -> Position:
+    """Return a run's position. It wakes a worker if the run is due soon after ``now``."""
+    if run.ended is not None:
+        shelf = shelf_of(run)
+        time = (run.origin.due_ms or 0) / 1000 if shelf == "scheduled" else run.seen or run.ended
+        return Position(kept(run.job, shelf), micros(time))
+    kind: RunKind = "run" if run.item is None else "item"
+    if run.owner is not None:
+        return Position(of_state("running", run.job, kind), micros(run.execution.attempt_began or 0.0))
+    if (due := states.ready_at(run)) is None:
+        return Position(of_state(run.state, run.job, kind), NEVER + micros(run.created), run.version)
+    return Position(
+        of_state(run.state if run.origin.bypassed_pause is None else "forced", run.job, kind),
+        micros(due or run.created),
+        run.version,
+        waiting_list(run.job, kind) if due <= now + WAKE_AHEAD_S else "",
+    )
+
+
+def due_queues(
+    job: str, kind: RunKind, clocks: tuple[float, float], *, paused: bool, scheduled: bool
+) -> tuple[tuple[str, int], ...]:
+    """Return the queues from which a worker takes runs, each with the latest time that is due in it.
+
+    A delayed run must be due by both clocks. A ready run always is, whatever the clock of its submitter said.
+    """
+    now = micros(clocks[1])
+    due = {} if paused else {"ready": NUMBER_MAX, "waiting": now, "in_doubt": now}
+    if kind == "run" and not paused:
+        due["scheduled"] = micros(min(clocks))
+    if scheduled:
+        due["forced"] = now
+    return tuple((of_state(state, job, kind), latest) for state, latest in due.items())

@@ -1,0 +1,62 @@
+"""The ways in which a worker starts attempts. All of this runs on the I/O thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from tenure.core.index import Want
+from tenure.electors.context import AnyLease
+from tenure.jobs.attempt.claim import LEASE_WAIT_S, Claim, Worker
+from tenure.jobs.attempt.runners import Runner
+from tenure.jobs.definition import Definition
+from tenure.jobs.executor import Disposition, check_claimable, claim_run, execute, holding
+from tenure.jobs.items import run_items, run_loop
+from tenure.jobs.records import StoredRun
+from tenure.jobs.storage import keys, queues, readable_runs
+
+
+async def attempt(
+    job: Definition,
+    worker: Worker,
+    runner: Runner,
+    run: StoredRun,
+    resources: Sequence[AnyLease] = (),
+    succeeded: Callable[[], object] = lambda: None,
+) -> Disposition:
+    """Make one attempt of a run that is new or has just been read, if this worker can claim it.
+
+    Raises CoordinationError if the backend cannot be reached to check that. See ``execute`` for ``succeeded``.
+    """
+    if run.revision and (refusal := await check_claimable(job, worker, await job.io.checked(run))) is not None:
+        return refusal
+    if not isinstance(claim := await claim_run(job, worker, run, resources), Claim):
+        return claim
+    try:
+        await execute(claim, runner, succeeded, run_loop)
+    finally:
+        claim.close()
+    return Disposition("attempted")
+
+
+async def take_turn(job: Definition, worker: Worker, runner: Runner, kind: queues.RunKind) -> Disposition:
+    """Acquire the job's leases, and then execute its next run, or the items that are due for a retry.
+
+    Only the holder of the leases takes runs from the queue, so they start in order, whichever worker gets each turn.
+    """
+    storage = job.io
+    await storage.refresh_controls(worker.controls_age_s)
+    names = job.resources or ((keys.retries_lease_name(job.name),) if kind == "item" else ())
+    wait_s, control = worker.resource_wait_s if job.queues else LEASE_WAIT_S, storage.control(job.name)
+    async with holding(
+        job, names, 0.0 if worker.direct else wait_s, lambda: storage.control(job.name) == control
+    ) as held:
+        if held is None:
+            return Disposition("blocked")
+        if not (due := job.due_queues(kind)):
+            return Disposition("idle")
+        if kind == "item":
+            return await run_items(job, worker, runner, held if job.resources else ())
+        (taken,) = await storage.take([Want("", due, job.version, 1)])
+        for run in readable_runs(taken.records):
+            return await attempt(job, worker, runner, run, held)
+        return Disposition("idle", again_in_s=taken.next_in_s)

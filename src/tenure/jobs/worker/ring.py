@@ -1,0 +1,92 @@
+"""Notices the death of another worker, at a cost that does not grow with the number of workers.
+
+Workers form a ring ordered by a hash of their lease names, and each waits to acquire the lease of the next one. A
+worker's death is therefore detected as soon as its lease ends, with only one waiter per worker. As in consistent
+hashing, a worker is also responsible for the duties whose hash lies between it and the next worker.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from tenure.jobs.storage import keys, queues
+from tenure.jobs.worker.service import Services
+
+REFRESH_S: Final = 20.0
+WATCH_S: Final = 3600.0
+
+
+class Ring:
+    """This worker's view of its place in the ring.
+
+    Args:
+        died: requeues the runs of the worker with this lease name.
+        forgotten: called if the store has lost this worker's own record.
+    """
+
+    def __init__(
+        self,
+        services: Services,
+        lease_time: float,
+        died: Callable[[str], Awaitable[object]],
+        forgotten: Callable[[], object],
+    ) -> None:
+        self._storage, self._lease_time, self._died, self._forgotten = services.storage, lease_time, died, forgotten
+        self._own = self._next = ""
+        self._place, self._length = 0, queues.RING_SIZE
+        self.refresher, self._watcher = services.add(self._refresh), services.add(self._watch)
+
+    @property
+    def share(self) -> float:
+        """The fraction of the ring for which this worker is responsible. It is 1 if there is no other worker."""
+        return self._length / queues.RING_SIZE
+
+    def is_responsible(self, duty: str) -> bool:
+        return self._distance(duty) < self._length
+
+    def _distance(self, text: str) -> int:
+        return (queues.ring_place(text) - self._place) % queues.RING_SIZE
+
+    def enter(self, name: str) -> None:
+        """Take a place in the ring. The worker's record must have been written."""
+        self._own, self._place = name, queues.ring_place(name)
+        self.refresher.request()
+
+    def joined(self, name: str) -> None:
+        if self._own and name != self._own and self.is_responsible(name):
+            self.refresher.request()
+
+    async def _refresh(self) -> float:
+        storage, own = self._storage, self._own
+        if not own:
+            return math.inf
+        found = await storage.index_page(queues.WORKERS, (queues.WORKERS, self._place, ""), 2)
+        if len(found) < 2:
+            found += await storage.index_page(queues.WORKERS, ("", 0, ""), 1)
+        names = [keys.worker_lease_name(each.key) for each in found]
+        if own not in names:
+            self._forgotten()
+        following = next((name for name in names if name != own), "")
+        self._length = self._distance(following) if following else queues.RING_SIZE
+        if following != self._next:
+            self._next = following
+            self._watcher.cancel()
+            self._watcher.request()
+        return REFRESH_S
+
+    async def _watch(self) -> float:
+        storage, name = self._storage, self._next
+        # With the lease time of this worker's own lease, the Raft backend can renew both in one request.
+        if not name or (lease := await storage.acquire(name, self._lease_time, WATCH_S)) is None:
+            return 0.0 if name else math.inf
+        lease._release_soon()
+        # A worker that stops in good order deletes its record first. Otherwise, the record is deleted last, so that the
+        # rescue is repeated if this worker dies too.
+        if (record := await storage.worker(name)) is not None:
+            await self._died(name)
+            await storage.remove_worker(name, record.fingerprint)
+        self._next = ""
+        self.refresher.request()
+        return math.inf

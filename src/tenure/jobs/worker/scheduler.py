@@ -1,0 +1,86 @@
+"""Decides when a worker checks a job's schedule, and whether that goes before the job's queued runs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final
+
+from tenure.jobs.definition import Definition
+from tenure.jobs.ticker import Tick
+from tenure.jobs.times import Plan, ms_of
+from tenure.jobs.worker.taker import next_backoff
+
+# One worker checks each scheduled time at once. To avoid contention, the others wait for a time in this range.
+STAGGER_S: Final = (0.05, 0.25)
+# After a scheduled run, queued runs have priority for as long as that run took, up to this limit.
+QUEUE_PRIORITY_MAX_S: Final = 15.0
+
+
+class ScheduleTimer:
+    """The state of one job's schedule in one worker. This class does no I/O.
+
+    Attributes:
+        at: the Unix time of the next check.
+        blocked: a scheduled run is due, but its leases are held elsewhere. It keeps its priority until it gets them,
+            because queued runs could otherwise starve it.
+        waiting_since_ms: see ``ticker.decide``.
+    """
+
+    def __init__(self, job: Definition, plan: Plan, is_responsible: Callable[[str], bool]) -> None:
+        self._job, self._plan, self._storage, self._is_responsible = job, plan, job.io, is_responsible
+        self.at = self._pause_s = 0.0
+        self.blocked = self._went_last = False
+        self.waiting_since_ms = ms_of(self._storage.earliest())
+        self._began = self._queue_priority_until = 0.0
+
+    @property
+    def is_due(self) -> bool:
+        return self.at <= self._storage.earliest()
+
+    @property
+    def has_priority(self) -> bool:
+        """Whether queued runs must wait. The two alternate, so that neither starves."""
+        yields = self._went_last or self._storage.monotonic() < self._queue_priority_until
+        return self.blocked or (self.is_due and not yields)
+
+    def queue_went(self, *, blocked: bool = False) -> None:
+        """Note that queued runs had a turn. If they were blocked, they keep their priority."""
+        self._went_last = blocked
+
+    def begin(self) -> None:
+        self.at, self._began, self._went_last = math.inf, self._storage.monotonic(), True
+
+    def reconsider(self) -> None:
+        self._pause_s = 0.0
+        self.at = min(self.at, self._storage.earliest() + self._stagger_s(0))
+
+    def clock_went_back(self) -> None:
+        self.at, self.waiting_since_ms = 0.0, ms_of(self._storage.earliest())
+
+    def ended(self, result: Tick | None) -> None:
+        """Set the time of the next check. ``result`` is None after an error."""
+        plan, storage = self._plan, self._storage
+        now, kind = storage.earliest(), None if result is None else result.outcome.kind
+        self.blocked = kind == "blocked"
+        if kind == "attempted":
+            ended = storage.monotonic()
+            self._queue_priority_until = ended + min(ended - self._began, QUEUE_PRIORITY_MAX_S)
+        if kind in (None, "attempted", "blocked"):
+            self.waiting_since_ms = ms_of(now)
+        if result is None or (not result.again_at and kind in ("blocked", "not_now")):
+            # A job with shared resources retries after the minimum delay, so that it rejoins their wait queue quickly.
+            self._pause_s = next_backoff(0.0 if self.blocked and self._job.queues else self._pause_s)
+            at = min(now + self._pause_s, plan.after(ms_of(now)) / 1000)
+        elif at := result.again_at:
+            self._pause_s = 0.0
+            at += plan.jitter_ms / 1000 * storage.random() + self._stagger_s(ms_of(at))
+        # A ``run_now`` request may have set an earlier time in the meantime.
+        self.at = min(self.at, at)
+
+    def _stagger_s(self, time_ms: int) -> float:
+        if self._is_responsible(f"{self._job.name} {time_ms}"):
+            return 0.0
+        least, most = STAGGER_S
+        share = 1.0 if self._plan.every_ms is None else min(1.0, self._plan.every_ms / 2000 / most)
+        return share * (least + (most - least) * self._storage.random())

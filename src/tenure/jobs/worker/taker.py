@@ -1,0 +1,209 @@
+"""Asks the backend for the due runs of all of a worker's jobs, in one request."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from tenure.core.index import RESERVATION_S, TAKE_MAX, WANTS_MAX, Taken, Want
+from tenure.core.values import Record
+from tenure.jobs.definition import Definition
+from tenure.jobs.storage import queues
+from tenure.jobs.worker.service import Services
+
+# A worker reserves as many runs in advance as it has started within this time, so that a free slot need not wait for a
+# request. They are not claimed until they start.
+AHEAD_S: Final = 0.1
+AHEAD_MAX: Final = 64
+# The minimum and maximum backoff after an error, or while another worker holds the job's leases.
+PAUSE_MIN_S: Final = 0.1
+PAUSE_MAX_S: Final = 2.0
+
+
+def next_backoff(pause_s: float) -> float:
+    return min(PAUSE_MAX_S, max(PAUSE_MIN_S, 2 * pause_s))
+
+
+class Feed:
+    """What a worker knows about one job's due runs or items, and when to ask again. This class does no I/O.
+
+    Runs that need a lease are only taken by its holder, so for those the feed just learns whether one is due.
+
+    Args:
+        free: returns the number of free slots, or None if the worker must not start this job.
+
+    Attributes:
+        ask_at: when to ask, on the monotonic clock.
+        listed: the worker may be on the waiting list, or has been woken, so others rely on it to take new runs.
+        is_due: a run is due that needs a lease.
+    """
+
+    def __init__(self, job: Definition, kind: queues.RunKind, free: Callable[[], int | None]) -> None:
+        self.job, self.kind, self._free = job, kind, free
+        self.name = queues.waiting_list(job.name, kind)
+        self.needs_lease = kind == "item" or bool(job.resources)
+        self.ask_at = 0.0
+        self.listed = self.is_due = False
+        self._reserved: deque[tuple[str, Record, float]] = deque()
+        self._started: deque[float] = deque(maxlen=AHEAD_MAX)
+        self._resume_at = self._pause_s = 0.0
+        self._by_timer = False
+
+    def nudge(self) -> None:
+        """Ask as soon as there is room, because the worker was woken or a poll is due."""
+        self.ask_at, self._by_timer = 0.0, False
+
+    def reset(self) -> None:
+        self._resume_at = self._pause_s = 0.0
+        self.nudge()
+
+    def back_off(self, now: float, pause_s: float | None = None) -> None:
+        self._pause_s = next_backoff(self._pause_s) if pause_s is None else 0.0
+        self._resume_at = now + (self._pause_s if pause_s is None else pause_s)
+        self.nudge()
+
+    def begin_turn(self) -> None:
+        """Ask nothing until ``reset`` or ``back_off`` is called."""
+        self.is_due, self._resume_at = False, math.inf
+
+    def next_at(self, now: float) -> float:
+        """Return when ``want`` may next have something to ask without another event."""
+        expiry = self._reserved[0][2] if self._reserved else math.inf
+        ask_at = max(self.ask_at, self._resume_at)
+        return min(expiry, ask_at if ask_at > now else math.inf)
+
+    def want(self, now: float) -> Want | None:
+        free, due = self._free(), self.job.due_queues(self.kind)
+        if self._reserved and (free is None or not due or self._reserved[0][2] <= now):
+            # Let another worker have these runs.
+            self._reserved.clear()
+            self.listed, self.ask_at = True, 0.0
+        if now < max(self.ask_at, self._resume_at):
+            return None
+        if free is None or not due or (limit := self._room(free, now)) is None:
+            return self.leave()
+        self.ask_at = math.inf
+        return Want(self.name, due, self.job.version, limit)
+
+    def _room(self, free: int, now: float) -> int | None:
+        if self.needs_lease:
+            return 0 if free and not self.is_due else None
+        while self._started and self._started[0] < now - AHEAD_S:
+            self._started.popleft()
+        # Runs that merely filled the slots say nothing about how quickly they end.
+        ahead = len(self._started) if len(self._started) > self.job.concurrency else 0
+        room = free + ahead - len(self._reserved)
+        return min(room, TAKE_MAX) if room > 0 and len(self._reserved) <= ahead // 2 else None
+
+    def leave(self) -> Want | None:
+        """Return the request that leaves the waiting list and passes any due runs on to another worker."""
+        if not self.listed:
+            return None
+        self.listed = False
+        return Want(self.name, self.job.due_queues(self.kind), self.job.version, 0, wait=False)
+
+    def answered(self, want: Want, taken: Taken, now: float, *, is_responsible: bool) -> None:
+        self._reserved.extend((key, record, now + RESERVATION_S) for key, record in taken.records)
+        self.is_due = self.needs_lease and taken.next_in_s <= 0
+        self.listed = self.needs_lease or len(taken.records) < want.limit
+        found = self.is_due or bool(taken.records)
+        if self.is_due or not self.listed:
+            self.nudge()
+        elif self.ask_at == math.inf and (found or not self._by_timer or is_responsible):
+            # A worker that came too late for one delayed run leaves the next to the worker that got it. Otherwise, all
+            # idle workers would ask for each of them.
+            self.ask_at, self._by_timer = now + taken.next_in_s, True
+
+    def pop(self, now: float) -> tuple[str, Record] | None:
+        if not self._reserved:
+            return None
+        self._started.append(now)
+        return self._reserved.popleft()[:2]
+
+
+class Taker:
+    """Sends the requests of all feeds, and passes on the answers.
+
+    Args:
+        answered: called with each feed that has received an answer.
+        is_responsible: returns whether this worker follows the delayed runs of the given waiting list in any case.
+        outbox: called when the outbox may have new rows.
+    """
+
+    def __init__(
+        self,
+        services: Services,
+        answered: Callable[[Feed], object],
+        is_responsible: Callable[[str], bool],
+        outbox: Callable[[], object],
+    ) -> None:
+        self._storage, self._answered, self._is_responsible = services.storage, answered, is_responsible
+        self._outbox, self._joins_outbox = outbox, False
+        self.feeds: list[Feed] = []
+        # The feeds that may have something to ask, so that a busy job does not pay for a hundred idle ones.
+        self._active: dict[Feed, None] = {}
+        self._service = services.add(self._take)
+
+    def check(self, feeds: Sequence[Feed]) -> None:
+        """Send whatever these feeds have to ask."""
+        self._active.update(dict.fromkeys(feeds))
+        self._service.request()
+
+    def woken(self, name: str) -> None:
+        """Ask for the runs of a waiting list, or of all if ``name`` is empty."""
+        if name in ("", queues.OUTBOX) and self._storage.backend.outbox is not None:
+            self._joins_outbox = True
+            if name:
+                self._outbox()
+        feeds = [feed for feed in self.feeds if name in ("", feed.name)]
+        for feed in feeds:
+            feed.nudge()
+        self.check(feeds)
+
+    async def remove(self, feeds: Sequence[Feed]) -> None:
+        self.feeds = [feed for feed in self.feeds if feed not in feeds]
+        for feed in feeds:
+            self._active.pop(feed, None)
+        if wants := [want for feed in feeds if (want := feed.leave())]:
+            await self._storage.take(wants)
+        for feed in feeds:
+            self.woken(feed.name)
+
+    async def _take(self) -> float:
+        storage, now = self._storage, self._storage.monotonic()
+        asked: list[tuple[Feed | None, Want]] = [(feed, want) for feed in self._active if (want := feed.want(now))]
+        if self._joins_outbox:
+            asked.append((None, Want(queues.OUTBOX, (), 0, 0)))
+        self._joins_outbox = False
+        try:
+            for start in range(0, len(asked), WANTS_MAX):
+                await self._send(asked[start : start + WANTS_MAX])
+        except BaseException:
+            for feed, _ in asked:
+                if feed is not None:
+                    feed.nudge()
+            raise
+        if asked:
+            return 0.0
+        self._active = {feed: None for feed in self._active if feed.next_at(now) < math.inf}
+        return min((feed.next_at(now) for feed in self._active), default=math.inf) - storage.monotonic()
+
+    async def _send(self, asked: Sequence[tuple[Feed | None, Want]]) -> None:
+        answers = await self._storage.take([want for _, want in asked])
+        now = self._storage.monotonic()
+        for (feed, want), taken in zip(asked, answers, strict=True):
+            if feed is not None and want.wait:
+                follows = taken.next_in_s < math.inf and self._is_responsible(feed.name)
+                feed.answered(want, taken, now, is_responsible=follows)
+                self._answered(feed)
+            if feed is not None and not feed.listed:
+                self._rejoin(feed.name)
+
+    def _rejoin(self, name: str) -> None:
+        """Ask again for other copies of a job, because the whole process has left their waiting list."""
+        for feed in self.feeds:
+            if feed.name == name and feed.listed:
+                feed.nudge()
+                self._active[feed] = None
