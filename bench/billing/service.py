@@ -23,7 +23,7 @@ class Payments(ThreadingTCPServer):
         repeats: the number of calls that were deduplicated by their idempotency key.
         last_caller: maps each tenant to the worker that made its latest call.
         takeovers: pairs of the time of a kill and the time of the next call for one of that worker's tenants.
-        down: while set, calls have no effect and get no response. ``dropped`` counts them.
+        down: while set, calls have no effect and get no response. ``dropped`` lists their tenants.
         limiting: while set, calls get HTTP 429, every other one with ``Retry-After``. ``refused`` lists their tenants.
         hangs_next: a predicate on the tenant. The next new charge that matches hangs until ``hang_ends`` is set, and
             its customer is added to ``hung``.
@@ -44,7 +44,7 @@ class Payments(ThreadingTCPServer):
         self.killed_at: dict[int, float] = {}
         self.takeovers: list[tuple[float, float]] = []
         self.down = False
-        self.dropped = 0
+        self.dropped: list[int] = []
         self.limiting = False
         self.refused: list[int] = []
         self.hangs_next: Callable[[int], bool] | None = None
@@ -106,7 +106,7 @@ class _Handler(StreamRequestHandler):
     def _answer(self, path: str) -> bool:
         _, effect, tenant, customer, worker, key = path.split("/")
         if self.server.down:
-            self.server.dropped += 1
+            self.server.dropped.append(int(tenant))
             return False
         if self.server.limiting:
             self.server.refused.append(int(tenant))

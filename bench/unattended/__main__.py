@@ -15,6 +15,7 @@ from bench.billing.service import Payments
 from bench.billing.workers import WORKERS
 from bench.report import argument_parser, print_line
 from bench.unattended.application import NightlyShop
+from bench.unattended.invoices import Invoices
 from bench.unattended.stores import STORES, Fault
 from bench.unattended.trial import Halted, Trial
 
@@ -24,6 +25,8 @@ Checks that jobs survive crashes and maintenance without an operator.
 {WORKERS} worker processes bill all customers every "night", which comes every few seconds, and execute a submitted run
 for each order. Charges have idempotency keys. An order also sends a receipt, which has no key. An HTTP service counts
 both. On PostgreSQL, each order is submitted in a transaction, and every fifth is rolled back and must not be charged.
+Every second, a loop with once_per="item" charges the invoices WHERE NOT paid. Outages of the service outlast that
+interval, and the service counts the charges of each invoice, whatever their keys.
 
 Each round has worker kills, a rolling deployment, a service outage, HTTP 429, hanging calls, and these backend faults:
 
@@ -61,7 +64,7 @@ def parse() -> argparse.Namespace:
     add("--night", type=int, default=5, metavar="S", help="the time from one nightly run to the next (default 5)")
     add("--customers", type=int, default=25, help="customers billed each night (default 25)")
     add("--item-concurrency", type=int, default=4, metavar="N", help="customers billed concurrently (default 4)")
-    add("--timeout", type=float, default=5, metavar="S", help="the timeout of both jobs (default 5)")
+    add("--timeout", type=float, default=5, metavar="S", help="the timeout of the jobs (default 5)")
     add("--outage", type=float, default=4, metavar="S", help="how long the service or the store is down (default 4)")
     add("--pause", type=float, default=2, metavar="S", help="undisturbed time before each fault (default 2)")
     add("--lease", type=int, default=3, metavar="S", help="the lease time and the store's grace period (default 3)")
@@ -99,6 +102,7 @@ def go_through(trial: Trial, store: str, faults: dict[str, Fault]) -> None:
         sys.stderr.write(f"{store} [{number}/{len(plan)}] {name}: ")
         sys.stderr.flush()
         began = time.monotonic()
+        trial.issue_invoices()
         fault(trial)
         trial.await_new_order()
         took = time.monotonic() - began
@@ -125,6 +129,7 @@ def run(store: str, options: argparse.Namespace, directory: Path) -> bool:
             timeout_s=options.timeout,
             night_s=options.night,
             customers_per_night=options.customers,
+            invoices=Invoices(directory / "invoices.db"),
         )
         trial = stack.enter_context(closing(Trial(options, shop, service, directory / "workers.log")))
         halts = []

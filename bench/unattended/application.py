@@ -1,4 +1,4 @@
-"""The application under test: a scheduled loop that bills all customers each "night", and a run for each order."""
+"""The application under test: a loop over all customers each "night", one over unpaid invoices, and a run per order."""
 
 from __future__ import annotations
 
@@ -8,10 +8,14 @@ from functools import partial
 
 import tenure
 from bench.billing.shop import Shop, TooManyRequests
+from bench.unattended.invoices import Invoices
 from tenure.jobs import Job, Run
 
 # The service records orders under tenant 0, and each night's charges under the number of that night.
 ORDERS = 0
+# Invoices have a tenant of their own. Invoice N is charged to account -N, so the service counts it whatever its key.
+INVOICES = -1
+INVOICES_EVERY_S = 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,6 +30,7 @@ class NightlyShop(Shop):
     timeout_s: float
     night_s: int
     customers_per_night: int
+    invoices: Invoices
 
     def night_at(self, timestamp: float) -> int:
         return int(timestamp // self.night_s)
@@ -35,8 +40,8 @@ class NightlyShop(Shop):
         return range(night * self.customers_per_night, (night + 1) * self.customers_per_night)
 
 
-def declare(coordinator: tenure.Coordinator, shop: NightlyShop) -> tuple[Job, Job]:
-    """Return the nightly job and the orders job. Unless ``billing_only`` is set, orders have a step without a key."""
+def declare(coordinator: tenure.Coordinator, shop: NightlyShop) -> tuple[Job, Job, Job]:
+    """Return the jobs for nights, orders and invoices. Without ``billing_only``, orders have a step without a key."""
     job = partial(
         tenure.job, coordinator, version=shop.release, lease_time=shop.lease, backoff=(0.2, 5), timeout=shop.timeout_s
     )
@@ -73,7 +78,12 @@ def declare(coordinator: tenure.Coordinator, shop: NightlyShop) -> tuple[Job, Jo
             # Each attempt sends a different key, so the service counts every repetition.
             run.step("receipt", lambda key: post("receipt", ORDERS, order, f"{key}-{run.token}"))
 
-    return nightly, orders
+    @job("invoices", every=INVOICES_EVERY_S, each=lambda run, after: shop.invoices.unpaid(after), once_per="item")
+    def collect(run: Run, invoice: int) -> None:
+        run.step("charge", partial(post, "charge", INVOICES, -invoice), key_ttl=key_ttl)
+        shop.invoices.mark_paid(invoice)
+
+    return nightly, orders, collect
 
 
 def work(shop: NightlyShop) -> None:

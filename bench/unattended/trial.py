@@ -8,18 +8,23 @@ import signal
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import tenure
 from bench.billing.books import count
 from bench.billing.service import Payments
 from bench.billing.workers import WORKERS, Workers
-from bench.unattended.application import ORDERS, NightlyShop
+from bench.unattended.application import INVOICES, INVOICES_EVERY_S, ORDERS, NightlyShop
 from bench.unattended.submitter import Submitter
 from tenure.jobs import Problem, RunState
 
 # An outage of the service lasts at least until this many calls have failed.
 DROPPED_CALLS = 10
+# After the first invoice has failed, the outage also lasts for this many intervals of the loop over invoices.
+OUTAGE_INTERVALS = 3
+INVOICES_PER_FAULT = 5
+JOBS = ("nightly", "orders", "invoices")
 
 
 class Halted(Exception):
@@ -64,6 +69,9 @@ class Trial:
     def await_night(self) -> None:
         self.wait(self._nights, "the first night is billed")
 
+    def issue_invoices(self) -> None:
+        self.shop.invoices.issue(INVOICES_PER_FAULT)
+
     # Faults.
 
     def kill_workers(self) -> None:
@@ -83,17 +91,21 @@ class Trial:
         self.await_new_order()
 
     def interrupt_service(self) -> None:
-        enough = self.service.dropped + DROPPED_CALLS
-        self.service.down = True
-        self.wait(lambda: self.service.dropped >= enough, "the workers call the service")
-        self.let_pass(self.options.outage)
-        self.service.down = False
+        """Drop all calls for so long that later runs find the same invoices still unpaid."""
+        service, before = self.service, len(self.service.dropped)
+        service.down = True
+        self.issue_invoices()
+        self.wait(lambda: len(service.dropped) >= before + DROPPED_CALLS, "the workers call the service")
+        self.wait(lambda: INVOICES in service.dropped[before:], "the charge of an invoice fails")
+        self.let_pass(max(self.options.outage, OUTAGE_INTERVALS * INVOICES_EVERY_S))
+        service.down = False
 
     def limit_rate(self) -> None:
-        """Respond with HTTP 429, at least until a call from each of the two jobs has been rejected."""
+        """Respond with HTTP 429, at least until a call from each job has been rejected."""
         service, before = self.service, len(self.service.refused)
         service.limiting = True
-        self.wait(lambda: len({each == ORDERS for each in service.refused[before:]}) == 2, "both jobs are refused")
+        self.issue_invoices()
+        self.wait(lambda: set(map(_job_of, service.refused[before:])) == set(JOBS), "all jobs are refused")
         self.let_pass(self.options.outage)
         service.limiting = False
 
@@ -101,8 +113,9 @@ class Trial:
         """Make one charge of each job hang until it has been retried, and then let the original call through too."""
         service = self.service
         service.hang_ends.clear()
-        for tenants in (ORDERS.__ne__, ORDERS.__eq__):
-            service.hangs_next = tenants
+        for job in JOBS:
+            service.hangs_next = partial(_belongs_to, job)
+            self.issue_invoices()
             self.wait(lambda: service.hangs_next is None, "a call hangs")
         self.wait(lambda: all(each in service.charges for each in service.hung), "the calls that hang are repeated")
         service.hang_ends.set()
@@ -126,25 +139,36 @@ class Trial:
         self.wait(lambda: self.submitter.idle, "all orders are submitted")
         with tenure.connect(self.shop.connect) as coordinator:
 
+            def collected() -> bool:
+                # A retry that is still open could charge a paid invoice again.
+                with suppress(tenure.Unavailable):
+                    return not self.shop.invoices.unpaid() and not any(coordinator.jobs.runs("invoices"))
+                return False
+
             def settled() -> bool:
                 with suppress(tenure.Unavailable):
                     return not any(self._unexpected(coordinator))
                 return False
 
+            self.wait(collected, "all invoices are paid and their runs have finished", 0.2)
             self.wait(settled, "all orders have finished and no problem is left", 0.2)
 
     def _nights(self) -> list[int]:
-        return sorted(set(self.service.last_caller) - {ORDERS})
+        return sorted(set(self.service.last_caller) - {ORDERS, INVOICES})
 
     def _orders(self, *, rolled_back: bool = False) -> list[int]:
         submitter = self.submitter
         return [order for order in range(1, submitter.newest + 1) if submitter.rolls_back(order) == rolled_back]
 
+    def _invoice_accounts(self) -> list[int]:
+        return [-invoice for invoice in self.shop.invoices.issued()]
+
     def _owed(self) -> set[int]:
-        """Return all expected charges: every order, and every customer for each night since the first."""
+        """Return all expected charges: every order and invoice, and every customer for each night since the first."""
         billed = self._nights()
         nights = range(billed[0], (self._last_night or self.shop.night_at(time.time())) + 1) if billed else ()
-        return {*self._orders(), *(account for night in nights for account in self.shop.accounts(night))}
+        accounts = (account for night in nights for account in self.shop.accounts(night))
+        return {*self._orders(), *self._invoice_accounts(), *accounts}
 
     def _unexpected(self, coordinator: tenure.Coordinator) -> tuple[list[Problem], list[RunState]]:
         """The problems and the open orders, apart from receipts whose call was interrupted."""
@@ -159,10 +183,12 @@ class Trial:
             doubts = [run for run in coordinator.jobs.runs("orders") if _is_interrupted_receipt(run)]
         charges, receipts = dict(self.service.charges), dict(self.service.receipts)
         charged = count(self._owed(), charges, charges, ())
+        invoices = self._invoice_accounts()
         listed = {int(run.id.removeprefix("order-")) for run in doubts}
         sent = count(() if self.shop.billing_only else self._orders(), receipts, receipts, listed)
         harm = {
             "charged twice": charged.twice,
+            "extra charges of invoices": sum(max(0, charges.get(each, 0) - 1) for each in invoices),
             "charges lost": charged.lost,
             "rolled-back orders charged": sum(order in charges for order in self._orders(rolled_back=True)),
             "receipts sent twice": sent.twice,
@@ -174,6 +200,7 @@ class Trial:
             "orders": len(self._orders()),
             "orders rolled back": len(self._orders(rolled_back=True)),
             "nights": len(self._nights()),
+            "invoices": len(invoices),
             "charged once": charged.once,
             "retries deduplicated by key": self.service.repeats,
             "calls that hung": len(self.service.hung),
@@ -186,6 +213,14 @@ class Trial:
         if lost := sorted(self._owed() - set(charges)):
             wrong.append(f"never charged: {lost[:10]}")
         return figures | harm, wrong
+
+
+def _job_of(tenant: int) -> str:
+    return {ORDERS: "orders", INVOICES: "invoices"}.get(tenant, "nightly")
+
+
+def _belongs_to(job: str, tenant: int) -> bool:
+    return _job_of(tenant) == job
 
 
 def _is_interrupted_receipt(run: RunState) -> bool:
