@@ -124,7 +124,7 @@ def test_cancel_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
         eventually(lambda: "job.abandoned" in worker.printed(), 60, "the worker abandons the call")
         assert jobs.run("billing", hung.id).doubt is not None
         jobs.run_now("billing")
-        # The new run has new keys, so it charges the first customer again.
-        shop.wait_until_billed(["cus_001", *shop.customers])
+        # An invoice has the same key in every run, so the first customer is not charged again.
+        shop.wait_until_billed(shop.customers)
         worker.end(signal.SIGTERM)
         assert worker.process.returncode == 0

@@ -18,7 +18,11 @@ from tenure.testing import JobDriver
 with patch("tenure.serve"):
     from billing import bill
 with patch("time.sleep"), JobDriver(bill) as driver:
-    driver.advance(timedelta(days=2))
+    # Run the job a second time on each day, an hour after its scheduled time.
+    for day in range(2):
+        driver.advance(driver.coordinator.jobs.state("billing").next_run - driver.now() + timedelta(hours=1))
+        driver.coordinator.jobs.run_now("billing")
+        driver.advance(60)
 """
 
 

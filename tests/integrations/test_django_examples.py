@@ -51,7 +51,9 @@ with JobDriver(mail, raise_errors=False) as driver:
         print("open:", [run.state for run in driver.coordinator.jobs.runs("mail")])
 with JobDriver(bill) as driver:
     for month in range(2):
-        driver.advance(driver.coordinator.jobs.state("billing").next_run - driver.now() + timedelta(hours=1))
+        driver.advance(driver.coordinator.jobs.state("billing").next_run - driver.now() + timedelta(days=20))
+        driver.coordinator.jobs.run_now("billing")
+        driver.advance(60)
 """
 
 
