@@ -32,7 +32,7 @@ SHARED_CLASS_NAMES = {
 # The layers of docs/architecture.md, lowest first. A module belongs to the longest name that it starts with.
 LAYERS = {
     "foundation": "core",
-    "adapters": "stores.providers stores.store stores.connections",
+    "adapters": "stores.providers stores.store stores.index stores.connections",
     "backends": "stores cluster",
     "leases": "core.coordinator core.api_base core.candidate_api core.lease core.lease_set core.members core.records "
     "core.watch",
@@ -127,8 +127,9 @@ def test_only_job_storage_builds_job_keys() -> None:
         if isinstance(node, ast.Constant) and isinstance(node.value, (str, bytes))
         if re.match(r"b?['\"]job/", repr(node.value))
     ]
-    # The health check needs this prefix to find out whether there are jobs, without importing them.
-    assert [each.partition(" ")[2] for each in spelled] == ["'job/about/'"], spelled
+    # The health check needs a prefix to find out whether there are jobs, without importing them. A store without an
+    # index needs one to limit its scans.
+    assert [each.partition(" ")[2] for each in spelled] == ["'job/'", "'job/about/'"], spelled
 
 
 def test_compiled_code_uses_no_clock_io_logging_or_pickle() -> None:

@@ -49,7 +49,8 @@ def put(coordinator: tenure.Coordinator, key: str, position: Position, **fields:
 def collect(coordinator: tenure.Coordinator, method: str) -> list[str]:
     """Subscribe with this method of the backend, and return the list that receives everything but empty strings."""
     backend, received, subscribed = coordinator._backend, list[str](), list[object]()
-    backend.loop.post(lambda: subscribed.append(getattr(backend, method)(lambda text: text and received.append(text))))
+    subscribe = getattr(backend, method)
+    backend.loop.post(lambda: subscribed.append(subscribe(lambda text: received.append(text) if text else None)))
     eventually(lambda: subscribed, TIMEOUT_S)
     return received
 
@@ -65,7 +66,7 @@ def test_record_from_the_index_is_claimed_without_a_read(
     else:
         record = call(coordinator, "indexed", "", ("", 0, ""), 1)[0].record
     loop: Any = coordinator._backend.loop
-    sent, dispatch = [], loop.sender._dispatch
+    sent, dispatch = list[str](), loop.sender._dispatch
 
     def recorded(batch: list[Any]) -> None:
         sent.extend(type(each.request).__name__ for each in batch if getattr(each.request, "key", "") == "r/job/a")

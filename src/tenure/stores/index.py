@@ -19,7 +19,7 @@ TICKS_PER_S: Final = 1_000_000
 """The unit of ``Position.time``."""
 
 
-class Entry(NamedTuple):
+class IndexEntry(NamedTuple):
     """A document's place in the index. Entries sort in the order of a listing."""
 
     queue: str
@@ -28,12 +28,12 @@ class Entry(NamedTuple):
     level: int = 0
 
 
-def first_due(want: Want, heads: Iterable[Entry]) -> tuple[list[Entry], float]:
+def first_due(want: Want, heads: Iterable[IndexEntry]) -> tuple[list[IndexEntry], float]:
     """Return the entries that ``want`` reserves, and ``Taken.next_in_s``.
 
     ``heads`` must contain the first ``want.limit + 1`` entries of each queue that ``want`` could take, due or not.
     """
-    latest, chosen, next_in_s = dict(want.queues), list[Entry](), math.inf
+    latest, chosen, next_in_s = dict(want.queues), list[IndexEntry](), math.inf
     for entry in sorted(heads, key=lambda each: (each.time, each.key)):
         if entry.time <= latest[entry.queue] and len(chosen) < want.limit:
             chosen.append(entry)
@@ -46,8 +46,8 @@ class MemoryIndex:
     """The positions and reservations of one namespace."""
 
     def __init__(self) -> None:
-        self._entries: dict[str, Entry] = {}
-        self._queues: dict[str, list[Entry]] = {}
+        self._entries: dict[str, IndexEntry] = {}
+        self._queues: dict[str, list[IndexEntry]] = {}
         self._reserved_until: dict[str, float] = {}
 
     def place(self, key: str, position: Position | None) -> None:
@@ -59,7 +59,7 @@ class MemoryIndex:
             if not entries:
                 del self._queues[old.queue]
         if position is not None:
-            new = self._entries[key] = Entry(position.queue, position.time, key, position.level)
+            new = self._entries[key] = IndexEntry(position.queue, position.time, key, position.level)
             bisect.insort(self._queues.setdefault(new.queue, []), new)
 
     def take(self, want: Want, now: float) -> tuple[list[str], float]:
@@ -70,13 +70,13 @@ class MemoryIndex:
         self._reserved_until.update(dict.fromkeys(keys, now + RESERVATION_S))
         return keys, next_in_s
 
-    def _free(self, queue: str, level: int, now: float) -> Iterator[Entry]:
+    def _free(self, queue: str, level: int, now: float) -> Iterator[IndexEntry]:
         for entry in self._queues.get(queue, ()):
             if entry.level <= level and self._reserved_until.get(entry.key, now) <= now:
                 yield entry
 
-    def listed(self, prefix: str, after: tuple[str, int, str], limit: int) -> list[Entry]:
-        found: list[Entry] = []
+    def listed(self, prefix: str, after: tuple[str, int, str], limit: int) -> list[IndexEntry]:
+        found: list[IndexEntry] = []
         for queue in sorted(name for name in self._queues if name.startswith(prefix)):
             start = bisect.bisect_right(self._queues[queue], after, key=lambda entry: entry[:3])
             found += self._queues[queue][start : start + limit - len(found)]
@@ -120,7 +120,7 @@ class _Waiter(NamedTuple):
     until: float
 
 
-class WaitingLists:
+class MemoryWaitingLists:
     """The clients that wait for records, in the order in which they joined. Times are monotonic."""
 
     def __init__(self) -> None:

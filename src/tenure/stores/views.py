@@ -36,7 +36,7 @@ logger = logs.Logger(__name__)
 WAITING_LISTED: Final = 5
 
 
-class Position(int):
+class WatchPosition(int):
     """A watch cursor. Its value is the highest event number seen, and ``names`` holds the highest for each lease.
 
     Events are only ordered within one lease name, so a plain integer is not enough to resume a watch without a gap.
@@ -183,9 +183,9 @@ class Views:
 
     # Methods that poll for changes on behalf of a watch.
 
-    def _position(self, bodies: dict[str, NameBody], minimum: int) -> Position:
+    def _position(self, bodies: dict[str, NameBody], minimum: int) -> WatchPosition:
         names = {name: body.newest_event for name, body in bodies.items() if body.events}
-        position = Position(max([minimum, *names.values()]))
+        position = WatchPosition(max([minimum, *names.values()]))
         position.names, position.epoch, position.taken_at = names, self._documents.epoch, self._documents.clock()
         return position
 
@@ -206,7 +206,11 @@ class Views:
             if any(self._documents.left(each.stamp) <= 0 for each in body.holders):
                 bodies[name] = yield from self._rules.names.pruned(name)
         now = self._position(bodies, after)
-        if not isinstance(after, Position) or after.epoch != now.epoch or now.taken_at - after.taken_at > IDLE_S / 2:
+        if (
+            not isinstance(after, WatchPosition)
+            or after.epoch != now.epoch
+            or now.taken_at - after.taken_at > IDLE_S / 2
+        ):
             return [WatchGap(int(after), int(now))], now
         if any(body.dropped_event > after.names.get(name, 0) for name, body in bodies.items()):
             return [WatchGap(int(after), int(now))], now

@@ -17,7 +17,7 @@ from tenure.core.index import INDEXED_PREFIX, Want
 from tenure.core.promises import Promises
 from tenure.stores import FIRST_EPOCH, WAITING_LIST, Document, Listed, Read, Reserved, Seen, Swap, lookup
 from tenure.stores.backend import StoreBackend
-from tenure.stores.index import MemoryIndex, ScannedIndex, WaitingLists
+from tenure.stores.index import MemoryIndex, MemoryWaitingLists, ScannedIndex
 from tenure.stores.rules.requests import CountQueues, DescribeEpoch, ListIndex, Scan, Take
 from tenure.stores.runner import StoreLoop
 from tenure.stores.sender import PendingRequest
@@ -100,7 +100,7 @@ class SimulatedStore:
         self.notifies, self._batches, self._in_order = (draw.random() < 0.75 for _ in range(3))
         self._page = draw.choice((4, 500, 500))
         self._indexes = draw.random() < 0.75
-        self._index, self._waiting = MemoryIndex(), WaitingLists()
+        self._index, self._waiting = MemoryIndex(), MemoryWaitingLists()
         self._rows: dict[str, _Row] = {}
         self._log: list[_Change] = []
         self._info = EpochInfo(FIRST_EPOCH, None, None, "database", "first timeline")
@@ -144,7 +144,7 @@ class SimulatedStore:
     def _restart(self, down_s: float, timeline: str) -> None:
         self._down_until = max(self._down_until, self._timeline.now + down_s)
         began = self.machine.wall() + self._down_until - self._timeline.now
-        self._index, self._waiting = MemoryIndex(), WaitingLists()
+        self._index, self._waiting = MemoryIndex(), MemoryWaitingLists()
         for key, row in self._rows.items():
             self._index.place(key, row.document.position)
         last_write = max((row.written for row in self._rows.values()), default=None)

@@ -14,7 +14,7 @@ from tenure.core.errors import UsageError
 from tenure.core.index import QueueSize, Want
 from tenure.core.promises import Promises
 from tenure.core.runtime.forks import this_process
-from tenure.stores.index import MemoryIndex, WaitingLists
+from tenure.stores.index import MemoryIndex, MemoryWaitingLists
 from tenure.stores.store import WAITING_LIST, Document, Listed, Reserved, Seen, Store
 
 
@@ -24,7 +24,7 @@ class _Table:
         self.lock = threading.RLock()
         self.documents: dict[str, Document] = {}
         self.index = MemoryIndex()
-        self.waiting = WaitingLists()
+        self.waiting = MemoryWaitingLists()
         self.listeners: dict[object, Callable[[str, str], None]] = {}
 
     def wake(self, client: object | None, name: str) -> None:

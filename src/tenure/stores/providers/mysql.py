@@ -17,7 +17,7 @@ from tenure.core.index import RESERVATION_S, QueueSize, Want
 from tenure.core.promises import Promises
 from tenure.core.runtime.extras import extra
 from tenure.stores.connections import Connections
-from tenure.stores.index import Entry, first_due
+from tenure.stores.index import IndexEntry, first_due
 from tenure.stores.providers._urls import parts
 from tenure.stores.store import FIRST_EPOCH, Document, Listed, Reserved, Seen, Store
 
@@ -236,7 +236,7 @@ class MysqlStore(Store):
             ]
             return [self._take(cursor, want, now, server.epoch) for want in narrowed]
 
-    def _heads(self, cursor: Any, wants: Sequence[Want], now: int) -> dict[Entry, bytes]:
+    def _heads(self, cursor: Any, wants: Sequence[Want], now: int) -> dict[IndexEntry, bytes]:
         """Return the first entries of each queue, as ``first_due`` needs them, with their versions."""
         parts = [
             cursor.mogrify(_HEADS, (self.namespace, queue, want.level, now, want.limit + 1))
@@ -246,7 +246,7 @@ class MysqlStore(Store):
         if not parts:
             return {}
         cursor.execute(" UNION ALL ".join(parts))
-        return {Entry(queue.decode(), at, key.decode()): version for queue, at, key, version in cursor.fetchall()}
+        return {IndexEntry(queue.decode(), at, key.decode()): version for queue, at, key, version in cursor.fetchall()}
 
     def _take(self, cursor: Any, want: Want, now: int, epoch: str) -> Reserved:
         """Reserve with a conditional update, because ``SKIP LOCKED`` would let a frozen client hold locks."""

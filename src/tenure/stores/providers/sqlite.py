@@ -18,7 +18,7 @@ from urllib.parse import unquote
 from tenure.core.errors import UsageError
 from tenure.core.index import RESERVATION_S, QueueSize, Want
 from tenure.core.promises import Promises
-from tenure.stores.index import Entry, first_due
+from tenure.stores.index import IndexEntry, first_due
 from tenure.stores.store import Document, Listed, Reserved, Seen, Store
 
 PAGE: Final = 500
@@ -131,7 +131,7 @@ class SqliteStore(Store):
     def _take(self, connection: sqlite3.Connection, want: Want) -> Reserved:
         values = {"namespace": self.namespace, "now": time.time(), "level": want.level, "limit": want.limit}
         heads = (row for queue in dict(want.queues) for row in connection.execute(_HEADS, {**values, "queue": queue}))
-        chosen, next_in_s = first_due(want, (Entry(*row) for row in heads))
+        chosen, next_in_s = first_due(want, (IndexEntry(*row) for row in heads))
         documents = {}
         for entry in chosen:
             values["key"] = entry.key
