@@ -74,9 +74,8 @@ class Invocation:
         self.refusal: BaseException | None = None
         self.outcome: BaseException | None = None
         self.finished = self.withdrawn = self.shielded = self.in_step = False
-        self._body, self._timeout, self._clock, self._kind = body, timeout, clock, kind
-        self._began = (clock(), self.storage.monotonic())
-        self.limit_waits = LimitWaits(self.age, lambda: self.withdrawn, self.job.resources)
+        self._body, self._timeout, self._kind = body, timeout, kind
+        self.limit_waits = LimitWaits(_stopwatch(clock, self.storage.monotonic), self.job.resources)
         self._states: list[ViewState] = []
         self.lease = self._view(claim.lease_state.shown, claim.token, claim)
 
@@ -199,14 +198,6 @@ class Invocation:
 
     # Thread-safe methods.
 
-    def age(self) -> float:
-        """Return the seconds since the call started.
-
-        This uses whichever of the runner's and the coordinator's clocks has advanced further, so that a test can
-        trigger a timeout by advancing the coordinator's clock.
-        """
-        return max(self._clock() - self._began[0], self.storage.monotonic() - self._began[1])
-
     def time_left(self) -> float:
         if self._timeout is None:
             return math.inf
@@ -244,6 +235,7 @@ class Invocation:
             if self.finished or self.withdrawn:
                 return
             self.withdrawn, self.outcome = True, outcome()
+            self.limit_waits.withdrawn = True
         self._end_views(LossReason.EXPIRED, str(self.outcome))
         self.observation.end(self.outcome)
 
@@ -252,6 +244,15 @@ class Invocation:
             # If the claim has already ended, ``over()`` records why, and ``finish`` then keeps that reason.
             state.over()
             state.finish(reason, detail)
+
+
+def _stopwatch(real: Callable[[], float], coordinators: Callable[[], float]) -> Callable[[], float]:
+    """Return a function that tells the seconds since now, by whichever clock has advanced further.
+
+    That way, a test can trigger a timeout by advancing the coordinator's clock.
+    """
+    began = real(), coordinators()
+    return lambda: max(real() - began[0], coordinators() - began[1])
 
 
 def _without_slot(transition: states.Transition) -> EndAttempt:

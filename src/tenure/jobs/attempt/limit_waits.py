@@ -21,13 +21,15 @@ class LimitWaits:
 
     Args:
         age: returns the seconds since the call started.
-        is_withdrawn: returns whether the call has timed out, been cancelled or returned to the queue.
         resources: the lease names that the run itself holds.
+
+    Attributes:
+        withdrawn: the call has timed out, been cancelled or returned to the queue.
     """
 
-    def __init__(self, age: Callable[[], float], is_withdrawn: Callable[[], bool], resources: tuple[str, ...]) -> None:
-        self._age, self._is_withdrawn, self._resources = age, is_withdrawn, resources
-        self._abandoned = False
+    def __init__(self, age: Callable[[], float], resources: tuple[str, ...]) -> None:
+        self._age, self._resources = age, resources
+        self.withdrawn = self._abandoned = False
         self._interruption: BaseException | None = None
         self._lock = threading.RLock()
         self._seen_since_step: set[str] = set()
@@ -45,12 +47,12 @@ class LimitWaits:
         """Implement ``context.limit_wait``."""
         if name in self._resources:
             raise NonRetryableError(f"this job already holds the lease {name!r}: give the Limit a different name")
-        wait, was_withdrawn = object(), self._is_withdrawn()
+        wait, was_withdrawn = object(), self.withdrawn
         is_waiting = True
 
         def check() -> None:
             # A wait that began after the timeout may belong to cleanup code, which must still run.
-            if self._is_withdrawn() and not was_withdrawn:
+            if self.withdrawn and not was_withdrawn:
                 raise ClaimLost("the attempt ended while it was waiting for a Limit")
 
         def interrupt() -> None:
