@@ -14,12 +14,13 @@ from typing import Any, cast
 import pytest
 
 import tenure
+from tenure.core.index import TAKE_MAX
 from tenure.core.runtime import logs
 from tenure.stores import Seen, Swap, holding, lookup
 from tenure.stores.backend import StoreBackend
 from tenure.stores.providers.memory import MemoryStore
 from tenure.stores.rules import sweep
-from tenure.stores.rules.bodies import Body, NameBody, Stamp, StoredHolder
+from tenure.stores.rules.bodies import Body, NameBody, RecordBody, Stamp, StoredHolder
 from tenure.stores.rules.documents import Draft
 from tenure.stores.rules.names import NOTES_MAX_BYTES
 from tenure.stores.rules.requests import Rule
@@ -111,6 +112,25 @@ def test_sweep_deletes_only_unused_documents(
     run(coordinator, lambda backend: sweep.Sweep(backend._rules).run())
     assert sorted(store.scan("", None, 1.0)[0]) == ["n/held", "r/kept", "swept"]
     assert held(coordinator, "free").token > free.token
+
+
+def test_sweep_reads_only_deleted_records_if_the_store_has_an_index(
+    coordinator: tenure.Coordinator, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number in range(TAKE_MAX + 11):
+        coordinator.records.put(f"record/{number}", b"")
+        if number >= 10:
+            coordinator.records.delete(f"record/{number}")
+    read: list[Body] = []
+
+    def idle(documents: object, body: Body) -> bool:
+        read.append(body)
+        return True
+
+    monkeypatch.setattr(sweep, "_idle", idle)
+    run(coordinator, lambda backend: sweep.Sweep(backend._rules, has_index=True).run())
+    assert len(lookup.find(url).store().scan("r/", None, 1.0)[0]) == 10
+    assert sum(isinstance(body, RecordBody) for body in read) == TAKE_MAX + 1
 
 
 def test_sweep_continues_after_an_error(

@@ -20,6 +20,8 @@ from tenure.stores.rules.requests import ListIndex, QueuedEdit, Rule, Scan, Slee
 from tenure.stores.store import DOCUMENT_MAX_BYTES, Document, Listed, Read, Reserved, Seen, Swap
 
 ROOT: Final = "root"
+# The queue in which a store with an index keeps deleted records, so that the sweep need not read all others.
+TOMBSTONES: Final = ".deleted/"
 # The notification payload that wakes all waiters and holders of a name.
 WAKE_ALL: Final = "*"
 NUMBERS_PER_S: Final = 1 << 21
@@ -326,6 +328,8 @@ class Documents:
             token, holder = body.token, next((each.node for each in body.holders if not each.ended), "")
         elif isinstance(body, RecordBody) and body.position is not None:
             position = Position(*body.position, draft.wakes)
+        elif isinstance(body, RecordBody) and body.value is None and not body.keep:
+            position = Position(TOMBSTONES, 0)
         new = Document(write_id, value, token, draft.wake, holder, draft.durable, draft.fences, position)
         return Swap(key, draft.seen.version, new)
 

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Final
+from typing import Any, Final
 
 from tenure.core.errors import ProtocolError
+from tenure.core.index import TAKE_MAX
 from tenure.stores.rules.bodies import Body, NameBody, PriorityBody, RecordBody, decode
 from tenure.stores.rules.contention import PRIORITY
-from tenure.stores.rules.documents import Documents, Draft
+from tenure.stores.rules.documents import TOMBSTONES, Documents, Draft
 from tenure.stores.rules.leases import LeaseRules
 from tenure.stores.rules.names import NAMES
 from tenure.stores.rules.requests import Rule
-from tenure.stores.store import RECORDS, Swap
+from tenure.stores.store import RECORDS, Seen, Swap
 
 IDLE_S: Final = 600.0
 SWEPT: Final = "swept"
@@ -31,10 +32,14 @@ def _idle(documents: Documents, body: Body) -> bool:
 
 
 class Sweep:
-    """One cleanup pass over all documents. If it is restarted after an error, it resumes where it left off."""
+    """One cleanup pass over all documents. If it is restarted after an error, it resumes where it left off.
 
-    def __init__(self, rules: LeaseRules) -> None:
-        self._rules = rules
+    Args:
+        has_index: the store has its own index, which lists the deleted records without the others.
+    """
+
+    def __init__(self, rules: LeaseRules, has_index: bool = False) -> None:
+        self._rules, self._has_index = rules, has_index
         self._documents = rules.documents
         self._prefixes: list[str] | None = None
         self._cursor: object | None = None
@@ -52,7 +57,7 @@ class Sweep:
         while self._prefixes:
             # A cursor can expire during an outage, so it is not reused after a failure.
             cursor, self._cursor = self._cursor, None
-            page, self._cursor = yield from documents.scan(self._prefixes[0], cursor)
+            page, self._cursor = yield from self._page(self._prefixes[0], cursor)
             kind = _KINDS[self._prefixes.pop(0) if self._cursor is None else self._prefixes[0]]
             unused = []
             for key, seen in page.items():
@@ -62,6 +67,12 @@ class Sweep:
                         unused.append((key, draft))
             for start in range(0, len(unused), DELETE_BATCH_SIZE):
                 yield from self._delete(dict(unused[start : start + DELETE_BATCH_SIZE]))
+
+    def _page(self, prefix: str, cursor: Any) -> Rule[tuple[dict[str, Seen], object | None]]:
+        if prefix != RECORDS or not self._has_index:
+            return (yield from self._documents.scan(prefix, cursor))
+        page = yield from self._documents.indexed(TOMBSTONES, cursor or (TOMBSTONES, 0, ""), TAKE_MAX)
+        return {each.key: each.seen for each in page}, page[-1][:3] if len(page) == TAKE_MAX else None
 
     def _is_unused(self, key: str, body: Body) -> Rule[bool]:
         if not _idle(self._documents, body):
