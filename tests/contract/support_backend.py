@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from typing import Any
@@ -19,6 +19,7 @@ from tenure.core.backend import TIMEOUT_S, Backend, Steps, Write
 from tenure.core.errors import CoordinationError, LossReason, closing_error, fenced_error, lost_error, version_error
 from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
+from tenure.core.index import Indexed, Taken, Want
 from tenure.core.lease_state import LeaseState, local_deadline
 from tenure.core.promises import Promises
 from tenure.core.runtime.call_loop import CallLoop
@@ -26,6 +27,7 @@ from tenure.core.runtime.env import LoopEnv, default_node_id
 from tenure.core.runtime.io_thread import IoThread
 from tenure.core.runtime.waiters import Awaited
 from tenure.core.values import Extended, LeaderGroupState, LeaderInfo, LeaseInfo, NotHeld, Outcome, Record
+from tenure.stores.index import MemoryIndex
 
 POLL_S = 0.005
 _WAITING = object()
@@ -75,6 +77,7 @@ class Step(Awaited):
 
 class PlainBackend(Backend):
     promises = Promises("a plain backend")
+    carries_messages = True
 
     def __init__(self) -> None:
         io = IoThread("tenure-plain", LoopEnv)
@@ -84,6 +87,9 @@ class PlainBackend(Backend):
         self._slots: defaultdict[bytes, dict[int, Slot]] = defaultdict(dict)
         self._counters: defaultdict[object, itertools.count[int]] = defaultdict(lambda: itertools.count(1))
         self._records: dict[bytes, tuple[Record, bytes]] = {}
+        self._index = MemoryIndex()
+        self._subscribers: list[Callable[[str], object]] = []
+        self._woken: list[Callable[[str], object]] = []
 
     def _taken(self, name: bytes) -> dict[int, Slot]:
         self._slots[name] = {
@@ -206,6 +212,9 @@ class PlainBackend(Backend):
                 )
             if expected not in (None, found.version if found else 0):
                 raise version_error(key.decode(), expected or 0, found.version if found else 0)
+            self._index.place(key.decode(), write.position)
+            self._publish(self._subscribers, write.message)
+            self._publish(self._woken, write.position.wakes if write.position else "")
             if value is None:
                 return self._records.pop(key, None) is not None
             record = Record(value, next(self._counters["record", key]), lease.token if lease else None)
@@ -219,6 +228,35 @@ class PlainBackend(Backend):
             self.loop,
             lambda: ([(key.decode(), each[0]) for key, each in self._records.items() if key.startswith(prefix)], None),
         )
+
+    def take(self, wants: Sequence[Want], timeout_s: float) -> Step:
+        def answer(want: Want) -> Taken:
+            keys, next_in_s = self._index.take(want, self.loop.clock())
+            return Taken([(key, self._records[key.encode()][0]) for key in keys], next_in_s)
+
+        return Step(self.loop, lambda: [answer(want) for want in wants])
+
+    def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout_s: float) -> Step:
+        def page() -> list[Indexed]:
+            entries = self._index.listed(prefix, after, limit)
+            return [Indexed(*each[:3], self._records[each.key.encode()][0]) for each in entries]
+
+        return Step(self.loop, page)
+
+    def queue_sizes(self, prefix: str, timeout_s: float) -> Step:
+        return Step(self.loop, lambda: self._index.sizes(prefix))
+
+    def subscribe(self, on_message: Callable[[str], object]) -> Callable[[], object]:
+        self._subscribers.append(on_message)
+        return lambda: self._subscribers.remove(on_message)
+
+    def on_wake(self, woken: Callable[[str], object]) -> Callable[[], object]:
+        self._woken.append(woken)
+        return lambda: self._woken.remove(woken)
+
+    def _publish(self, callbacks: list[Callable[[str], object]], text: str) -> None:
+        for callback in callbacks if text else ():
+            self.loop.post(callback, text)
 
     def ready(self, timeout_s: float) -> Step:
         return Step(self.loop, lambda: True)

@@ -54,7 +54,6 @@ class SharedState:
         unrecorded: finished runs that have not been added to the history yet, by job.
         recording: the jobs whose history is being written by an operator command.
         dangerous: the runs in progress that may kill their worker, by key.
-        listeners: callbacks for in-process notifications, if the backend supports neither messages nor watches.
         driven: runs are executed by a ``JobDriver``, so the outbox is not used.
     """
 
@@ -74,7 +73,6 @@ class SharedState:
     )
     recording: set[str] = field(default_factory=set)
     dangerous: dict[str, StoredRun] = field(default_factory=dict)
-    listeners: list[Callable[[str], object]] = field(default_factory=list)
     outbox_identity: str = ""
     driven: bool = False
 
@@ -387,17 +385,12 @@ class JobStorage(BackendAccess):
 
     async def notify(self, message: Message) -> None:
         """Send a notification that is not attached to another write."""
-        backend, text = self.backend, str(message)
-        if backend.carries_messages or backend.promises.watches:
-            # A watch may only see a record's latest value, so consecutive messages are written to different keys.
-            shared = self.shared
-            shared.notify_key = (shared.notify_key or int(self.random() * NOTIFY_KEYS)) % NOTIFY_KEYS + 1
-            key = f"{NOTIFY}{shared.notify_key}"
-            with contextlib.suppress(CoordinationError):
-                await self._write(Write(key.encode(), text.encode(), None, None, self._attached_text(message)))
-        else:
-            for listener in list(self.shared.listeners):
-                backend.loop.post(listener, text)
+        # A watch may only see a record's latest value, so consecutive messages are written to different keys.
+        shared = self.shared
+        shared.notify_key = (shared.notify_key or int(self.random() * NOTIFY_KEYS)) % NOTIFY_KEYS + 1
+        key = f"{NOTIFY}{shared.notify_key}"
+        with contextlib.suppress(CoordinationError):
+            await self._write(Write(key.encode(), str(message).encode(), None, None, self._attached_text(message)))
 
     def _attached_text(self, message: Message | None) -> str:
         return str(message) if message is not None and self.backend.carries_messages else ""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -78,7 +78,9 @@ class JobDispatcher:
         self._ring = Ring(services, lease_time, self._rescuer.died, self._record_lost)
         self._taker = Taker(services, self._answered, self.is_responsible, self._mover.request)
         self._cleaner = Cleaner(services, self._served)
-        self._unsubscribe = [self._subscribe(), self.backend.on_wake(self._woken)]
+        self._unsubscribe = [self.backend.on_wake(self._woken)]
+        if self.backend.carries_messages:
+            self._unsubscribe.append(self.backend.subscribe(self._on_message))
         self.backend.loop.open_calls[self] = None
 
     def _name(self) -> str:
@@ -184,18 +186,8 @@ class JobDispatcher:
 
     # Methods that receive and handle notifications.
 
-    def _subscribe(self) -> Callable[[], object]:
-        if self.backend.carries_messages:
-            return self.backend.subscribe(self._on_message)
-        listeners = self.storage.shared.listeners
-        listeners.append(self._on_message)
-        return lambda: listeners.remove(self._on_message)
-
-    @property
-    def _watches(self) -> bool:
-        return not self.backend.carries_messages and self.backend.promises.watches
-
     async def _watch_messages(self) -> float:
+        """Receive the notifications of a backend that cannot attach them to writes."""
         record = self._membership.record
         async with self._coordinator.records.watch(NOTIFY) as watch:
             async for _, found in watch:
@@ -245,7 +237,8 @@ class JobDispatcher:
             await self._remove_leaving()
         if not self._served:
             return math.inf
-        membership, notified = self._membership, self.backend.receives_remote_messages() or self._watches
+        membership = self._membership
+        notified = self.backend.receives_remote_messages() or not self.backend.carries_messages
         worker, poll_s = self.worker or await membership.join(), self._poll_s(notified=notified)
         membership.check_clocks()
         # While notifications work, pause and cancel commands are read on every second poll, so attempts can use the
@@ -271,7 +264,7 @@ class JobDispatcher:
     def _joined(self, worker: Worker) -> None:
         self._ring.enter(worker.lease.name)
         self._poller.request()
-        if self._watches:
+        if not self.backend.carries_messages:
             self._watcher.request()
 
     async def _poll(self) -> float:
