@@ -275,7 +275,7 @@ def test_composite_item_is_shown_as_json(tenure_coordinator: tenure.Coordinator,
     shown = jobs("show cli-items a --json")
     assert (shown["after"], shown["items"], shown["items_in_progress"]) == ([str(key), 1], 1, [])
     for line in ("list", "list cli-items"):
-        assert re.search(rf' 1 +\["{key}",1]', jobs(line, 1)), "the count of items comes before the cursor"
+        assert re.search(rf' 1( done)? +\["{key}",1]', jobs(line, 1)), "the count of items comes before the cursor"
 
 
 def test_list_clears_the_error_of_a_schedule_after_a_later_run_has_succeeded(tmp_path: Path, jobs: Command) -> None:
@@ -295,18 +295,23 @@ def test_list_clears_the_error_of_a_schedule_after_a_later_run_has_succeeded(tmp
         assert "ZeroDivisionError" in str(coordinator.jobs.state("report").error)
 
 
-def test_list_says_how_many_split_off_items_are_still_open(tmp_path: Path, jobs: Command) -> None:
-    url = f"sqlite:///{tmp_path}/split.db"
+def test_loop_shows_the_outcomes_of_its_items(tmp_path: Path, jobs: Command) -> None:
+    url = f"sqlite:///{tmp_path}/loop.db"
     with tenure.connect(url) as coordinator:
-        declare = tenure.job(coordinator, "billing", cron="@yearly", each=pages([1, 2]), once_per="run", max_attempts=1)
-        with declare(lambda run, item: 1 / 0):
+        items = pages([("eu", 0), ("eu", 1), ("us", 0)])
+        declare = tenure.job(coordinator, "billing", cron="@yearly", each=items, once_per="run", max_attempts=1)
+        with declare(lambda run, item: 1 / item[1]):
             coordinator.jobs.run_now("billing")
             eventually(lambda: [run.outcome for run in coordinator.jobs.state("billing").runs] == ["completed"], 60)
-        for run, still_open in zip(coordinator.jobs.runs("billing"), (2, 1), strict=True):
-            assert f"completed, 2 retried separately ({still_open} still open)" in jobs("list", 1, url)
-            assert "separate runs: 2" in jobs(f"show billing {run.id.rpartition(':')[0]}", 0, url)
-            coordinator.jobs.cancel("billing", run.id)
-        assert "completed, 2 retried separately (none still open)" in jobs("show billing", 0, url)
+        loop = next(coordinator.jobs.runs("billing")).id.rpartition(":")[0]
+    assert "completed (1 done, 2 failed)" in jobs("list", 1, url)
+    assert "1 done, 2 failed" in jobs(f"show billing {loop}", 0, url)
+    assert "ZeroDivisionError" in jobs('show billing --item ["us",0]', 0, url)
+    assert jobs(f'show billing {loop} --item ["eu",1] --json', 0, url)["state"] == "done"
+    assert "has no outcome for item '7'" in jobs("show billing --item 7", 2, url)
+    assert "--item ITEM" in jobs("show billing 7", 2, url)
+    jobs(f'cancel billing {loop}:["eu",0] {loop}:["us",0]', 0, url)
+    assert "completed (1 done, 2 cancelled)" in jobs("show billing", 0, url)
 
 
 def test_show_does_not_claim_that_a_suspect_call_was_sent(tmp_path: Path, jobs: Command) -> None:

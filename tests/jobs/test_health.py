@@ -11,12 +11,14 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.core.backend import Write
+from tenure.core.index import Position
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Run, health
 from tenure.jobs.health import OVERDUE_S, RETRYING_S, SLOW_RUN_DEFAULT_S, SLOW_RUN_MIN_S
 from tenure.jobs.records import Duplicate, Intent
-from tenure.jobs.status import RECORDS_READ, read_status
-from tenure.jobs.storage import JobStorage
+from tenure.jobs.status import read_status
+from tenure.jobs.storage import JobStorage, queues
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, pages, states, stepping
 from tests.jobs.support_schedules import KINDS, NEVER, PATIENCE_S, PERIOD, Timeline, periodic, problem_ids
@@ -133,7 +135,7 @@ def test_possible_duplicate_is_a_problem_until_it_is_dismissed(tenure_fake: Fake
         assert problem_ids(tenure_fake) == []
 
 
-@pytest.mark.parametrize("key", ["job/about/job", "job/control/job", "job/history/job", "job/queue/job/1.0.a"])
+@pytest.mark.parametrize("key", ["job/about/job", "job/control/job", "job/history/job"])
 @pytest.mark.parametrize("value", [b"mine", b'{"format":1}', b'{"format":99}'])
 def test_unreadable_record_is_reported_alongside_other_problems(
     tenure_fake: FakeCoordinator, key: str, value: bytes
@@ -143,6 +145,12 @@ def test_unreadable_record_is_reported_alongside_other_problems(
     assert problem_ids(tenure_fake) == ["job:unreadable", "other:no_worker"]
     tenure_fake.records.delete(key)
     assert problem_ids(tenure_fake) == ["other:no_worker"]
+
+
+def test_unreadable_run_is_reported(tenure_fake: FakeCoordinator) -> None:
+    position = Position(queues.of_state("ready", "job", "run"), 1)
+    without_loop(JobStorage(tenure_fake)._write(Write(b"job/run/job/a", b'{"format":99}', None, 0, position=position)))
+    assert problem_ids(tenure_fake) == ["job:unreadable"]
 
 
 # Work that is not being executed.
@@ -238,7 +246,7 @@ def test_jitter_is_not_reported_as_overdue(tenure_fake: FakeCoordinator) -> None
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("count", [1, 19, 20, RECORDS_READ + 2])
+@pytest.mark.parametrize("count", [1, 20])
 def test_hung_runs_are_reported_as_too_long(tenure_local: tenure.Coordinator, count: int) -> None:
     with hanging(tenure.job(tenure_local, "job", concurrency=count)) as (job, began):
         for number in range(count):

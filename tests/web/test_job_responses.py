@@ -34,7 +34,7 @@ def job_views(coordinator: tenure.Coordinator) -> list[JobView]:
 def job_details(coordinator: tenure.Coordinator) -> Any:
     """Return the dashboard's details for the only registered job."""
     (job,) = job_views(coordinator)
-    return details(job, JobStorage(coordinator).now(), None)
+    return details(job, JobStorage(coordinator).now(), None, {})
 
 
 def test_run_is_shown_as_retrying_from_its_first_failure(tenure_fake: FakeCoordinator) -> None:
@@ -75,7 +75,7 @@ def test_response_size_does_not_grow_with_open_runs() -> None:
     def size(count: int) -> int:
         runs = [StoredRun(f"{number:06}", "instance", 0.0, 1) for number in range(count)]
         jobs = summarize([JobStatus(Registration("job", "job"), open=runs)], 100.0, ROWS_MAX)
-        return len(json.dumps([overview(jobs, 100.0, "", "all"), details(jobs[0], 100.0, None), gauges(jobs)]))
+        return len(json.dumps([overview(jobs, 100.0, "", "all"), details(jobs[0], 100.0, None, {}), gauges(jobs)]))
 
     assert size(9000) == size(1000)
 
@@ -128,14 +128,14 @@ def test_requests_to_a_store_do_not_grow_with_the_jobs(tmp_path: Path, monkeypat
 
         return call
 
-    for method in ("read_record", "records", "leases", "state"):
+    for method in ("read_record", "records", "leases", "state", "indexed", "queue_sizes"):
         monkeypatch.setattr(StoreBackend, method, counted(getattr(StoreBackend, method)))
     with tenure.connect(f"sqlite:///{tmp_path}/leases.db") as coordinator:
         for number in range(6):
             past(coordinator, timed(f"job-{number}", "job" if number < 2 else "schedule", 3600), 3600, 1)
         calls.clear()
         assert [len(job.recent) for job in job_views(coordinator)] == [20] * 6
-    assert sorted(calls) == ["leases", *["records"] * 10]
+    assert sorted(calls) == ["indexed", "leases", *["records"] * 6]
 
 
 def test_responses_omit_arguments_results_and_passwords(tenure_fake: FakeCoordinator) -> None:

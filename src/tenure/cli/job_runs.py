@@ -15,7 +15,7 @@ from tenure._coordinator import Coordinator
 from tenure.cli.output import emit, emit_json, moment, printable
 from tenure.core.errors import UsageError
 from tenure.core.plain import plain
-from tenure.jobs import bulk, status
+from tenure.jobs import bulk, listing, status
 from tenure.jobs.status import RunState, group_failures
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.transactions.outbox import OutboxMover
@@ -104,11 +104,18 @@ def _selected(coordinator: Coordinator, args: argparse.Namespace, *flags: str) -
     asyncio.run(OutboxMover(JobStorage(coordinator.aio)).move(args.job, args.ids))
     if args.ids:
         return [coordinator.jobs.run(args.job, id) for id in dict.fromkeys(args.ids)]
-    runs = coordinator.jobs.state(args.job).open
     if given == ["suspect"]:
+        runs = coordinator.jobs.state(args.job).open
         return [run for run in runs if run.suspect_since is not None and run.state != "running"]
     state = args.state if given == ["state"] else "failed" if given == ["failed"] else "in_doubt"
-    return [run for run in runs if run.state == state]
+    found = list(coordinator.jobs.runs(args.job, state=state))
+    if not found and args.job not in coordinator.jobs.names(args.job):
+        raise not_registered(args.job)
+    return found
+
+
+def not_registered(name: str) -> UsageError:
+    return UsageError(f"no job is registered as {name!r}", "'tenure jobs list' shows the registered jobs")
 
 
 def _apply(
@@ -145,7 +152,7 @@ def _open_call(coordinator: Coordinator, run: RunState) -> status.Doubt | None:
     """Return the call whose outcome is unknown, even if the run is not in doubt because it is waiting for a retry."""
     if run.state != "waiting":
         return run.doubt
-    record = asyncio.run(status.read_record(JobStorage(coordinator.aio), run.job, run.id))
+    record = asyncio.run(listing.read_record(JobStorage(coordinator.aio), run.job, run.id))
     return status.open_call(record) if record else None
 
 

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
+import json
+import math
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import asdict
 from typing import Any, get_args
 
 from tenure._coordinator import Coordinator
@@ -17,9 +21,9 @@ from tenure.core.errors import UsageError
 from tenure.core.plain import plain
 from tenure.core.problems import Problem
 from tenure.core.runtime.steps import without_loop
-from tenure.jobs import health, status
+from tenure.jobs import health, listing, status
 from tenure.jobs.records import State, StoredRun
-from tenure.jobs.status import Doubt, JobState, RunState, ScheduledRun
+from tenure.jobs.status import Doubt, ItemCounts, JobState, JobStatus, RunState, ScheduledRun
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.values import Item, item_text
 
@@ -41,6 +45,7 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
     "[JOB]": ("job", {"metavar": "JOB", "nargs": "?", "help": "list the runs and problems of this job"}),
     "ID": ("id", {"metavar": "ID", "help": "the id of the run"}),
     "[ID]": ("id", {"metavar": "ID", "nargs": "?", "help": "show this run"}),
+    "--item": ("--item", {"metavar": "ITEM", "help": "show this item of a loop; with ID, its outcome in that run"}),
     "[JSON...]": ("arguments", {"metavar": "JSON", "nargs": "*", "help": "the arguments of the run, each as JSON"}),
     "--at": ("--at", {"metavar": "TIME", "help": "start no earlier than this, such as 2026-01-01T02:00:00Z"}),
     "--delay": ("--delay", {"metavar": "DURATION", "help": "start after this delay, such as 90, 15m, 12h or 3d"}),
@@ -116,7 +121,7 @@ def _action(usage: str, summary: str, description: str, example: str, work: Work
 # Helpers that format the output as tables.
 
 
-def _runs_table(runs: Sequence[RunState], limit: int | None = None) -> str:
+def _runs_table(runs: Sequence[RunState], limit: int | None = None, unread: int = 0) -> str:
     rows = [
         (
             run.job,
@@ -124,15 +129,21 @@ def _runs_table(runs: Sequence[RunState], limit: int | None = None) -> str:
             run.state + " (suspect)" * bool(run.suspect_since),
             run.version,
             None if run.state == "done" else run.attempts,
-            run.items or None,
+            _counts_text(run.item_counts) or run.items or None,
             _item(run.after),
             moment(run.due),
             run.error,
         )
         for run in runs[:limit]
     ]
-    more = f"... and {len(runs) - len(rows)} more. 'tenure jobs list JOB' lists them all.\n" * (len(rows) < len(runs))
+    left = len(runs) + unread - len(rows)
+    more = f"... and {left} more. 'tenure jobs list JOB' lists them all.\n" * (left > 0)
     return table(("job", "run", "state", "version", "attempts", "items", "last item", "due", "error"), rows) + more
+
+
+def _counts_text(counts: ItemCounts | None) -> str:
+    outcomes = {} if counts is None else asdict(counts)
+    return ", ".join(f"{count} {outcome.replace('_', ' ')}" for outcome, count in outcomes.items() if count)
 
 
 def _item(item: Item | None) -> int | str | None:
@@ -154,14 +165,15 @@ def _problems_table(problems: Sequence[Problem]) -> str:
     return table(("job", "problem", "since", "details"), rows)
 
 
-def _jobs_table(jobs: Sequence[JobState]) -> str:
+def _jobs_table(jobs: Sequence[JobStatus]) -> str:
     head = ("job", "kind", "schedule", "next", "last", "workers", "open", "items", "last item", "error")
     return table(head, [_job_row(job) for job in jobs])
 
 
-def _job_row(job: JobState) -> tuple[object, ...]:
+def _job_row(found: JobStatus) -> tuple[object, ...]:
+    job, by_state = status.job_state(found), found.unread + Counter[str](run.state for run in found.open)
     last = f"{moment(job.runs[0].due)} {_outcome(job.runs[0])}" if job.runs else None
-    counts = ", ".join(f"{count} {state}" for state, count in sorted(Counter(run.state for run in job.open).items()))
+    counts = ", ".join(f"{count} {state}" for state, count in sorted(by_state.items()))
     progress = next(((run.items, _item(run.after)) for run in job.open if run.after is not None), (None, None))
     next_run = "paused" if job.paused else moment(job.next_run)
     return (
@@ -184,9 +196,8 @@ def _current_error(job: JobState) -> str | None:
 
 
 def _outcome(run: ScheduledRun) -> str:
-    if not run.items_split:
-        return run.outcome
-    return f"{run.outcome}, {run.items_split} retried separately ({run.items_open or 'none'} still open)"
+    counts = _counts_text(run.item_counts)
+    return f"{run.outcome} ({counts})" if counts else run.outcome
 
 
 def _history_row(run: ScheduledRun) -> tuple[object, ...]:
@@ -194,7 +205,8 @@ def _history_row(run: ScheduledRun) -> tuple[object, ...]:
     return moment(run.due), moment(run.began), took, _outcome(run), run.node_id, run.token
 
 
-def _describe_job(job: JobState) -> str:
+def _describe_job(found: JobStatus) -> str:
+    job = status.job_state(found)
     paused = "paused" if job.paused else f"paused below version {job.below}" if job.below else "enabled"
     lines = [f"{job.name} is {paused}"]
     if job.requested:
@@ -213,45 +225,51 @@ def _describe_job(job: JobState) -> str:
         rows = [(moment(each.first), moment(each.last), each.reason) for each in job.skipped[-ROWS_MAX:]]
         parts.append(table(("skipped from", "to", "reason"), rows))
     if job.open:
-        parts.append(_runs_table(job.open, ROWS_MAX))
+        parts.append(_runs_table(job.open, ROWS_MAX, found.unread.total()))
     return "\n".join(parts)
 
 
 # Read-only commands.
 
 
-def _read(coordinator: Coordinator, name: str | None) -> tuple[list[JobState], list[Problem], list[Doubt]]:
-    """Return the state, problems and possible duplicates of one job, or of all jobs, from a single read."""
+def _read(coordinator: Coordinator, name: str | None, *, every_run: bool) -> tuple[list[JobStatus], list[Problem]]:
+    """Return the status and the problems of one job, or of all jobs."""
     storage = JobStorage(coordinator)
     now = storage.now()
-    found = without_loop(status.read_status(storage, name))
-    if name is not None and not found:
-        raise UsageError(f"no job is registered as {name!r}", "'tenure jobs list' shows the registered jobs")
-    duplicates = [status.duplicate_call(each) for job in found for each in job.duplicates]
-    return [status.job_state(job) for job in found], health.problems(found, now), duplicates
+    jobs = without_loop(status.read_status(storage, name, math.inf if every_run else status.RECORDS_READ))
+    if name is not None and not jobs:
+        raise job_runs.not_registered(name)
+    for job in jobs:
+        # The list of all jobs only spends requests on loops that had trouble.
+        if name or any(run.item for run in job.open) or any(run.items_split for run in job.history.runs[:1]):
+            job.item_counts = without_loop(status.count_items(storage, job.name, job.loops))
+    return jobs, health.problems(jobs, now)
 
 
 def _list(coordinator: Coordinator, args: argparse.Namespace) -> int:
-    jobs, problems, duplicates = _read(coordinator, args.job)
     overview = args.job is None and args.state is None
-    states = ("failed", "in_doubt") if overview else STATES if args.state is None else (args.state,)
-    if args.state in ("done", "cancelled"):
-        runs = list(coordinator.jobs.runs(args.job, state=args.state))
+    jobs, problems = _read(coordinator, args.job, every_run=args.json or not (overview or args.state))
+    duplicates = [status.duplicate_call(each) for job in jobs for each in job.duplicates]
+    states = ("failed", "in_doubt") if overview else STATES
+    if args.state is None:
+        runs = [run for job in jobs for run in status.job_state(job).open if run.state in states]
     else:
-        runs = [run for job in jobs for run in job.open if run.state in states]
+        runs = list(coordinator.jobs.runs(args.job, state=args.state))
     if args.json:
-        emit_json(plain({"jobs": jobs, "problems": problems, "runs": runs, "duplicates": duplicates}))
+        shown = [status.job_state(job) for job in jobs]
+        emit_json(plain({"jobs": shown, "problems": problems, "runs": runs, "duplicates": duplicates}))
     else:
         if overview:
             emit(_jobs_table(jobs))
-        elif args.state is None and jobs[0].kind != "job":
+        elif args.state is None and jobs[0].about.kind != "job":
             emit(_describe_job(jobs[0]))
         else:
             emit(_runs_table(runs))
         if not coordinator.ready():
             emit("\nThe backend is not granting leases at the moment, so runs may wait. 'tenure health' shows why.\n")
+        unread = sum(job.unread[state] for job in jobs for state in states)
         _section("Problems", problems and _problems_table(problems))
-        _section("Runs that have failed or are in doubt", overview and runs and _runs_table(runs, ROWS_MAX))
+        _section("Runs that have failed or are in doubt", overview and runs and _runs_table(runs, ROWS_MAX, unread))
         _section("Calls that may have happened twice", duplicates and _calls_table(duplicates))
     return EXIT_PROBLEMS if problems else 0
 
@@ -262,9 +280,9 @@ def _section(title: str, text: object) -> None:
 
 
 def _show_job(coordinator: Coordinator, args: argparse.Namespace) -> int:
-    (job,), problems, _ = _read(coordinator, args.job)
+    (job,), problems = _read(coordinator, args.job, every_run=args.json)
     if args.json:
-        emit_json({**plain(job), "problems": plain(problems)})
+        emit_json({**plain(status.job_state(job)), "problems": plain(problems)})
     else:
         emit(_describe_job(job))
         _section("Problems", problems and _problems_table(problems))
@@ -272,21 +290,31 @@ def _show_job(coordinator: Coordinator, args: argparse.Namespace) -> int:
     return 0
 
 
+def _find_item(coordinator: Coordinator, args: argparse.Namespace) -> RunState:
+    item = args.item
+    with contextlib.suppress(ValueError):
+        # A tuple is written as a JSON array, with any spacing.
+        item = tuple(json.loads(item)) if item.startswith("[") else item
+    if (run := coordinator.jobs.item(args.job, item, args.id)) is None:
+        _read(coordinator, args.job, every_run=False)
+        where = f"job {args.job!r}" if args.id is None else f"run {args.id!r} of {args.job!r}"
+        hint = "no loop has reached it, or its retention has passed" if args.id is None else "omit the id of the run"
+        raise UsageError(f"{where} has no outcome for item {args.item!r}", hint)
+    return run
+
+
 def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
-    if args.id is None:
+    if args.id is None and args.item is None:
         return _show_job(coordinator, args)
-    run = coordinator.jobs.run(args.job, args.id)
-    record = without_loop(status.read_record(JobStorage(coordinator), args.job, run.id)) or StoredRun(run.id, "", 0, 0)
+    run = coordinator.jobs.run(args.job, args.id) if args.item is None else _find_item(coordinator, args)
+    record = without_loop(listing.read_record(JobStorage(coordinator), args.job, run.id)) or StoredRun(run.id, "", 0, 0)
     items = [] if record.loop is None else record.loop.pending
     missing = [name for name, step in record.work.steps.items() if step.result_missing]
     call = status.open_call(record) if run.doubt is not None or run.state == "waiting" else None
     calls = [] if call is None else [call]
-    begun = [
-        (
-            record.item and item_text(record.item.value),
-            name,
-            "done" if step.done else "unknown" if step.intents else "not done",
-        )
+    item = record.item and item_text(record.item.value)
+    begun = [(item, name, "done") for name in record.work.steps_done] + [
+        (item, name, "done" if step.done else "unknown" if step.intents else "not done")
         for name, step in record.work.steps.items()
     ]
     if args.json:
@@ -294,11 +322,10 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
         emit_json({**plain(run), **plain(details)})
         return 0
     emit(_runs_table([run]))
-    if items:
-        emit(f"\nIds of the unfinished items: {printable(', '.join(map(item_text, items)))}\n")
-    if record.loop and record.loop.unfinished:
-        emit(f"\nItems that failed and became separate runs: {record.loop.unfinished}. ")
-        emit(f"'tenure jobs list {printable(run.job)}' shows those that are still unfinished.\n")
+    if record.ended is not None and not record.stub:
+        emit(f"\nIt ended at {moment(values.moment(record.ended))}.\n")
+    if (counts := run.item_counts) and counts.retrying + counts.failed + counts.in_doubt:
+        emit(f"\n'tenure jobs list {printable(run.job)}' shows the items that are still unfinished.\n")
     _section("Steps that have started", begun and table(("item", "step", "outcome"), begun))
     for failure in record.failures[-1:]:
         title = f"Last failed attempt, at {moment(values.moment(failure.at))}"
@@ -345,7 +372,7 @@ def _run_now(coordinator: Coordinator, args: argparse.Namespace) -> int:
 
 
 def _dismiss(coordinator: Coordinator, args: argparse.Namespace) -> int:
-    _read(coordinator, args.job)
+    _read(coordinator, args.job, every_run=False)
     count = coordinator.jobs.dismiss_duplicates(args.job)
     return _report(args, {"dismissed": count}, f"dismissed {count} possible duplicate{'s' * (count != 1)}")
 
@@ -389,11 +416,12 @@ ACTIONS = {
         _list,
     ),
     "show": _action(
-        "JOB [ID]",
-        "show one job, or one run",
+        "JOB [ID] --item",
+        "show one job, run or item",
         "Show a job's schedule, its workers, its 20 most recent scheduled runs and any skipped times. With ID, show "
-        "that run, the traceback of its last failure, and any call whose outcome is unknown.",
-        "show billing",
+        "that run, the traceback of its last failure, and any call whose outcome is unknown. With --item, show "
+        "the newest outcome of that item of a loop.",
+        "show billing --item 17",
         _show,
     ),
     "failures": _action(

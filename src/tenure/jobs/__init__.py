@@ -5,13 +5,14 @@ from tenure.jobs.admin import AsyncJobs, Jobs
 from tenure.jobs.attempt.handles import AsyncRun, Run
 from tenure.jobs.decorators import AsyncJob, Job, job, scheduled
 from tenure.jobs.errors import NonRetryableError, NotDone
-from tenure.jobs.status import Doubt, JobState, RunFailure, RunState, ScheduledRun, SkippedTimes
+from tenure.jobs.status import Doubt, ItemCounts, JobState, RunFailure, RunState, ScheduledRun, SkippedTimes
 
 __all__ = [
     "AsyncJob",
     "AsyncJobs",
     "AsyncRun",
     "Doubt",
+    "ItemCounts",
     "Job",
     "JobState",
     "Jobs",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import replace
 from datetime import datetime
@@ -16,7 +17,7 @@ from tenure.core.errors import CoordinationError, Unavailable, UsageError, Versi
 from tenure.core.problems import Problem
 from tenure.core.runtime.steps import without_loop
 from tenure.health.check import find_problems
-from tenure.jobs import health, states, status
+from tenure.jobs import health, listing, states, status
 from tenure.jobs.definition import version_of
 from tenure.jobs.records import (
     PAUSES_KEPT,
@@ -36,7 +37,7 @@ from tenure.jobs.storage import JobStorage, job_name, slot
 from tenure.jobs.submission import add_run, new_run, not_submittable, start_time
 from tenure.jobs.times import ms_of
 from tenure.jobs.transactions.outbox import OutboxMover
-from tenure.jobs.values import RunId, id_text, pack
+from tenure.jobs.values import Item, RunId, as_item, id_text, item_text, pack
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -78,9 +79,10 @@ class AsyncJobs:
             UsageError: the job is not registered, or its records cannot be read.
         """
         await self._registration(name)
-        for job in await status.read_status(self._storage, name):
+        for job in await status.read_status(self._storage, name, math.inf):
             if job.unreadable is not None:
                 raise UsageError(f"job {name!r} cannot be read: {job.unreadable}", "see coordinator.jobs.problems()")
+            job.item_counts = await status.count_items(self._storage, name, job.loops)
             return status.job_state(job)
         raise _unknown(name)
 
@@ -89,11 +91,30 @@ class AsyncJobs:
         return await find_problems(self._storage.coordinator, job_problems)
 
     async def run(self, name: str, id: RunId) -> RunState:
-        """Return the state of one run, whether or not it has finished. Raises UsageError if it does not exist."""
+        """Return the state of one run, whether or not it has finished. Raises UsageError if it does not exist.
+
+        The id of a loop's item is ``LOOP:ITEM``.
+        """
         found = await status.read_run(self._storage, job_name(name), id_text(id))
         if found is None:
             raise UsageError(f"job {name!r} has no run {id!r}", await self._why_missing(name))
         return found
+
+    async def item(self, name: str, item: Item, run: RunId | None = None) -> RunState | None:
+        """Return the newest outcome of a loop's item, or None if no loop has started it within the ``retention``.
+
+        With ``once_per="item"``, a Raft group does not keep which loop completed an item, so the id of the result can
+        be ``unknown:ITEM``.
+
+        Args:
+            run: the id of a loop. Return the outcome in that loop, or None if it has skipped or not reached the item.
+        """
+        try:
+            text = item_text(as_item(item))
+        except TypeError as error:
+            raise UsageError(f"an item cannot be a {error}", "pass a value that each= returns") from None
+        found = await listing.read_item(self._storage, job_name(name), text, None if run is None else id_text(run))
+        return None if found is None else status.run_state(found)
 
     async def runs(self, name: str | None = None, *, state: State | None = None) -> Iterator[RunState]:
         """Return the open (unfinished) runs of the named job, or of all jobs, oldest first within each job.
@@ -107,10 +128,12 @@ class AsyncJobs:
         storage, runs = self._storage, list[StoredRun]()
         if state in ("done", "cancelled"):
             for job in sorted(await storage.read_all(Registration)) if name is None else [job_name(name)]:
-                runs += [run for run in await status.finished_runs(storage, job) if run.state == state]
+                runs += [run for run in await listing.finished_runs(storage, job) if run.state == state]
         else:
-            opened = await status.read_open_runs(storage, "" if name is None else job_name(name))
-            runs = [run for job in sorted(opened) for run in opened[job] if state in (None, run.state)]
+            opened = await listing.open_runs(
+                storage, "" if name is None else job_name(name), only=[state] if state else ()
+            )
+            runs = [run for job in sorted(opened) for run in opened[job].runs if state in (None, run.state)]
         return map(status.run_state, runs)
 
     async def failures(self, name: str) -> list[RunFailure]:
@@ -288,7 +311,8 @@ class AsyncJobs:
             recording.add(name)
             try:
                 with contextlib.suppress(CoordinationError):
-                    await self._storage.record_history(name)
+                    while self._storage.shared.unrecorded[name]:
+                        await self._storage.record_history(name)
             finally:
                 recording.discard(name)
 
@@ -428,7 +452,10 @@ class AsyncJobs:
         outbox = self._storage.backend.outbox
         if outbox is not None and name in await self._storage.call_outbox(outbox.backlog):
             return "it may still be in the outbox table, where submitted runs wait until a worker picks them up"
-        return "it was never submitted, or its retention has passed"
+        return (
+            "it was never submitted, or its retention has passed; "
+            "to look up an item of a loop, use jobs.item() or 'tenure jobs show JOB --item ITEM'"
+        )
 
 
 def _check_same_call(run: StoredRun, call: status.Doubt, step: str | None, token: int | None, *, done: bool) -> None:
@@ -491,6 +518,7 @@ class Jobs:
     state = _blocking(AsyncJobs.state)
     problems = _blocking(AsyncJobs.problems)
     run = _blocking(AsyncJobs.run)
+    item = _blocking(AsyncJobs.item)
     runs = _blocking(AsyncJobs.runs)
     failures = _blocking(AsyncJobs.failures)
     duplicates = _blocking(AsyncJobs.duplicates)

@@ -6,6 +6,7 @@ oldest unfinished work, regardless of what else is running. This module does no 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, Literal, NamedTuple, get_args
 
@@ -102,8 +103,20 @@ def _is_paused(job: JobStatus, run: StoredRun) -> bool:
     return job.control.paused_since_ms not in (None, run.origin.bypassed_pause)
 
 
-def _runs(runs: Sequence[StoredRun], singular: str, plural: str) -> str:
-    return f"Run {runs[0].id} {singular}" if len(runs) == 1 else f"{len(runs)} runs {plural}, such as {runs[0].id}"
+def _count(job: JobStatus, runs: Sequence[StoredRun]) -> int:
+    """Return the number of affected runs. If all that were read in a state are affected, assume that the rest are too.
+
+    That does not hold for delayed runs, because the rest may not be due for a long time.
+    """
+    affected, read = Counter(run.state for run in runs), Counter(run.state for run in job.open)
+    return len(runs) + sum(
+        job.unread[state] for state in affected.keys() - {"scheduled"} if affected[state] == read[state]
+    )
+
+
+def _runs(job: JobStatus, runs: Sequence[StoredRun], singular: str, plural: str) -> str:
+    count = _count(job, runs)
+    return f"Run {runs[0].id} {singular}" if count == 1 else f"{count} runs {plural}, such as {runs[0].id}"
 
 
 def _unreadable(job: JobStatus, now: float) -> Iterator[Diagnosis]:
@@ -118,8 +131,8 @@ def _failed(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     run succeeds.
     """
     if runs := [run for run in job.open if run.state == "failed"]:
-        message = f"{_runs(runs, 'has failed', 'have failed')}: {runs[0].error}"
-        yield Diagnosis("failed", min(run.updated for run in runs), message, len(runs), runs[0])
+        message = f"{_runs(job, runs, 'has failed', 'have failed')}: {runs[0].error}"
+        yield Diagnosis("failed", min(run.updated for run in runs), message, _count(job, runs), runs[0])
     if (streak := job.history.failures) is not None and not streak.over:
         what = "The last run" if streak.count == 1 else f"The last {streak.count} runs"
         yield Diagnosis("failed", streak.first.at, f"{what} failed: {streak.last.error}", streak.count)
@@ -150,7 +163,11 @@ def _no_worker(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         reason = f"The newest worker has version {newest}, but version {needed} is required" if newest else absent
         since = min(now, *(run.updated for run in runs))
         yield Diagnosis(
-            "no_worker", since, f"{_runs(runs, 'is waiting', 'are waiting')}. {reason}.", len(runs), runs[0]
+            "no_worker",
+            since,
+            f"{_runs(job, runs, 'is waiting', 'are waiting')}. {reason}.",
+            _count(job, runs),
+            runs[0],
         )
     elif not usable_version and (job.next_ms is not None or job.requested):
         reason = f"All its workers are paused below version {job.control.below}" if newest else absent
@@ -189,9 +206,10 @@ def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         key=lambda run: _ready_since(job, run),
     ):
         since = _ready_since(job, late[0])
+        what = _runs(job, late, "is ready", "are ready")
         why = "its workers are not keeping up" if advancing else "no worker is starting runs"
-        message = f"{_runs(late, 'is ready', 'are ready')}, but {why}. The oldest has waited for {now - since:.0f} s."
-        yield Diagnosis("overdue", since, message, len(late), late[0])
+        message = f"{what}, but {why}. The oldest has waited for {now - since:.0f} s."
+        yield Diagnosis("overdue", since, message, _count(job, late), late[0])
     # The next scheduled run cannot start until the current one ends, so allow for the job's usual duration.
     running = any(run.owner is not None or states.is_slowed_down(run) for run in job.open)
     allowed_delay_s = (
@@ -212,8 +230,8 @@ def _no_slot(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     waiting = [run for run in job.open if run.error == states.NO_SLOT and not _is_paused(job, run)]
     if runs := [run for run in waiting if run.work.attempt >= NO_SLOT_ATTEMPTS]:
         what = "repeatedly found no free slot of a Limit"
-        message = f"{_runs(runs, f'has {what}', f'have {what}')}. Check who holds the slots, or raise the limit."
-        yield Diagnosis("overdue", min(run.execution.began or now for run in runs), message, len(runs), runs[0])
+        message = f"{_runs(job, runs, f'has {what}', f'have {what}')}. Check who holds the slots, or raise the limit."
+        yield Diagnosis("overdue", min(run.execution.began or now for run in runs), message, _count(job, runs), runs[0])
 
 
 def _outbox(job: JobStatus, now: float) -> Iterator[Diagnosis]:
@@ -256,8 +274,8 @@ def _skipping(job: JobStatus, now: float) -> Iterator[Diagnosis]:
 def _in_doubt(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if runs := [run for run in job.open if run.state == "in_doubt"]:
         sent = [found[1].intents[-1].sent for run in runs if (found := run.work.open_step())]
-        message = f"{_runs(runs, 'is in doubt', 'are in doubt')}: {runs[0].error}"
-        yield Diagnosis("in_doubt", min(sent, default=runs[0].updated), message, len(runs), runs[0])
+        message = f"{_runs(job, runs, 'is in doubt', 'are in doubt')}: {runs[0].error}"
+        yield Diagnosis("in_doubt", min(sent, default=runs[0].updated), message, _count(job, runs), runs[0])
 
 
 def _duplicates(job: JobStatus, now: float) -> Iterator[Diagnosis]:
@@ -285,8 +303,9 @@ def _too_long(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     stalled = [run for run in running if now - run.updated > limit and not (run.origin.loop and has_items)]
     if runs := sorted(stalled, key=lambda run: run.updated):
         since = runs[0].updated
-        message = f"{_runs(runs, 'is running', 'are running')}, but it has made no progress for {now - since:.0f} s."
-        yield Diagnosis("too_long", since, message, len(runs), runs[0])
+        what = _runs(job, runs, "is running", "are running")
+        message = f"{what}, but it has made no progress for {now - since:.0f} s."
+        yield Diagnosis("too_long", since, message, _count(job, runs), runs[0])
 
 
 def _retrying(job: JobStatus, now: float) -> Iterator[Diagnosis]:
@@ -305,5 +324,7 @@ def _retrying(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         for run in repeated
         if max(run.work.failing_since or now, _resumed_at(job)) < since and not _is_paused(job, run)
     ]:
-        message = f"{_runs(runs, 'keeps failing', 'keep failing')}: {runs[0].error}"
-        yield Diagnosis("retrying", min(run.work.failing_since or now for run in runs), message, len(runs), runs[0])
+        message = f"{_runs(job, runs, 'keeps failing', 'keep failing')}: {runs[0].error}"
+        yield Diagnosis(
+            "retrying", min(run.work.failing_since or now for run in runs), message, _count(job, runs), runs[0]
+        )

@@ -468,6 +468,7 @@ class Summary(Part):
     items: int = 0
     error: str | None = None
     items_split: int = 0
+    items_skipped: int = 0
     traceback: str | None = field(default=None, kw_only=True, compare=False, metadata=NOT_STORED)
 
 

@@ -399,6 +399,7 @@ def summary(run: StoredRun) -> Summary:
         loop.items if loop else 0,
         run.error,
         loop.unfinished if loop else 0,
+        loop.skipped if loop else 0,
         traceback=run.traceback if run.state == "failed" else None,
     )
 

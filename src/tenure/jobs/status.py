@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
-from collections import Counter
-from collections.abc import Iterable
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import Literal
+from typing import Final, Literal
 
-from tenure.core.errors import Unavailable
 from tenure.core.values import moment
-from tenure.jobs import states
+from tenure.jobs import listing, states
 from tenure.jobs.codec import S, Unreadable
 from tenure.jobs.records import (
     HISTORY_LENGTH,
@@ -22,16 +20,22 @@ from tenure.jobs.records import (
     Intent,
     JobHistory,
     Kind,
-    Owner,
+    LoopProgress,
     Registration,
     SkipReason,
     State,
     StoredRun,
+    Summary,
     WorkerRecord,
 )
-from tenure.jobs.storage import JobStorage, UnreadableRecords, is_worker_lease, name_slot, queues, run_key
+from tenure.jobs.storage import JobStorage, UnreadableRecords, name_slot, run_key
 from tenure.jobs.times import at
 from tenure.jobs.values import Item
+
+# The health check, the metrics and the dashboard read this many runs from the front of each queue, and count the rest.
+RECORDS_READ: Final = 100
+# To count the outcomes of a job's items, at most this many are read from each queue.
+ITEMS_READ: Final = 5000
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +61,28 @@ class Doubt:
 
 
 @dataclass(frozen=True, slots=True)
+class ItemCounts:
+    """How many items of a loop have each outcome. While the loop runs, ``done`` and ``skipped`` lag slightly.
+
+    Attributes:
+        skipped: an earlier loop had already taken these items, with ``once_per="item"``.
+        running: these items are in their first attempt.
+        retrying: these items are waiting for another attempt, or are in one.
+        unknown: the first attempt did not complete these items, and their records have expired or shrunk, or the job
+            has more than 5,000 such items.
+    """
+
+    done: int = 0
+    skipped: int = 0
+    running: int = 0
+    retrying: int = 0
+    failed: int = 0
+    in_doubt: int = 0
+    cancelled: int = 0
+    unknown: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class RunState:
     """A snapshot of the stored state of one run.
 
@@ -72,8 +98,8 @@ class RunState:
         due: when a delayed or waiting run becomes ready.
         traceback: the files, lines and functions of the last failed attempt. It is kept even if a later attempt
             succeeds.
-        items: for a loop, the number of items recorded as processed, including those that failed and are retried as
-            separate runs.
+        items: for a loop, the number of items that it has started or skipped, whatever their outcome.
+        item_counts: for a loop, the outcomes of those items. ``Jobs.runs`` leaves this None.
     """
 
     job: str
@@ -89,6 +115,7 @@ class RunState:
     due: datetime | None = None
     traceback: str | None = None
     items: int = 0
+    item_counts: ItemCounts | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,8 +149,9 @@ class ScheduledRun:
             failure yet.
         node_id, token: the worker and fencing token of the last attempt.
         error: why the run failed. This is kept for the job's ten most recent failures.
-        items_split: for a finished loop, the number of items that were queued for retry as separate runs.
-        items_open: how many of those items are still unfinished, including failed and in-doubt ones.
+        items_split: for a finished loop, the number of items that their first attempt did not complete.
+        items_open: how many of its items are still unfinished, including failed and in-doubt ones.
+        item_counts: for a loop, the outcomes of its items.
     """
 
     due: datetime
@@ -135,6 +163,7 @@ class ScheduledRun:
     error: str | None = None
     items_split: int = 0
     items_open: int = 0
+    item_counts: ItemCounts | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,7 +219,9 @@ class JobStatus:
     """All records that describe one job's status.
 
     Attributes:
-        open: the unfinished runs, oldest first. A run whose worker has died is shown as ready.
+        open: the unfinished runs that were read, oldest first. A run whose worker has died is shown as ready.
+        unread: the number of further unfinished runs, by state.
+        item_counts: the outcomes of the items of each loop, by its id, once the caller has used ``count_items``.
         saturated: the live workers that have stopped executing the job because too many of its calls hang.
         competitors: for each job that shares a resource with this one, the start and end times of its recent attempts,
             oldest first.
@@ -204,6 +235,8 @@ class JobStatus:
     cursor: Cursor = field(default_factory=Cursor)
     history: JobHistory = field(default_factory=JobHistory)
     open: list[StoredRun] = field(default_factory=list)
+    unread: Counter[str] = field(default_factory=Counter)
+    item_counts: Mapping[str, ItemCounts] = field(default_factory=dict)
     workers: list[WorkerRecord] = field(default_factory=list)
     saturated: list[WorkerRecord] = field(default_factory=list)
     duplicates: list[Duplicate] = field(default_factory=list)
@@ -217,6 +250,11 @@ class JobStatus:
         return self.about.name
 
     @property
+    def loops(self) -> list[StoredRun | Summary]:
+        finished = [run for run in self.history.runs if run.items]
+        return [*finished, *(run for run in self.open if run.loop is not None)]
+
+    @property
     def requested(self) -> bool:
         return self.control.requested_ms > self.cursor.followed_ms
 
@@ -228,10 +266,10 @@ class JobStatus:
 # Reading the status.
 
 
-async def read_status(storage: JobStorage, name: str | None = None) -> list[JobStatus]:
+async def read_status(storage: JobStorage, name: str | None = None, limit: float = RECORDS_READ) -> list[JobStatus]:
     """Read the status of one job or all jobs, sorted by name.
 
-    To save requests, each type of record is listed once for all jobs.
+    To save requests, each type of record is listed once for all jobs. ``limit`` applies to each queue of open runs.
     """
     problems: UnreadableRecords = []
 
@@ -246,10 +284,8 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
         return {} if found is None else {name_slot(name): found}
 
     jobs = {key: JobStatus(about) for key, about in (await read(Registration)).items()}
-    if name is not None and any(job.about.resources for job in jobs.values()):
-        return [job for job in await read_status(storage) if job.name == name]
     controls, cursors, histories = await read(Control), await read(Cursor), await read(JobHistory)
-    opened = await read_open_runs(storage, "" if name is None else name_slot(name), problems)
+    opened = await listing.open_runs(storage, "" if name is None else name_slot(name), limit=limit, problems=problems)
     duplicates = await storage.duplicates("" if name is None else name_slot(name))
     records, live = await storage.workers(), await storage.live_workers()
     workers = [worker for lease, worker in sorted(records.items()) if lease in live]
@@ -264,7 +300,9 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
         jobs[key] = JobStatus(Registration(key, "job"))
     for key, job in jobs.items():
         job.control, job.cursor = controls.get(key, job.control), cursors.get(key, job.cursor)
-        job.history, job.open = histories.get(key, job.history), opened.get(key, [])
+        job.history = histories.get(key, job.history)
+        if key in opened:
+            job.open, job.unread = opened[key].runs, opened[key].unread
         job.workers = [worker for worker in workers if key in worker.jobs]
         job.saturated = [worker for worker in workers if key in worker.saturated]
         job.outbox = submitted.get(key)
@@ -272,8 +310,16 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
         job.duplicates = [each for each in duplicates if each.job == key]
         job.unreadable = next((error.detail for each, error in problems if each == key), None)
         await _add_newest_run(storage, job)
-    sharing = [job for job in jobs.values() if job.about.resources]
-    waiting = [job for job in sharing if _has_due_work(job, storage.now())]
+    if name is None:
+        _add_competitors([job for job in jobs.values() if job.about.resources], storage.now())
+    elif sharing := [job for job in jobs.values() if job.about.resources]:
+        others = [job for job in await read_status(storage) if job.about.resources and job.name != name]
+        _add_competitors([*sharing, *others], storage.now())
+    return sorted(jobs.values(), key=lambda job: job.name)
+
+
+def _add_competitors(sharing: Sequence[JobStatus], now: float) -> None:
+    waiting = [job for job in sharing if _has_due_work(job, now)]
     for job in sharing:
         # A job that is waiting for one resource can block its other resources too, so also count the jobs that it is
         # waiting for.
@@ -282,7 +328,6 @@ async def read_status(storage: JobStorage, name: str | None = None) -> list[JobS
         job.competitors = [
             _busy_times(each) for each in sharing if each is not job and wanted & set(each.about.resources)
         ]
-    return sorted(jobs.values(), key=lambda job: job.name)
 
 
 def _has_due_work(job: JobStatus, now: float) -> bool:
@@ -310,19 +355,37 @@ async def _add_newest_run(storage: JobStorage, job: JobStatus) -> None:
                 job.history.add(states.summary(run))
 
 
-async def read_open_runs(
-    storage: JobStorage, job: str = "", problems: UnreadableRecords | None = None
-) -> dict[str, list[StoredRun]]:
-    """Return the unfinished runs grouped by job name, oldest first."""
-    # A run that moves to a queue that was already listed would be missed, so list the running ones first and last.
-    states_listed = ("running", "scheduled", "waiting", "in_doubt", "failed", "forced", "ready", "running")
-    prefixes = [queues.of_state(state, job) if job else f"{queues.OPEN}{state}/" for state in states_listed]
-    found = {run.key: run for prefix in prefixes async for run in storage.runs(prefix, problems)}
-    runs = await _with_pending_changes(storage, list(found.values()))
-    by_job: dict[str, list[StoredRun]] = {}
-    for run in sorted(runs, key=lambda run: (run.created, run.id)):
-        by_job.setdefault(run.job, []).append(run)
-    return by_job
+async def count_items(storage: JobStorage, job: str, loops: Sequence[StoredRun | Summary]) -> dict[str, ItemCounts]:
+    """Return the outcomes of the items of these loops, by loop id. Items that succeeded at once are not read."""
+    if not loops:
+        return {}
+    since = min((loop.execution.began if isinstance(loop, StoredRun) else loop.began) or 0.0 for loop in loops)
+    by_loop: defaultdict[str, list[StoredRun]] = defaultdict(list)
+    # The end of an item is rounded to a millisecond.
+    for run in await listing.troubled_items(storage, job, since - 0.001, ITEMS_READ):
+        if run.item is not None:
+            by_loop[run.item.loop].append(run)
+    return {loop.id: _item_counts(_progress(loop), by_loop[loop.id]) for loop in loops}
+
+
+def _progress(loop: StoredRun | Summary) -> LoopProgress:
+    if isinstance(loop, StoredRun):
+        return loop.loop or LoopProgress("run")
+    return LoopProgress("run", items=loop.items, skipped=loop.items_skipped, unfinished=loop.items_split)
+
+
+def _item_counts(loop: LoopProgress, items: Sequence[StoredRun]) -> ItemCounts:
+    def outcome(run: StoredRun) -> str:
+        if run.state == "running" and not run.failures:
+            return "running"
+        return "retrying" if run.state in ("ready", "running", "waiting") else run.state
+
+    counts = Counter(map(outcome, items))
+    counts["unknown"] = max(0, loop.unfinished - len(items))
+    # ``loop.items`` does not include the pending items yet.
+    not_done = sum(run.state != "done" and run.item is not None and run.item.value not in loop.pending for run in items)
+    counts["done"] = max(0, loop.items - loop.skipped - not_done - counts["unknown"])
+    return ItemCounts(skipped=loop.skipped, **counts)
 
 
 async def read_failures(storage: JobStorage, name: str) -> list[RunFailure]:
@@ -337,8 +400,8 @@ async def read_failures(storage: JobStorage, name: str) -> list[RunFailure]:
             found[each.id] = RunFailure(
                 name, each.id, "failed", moment(each.ended), each.node_id, each.error, traceback
             )
-    opened = await read_open_runs(storage, name_slot(name))
-    for run in [*await finished_runs(storage, name_slot(name)), *opened.get(name_slot(name), ())]:
+    opened = [run for job in (await listing.open_runs(storage, name_slot(name))).values() for run in job.runs]
+    for run in [*await listing.finished_runs(storage, name_slot(name)), *opened]:
         for failure in run.failures[-1:]:
             found[run.id] = RunFailure(
                 name, run.id, run.state, moment(failure.at), failure.node_id, failure.error, run.traceback
@@ -353,27 +416,6 @@ def group_failures(failures: Iterable[RunFailure], utc_offset_s: float = 0.0) ->
         day = (each.at.timestamp() + utc_offset_s) // 86_400
         groups.setdefault((day, each.error.partition(":")[0], each.traceback), []).append(each)
     return list(groups.values())
-
-
-async def _with_pending_changes(storage: JobStorage, runs: list[StoredRun]) -> list[StoredRun]:
-    """Update runs for display: flag those whose writes may have been lost, and clear the claims of dead workers.
-
-    These changes are made in memory only. They are stored when a worker next claims the run.
-    """
-    if read := [run for run in runs if run.revision and not run.finished]:
-        # During the grace period after a failover, it is not yet known whether writes were lost.
-        with contextlib.suppress(Unavailable):
-            await storage.refresh_controls()
-            losses = await storage.losses()
-            for run in read:
-                states.mark_suspect(run, losses)
-    owners = [run.owner for run in runs if run.owner is not None]
-    live = await storage.live_workers() if any(is_worker_lease(owner.name) for owner in owners) else set()
-
-    async def is_alive(owner: Owner) -> bool:
-        return owner.name in live if is_worker_lease(owner.name) else await storage.is_held(owner)
-
-    return [run if run.owner is None or await is_alive(run.owner) else states.without_owner(run) for run in runs]
 
 
 # Conversion to the public dataclasses.
@@ -393,7 +435,7 @@ def duplicate_call(duplicate: Duplicate) -> Doubt:
     return _doubt(duplicate.job, duplicate.id, duplicate.step, duplicate.key, duplicate.call)
 
 
-def run_state(run: StoredRun) -> RunState:
+def run_state(run: StoredRun, item_counts: ItemCounts | None = None) -> RunState:
     return RunState(
         run.job,
         run.id,
@@ -408,37 +450,22 @@ def run_state(run: StoredRun) -> RunState:
         moment(run.wake_at) if run.state in ("scheduled", "waiting") and run.wake_at else None,
         run.traceback,
         run.loop.items if run.loop else 0,
+        item_counts if run.loop else None,
     )
 
 
-async def read_record(storage: JobStorage, job: str, id: str) -> StoredRun | None:
-    """Read the record of a run or an item for display. A run whose worker has died is shown as ready."""
-    return await _for_display(storage, await storage.find(job, id))
-
-
-async def _for_display(storage: JobStorage, run: StoredRun | None) -> StoredRun | None:
-    if run is not None and run.state == "cancelled" and (found := run.work.open_step()) is not None:
-        # Calls that were still in progress when the run was cancelled may have finished since.
-        step = found[1]
-        for intent in list(step.intents):
-            if (resolution := await storage.resolution(run, step.key, intent.token)) is not None:
-                step.intents = [] if resolution.done else [each for each in step.intents if each != intent]
-                step.done |= resolution.done
-    return run and (await _with_pending_changes(storage, [run]))[0]
+async def read_state(storage: JobStorage, run: StoredRun) -> RunState:
+    """Like ``run_state``, but count the items of a loop."""
+    return run_state(run, (await count_items(storage, run.job, [run] if run.loop else [])).get(run.id))
 
 
 async def read_run(storage: JobStorage, job: str, id: str, *, items: bool = True) -> RunState | None:
     """Return the state of a run, or with ``items`` also of an item. Return None if the id is unknown or has expired."""
-    run = await (storage.find(job, id) if items else storage.peek(run_key(job, id)))
-    run = await _for_display(storage, run)
-    return None if run is None else run_state(replace(run, id=id))
-
-
-async def finished_runs(storage: JobStorage, job: str) -> list[StoredRun]:
-    """Return the finished runs whose details are stored, oldest first. Of the items, only those that were retried."""
-    shelves: tuple[queues.Shelf, ...] = ("example", "run", "scheduled", "retried")
-    found = {run.id: run for shelf in shelves async for run in storage.runs(queues.kept(job, shelf))}
-    return sorted(found.values(), key=lambda run: run.ended or 0.0)
+    if items:
+        run = await listing.read_record(storage, job, id)
+    elif (run := await storage.peek(run_key(job, id))) is not None:
+        run = await listing.for_display(storage, replace(run, id=id))
+    return None if run is None else await read_state(storage, run)
 
 
 def job_state(job: JobStatus) -> JobState:
@@ -453,7 +480,7 @@ def job_state(job: JobStatus) -> JobState:
         job.requested,
         about.version,
         tuple(sorted(_scheduled_runs(job), key=lambda run: (run.began, run.due), reverse=True)[:HISTORY_LENGTH]),
-        tuple(map(run_state, job.open)),
+        tuple(run_state(run, job.item_counts.get(run.id)) for run in job.open),
         next((run.error for run in reversed(job.open) if run.error), failures.last.error if failures else None),
         tuple(SkippedTimes(at(each.first_ms), at(each.last_ms), each.reason) for each in job.cursor.skipped),
         tuple(worker.node_id for worker in job.workers),
@@ -473,11 +500,12 @@ def _scheduled_runs(job: JobStatus) -> Iterable[ScheduledRun]:
                 run.execution.node_id or "",
                 run.execution.token,
                 run.error,
+                item_counts=job.item_counts.get(run.id),
             )
     open_items = Counter(run.item.loop for run in job.open if run.item is not None)
     for each in job.history.runs:
         if each.due_ms is not None:
             outcome: State | Literal["completed", "sent"] = "completed" if each.state == "done" else each.state
             times = (moment(each.due_ms / 1000), moment(each.began or each.ended), moment(each.ended))
-            items = (each.items_split, open_items[each.id])
+            items = (each.items_split, open_items[each.id], job.item_counts.get(each.id))
             yield ScheduledRun(*times, outcome, each.node_id or "", each.token, each.error, *items)

@@ -8,7 +8,7 @@ import contextlib
 import hmac
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib.resources import files
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
@@ -21,8 +21,9 @@ from tenure.core.runtime.extras import extra
 from tenure.electors.status import forget_election, request_step_down
 from tenure.health.metrics import problem_gauges
 from tenure.jobs.codec import Unreadable
+from tenure.jobs.listing import open_runs, read_record
 from tenure.jobs.records import error_text
-from tenure.jobs.status import read_open_runs, read_record
+from tenure.jobs.status import count_items
 from tenure.jobs.storage import name_slot
 from tenure.web import commands, elections
 from tenure.web.holders import backend_gauges
@@ -278,12 +279,17 @@ class _Application:
         if (job := next((each for each in jobs if each.name == name), None)) is None:
             return _json({"error": f"No job is registered as “{name}”."}, 404)
         storage, run = self._snapshots.storage, None
+        cache = self._snapshots.item_counts(name)
+        counts = await cache.get() if job.status.loops and not _wants_last_read(request) else cache.last or {}
         if (id := request.query_params.get("run")) and not _wants_last_read(request):
             # An unreadable run is already reported among the job's problems.
             with contextlib.suppress(Unreadable):
                 record = await read_record(storage, name_slot(name), id)
-                run = None if record is None else from_record(record, storage.now())
-        return _json({"at": now, "age": self._snapshots.jobs.age_s(), **details(job, now, run)})
+                if record is not None:
+                    if record.loop is not None and id not in counts:
+                        counts = {**counts, **await count_items(storage, name, [record])}
+                    run = replace(from_record(record, storage.now()), item_counts=counts.get(id))
+        return _json({"at": now, "age": self._snapshots.jobs.age_s(), **details(job, now, run, counts)})
 
     async def _failures(self, request: Request) -> Response:
         """Return a job's failures, grouped by day in the user's time zone (``utc_offset``, in minutes)."""
@@ -294,9 +300,11 @@ class _Application:
 
     async def _selection(self, request: Request) -> Response:
         params, storage = request.query_params, self._snapshots.storage
-        job = name_slot(params.get("name", ""))
-        runs = (await read_open_runs(storage, job)).get(job, [])
-        return _json(selection(runs, storage.now(), params.get("state", ""), params.get("step")))
+        state = params.get("state", "")
+        stored = {"retrying": ["waiting"], "ready": ["ready", "scheduled"]}.get(state, [state])
+        found = await open_runs(storage, name_slot(params.get("name", "")), only=stored)
+        runs = [run for job in found.values() for run in job.runs]
+        return _json(selection(runs, storage.now(), state, params.get("step")))
 
     async def _metrics(self, request: Request) -> Response:
         try:
@@ -394,6 +402,7 @@ class _Application:
             return _json(await commands.execute(self._coordinator, params))
         finally:
             self._snapshots.jobs.expire()
+            self._snapshots.item_counts.cache_clear()
             self._snapshots.problems.expire()
 
     async def _transfer(self, request: Request) -> Response:

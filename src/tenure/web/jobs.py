@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from tenure.jobs import health
 from tenure.jobs.records import HISTORY_LENGTH, Failure, StoredRun, Summary
-from tenure.jobs.status import JobStatus
+from tenure.jobs.status import ItemCounts, JobStatus
 from tenure.jobs.values import item_text
 
 # The order in which open runs are listed.
@@ -29,9 +29,9 @@ class RunView:
             for a task that Celery beat has sent.
         running_for: seconds since the current attempt started.
         wake_at: when the next attempt is due.
-        in_progress: the loop items that are being processed.
-        items: for a loop, the number of items processed so far.
-        steps: one dict per step, with ``name``, ``done``, ``item`` and ``result_missing``. A step whose outcome is
+        item, parent: for an item of a loop, its text and the id of the loop.
+        items: for a loop, the number of items that it has started or skipped.
+        steps: one dict per step, with ``name``, ``done`` and ``result_missing``. A step whose outcome is
             unknown also has ``key``, ``token``, ``node_id`` and ``sent``.
     """
 
@@ -47,8 +47,9 @@ class RunView:
     wake_at: float | None = None
     version: int | None = None
     attempts: int | None = None
-    in_progress: Sequence[str] = ()
+    item: str | None = None
     items: int | None = None
+    item_counts: ItemCounts | None = None
     parent: str | None = None
     suspect_since: float | None = None
     failures: Sequence[Failure] = ()
@@ -68,9 +69,8 @@ def shown_state(run: StoredRun, now: float) -> str:
 
 def from_record(run: StoredRun, now: float) -> RunView:
     steps: list[dict[str, Any]] = [{"name": name, "done": True} for name in run.work.steps_done]
-    item = None if run.item is None else item_text(run.item.value)
     for name, step in run.work.steps.items():
-        steps.append({"name": name, "done": step.done, "item": item, "result_missing": step.result_missing})
+        steps.append({"name": name, "done": step.done, "result_missing": step.result_missing})
         for call in step.intents[-1:]:
             steps[-1].update(key=step.key, token=call.token, node_id=call.node_id, sent=call.sent)
     return RunView(
@@ -86,7 +86,7 @@ def from_record(run: StoredRun, now: float) -> RunView:
         wake_at=run.wake_at,
         version=run.version,
         attempts=run.work.attempts,
-        in_progress=[] if item is None or run.finished else [item],
+        item=item_text(run.item.value) if run.item else None,
         items=run.loop.items if run.loop else None,
         parent=run.item.loop if run.item else None,
         suspect_since=None if run.finished else run.loss.suspect_since,
@@ -104,18 +104,18 @@ class JobView:
     """A summary of a job, computed once and shared by all dashboard users.
 
     Attributes:
-        status: the job's status without its open runs, so that a large backlog does not stay in memory.
+        status: the job's status with only the loops among its open runs, to save memory.
         counts: the number of open runs in each of ``OPEN_STATES``.
-        doubts: the number of in-doubt runs, by step name.
+        doubts: the number of in-doubt runs among those that were read, by step name.
         oldest: when the oldest open run started, or became due if it has not started. Excludes runs that are not due
             yet.
         next_due: when the next delayed run is due.
-        suspect: the number of open runs for which the store may have lost writes.
+        suspect: the number of runs among those for which the store may have lost writes.
         urgent: the open runs that most need attention, sorted in the order of ``OPEN_STATES``.
         running: the run whose current attempt has been running the longest.
         recent: the most recently started runs, newest first.
         outcomes: the runs to show in the status history. This is the same as ``recent``, except where a loop has
-            finished but one of its items is still open as a separate run. That run is shown instead of the loop.
+            finished but one of its items is still open. That item is shown instead of the loop.
     """
 
     status: JobStatus
@@ -168,8 +168,10 @@ def _since(run: StoredRun) -> float:
 
 
 def _job(status: JobStatus, now: float, runs_max: int) -> JobView:
-    job = JobView(replace(status, open=[]), health.findings(status, now))
+    job = JobView(replace(status, open=[run for run in status.open if run.loop]), health.findings(status, now))
     job.counts = Counter(shown_state(run, now) for run in status.open)
+    for state, count in status.unread.items():
+        job.counts["retrying" if state == "waiting" and job.counts["retrying"] > job.counts[state] else state] += count
     job.doubts = Counter(found[0] for run in status.open if run.state == "in_doubt" and (found := run.work.open_step()))
     times = [(shown_state(run, now) == "scheduled", _since(run)) for run in status.open]
     job.oldest = min((time for ahead, time in times if not ahead), default=None)
@@ -181,7 +183,8 @@ def _job(status: JobStatus, now: float, runs_max: int) -> JobView:
     )
     job.urgent = [from_record(run, now) for run in urgent[:runs_max]]
     if running := [run for run in status.open if run.state == "running"]:
-        job.running = from_record(min(running, key=lambda run: run.execution.attempt_began or now), now)
+        first = min(running, key=lambda run: (run.execution.attempt_began or now, run.item is not None))
+        job.running = from_record(first, now)
     begun = sorted((run for run in status.open if run.execution.began and run.item is None), key=_since)
     recent = [*(from_record(run, now) for run in begun[-HISTORY_LENGTH:]), *map(_from_summary, status.history.runs)]
     job.recent = sorted(recent, key=lambda run: -(run.began or run.ended or 0))[:HISTORY_LENGTH]

@@ -33,10 +33,24 @@ const isOpen = (run) => !given(run.ended);
 const openStep = (run) => run.steps.find((step) => step.key);
 const took = (run) => (given(run.began) && given(run.ended) ? run.ended - run.began : run.running_for);
 
+const ITEM_OUTCOMES = { done: "done", skipped: "skipped", running: "running", retrying: "retrying", failed: "failed", in_doubt: "in doubt", cancelled: "cancelled", unknown: "unknown" };
+const ITEM_BADGES = { failed: ["Items failed", "bad", "cross"], in_doubt: ["Items in doubt", "warn", "question"], retrying: ["Items retrying", "warn", "clock"] };
+
+// A loop is done once it has started every item, so its badge shows the most urgent of those that are still open.
+function runBadge({ state, item_counts: counts }) {
+  const worst = state === "done" && Object.keys(ITEM_BADGES).find((outcome) => counts?.[outcome] > 0);
+  return worst ? ITEM_BADGES[worst] : badgeFor(state);
+}
+
+function itemsText({ items, item_counts: counts }) {
+  const parts = Object.entries(ITEM_OUTCOMES).filter(([outcome]) => counts?.[outcome] > 0).map(([outcome, word]) => `${number(counts[outcome])} ${word}`);
+  return parts.length ? parts.join(", ") : plural(items, "item");
+}
+
 // Admin commands.
 
 const RETRY_MESSAGE = "The run is retried now, and its attempt count is reset. Completed steps are not repeated, but code outside a step runs again.";
-const CANCEL_MESSAGE = "The run's remaining work is abandoned, and you cannot retry it. Completed steps are not undone. Items that were split off into their own runs continue.";
+const CANCEL_MESSAGE = "The run's remaining work is abandoned, and you cannot retry it. Completed steps are not undone. A loop's items that are waiting for a retry or for you are not cancelled.";
 
 function jobCommand(question, body, done) {
   return () => confirmThen(question, async () => { await callApi("api/job", typeof body === "function" ? body() : body); return done; });
@@ -114,7 +128,7 @@ function runActions(job, run, all) {
   const retried = () => ({ ...body, command: "retry", version: stranded ? job.version : null, clear_suspect: suspect && get("clear-suspect").checked });
   const cancel = { title: `Cancel run ${run.id}?`, confirmLabel: "Cancel permanently", danger: true, message: CANCEL_MESSAGE };
   const start = { title: `Start run ${run.id} now?`, confirmLabel: "Start run", message: `The run starts now instead of at ${date(run.wake_at)}.` };
-  const missing = run.state === "failed" && !openStep(run) ? run.steps.filter((step) => step.result_missing && (step.item ?? null) === (run.in_progress[0] ?? null)) : [];
+  const missing = run.state === "failed" && !openStep(run) ? run.steps.filter((step) => step.result_missing) : [];
   return [
     missing.map((step) => supplyAction(job, run, step, missing.length > 1)),
     run.state === "scheduled" && button("Start now", jobCommand(start, { ...body, command: "retry" }, `Run ${run.id} starts now.`)),
@@ -140,7 +154,7 @@ function jobProblemActions({ job, kind, run, affected }, named) {
 
 // Inline charts. The newest run is on the right.
 
-const runTitle = (run) => `${badgeFor(run.state)[0]} · ${date(run.began)}${given(run.took) ? ` · ${duration(run.took)}` : ""}`;
+const runTitle = (run) => `${runBadge(run)[0]} · ${date(run.began)}${given(run.took) ? ` · ${duration(run.took)}` : ""}`;
 
 function strip(job) {
   const bad = job.recent.filter((run) => badgeFor(run.state)[1] === "bad").length;
@@ -165,7 +179,7 @@ function durations(job) {
   const most = Math.max(...job.history.map((run) => took(run) || 0), 0.001);
   const bars = job.history.map((run, place) => {
     const height = Math.max(4, (100 * (took(run) || 0)) / most);
-    const tone = badgeFor(run.state)[1];
+    const tone = runBadge(run)[1];
     const bar = h(`rect.${tone}`, { x: `${(SLOTS - 1 - place) * 5 + 0.9}%`, width: "3.2%", y: `${100 - height}%`, height: `${height}%`, rx: 3 });
     bar.onclick = () => { location.hash = link("jobs", job.name, run.id); };
     bar.append(h("title", runTitle({ ...run, took: took(run) })));
@@ -177,13 +191,13 @@ function durations(job) {
 
 // The number of items in a loop is not known in advance, so progress is estimated from earlier runs.
 function progress(job, run) {
-  const counted = given(run.items) || (run.in_progress.length > 0 && !run.parent);
+  const counted = given(run.items);
   const share = counted ? job.usual_items && (run.items || 0) / job.usual_items : job.usual >= 2 && run.running_for / job.usual;
   const step = openStep(run);
   const items = job.usual_items > run.items ? `${number(run.items)} of about ${plural(job.usual_items, "item")}` : plural(run.items || 0, "item");
   const text = counted ? items : step ? `step “${step.name}”` : `for ${duration(run.running_for)}`;
   return h("div.progress", h("span", text), h("progress", { value: share > 0 && share < 1 && share, "aria-label": "Estimated progress" }),
-    run.in_progress.length > 1 && h("small", `${number(run.in_progress.length)} in progress`));
+    run.item_counts && h("small", itemsText(run)));
 }
 
 // The job list.
@@ -226,7 +240,7 @@ function jobRow(job) {
   return h("tr", { "data-key": job.name },
     h("td", h("a.name", { href: link("jobs", job.name), title: job.name }, job.name),
       h("small", { title: job.written }, job.times, job.kind in KINDS && !["job", "schedule"].includes(job.kind) && ` · ${KINDS[job.kind]}`)),
-    h("td", badge(badgeFor(job.status === "ok" && last.state === "sent" ? "sent" : job.status)), job.suspect > 0 && h("small", plural(job.suspect, "suspect run"))),
+    h("td", badge(badgeFor(job.status === "ok" && last.state === "sent" ? "sent" : job.status)), job.suspect > 0 && h("small", Object.keys(job.unread).length > 0 && "At least ", plural(job.suspect, "suspect run"))),
     h("td", strip(job)),
     h("td", sparkline(job)),
     h("td", { "data-label": run ? "Now" : "Last run" }, run ? progress(job, run) : h("span", relative(last?.began)), last && h("small", ((run || last).node_id || "") + others)),
@@ -259,13 +273,13 @@ async function jobsTab() {
 function runRow(job, run) {
   return h("tr", { "data-key": run.id },
     h("td", h("a.name", { href: link("jobs", job.name, run.id), title: run.id }, run.id)),
-    h("td", badge(badgeFor(run.state)), given(run.suspect_since) && h("small", "suspect")),
+    h("td", badge(runBadge(run)), given(run.suspect_since) && h("small", "suspect")),
     h("td", run.state === "scheduled" ? "–" : relative(run.began ?? run.created)),
     h("td", duration(took(run))),
     h("td", run.node_id || "–"),
     h("td", run.state === "running" ? progress(job, run) : run.error ? h("code.error", { title: run.error }, run.error)
       : run.state === "scheduled" ? h("span", "Due ", relative(run.wake_at), h("span.soft", ` · ${date(run.wake_at)}`))
-      : h("span.soft", given(run.items) && plural(run.items, "item"))));
+      : h("span.soft", given(run.items) && itemsText(run))));
 }
 
 function runsTable(job, id, runs) {
@@ -279,11 +293,11 @@ function runSheet(job, run) {
   }
   const steps = run.steps.map((step) => h("li",
     badge(step.done ? BADGES.done : !step.key ? ["Not done", "calm", "dash"] : run.state === "running" ? BADGES.running : isOpen(run) ? BADGES.in_doubt : ["Unknown", "warn", "question"]),
-    h("div", h("strong", step.name), given(step.item) && !run.parent && h("span.soft", ` for item ${step.item}`),
+    h("div", h("strong", step.name),
       step.result_missing && h("small", "Its result could not be stored."), step.key && [h("small", step.node_id ? `Called by ${step.node_id}, ${date(step.sent)}` : `May have been called since ${date(step.sent)}`), h("small", "Idempotency key ", h("code", step.key))])));
   return [
     h("p.soft", job.name), h("h2", { id: "details-title" }, run.id),
-    h("div.bar", badge(badgeFor(run.state)), h("div.actions", runActions(job, run, true))),
+    h("div.bar", badge(runBadge(run)), h("div.actions", runActions(job, run, true))),
     run.error && h(`code.error.whole.${badgeFor(run.state)[1]}`, { id: "run-error" }, run.error),
     run.state === "cancelled" && openStep(run) && h("p", { id: "unknown-call" }, "A call was in flight when this run was cancelled, and its outcome is unknown. Look up the idempotency key below in the external service."),
     run.state === "sent" && h("p", "Celery beat sent the task. Only Celery knows whether it succeeded."),
@@ -292,10 +306,9 @@ function runSheet(job, run) {
     facts([
       ["Started", run.began && date(run.began)], ["Ended", run.ended && date(run.ended)], ["Duration", given(took(run)) && duration(took(run))],
       ["Worker", run.node_id], ["Attempts without progress", run.attempts || null], [run.state === "scheduled" ? "Due" : "Next attempt", given(run.wake_at) && [relative(run.wake_at), h("small", date(run.wake_at))]], ["Version", run.version],
-      ["Item", run.in_progress.length === 1 && run.in_progress[0]], ["Items processed", given(run.items) && number(run.items)],
-      ["Split off from", run.parent && h("a", { href: link("jobs", job.name, run.parent) }, run.parent)],
+      ["Item", run.item], ["Items", given(run.items) && itemsText(run)],
+      ["Loop", run.parent && h("a", { href: link("jobs", job.name, run.parent) }, run.parent)],
     ]),
-    run.in_progress.length > 1 && [h("h3", "Items in progress"), h("code.traceback", { id: "items" }, run.in_progress.join("\n"))],
     steps.length > 0 && [h("h3", "Steps"), h("ol.events", { id: "steps" }, steps)],
     attempts.length > 0 && [h("h3", "Recent attempts"), h("ol.events", { id: "attempts" }, attempts.reverse())],
     run.traceback && [h("h3", "Traceback of the last failed attempt"), traceback(run.traceback, run.failures.at(-1)?.error)],
@@ -337,7 +350,7 @@ async function jobTab(name, id) {
   const run = job.run ?? job.history.find((each) => each.id === id);
   const opened = Object.values(job.counts).reduce((sum, count) => sum + count, 0);
   const ended = job.history.filter((each) => !isOpen(each));
-  const good = job.history.find((each) => ["done", "sent"].includes(each.state));
+  const good = job.history.find((each) => ["done", "sent"].includes(each.state) && runBadge(each) === badgeFor(each.state));
   const main = [
     back,
     h("div.bar.title", { id: "job-title" }, h("div", h("h1", job.name, badge(badgeFor(job.status))), h("p.soft", { title: job.written }, job.times)), h("div.actions", h("a.button", { href: link("failures", name) }, "Failures"), jobActions(job))),

@@ -62,13 +62,13 @@ function retryAll(filter) {
   return filter.state === "scheduled" ? bulkButton("Start all now", filter, "started", start, body) : bulkButton("Retry all", filter, "retried", retry, body);
 }
 
-function bulkSection({ name, counts, doubts }) {
+function bulkSection({ name, counts, doubts, unread }) {
   const groups = [
     ...doubts.map(([step, count]) => [{ name, state: "in_doubt", step }, count, doubtActions]),
     ...["failed", "retrying", "scheduled"].map((state) => [{ name, state }, counts[state], retryAll]),
   ];
   const rows = groups.filter(([, count]) => count > 0).map(([filter, count, actions]) => h("li", { "data-key": `${filter.state} ${filter.step}` },
-    badge(badgeFor(filter.state)), h("span", plural(count, "run"), given(filter.step) && ` at step “${filter.step}”`), h("div.actions", actions(filter), cancelAll(filter))));
+    badge(badgeFor(filter.state)), h("span", given(filter.step) && unread.in_doubt > 0 && "At least ", plural(count, "run"), given(filter.step) && ` at step “${filter.step}”`), h("div.actions", actions(filter), cancelAll(filter))));
   return app.admin && groups.some(([, count]) => count > 1) && h("ul.card.points", { id: "bulk", "aria-label": "Bulk commands" }, rows);
 }
 

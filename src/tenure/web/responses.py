@@ -6,14 +6,15 @@ Responses have a bounded size, no matter how many runs are open. The only except
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from tenure.core.plain import plain
 from tenure.core.problems import Problem
 from tenure.jobs.health import PROBLEM_KINDS, Diagnosis
 from tenure.jobs.records import StoredRun
-from tenure.jobs.status import RunFailure, group_failures, open_call
+from tenure.jobs.status import ItemCounts, RunFailure, group_failures, open_call
 from tenure.web import schedule_text
 from tenure.web.jobs import OPEN_STATES, JobView, RunView, from_record, shown_state
 
@@ -79,6 +80,7 @@ def _row(job: JobView) -> dict[str, Any]:
         "usual_items": job.done[0].items if job.done else None,
         "counts": job.counts,
         "suspect": job.suspect,
+        "unread": status.unread,
         "running": job.running,
         "recent": [
             {"id": run.id, "state": run.state, "began": run.began, "took": run.took, "node_id": run.node_id}
@@ -133,8 +135,12 @@ def overview(jobs: Sequence[JobView], now: float, search: str, show: str) -> Any
     )
 
 
-def details(job: JobView, now: float, run: RunView | None) -> Any:
+def details(job: JobView, now: float, run: RunView | None, item_counts: Mapping[str, ItemCounts]) -> Any:
     """Return a job's details, with its recent and most urgent open runs. ``run`` is the run the user has opened."""
+
+    def counted(runs: Iterable[RunView]) -> list[RunView]:
+        return [replace(each, item_counts=item_counts.get(each.id)) if each.items else each for each in runs]
+
     status = job.status
     workers = [{"node_id": each.node_id, "version": each.jobs.get(job.name)} for each in status.workers]
     skipped = [
@@ -145,9 +151,9 @@ def details(job: JobView, now: float, run: RunView | None) -> Any:
         {
             **_row(job),
             "problems": [_problem(finding, now) for finding in job.findings],
-            "open": job.urgent,
+            "open": counted(job.urgent),
             "doubts": job.doubts.most_common(PROBLEMS_MAX),
-            "history": job.recent,
+            "history": counted(job.recent),
             "run": run,
             # Celery beat and APScheduler entries have no tenure workers.
             "workers": workers[:ROWS_MAX] if status.about.owner is None else None,
