@@ -94,7 +94,7 @@ def main() -> None:
     for each in plain:
         wait_until_done(coordinator, each, "ab")
     for each in loops:
-        wait_until_done(coordinator, each, "a", split=[1, 2, 4])
+        wait_until_done(coordinator, each, "a", items=[1, 2, 4])
     assert seen == [CLEAN] * (2 * 4 + 2 * 7), seen
     assert len(errors) == 2 * 2 + 2 * 3, errors
     assert all("its writes were rolled back" in error for error in errors), errors

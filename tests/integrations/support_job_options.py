@@ -15,12 +15,12 @@ from tests.jobs.support_jobs import pages
 TIMEOUT_S = 60
 
 
-def wait_until_done(coordinator: tenure.Coordinator, job: Any, ids: str, split: Sequence[int] = ()) -> None:
-    """Submit runs one at a time, and wait until the workers have finished each run and its split-off items."""
+def wait_until_done(coordinator: tenure.Coordinator, job: Any, ids: str, items: Sequence[int] = ()) -> None:
+    """Submit runs one at a time, and wait until the workers have finished each run and these of its items."""
     eventually(lambda: job.name in coordinator.jobs.names(), TIMEOUT_S)
     for id in ids:
         coordinator.jobs.submit(job.name, id)
-        for each in (id, *(f"{id}:{item}" for item in split)):
+        for each in (id, *(f"{id}:{item}" for item in items)):
             eventually(functools.partial(_is_done, coordinator, job.name, each), TIMEOUT_S)
 
 

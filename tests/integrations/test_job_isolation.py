@@ -61,7 +61,7 @@ def test_flask() -> None:
     try:
         options.check_with_workers()
         for job in declared:
-            wait_until_done(jobs.coordinator, job, "a", split=[1] if job.name.endswith("loop") else [])
+            wait_until_done(jobs.coordinator, job, "a", items=[1] if job.name.endswith("loop") else [])
     finally:
         jobs._stop()
     assert seen == [(None, None)] * 10
@@ -70,11 +70,10 @@ def test_flask() -> None:
 
 def test_fastapi() -> None:
     pytest.importorskip("starlette")
-    orm, extension = pytest.importorskip("sqlalchemy.orm"), pytest.importorskip("sqlalchemy.ext.asyncio")
+    extension = pytest.importorskip("sqlalchemy.ext.asyncio")
     from tenure.integrations.starlette import Tenure
 
     jobs, user = Tenure("local"), contextvars.ContextVar("user", default="")
-    of_thread = orm.scoped_session(orm.sessionmaker())
     of_task = extension.async_scoped_session(extension.async_sessionmaker(), asyncio.current_task)
     seen: list[object] = []
 
@@ -87,8 +86,8 @@ def test_fastapi() -> None:
         check_and_pollute(of_task.info)
 
     declared = [
-        jobs.job("run", concurrency=1)(lambda run: check_and_pollute(of_thread.info)),
-        # The items of a blocking loop share a thread, like requests in a thread pool, so skip the session check.
+        # Blocking runs and items reuse threads, as the requests to a blocking endpoint do, so skip the session check.
+        jobs.job("run", concurrency=1)(lambda run: check_and_pollute({})),
         jobs.job("loop", each=pages([1, 2]), once_per="run")(lambda run, item: check_and_pollute({})),
         jobs.job("run_async", concurrency=1)(work_async),
         jobs.job("loop_async", each=pages([1, 2]), once_per="run")(work_async),

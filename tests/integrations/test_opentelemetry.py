@@ -106,7 +106,7 @@ def test_spans_of_user_code_are_children_of_their_step_and_item(tenure_local: te
     }
 
 
-def test_attempts_link_to_the_submitter_also_after_an_item_is_split_off(tenure_local: tenure.Coordinator) -> None:
+def test_attempts_of_an_item_link_to_the_submitter_of_its_loop(tenure_local: tenure.Coordinator) -> None:
     traced = Traced()
     job = tenure.job(tenure_local, "job", each=pages([1]), once_per="run", backoff=(0, 0))(
         lambda run, item: 1 / (run.attempt - 1)
@@ -114,11 +114,11 @@ def test_attempts_link_to_the_submitter_also_after_an_item_is_split_off(tenure_l
     with observing(traced.listener):
         with traced.span("request"):
             job.submit("a")
-        assert (job.run("a").state, job.run("a:1").state) == ("done", "done")
+        assert (job.run("a").state, tenure_local.jobs.run("job", "a:1").state) == ("done", "done")
     (request,), (failed, done) = traced.named("request"), traced.named("job job")
     assert [link.context.span_id for span in (failed, done) for link in span.links] == [request.context.span_id] * 2
     assert (failed.status.is_ok, failed.events[0].name, done.status.is_ok) == (False, "exception", True)
-    assert stored(tenure_local).traceparent is None
+    assert stored(tenure_local).origin.traceparent is None
 
 
 def test_spans_of_a_hung_call_end_at_the_timeout(tenure_fake: FakeCoordinator, form: Form) -> None:

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.jobs.states import DEATHS_MAX
 from tenure.testing import FakeCoordinator
-from tests.jobs.support_jobs import DAY, crash, kill, pages
+from tests.jobs.support_jobs import DAY, QUICK, crash, kill, pages
 from tests.observe.support_observers import Form, run_example
 from tests.observe.support_observers import form as form
 from tests.support import eventually
@@ -130,11 +131,12 @@ def test_timeout_shows_where_the_call_hangs(tenure_fake: FakeCoordinator, form: 
 
 
 def test_run_that_fails_because_worker_died_is_reported(tenure_local: tenure.Coordinator, events: list[Any]) -> None:
-    job = tenure.job(tenure_local, "job", max_attempts=1)(kill)
-    crash(job)
+    job = tenure.job(tenure_local, "job", **QUICK)(kill)
+    for _ in range(DEATHS_MAX):
+        crash(job)
     assert job.run("a").state == "failed"
     (event,) = events
-    assert ("worker died" in event["exception"]["values"][0]["value"], tags(event)["state"]) == (True, "failed")
+    assert ("workers died" in event["exception"]["values"][0]["value"], tags(event)["state"]) == (True, "failed")
 
 
 def test_failure_outside_the_users_code_is_sent(tenure_local: tenure.Coordinator, events: list[Any]) -> None:

@@ -166,7 +166,7 @@ def with_loss(losses: tuple[Loss, ...], new: Loss) -> tuple[Loss, ...]:
     return (Loss(min(since), max(until), max(first_version), any(copy)), *losses[2:], new)
 
 
-class Feed(Protocol[T_co]):
+class WatchFeed(Protocol[T_co]):
     """The source of a watch's items. It buffers one page and tracks the current position."""
 
     def next_call(self) -> Call[Any]:
@@ -373,7 +373,7 @@ class Backend(ABC):
         """Wait for lease events. The result also includes the sequence number to resume from."""
         raise self._unsupported("watch")
 
-    def record_feed(self, prefix: bytes) -> Feed[tuple[str, Record | None]]:
+    def record_feed(self, prefix: bytes) -> WatchFeed[tuple[str, Record | None]]:
         raise self._unsupported("records.watch")
 
     def lease_history(self, name: bytes, timeout_s: float) -> Steps[list[LeasePeriod]]:

@@ -13,7 +13,7 @@ from collections import deque
 from typing import Any, Generic, TypeVar
 
 from tenure.core import arguments
-from tenure.core.backend import Backend, EventPage, Feed, RecordItem
+from tenure.core.backend import Backend, EventPage, RecordItem, WatchFeed
 from tenure.core.errors import UsageError, closing_error
 from tenure.core.runtime.call_loop import Call
 from tenure.core.runtime.waiters import ALIVE_CHECK_S, TaskWaiter, ThreadWaiter, Waiter
@@ -27,7 +27,7 @@ Self = TypeVar("Self")
 class WatchCursor(Generic[Item]):
     """The state that blocking and asyncio watches share."""
 
-    def __init__(self, backend: Backend, feed: Feed[Item]) -> None:
+    def __init__(self, backend: Backend, feed: WatchFeed[Item]) -> None:
         self._backend = backend
         self._feed = feed
         self._call: Call[Any] | None = None
@@ -70,7 +70,7 @@ class WatchCursor(Generic[Item]):
 class ThreadWatch(WatchCursor[Item]):
     """Base class of the blocking watches."""
 
-    def __init__(self, backend: Backend, feed: Feed[Item]) -> None:
+    def __init__(self, backend: Backend, feed: WatchFeed[Item]) -> None:
         super().__init__(backend, feed)
         self._waiter: ThreadWaiter | None = None
         # An RLock tracks its owner, so a thread that is interrupted while acquiring it can safely try to release it.
@@ -159,7 +159,7 @@ def _retrieve_exception(future: asyncio.Future[Any]) -> None:
 class TaskWatch(WatchCursor[Item]):
     """Base class of the asyncio watches. Each instance must be used from a single event loop."""
 
-    def __init__(self, backend: Backend, feed: Feed[Item]) -> None:
+    def __init__(self, backend: Backend, feed: WatchFeed[Item]) -> None:
         super().__init__(backend, feed)
         self._waiter: TaskWaiter | None = None
 
@@ -215,7 +215,7 @@ class TaskWatch(WatchCursor[Item]):
 
 
 class LeaseFeed:
-    """The ``Feed`` of lease events."""
+    """The ``WatchFeed`` of lease events."""
 
     def __init__(self, backend: Backend, prefix: bytes, after: int, extended: bool) -> None:
         self._backend = backend

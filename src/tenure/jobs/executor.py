@@ -24,7 +24,7 @@ from tenure.jobs import states
 from tenure.jobs.attempt.calls import job_function
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, Worker
 from tenure.jobs.attempt.runners import Runner
-from tenure.jobs.attempt.supervisor import Supervisor
+from tenure.jobs.attempt.supervisor import CallSupervisor
 from tenure.jobs.definition import Definition
 from tenure.jobs.logs import call_of
 from tenure.jobs.records import Cursor, Owner, StoredRun
@@ -48,7 +48,7 @@ COPIED: Final = "the store is a copy, and this run may still be running in the o
 
 Outcome = EndAttempt | ClaimLost | None
 """Why an attempt ended early, or None if it completed the run."""
-LoopBody = Callable[[Supervisor], Awaitable[EndAttempt | None]]
+LoopBody = Callable[[CallSupervisor], Awaitable[EndAttempt | None]]
 
 
 class Disposition(NamedTuple):
@@ -168,11 +168,11 @@ async def execute(
     ``succeeded`` is called as soon as the function has returned, so the next run need not wait for the final write.
     """
     job, run, storage = claim.job, claim.run, claim.storage
-    job.attempts += 1
+    job.attempts_since_sweep += 1
     try:
         # The store may have lost writes between the read and the claim.
         states.mark_suspect(run, await storage.losses())
-        supervisor = Supervisor(claim, runner)
+        supervisor = CallSupervisor(claim, runner)
         if (ended := await _call(supervisor, loop_body)) is None:
             succeeded()
             await claim.end(states.completed())
@@ -190,7 +190,7 @@ async def execute(
     return ended
 
 
-async def _call(supervisor: Supervisor, loop_body: LoopBody | None) -> EndAttempt | None:
+async def _call(supervisor: CallSupervisor, loop_body: LoopBody | None) -> EndAttempt | None:
     claim = supervisor.claim
     job, run = claim.job, claim.run
     if (refusal := _refusal(job, run)) is not None:

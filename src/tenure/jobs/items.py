@@ -20,7 +20,7 @@ from tenure.jobs import states
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, Worker
 from tenure.jobs.attempt.loop import Loop
 from tenure.jobs.attempt.runners import UNWIND_S, Runner
-from tenure.jobs.attempt.supervisor import Supervisor, wait_for
+from tenure.jobs.attempt.supervisor import CallSupervisor, wait_for
 from tenure.jobs.definition import Definition
 from tenure.jobs.executor import Disposition, Outcome, check_claimable, claim_run, execute
 from tenure.jobs.records import RetryPause, StoredRun, describe
@@ -363,7 +363,7 @@ async def run_items(
     return outcome
 
 
-async def run_loop(supervisor: Supervisor) -> EndAttempt | None:
+async def run_loop(supervisor: CallSupervisor) -> EndAttempt | None:
     """The body of a loop's attempt. Returns None once every item has had its first attempt. May raise ClaimLost."""
     claim, storage = supervisor.claim, supervisor.claim.storage
     try:

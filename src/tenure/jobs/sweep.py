@@ -42,7 +42,7 @@ def interval(job: Definition) -> float:
 
 
 def needs_early_sweep(job: Definition) -> bool:
-    return job.attempts >= SHRINK_AFTER_ATTEMPTS and job.io.backend.limits_records
+    return job.attempts_since_sweep >= SHRINK_AFTER_ATTEMPTS and job.io.backend.limits_records
 
 
 async def next_sweep_at(job: Definition, storage: JobStorage) -> float:
@@ -55,7 +55,7 @@ async def next_sweep_at(job: Definition, storage: JobStorage) -> float:
 
 async def sweep_if_due(job: Definition, storage: JobStorage) -> None:
     """Sweep the job unless any process has done so recently. The time of the last sweep is stored in the backend."""
-    early, job.attempts = needs_early_sweep(job), 0
+    early, job.attempts_since_sweep = needs_early_sweep(job), 0
     last, now = await storage.read(Swept, job.name) or Swept(0.0), storage.earliest()
     if abs(now - last.at) >= (SWEEP_MIN_S if early else 0.99 * interval(job)):
         last.at = now

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any, Final, TypeVar
 
 from tenure.core.arguments import AcquireSpec
-from tenure.core.backend import Backend, Election, EventPage, Feed, Grants, Loss, Page, Steps, Write
+from tenure.core.backend import Backend, Election, EventPage, Grants, Loss, Page, Steps, WatchFeed, Write
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
 from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
@@ -286,7 +286,7 @@ class StoreBackend(Backend):
             functools.partial(self._views.events, prefix.decode(), after, extended, self._watch_every_s)
         )
 
-    def record_feed(self, prefix: bytes) -> Feed[tuple[str, Record | None]]:
+    def record_feed(self, prefix: bytes) -> WatchFeed[tuple[str, Record | None]]:
         def poll(known: dict[str, int], pause_s: float) -> Task[Any]:
             return self._watching(functools.partial(self._views.changes, prefix.decode(), known, pause_s))
 

@@ -124,7 +124,7 @@ def _set_mark() -> int:
     return 0  # The resource limit could not be set, or an existing child process has not inherited it.
 
 
-class Origin(NamedTuple):
+class ProcessOrigin(NamedTuple):
     """The start time and ancestry of a process.
 
     Attributes:
@@ -144,14 +144,14 @@ class Origin(NamedTuple):
         return started < self.started or (started == self.started and 0 < self.process - process < _IDS_PER_TICK)
 
 
-def origin_of(process: int) -> Origin:
+def origin_of(process: int) -> ProcessOrigin:
     """Read the origin of a process from /proc. Raises OSError if it has exited or its ancestors are not visible."""
     parent, started = _parent_and_start(process)
     ancestors = {0, 1}
     while parent not in ancestors:
         ancestors.add(parent)
         parent, _ = _parent_and_start(parent)
-    return Origin(started, frozenset(ancestors - {0}), process)
+    return ProcessOrigin(started, frozenset(ancestors - {0}), process)
 
 
 def _parent_and_start(process: int) -> tuple[int, int]:
@@ -164,7 +164,7 @@ def _parent_and_start(process: int) -> tuple[int, int]:
     return int(fields[1]), int(fields[19])
 
 
-def find_running_descendant(mark: int, origin: Origin) -> int | None:
+def find_running_descendant(mark: int, origin: ProcessOrigin) -> int | None:
     """Return the id of a running process that may descend from the one identified by ``mark``, or None.
 
     Raises OSError if /proc does not show all processes.

@@ -18,7 +18,7 @@ from tenure.core.errors import Unavailable, VersionConflictError
 from tenure.jobs import capacity, states
 from tenure.jobs.attempt.calls import next_page
 from tenure.jobs.attempt.claim import EndAttempt
-from tenure.jobs.attempt.supervisor import Supervisor
+from tenure.jobs.attempt.supervisor import CallSupervisor
 from tenure.jobs.codec import size_of
 from tenure.jobs.records import LoopProgress, StoredRun
 from tenure.jobs.storage import ID_MAX_CHARACTERS, key_of
@@ -53,7 +53,7 @@ class Loop:
         exhausted: every item has a run.
     """
 
-    def __init__(self, supervisor: Supervisor) -> None:
+    def __init__(self, supervisor: CallSupervisor) -> None:
         self.supervisor, self.claim = supervisor, supervisor.claim
         self._run, self._job, self._storage = self.claim.run, self.claim.job, self.claim.storage
         # The identity of the items must not change in the middle of a loop, even if a new release changes ``once_per``.

@@ -64,7 +64,7 @@ class _Started:
         del self.call
 
 
-class Supervisor:
+class CallSupervisor:
     """Starts and monitors the calls of user code in one attempt, one at a time. Runs on the I/O thread."""
 
     def __init__(self, claim: Claim, runner: Runner) -> None:

@@ -18,7 +18,7 @@ from tenure.jobs.attempt.claim import Claim, Worker
 from tenure.jobs.storage import NOTIFY, JobStorage, Message
 from tenure.jobs.transactions.outbox import OutboxMover
 from tenure.jobs.worker.cleaner import Cleaner
-from tenure.jobs.worker.membership import Membership, fingerprint_of
+from tenure.jobs.worker.membership import WorkerMembership, fingerprint_of
 from tenure.jobs.worker.rescuer import Rescuer
 from tenure.jobs.worker.ring import Ring
 from tenure.jobs.worker.served import ServedJob
@@ -73,7 +73,7 @@ class JobDispatcher:
         services = self._services = Services(self.storage, lease_time, self._name)
         self._keeper, self._poller = services.add(self._keep_up), services.add(self._poll)
         self._watcher, self._mover = services.add(self._watch_messages), services.add(self._move_outbox)
-        self._membership = Membership(self.storage, lease_time, self._served, self._wake, self._attempt_ended)
+        self._membership = WorkerMembership(self.storage, lease_time, self._served, self._wake, self._attempt_ended)
         self._rescuer = Rescuer(services, lambda: self.worker, lambda: self.is_responsible("rescue"))
         self._ring = Ring(services, lease_time, self._rescuer.died, self._record_lost)
         self._taker = Taker(services, self._answered, self.is_responsible, self._mover.request)

@@ -30,7 +30,7 @@ def fingerprint_of(jobs: Iterable[ServedJob]) -> int:
     return zlib.crc32(repr(sorted({each.fingerprint for each in jobs})).encode())
 
 
-class Membership:
+class WorkerMembership:
     """One process's identity as a worker. A lost lease is replaced by one with a new name.
 
     Args:
