@@ -19,12 +19,13 @@ from tenure.core.problems import Problem
 from tenure.jobs.admin import job_problems
 from tenure.jobs.health import OVERDUE_S
 from tenure.jobs.status import RunState
-from tenure.jobs.storage import JobStorage, is_queued
+from tenure.jobs.storage import JobStorage, run_key
+from tenure.jobs.storage.encoding import decode_run
 from tenure.jobs.times import ms_of, run_id
 from tests.simulation.jobs.clients import resolve_truthfully
 from tests.simulation.jobs.processes import START
 from tests.simulation.jobs.service import Effect
-from tests.simulation.jobs.workload import DAY_S, LEASE_S, MAY_NEED_OPERATOR
+from tests.simulation.jobs.workload import LEASE_S, MAY_NEED_OPERATOR
 
 if TYPE_CHECKING:
     from tests.simulation.jobs.world import World
@@ -37,6 +38,7 @@ TURN_S = 3.0
 STUCK_S = OVERDUE_S + 2 * LEASE_S + 8.0
 POLL_S = 4.7
 NOT_STORED = "its result could not be stored"
+DEATHS = "workers died during its attempts"
 
 Run = tuple[str, str]
 
@@ -106,7 +108,7 @@ class Observer:
             self._world.cancelled.add((name, id))
             with contextlib.suppress(UsageError):
                 await self._jobs.cancel(name, id)
-            found = await JobStorage(self._coordinator).peek(name, id)
+            found = await JobStorage(self._coordinator).find(name, id)
             if (found is None or found.state != "cancelled") and not over.done():
                 # Another worker has finished the run, so only the service can end this call.
                 over.set_result(None)
@@ -116,7 +118,7 @@ class Observer:
         if self._world.fault != "lost writes":
             return
         for run in sorted(run for run in self._world.cancelled if self.ended.get(run) == "done"):
-            found = await JobStorage(self._coordinator).peek(*run)
+            found = await JobStorage(self._coordinator).peek(run_key(*run))
             if found is not None and found.state == "cancelled":
                 self.ended[run] = "cancelled"
 
@@ -156,7 +158,7 @@ class Observer:
             first, last = (run_id(ms_of(each.timestamp())) for each in (skipped.first, skipped.last))
             for id in (id for id in ids if first <= id <= last):
                 self.ended.setdefault((name, id), skipped.reason)
-                if skipped.reason == "missed" and self._application.specs[name].options["catch_up"] == "all":
+                if skipped.reason == "missed" and self._application.specs[name].options.get("catch_up") == "all":
                     self.stuck.append(f"{name} {id} was skipped instead of caught up")
                 elif skipped.reason == "lost_writes" and self._world.fault != "lost writes":
                     self.stuck.append(f"{name} {id} was skipped, although the store has lost nothing")
@@ -188,7 +190,7 @@ class Observer:
             for run in await jobs.runs(name, state="failed"):
                 if NOT_STORED in str(run.error):
                     await self._supply_result(run)
-                elif "max_attempts" in self._application.specs[name].options:
+                elif "max_attempts" in self._application.specs[name].options or DEATHS in str(run.error):
                     await jobs.retry(name, run.id)
 
     async def _supply_result(self, run: RunState) -> None:
@@ -203,16 +205,20 @@ class Observer:
             if (await self._jobs.state(name)).paused:
                 await self._jobs.resume(name)
                 return [f"{name} is paused"]
-        # Stale entries outside the queue are only removed by sweeps, which are hours apart with a long retention.
-        sweeps = self._application.retention_s < DAY_S
-        left = [
-            f"the entry {each.key} is left" for each in await storage.open_entries() if sweeps or is_queued(each.key)
-        ]
-        for name in self._application.specs:
-            left += [
-                f"{name} {run.id} is {run.state}" async for run in storage.runs(name) if not run.finished or run.owner
-            ]
+        # This does not use the index, so that it also finds a run that is missing from it.
+        pages = [page for prefix in ("job/run/", "job/item/") async for page, _ in storage._raw_pages(prefix)]
+        runs = [decode_run(key, record) for page in pages for key, record in page]
+        left = [f"{run.job} {run.id} is {run.state}" for run in runs if not run.finished or run.owner]
+        for name, spec in self._application.specs.items():
+            for item in self._application.unpaid(name) if spec.by_invoice and spec.every else ():
+                if not self._was_cancelled(name, "", item):
+                    left.append(f"invoice {item} of {name} is not paid")
         return left + [f"{name} has not shut down" for name in self._world.stopping]
+
+    def _was_cancelled(self, name: str, id: str, item: int | None) -> bool:
+        """Return whether an operator has tried to cancel this item. An invoice can belong to any run."""
+        cancelled = (each.rpartition(":") for job, each in self._world.cancelled if job == name)
+        return any(last == str(item) and id in ("", loop) for loop, _, last in cancelled)
 
     # Safety.
 
@@ -223,6 +229,8 @@ class Observer:
                 yield f"the schedule {name} has started {count} times for {id}"
         for effect, calls in world.service.calls.items():
             if (count := world.service.count(effect)) < 2 or (effect.job, effect.id) in world.forgotten:
+                continue
+            if not effect.id and effect.step != "keyed" and (effect.job, effect.item) in world.lost_items:
                 continue
             # A late call can only be reported by the worker that made it, so it is exempt if that worker died.
             unreported = any(call.overtaken and call.took_effect and not call.reported for call in calls)
@@ -235,6 +243,6 @@ class Observer:
             if state == "cancelled" and (name, id) not in world.cancelled:
                 yield f"{name} {id} is cancelled, but nobody has asked for that"
             for effect in self._application.effects(name, id) if state == "done" else ():
-                excused = (name, f"{id}:{effect.item}") in world.cancelled or (name, id) in world.forgotten
+                excused = self._was_cancelled(name, effect.id, effect.item) or (name, id) in world.forgotten
                 if not world.service.count(effect) and not excused:
                     yield f"{effect} has not happened, although its run is done"

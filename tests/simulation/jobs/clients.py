@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from tests.simulation.jobs.world import World
 
 RESUBMIT_S = 15.0
-# The longest delay exceeds both the shorter retention and ``DUE_SOON_S``, so that run starts outside the queue.
+# The longest delay exceeds the shorter retention.
 DELAYS_S = (0.5, 3.0, 3.0, 10.0, 10.0, 30.0, 30.0, 125.0)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import math
 from collections import defaultdict
@@ -31,15 +32,19 @@ class Limits:
         self.violations: list[str] = []
         self.due: dict[tuple[str, str], float] = {}
         self.undisturbed = False
-        self._starts: defaultdict[tuple[str, int], list[float]] = defaultdict(list)
-        self._running: defaultdict[tuple[str, int], dict[AsyncRun, float]] = defaultdict(dict)
+        self._starts: defaultdict[str, list[float]] = defaultdict(list)
+        self._running: defaultdict[str, list[AsyncRun]] = defaultdict(list)
+        self._began: dict[AsyncRun, float] = {}
         self._waits: defaultdict[str, list[tuple[float, float]]] = defaultdict(list)
 
     @contextlib.contextmanager
     def function(self, job: str, options: Mapping[str, Any], run: AsyncRun) -> Iterator[None]:
-        """Wrap a call of the job's function. The lease name distinguishes a loop from its split-off items."""
-        now, name, width = self._timeline.now, run.lease.name, options.get("item_concurrency", 1)
-        starts, running = self._starts[name, run.token], self._running[name, run.token]
+        """Wrap a call of the job's function."""
+        process: Any = asyncio.get_running_loop()
+        now, width = self._timeline.now, options.get("item_concurrency", 1)
+        exclusive = run.item is not None and ("every" in options or "resources" in options)
+        name = f"{job if exclusive else _group(job, run)} in {process.name}"
+        starts, running = self._starts[name], self._running[name]
         if now < self.due.get((job, run.id), 0.0) - MARGIN_S:
             self.violations.append(f"{name} has begun at {now:.1f}, before it was due at {self.due[job, run.id]:.1f}")
         if sum(each.lease.confidence != "lost" for each in running) >= width:
@@ -49,20 +54,26 @@ class Limits:
             if now - at < (count - width - 1) / options.get("item_rate", math.inf) - MARGIN_S:
                 self.violations.append(f"{name} exceeds its rate with {count} items in {now - at:.1f} s")
         if self.undisturbed and "timeout" not in options:
-            for since, until in self._waits[name]:
+            for since, until in self._waits[_group(job, run)]:
                 if since + DISPATCHED_S < now < until - MARGIN_S:
                     self.violations.append(f"{name} continues at {now:.1f}, but was asked to wait until {until:.1f}")
         starts.append(now)
-        running[run] = now
+        running.append(run)
+        self._began[run] = now
         try:
             yield
         finally:
-            del running[run]
+            running.remove(run)
 
     def call_begins(self, options: Mapping[str, Any], run: AsyncRun) -> None:
-        age_s = self._timeline.now - self._running[run.lease.name, run.token][run]
+        age_s = self._timeline.now - self._began[run]
         if age_s > options.get("timeout", math.inf) + MARGIN_S:
             self.violations.append(f"{run.lease.name} makes a call after its timeout, at {self._timeline.now:.1f}")
 
-    def asked_to_wait(self, run: AsyncRun, seconds: float) -> None:
-        self._waits[run.lease.name].append((self._timeline.now, self._timeline.now + seconds))
+    def asked_to_wait(self, job: str, run: AsyncRun, seconds: float) -> None:
+        self._waits[_group(job, run)].append((self._timeline.now, self._timeline.now + seconds))
+
+
+def _group(job: str, run: AsyncRun) -> str:
+    """Name the calls that share a limit if the job has no leases, so that its loops and retries can overlap."""
+    return f"{job} retries" if run.item is not None and run.attempt > 1 else f"{job} {run.id}"

@@ -38,7 +38,8 @@ class CallFaults(NamedTuple):
 class Effect(NamedTuple):
     """Identifies a side effect that must happen exactly once.
 
-    It does not include the idempotency key, so a key that changes by mistake is detected as a duplicate.
+    It does not include the idempotency key, so a key that changes by mistake is detected as a duplicate. ``id`` is
+    empty for an invoice, which must be charged once, whichever run finds it.
     """
 
     job: str
@@ -76,12 +77,17 @@ class Service:
 
     def __init__(self, timeline: Timeline) -> None:
         self._timeline, self._random = timeline, timeline.random
-        self.failure_rate = self.extra_key_s = 0.0
+        self.failure_rate = self.extra_key_s = self._down_until = 0.0
         self.on_call: Callable[[Process], object] = lambda process: None
         self.calls: defaultdict[Effect, list[Call]] = defaultdict(list)
         self.hanging: dict[asyncio.Future[None], Effect] = {}
         self._by_key: defaultdict[str, list[Call]] = defaultdict(list)
         self._first_seen: dict[str, float] = {}
+
+    def go_down(self, seconds: float) -> None:
+        """Fail every call for ``seconds``. Some of them still take effect."""
+        self._timeline.note(f"FAULT the service is down for {seconds:.1f} s")
+        self._down_until = self._timeline.now + seconds
 
     def begin(self, effect: Effect, key: str) -> Call:
         call = Call(key, self._timeline.now)
@@ -98,6 +104,7 @@ class Service:
         await (_block(self._held_up_s()) if blocks else asyncio.sleep(0))
         timeline, draw, answer = self._timeline, self._random, process.create_future()
         refused, times_out = draw.random() < self.failure_rate, draw.random() < self.failure_rate
+        times_out |= timeline.now < self._down_until
         hangs = call_faults.hangs and not blocks and draw.random() < self.failure_rate
 
         def arrive() -> None:

@@ -20,6 +20,7 @@ LEASE_S = 6.0
 DAY_S = 86_400.0
 PAGE = 3
 LARGE_BYTES = 2000
+INVOICE_EVERY_S = 4.0
 # The options of each step. Steps whose key is valid for a day never need an operator, and neither does "patient" as
 # long as its lookup works.
 STEPS: dict[str, dict[str, float]] = {
@@ -65,6 +66,14 @@ class Spec:
         """The schedule's interval in seconds, or 0 if there is no schedule."""
         return int(self.options.get("every", 0))
 
+    @property
+    def by_invoice(self) -> bool:
+        """Whether the job is a loop over ``WHERE NOT paid``. Its ``items`` are the invoices that exist at first."""
+        return self.options.get("once_per") == "item"
+
+    def effect(self, name: str, id: str, item: int | None, step: str) -> Effect:
+        return Effect(name, "" if self.by_invoice else id, item, step)
+
 
 JOBS = {
     "orders": Spec(("keyed", "plain")),
@@ -90,6 +99,9 @@ JOBS = {
     "endless": Spec(("plain",), options={"concurrency": 1}, call_faults=CallFaults(hangs=True)),
     "imports": Spec(("keyed object", "plain"), 6, {"item_concurrency": 3, "timeout": 4}, CallFaults(True, True, True)),
     "receipts": Spec(("plain object", "brief object", "keyed")),
+    "unpaid": Spec(("keyed",), 5, {"every": 10, "once_per": "item"}),
+    "dunning": Spec(("plain", "keyed"), 4, {"every": 5, "once_per": "item", "item_concurrency": 3}),
+    "collections": Spec(("brief",), 4, {"once_per": "item", "concurrency": 2}),
     "reminders": Spec(("plain",), delays=True),
 }
 
@@ -100,6 +112,8 @@ class Application:
     Attributes:
         starts: the number of calls of each function, by job and run id.
         active_at: when each job's function was last called.
+        invoices_until: new invoices are written until this time.
+        paid: the invoices that are marked as paid, each with the name of its job.
         limits: checks the start times of functions and steps.
     """
 
@@ -109,6 +123,8 @@ class Application:
         self.retention_s = retention_s
         self.starts: Counter[tuple[str, str]] = Counter()
         self.active_at = dict.fromkeys(names, 0.0)
+        self.invoices_until = 0.0
+        self.paid: set[tuple[str, int]] = set()
         self.limits = Limits(timeline)
 
     def define(self, coordinator: tenure.aio.Coordinator, version: int) -> dict[str, AsyncJob]:
@@ -120,7 +136,13 @@ class Application:
     def effects(self, name: str, id: str) -> list[Effect]:
         """Return the effects that must have happened once a run and all its items are done."""
         spec = self.specs[name]
-        return [Effect(name, id, item, step) for item in range(spec.items) or [None] for step in spec.steps]
+        return [spec.effect(name, id, item, step) for item in range(spec.items) or [None] for step in spec.steps]
+
+    def unpaid(self, name: str) -> list[int]:
+        """Return the items that a loop finds now. Only a scheduled loop gets new invoices."""
+        spec = self.specs[name]
+        added = min(self._timeline.now, self.invoices_until) // INVOICE_EVERY_S if spec.by_invoice and spec.every else 0
+        return [item for item in range(spec.items + int(added)) if (name, item) not in self.paid]
 
     def _began(self, name: str, id: str) -> None:
         process: Any = asyncio.get_running_loop()
@@ -144,26 +166,23 @@ class Application:
         spec = self.specs[name]
 
         async def items(run: AsyncRun, after: int | None) -> list[int]:
+            self.active_at[name] = self._timeline.now
+            page = [item for item in self.unpaid(name) if after is None or item > after][:PAGE]
             await asyncio.sleep(0.005)
-            return list(range(0 if after is None else after + 1, spec.items))[:PAGE]
+            return page
 
         async def function(run: AsyncRun, item: int | None = None) -> None:
             self._began(name, run.id)
             with self.limits.function(name, spec.options, run):
                 for step in (*spec.steps, "added") if version > 1 else spec.steps:
-                    await self._step(job, run, Effect(name, run.id, item, step))
+                    await self._step(job, run, spec.effect(name, run.id, item, step))
+                if spec.by_invoice and item is not None:
+                    self.paid.add((name, item))
 
-        options = {"max_attempts": 100, "backoff": (1, 8), "retention": self.retention_s, **spec.options}
-        each = items if spec.items else None
-        job = tenure.aio.job(
-            coordinator,
-            name,
-            each=each,
-            once_per="run" if each else None,
-            version=version,
-            lease_time=LEASE_S,
-            **options,
-        )(function)
+        options: dict[str, Any] = {"max_attempts": 100, "backoff": (1, 8), "retention": self.retention_s, **spec.options}
+        if spec.items:
+            options = {"each": items, "once_per": "run", **options}
+        job = tenure.aio.job(coordinator, name, version=version, lease_time=LEASE_S, **options)(function)
         return job
 
     async def _step(self, job: AsyncJob, run: AsyncRun, effect: Effect) -> None:
@@ -176,7 +195,7 @@ class Application:
             try:
                 await service.send(effect, calls[-1], options.get("key_ttl", 0.0), spec.call_faults)
             except tenure.NotDone as refusal:
-                self.limits.asked_to_wait(run, refusal.retry_after or 0.0)
+                self.limits.asked_to_wait(effect.job, run, refusal.retry_after or 0.0)
                 raise
             if effect.step.endswith("object"):
                 return Receipt(key)

@@ -7,6 +7,7 @@ to the main fault. The checks are in ``checks.py``, and they allow for these doc
   again after that, or after its retention, runs again.
 - If a call is resolved as not done while it is in flight, only its own worker can report the duplicate, so it goes
   unreported if that worker dies first.
+- With ``once_per="item"``, a loop that begins after the store has lost an item's record takes that item for a new one.
 - The age of an idempotency key is measured by the store's clock, so setting that clock back makes the key trusted for
   too long.
 """
@@ -24,13 +25,12 @@ from unittest import mock
 
 import tenure
 from tenure.core.backend import Backend
-from tenure.jobs.attempt.invocation import RESERVED_BYTES
 from tests.simulation.jobs import clients
 from tests.simulation.jobs.backends import GRACE_S, LATE_MAX_S, Network, SimulatedNode, SimulatedStore
 from tests.simulation.jobs.checks import NOT_STORED, Observer, Run
 from tests.simulation.jobs.processes import Process, Timeline
 from tests.simulation.jobs.service import Service, TooManyRequests
-from tests.simulation.jobs.workload import DAY_S, JOBS, LARGE_BYTES, Application
+from tests.simulation.jobs.workload import DAY_S, JOBS, Application
 
 COMMON = ("kills", "freezes", "partitions", "lost messages", "service errors", "deployment", "commands")
 FAULTS = ("common", "store crash", "lost writes", "worker's clock", "store's clock", "no workers")
@@ -43,22 +43,15 @@ WORLDS = [
 # The first fault is delayed until the jobs have registered.
 FIRST_FAULT_S = 2.0
 FREEZE_MAX_S = 25.0
+# An outage of the service spans several scheduled runs.
+OUTAGE_S = 25.0
 EVENTS_MAX = 120_000
 # These limits are lowered from their production values so that a short simulation reaches them.
 REDUCED_LIMITS = {
-    "storage.job_storage.PENDING_S": 20.0,
-    "storage.job_storage.SLOW_WRITER_S": 12.0,
-    "sweep.PENDING_S": 20.0,
     "sweep.DETAILS_KEPT": 2,
     "sweep.HISTORY_LENGTH": 3,
-    "attempt.loops.PAUSE_AFTER_MISSES": (2, 4),
-    "attempt.loops.RECORD_VALUE_MAX_BYTES": RESERVED_BYTES + 3 * LARGE_BYTES,
-    "attempt.loops.YIELD_AFTER_S": 2.0,
-}
-REDUCED_DELAY_LIMITS = {
-    "storage.job_storage.DUE_SOON_S": 4.0,
-    "sweep.DUE_SOON_S": 4.0,
-    "worker.dispatcher.PROMOTE_S": 2.5,
+    "attempt.loop.PAUSE_AFTER_MISSES": (2, 4),
+    "items.TURN_S": 4.0,
 }
 
 Program = Callable[["World", tenure.aio.Coordinator], Awaitable[None]]
@@ -72,6 +65,7 @@ class World:
         due: the due time of each delayed run.
         cancelled: the runs that an operator has tried to cancel.
         forgotten: the submitted runs whose ids the store is allowed to have forgotten.
+        lost_items: the items whose records the store has lost, each with the name of its job.
         erased: the idempotency keys of the duplicates whose records the store has lost.
         disturbed_at: the end of the last store outage or clock fault. The health check may be late until then.
         stopping: the workers that have started shutting down but have not finished.
@@ -97,6 +91,7 @@ class World:
         if "billing" in names and "booking" not in names and not jobs:
             names.append("booking")
         self.application = Application(timeline, self.service, names, draw.choice((60.0, 7 * DAY_S, 7 * DAY_S)))
+        self.application.invoices_until = self.calm_at
         self.application.limits.undisturbed = fault == "common" and {*self.common} <= {"service errors", "deployment"}
         self.version = 1
         self.numbers = itertools.count()
@@ -104,6 +99,7 @@ class World:
         self.due: dict[Run, float] = {}
         self.cancelled: set[Run] = set()
         self.forgotten: set[Run] = set()
+        self.lost_items: set[tuple[str, int]] = set()
         self.erased: set[str] = set()
         self.disturbed_at = 0.0
         self.paused_at: dict[str, float] = {}
@@ -120,9 +116,7 @@ class World:
 
     def run(self) -> Observer:
         with contextlib.ExitStack() as stack:
-            for limit, value in (
-                REDUCED_LIMITS | (REDUCED_DELAY_LIMITS if self.random.random() < 0.25 else {})
-            ).items():
+            for limit, value in REDUCED_LIMITS.items():
                 stack.enter_context(mock.patch(f"tenure.jobs.{limit}", value))
             stack.enter_context(_logging_to(self.timeline))
             stack.callback(self.close)
@@ -207,6 +201,8 @@ class World:
                 draw.uniform(0, span_s),
                 lambda: self._inject_fault(draw.choice(list(self._victims))) if self._victims else None,
             )
+        if "service errors" in self.common and any(spec.by_invoice for spec in self.application.specs.values()):
+            at(begins_s := draw.uniform(0, span_s / 2), self.service.go_down, min(OUTAGE_S, span_s - begins_s))
         if "deployment" in self.common:
             at(draw.uniform(0, span_s - 15), self._deploy)
         if self.fault == "no workers":
@@ -274,8 +270,10 @@ class World:
             self.timeline.note(f"FAULT the store loses {last_s:.2f} s of writes, and is down for {down_s:.1f} s")
             for key in self.server.lose_writes(last_s, down_s):
                 _, kind, name, id, *_ = [*key.split("/"), "", "", ""]
-                if kind == "run" and id.startswith("run-") and ":" not in id:
+                if kind == "run" and id.startswith("run-"):
                     self.forgotten.add((name, id))
+                elif kind == "item":
+                    self.lost_items.add((name, int(id)))
                 elif kind == "duplicate":
                     self.erased.add(id)
         else:
