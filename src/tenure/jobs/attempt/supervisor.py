@@ -78,7 +78,7 @@ class CallSupervisor:
     ) -> EndAttempt | None:
         """Make one call and return its outcome. ``timeout`` is used only if the job has none.
 
-        Raises ClaimLost, or Crashed if user code raised an exception such as KeyboardInterrupt.
+        Raises ClaimLost, CoordinationError, or Crashed if user code raised an exception such as KeyboardInterrupt.
         """
         invocation = Invocation(self.claim, work, body, self.claim.job.timeout or timeout, self.runner.clock, kind)
         started = _Started(self.claim, invocation.perform)
@@ -94,7 +94,7 @@ class CallSupervisor:
         if isinstance(outcome := invocation.outcome, EndAttempt):
             outcome.call, outcome.step = invocation.observation.call, invocation.observation.step
         elif outcome is not None:
-            raise outcome if isinstance(outcome, ClaimLost) else Crashed(outcome)
+            raise outcome if isinstance(outcome, (ClaimLost, CoordinationError)) else Crashed(outcome)
         return outcome
 
     async def _supervise(self, invocation: Invocation, started: _Started, call: UserCall) -> None:

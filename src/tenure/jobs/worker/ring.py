@@ -65,6 +65,8 @@ class Ring:
         found = await storage.index_page(queues.WORKERS, (queues.WORKERS, self._place, ""), 2)
         if len(found) < 2:
             found += await storage.index_page(queues.WORKERS, ("", 0, ""), 1)
+        if own != self._own:
+            return 0.0
         names = [keys.worker_lease_name(each.key) for each in found]
         if own not in names:
             self._forgotten()
