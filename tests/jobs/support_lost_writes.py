@@ -146,7 +146,7 @@ class Shop:
         found: list[RunState] = []
 
         def settled() -> bool:
-            # List twice, because a listing is not a snapshot and can miss an item that a loop splits off just before it
+            # List twice, because a listing is not a snapshot and can miss an item that a loop starts just before it
             # finishes.
             for _ in range(2):
                 found[:] = self.runs()

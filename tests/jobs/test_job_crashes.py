@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import json
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -14,21 +13,23 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
+from tenure.core.index import RESERVATION_S
 from tenure.core.runtime.steps import without_loop
-from tenure.jobs import Job, Run, sweep
+from tenure.jobs import Job, Run
 from tenure.jobs.attempt import supervisor
 from tenure.jobs.decorators import definition_of
-from tenure.jobs.storage import JobStorage
+from tenure.jobs.records import StoredRun
 from tenure.jobs.storage.access import BackendAccess
-from tenure.jobs.storage.job_storage import PENDING_S
+from tenure.jobs.storage.encoding import decode_run
 from tenure.jobs.worker import dispatcher
 from tenure.jobs.worker.inline import InlineWorker
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.contract.support_backend import plain
-from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, open_keys, pages, sweep_now
+from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, open_keys, pages
 from tests.support import eventually
 
 KINDS = ("idempotent", "has a lookup", "neither")
+HOUR = 3600
 LOOP = [1, 2, 3]
 # This timeout is only ever reached by advancing the fake clock.
 TIMEOUT_S = 1000
@@ -151,14 +152,13 @@ class Billing:
         if kind == "has a lookup":
             self._terms["lookup"] = self._service.by_key.get
         each = pages(people) if len(people) > 1 else None
-        self.job: Job = tenure.job(coordinator, "job", each=each, once_per="run" if each else None, **QUICK, **options)(
-            self._bill
-        )
+        options = {"each": each, "once_per": "run" if each else None, **QUICK, **options}
+        self.job: Job = tenure.job(coordinator, "job", **options)(self._bill)
 
     def _charge(self, who: int, key: str) -> str:
         with self.faults.around():
             if who in self._refuses:
-                # Reject one call, so that every loop either splits off an item or waits.
+                # Reject one call, so that every loop either retries an item or waits.
                 self._refuses.remove(who)
                 raise tenure.NotDone(retry_after=self._retry_after)
             self._hang(who, "before")
@@ -180,9 +180,10 @@ class Billing:
     def _bill(self, run: Run, who: int = 1) -> None:
         self._results.add(run.step("charge", lambda key: self._charge(who, key), **self._terms))
 
-    def stored_runs(self) -> list[dict[str, Any]]:
+    def stored_runs(self) -> list[StoredRun]:
         """Read the run records directly, because ``coordinator.jobs.runs`` would depend on the queue being correct."""
-        return [json.loads(record.value) for _, record in self.coordinator.records.list("job/run/")]
+        records = self.coordinator.records
+        return [decode_run(*each) for prefix in ("job/run/", "job/item/") for each in records.list(prefix)]
 
     def submit(self, delay: float | None = None) -> None:
         """Retry the submission only until the run's record exists, so that recovery relies on the queue."""
@@ -198,16 +199,21 @@ class Billing:
 
     def is_finished(self) -> bool:
         runs = self.stored_runs()
-        return bool(runs) and all(run.get("state") == "done" for run in runs)
+        return bool(runs) and all(run.state == "done" for run in runs)
 
     def finish(self, work: Callable[[], object]) -> None:
-        for _ in range(40):
+        def is_finished() -> bool:
+            if isinstance(self.coordinator, FakeCoordinator):
+                # A worker may have reserved the run just before it was killed.
+                self.coordinator.clock.advance(RESERVATION_S)
             with survived():
                 work()
                 if self.is_finished():
-                    return
+                    return True
                 self.resolve_doubts()
-        raise AssertionError(f"unfinished after faults at {self.faults.chosen}: {self.stored_runs()}")
+            return False
+
+        eventually(is_finished, 30, f"the runs finish after faults at {self.faults.chosen}")
 
     def finish_with_a_started_worker(self) -> None:
         def is_finished() -> bool:
@@ -227,28 +233,44 @@ class Billing:
         assert self._kind != "idempotent" or not self._doubts, chosen
 
 
+class UnpaidInvoices(Billing):
+    """A scheduled loop over ``WHERE NOT paid``. While the service is down, its calls take effect but time out."""
+
+    def __init__(self, coordinator: tenure.Coordinator, faults: Faults, kind: str, people: list[int]) -> None:
+        self.unpaid, self.is_down = list(people), True
+        options: dict[str, Any] = {"every": HOUR, "once_per": "item", "backoff": (4 * HOUR, 4 * HOUR)}
+        super().__init__(coordinator, faults, kind, people, each=pages(self.unpaid), **options)
+
+    def _charge(self, who: int, key: str) -> str:
+        result = super()._charge(who, key)
+        if self.is_down:
+            raise TimeoutError
+        return result
+
+    def _bill(self, run: Run, who: int = 1) -> None:
+        super()._bill(run, who)
+        with self.faults.around():
+            if who in self.unpaid:
+                self.unpaid.remove(who)
+
+
 # The different ways to execute a run and recover it after a fault.
 
 
 def by_calls_of_run(billing: Billing) -> None:
-    def work() -> None:
-        for id in [run["id"] for run in billing.stored_runs()] or ["night"]:
-            billing.job.run(id)
-
-    billing.finish(work)
+    billing.finish(lambda: billing.job.run("night"))
 
 
 def by_calls_of_run_with_threads(billing: Billing) -> None:
     """Execute with ``job.run`` on threads. A hung call returns only after its attempt has ended."""
 
     def work() -> None:
-        for id in [run["id"] for run in billing.stored_runs()] or ["night"]:
-            billing.hang_ends.clear()
-            with billing.faults.one_process():
-                try:
-                    billing.job.run(id)
-                finally:
-                    billing.hang_ends.set()
+        billing.hang_ends.clear()
+        with billing.faults.one_process():
+            try:
+                billing.job.run("night")
+            finally:
+                billing.hang_ends.set()
 
     billing.finish(work)
 
@@ -259,16 +281,11 @@ def by_fresh_workers(billing: Billing) -> None:
     assert isinstance(fake, FakeCoordinator)
 
     def work() -> None:
-        fake.clock.advance(0)
         with JobDriver(billing.job, raise_errors=False) as driver:
             driver.advance(0)
 
     billing.finish(work)
-    if open_keys(fake):
-        fake.clock.advance(PENDING_S + 1)
-        with billing.faults.suspended():
-            sweep_now(billing.job)
-        assert open_keys(fake) == [], billing.faults.chosen
+    assert open_keys(fake) == [], billing.faults.chosen
 
 
 def by_submit_and_fresh_workers(billing: Billing) -> None:
@@ -282,8 +299,6 @@ def by_fresh_workers_after_a_delay(billing: Billing) -> None:
     billing.submit(delay=DAY)
     for seconds in (0, DAY - 60, 59):
         fake.clock.advance(seconds)
-        with survived():
-            without_loop(sweep.promote(JobStorage(fake)))
         with survived(), JobDriver(billing.job) as driver:
             driver.advance(0)
     assert not billing.has_begun, billing.faults.chosen
@@ -319,15 +334,17 @@ def count_cases(
     kind: str,
     people: list[int],
     faults_per_case: int = 1,
+    application: type[Billing] = Billing,
     **options: Any,
 ) -> int:
     cases = 0
     for _ in faults.each(faults_per_case):
         with backend() as coordinator:
-            billing = Billing(coordinator, faults, kind, people, **options)
+            billing = application(coordinator, faults, kind, people, **options)
             way(billing)
             billing.check()
         cases += 1
+    print("CASES", cases)
     return cases
 
 
@@ -447,3 +464,32 @@ def by_the_schedule(billing: Billing) -> None:
 def test_fault_anywhere_neither_loses_nor_repeats_scheduled_run(faults: Faults, error: Any) -> None:
     faults.error = error
     assert count_cases(FakeCoordinator, faults, by_the_schedule, "idempotent", [1], every=DAY) > 20
+
+
+def by_the_schedule_through_an_outage(billing: Billing) -> None:
+    fake = billing.coordinator
+    assert isinstance(fake, FakeCoordinator)
+    assert isinstance(billing, UnpaidInvoices)
+    with billing.faults.suspended(), JobDriver(billing.job):
+        pass
+    for _ in range(2):
+        fake.clock.advance(HOUR)
+        with survived(), JobDriver(billing.job, raise_errors=False) as driver:
+            driver.advance(0)
+    billing.is_down = False
+
+    def work() -> None:
+        fake.clock.advance(4 * HOUR)
+        with JobDriver(billing.job, raise_errors=False) as driver:
+            driver.advance(0)
+
+    billing.finish(work)
+    assert billing.unpaid == [], billing.faults.chosen
+
+
+@pytest.mark.parametrize(("error", "kind"), FAULTS_AND_KINDS)
+def test_fault_anywhere_in_an_outage_that_outlasts_the_interval_charges_each_invoice_once(
+    faults: Faults, error: Any, kind: str
+) -> None:
+    faults.error, way = error, by_the_schedule_through_an_outage
+    assert count_cases(FakeCoordinator, faults, way, kind, [1, 2], application=UnpaidInvoices) > 45

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from uuid import uuid4
 
@@ -13,9 +11,7 @@ import pytest
 import tenure
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Run
-from tenure.jobs.decorators import definition_of
-from tenure.jobs.storage import PENDING_S, JobStorage
-from tenure.jobs.sweep import promote
+from tenure.jobs.storage import JobStorage
 from tenure.stores.lookup import NAMESPACE
 from tenure.stores.providers.memory import MemoryStore
 from tenure.testing import FakeCoordinator, JobDriver
@@ -25,7 +21,6 @@ from tests.jobs.support_jobs import (
     crash,
     frozen,
     kill,
-    open_keys,
     states,
     stepping,
     stored,
@@ -112,9 +107,11 @@ def test_resolution_during_a_lookup_waits_for_the_attempt_and_then_wakes_the_run
 
 
 def test_no_step_begins_while_an_operator_is_trying_to_cancel_the_run(tenure_fake: FakeCoordinator) -> None:
+    key = "job/run/job/a"
+
     @tenure.job(tenure_fake, "job")
     def job(run: Run) -> None:
-        without_loop(JobStorage(tenure_fake).change_control("job", lambda control: control.cancelling.append("a")))
+        without_loop(JobStorage(tenure_fake).change_control("job", lambda control: control.cancelling.append(key)))
         run.step("charge", kill)
 
     assert job.run("a").state == "cancelled"
@@ -124,8 +121,8 @@ def test_worker_whose_lease_has_ended_uses_up_no_attempt(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before_write(monkeypatch, lambda key, _: key == "job/run/job/a", lambda: tenure_fake.lose("job/job/a"))
-    state = stepping(tenure_fake, kill).run("a")
-    assert (state.state, state.attempts) == ("ready", 0)
+    job = tenure.job(tenure_fake, "job", max_attempts=1)(lambda run: run.step("charge", str))
+    assert [job.run("a").state for _ in range(2)] == ["ready", "done"]
 
 
 def test_claim_ends_with_the_lease_that_fences_its_writes(tenure_fake: FakeCoordinator) -> None:
@@ -153,15 +150,6 @@ def test_verify_notices_that_the_lease_of_the_worker_has_ended() -> None:
         assert "LeaseLostError" in str(job.run("a").error)
 
 
-def test_moving_delayed_runs_into_the_queue_does_not_interrupt_one_that_is_running(
-    tenure_fake: FakeCoordinator,
-) -> None:
-    tenure.job(tenure_fake, "job", backoff=(1000, 1000))(lambda run: 1 / 0).run("a")
-    tenure_fake.clock.advance(1000)
-    job = tenure.job(tenure_fake, "job")(lambda run: without_loop(promote(JobStorage(tenure_fake))))
-    assert job.run("a").state == "done"
-
-
 def test_slow_sweep_does_not_delete_a_new_run_with_an_expired_id(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -178,68 +166,21 @@ def test_slow_sweep_does_not_delete_a_new_run_with_an_expired_id(
     assert states(tenure_fake) == {"a": "ready"}
 
 
-@pytest.mark.parametrize("listings_before", [1, 2])
+@pytest.mark.parametrize("listings_before", range(1, 8))
 @pytest.mark.parametrize("before", ["ready", "waiting", "failed"])
 def test_run_that_changes_state_during_a_listing_is_listed(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, before: str, listings_before: int
 ) -> None:
-    """The run's entry moves between the queued, delayed and parked prefixes, which are listed sequentially."""
+    """The run moves between the queues of two states, which are listed sequentially."""
     options: dict[str, Any] = {"backoff": (1000, 1000)} if before == "waiting" else {"max_attempts": 1}
     job = tenure.job(tenure_fake, "job", **options)(lambda run: 1 / 0)
     (job.submit if before == "ready" else job.run)("a")
-    real, listings = JobStorage._raw_pages, itertools.count()
+    real, listings = JobStorage.index_pages, itertools.count()
 
-    def pages(storage: JobStorage, prefix: str) -> Any:
+    def pages(storage: JobStorage, prefix: str, **options: Any) -> Any:
         if next(listings) == listings_before:
             job.run("a") if before == "ready" else tenure_fake.jobs.retry("job", "a")
-        return real(storage, prefix)
+        return real(storage, prefix, **options)
 
-    monkeypatch.setattr(JobStorage, "_raw_pages", pages)
+    monkeypatch.setattr(JobStorage, "index_pages", pages)
     assert list(states(tenure_fake)) == ["a"]
-
-
-def test_slow_submitters_entry_survives_concurrent_deletion(
-    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    job, storage = tenure.job(tenure_fake, "job")(lambda run: None), JobStorage(tenure_fake)
-    deleting, submitted = threading.Event(), threading.Event()
-
-    def freeze() -> None:
-        tenure_fake.clock.advance(PENDING_S + 1)
-        (entry,) = open_keys(tenure_fake)
-        pool.submit(without_loop, storage.drop_entry(entry, None, watch=False))
-        assert deleting.wait(20)
-
-    def delay_the_deletion() -> None:
-        deleting.set()
-        assert submitted.wait(20)
-
-    before_write(monkeypatch, lambda key, _: key == "job/run/job/a", freeze)
-    before_write(monkeypatch, lambda key, value: key.startswith("job/queue/") and not value, delay_the_deletion)
-    with ThreadPoolExecutor(1) as pool:
-        assert job.submit("a")
-        submitted.set()
-    assert states(tenure_fake) == {"a": "ready"}
-
-
-def test_stalled_worker_does_not_delete_entry_of_newly_written_run(tenure_fake: FakeCoordinator) -> None:
-    tenure.job(tenure_fake, "job")(lambda run: None).submit("a")
-    (entry,), storage = open_keys(tenure_fake), JobStorage(tenure_fake)
-    for _ in range(2):
-        tenure_fake.clock.advance(PENDING_S + 1)
-        assert not without_loop(storage.drop_entry(entry, None))
-    assert states(tenure_fake) == {"a": "ready"}
-
-
-def test_entry_from_submitter_with_slow_clock_is_not_deleted(
-    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    job, worker = tenure.job(tenure_fake, "job")(lambda run: None), JobStorage(tenure_fake)
-    monkeypatch.setattr(definition_of(job).storage, "clocks", lambda: (worker.now() - DAY,) * 2)
-
-    def consider() -> None:
-        without_loop(worker.drop_entry(open_keys(tenure_fake)[0], None))
-
-    before_write(monkeypatch, lambda key, _: key == "job/run/job/a", consider)
-    assert job.submit("a")
-    assert states(tenure_fake) == {"a": "ready"}

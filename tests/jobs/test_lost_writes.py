@@ -8,13 +8,18 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.core.backend import Write
+from tenure.core.runtime.steps import without_loop
 from tenure.jobs import NotDone, Run
-from tenure.jobs.storage import JobStorage
+from tenure.jobs.storage import JobStorage, queues
+from tenure.jobs.storage.encoding import decode_run
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, Service, only, pages, states, stepping
 from tests.jobs.support_schedules import KINDS, NEVER, PERIOD, Timeline, outcomes, periodic, problem_ids
 
 pytestmark = [pytest.mark.quick, pytest.mark.shows("K13")]
+
+RUNS = ("job/run/", "job/item/")
 
 
 class Backup:
@@ -31,7 +36,8 @@ class Backup:
         for key, _ in list(fake.records.list("job/")):
             fake.records.delete(key)
         for key, record in self._records.items():
-            fake.records.put(key, record.value)
+            position = queues.position_of(decode_run(key, record), 0.0) if key.startswith(RUNS) else None
+            without_loop(JobStorage(fake)._write(Write(key.encode(), record.value, None, None, position=position)))
         fake.jobs.declare_restore(**{"since": self.taken, **options})
         fake.clock.advance(1)
 
@@ -177,7 +183,7 @@ def test_since_requires_time_zone(tenure_fake: FakeCoordinator) -> None:
         tenure_fake.jobs.declare_restore(since=datetime(2026, 1, 1))
 
 
-def test_split_off_item_inherits_suspect_since(tenure_fake: FakeCoordinator) -> None:
+def test_item_inherits_suspect_since(tenure_fake: FakeCoordinator) -> None:
     service, down = Service(knows_keys=True), set[int]()
 
     def charge(item: int, key: str) -> None:
