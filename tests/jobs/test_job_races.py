@@ -10,7 +10,7 @@ import pytest
 
 import tenure
 from tenure.core.runtime.steps import without_loop
-from tenure.jobs import Run
+from tenure.jobs import Run, listing
 from tenure.jobs.storage import JobStorage
 from tenure.stores.lookup import NAMESPACE
 from tenure.stores.providers.memory import MemoryStore
@@ -166,7 +166,7 @@ def test_slow_sweep_does_not_delete_a_new_run_with_an_expired_id(
     assert states(tenure_fake) == {"a": "ready"}
 
 
-@pytest.mark.parametrize("listings_before", range(1, 8))
+@pytest.mark.parametrize("listings_before", range(1, 4))
 @pytest.mark.parametrize("before", ["ready", "waiting", "failed"])
 def test_run_that_changes_state_during_a_listing_is_listed(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, before: str, listings_before: int
@@ -175,12 +175,13 @@ def test_run_that_changes_state_during_a_listing_is_listed(
     options: dict[str, Any] = {"backoff": (1000, 1000)} if before == "waiting" else {"max_attempts": 1}
     job = tenure.job(tenure_fake, "job", **options)(lambda run: 1 / 0)
     (job.submit if before == "ready" else job.run)("a")
-    real, listings = JobStorage.index_pages, itertools.count()
+    real, listings = JobStorage.index_page, itertools.count()
 
-    def pages(storage: JobStorage, prefix: str, **options: Any) -> Any:
+    def pages(storage: JobStorage, *args: Any) -> Any:
         if next(listings) == listings_before:
             job.run("a") if before == "ready" else tenure_fake.jobs.retry("job", "a")
-        return real(storage, prefix, **options)
+        return real(storage, *args)
 
-    monkeypatch.setattr(JobStorage, "index_pages", pages)
+    monkeypatch.setattr(JobStorage, "index_page", pages)
+    monkeypatch.setattr(listing, "TAKE_MAX", 1)
     assert list(states(tenure_fake)) == ["a"]

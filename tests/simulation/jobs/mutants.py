@@ -4,30 +4,31 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
-from tenure.jobs.attempt.loops import Loop, _Pace
-from tenure.jobs.worker.roster import Roster
-
 from tenure.core.backend import Loss
-from tenure.jobs import health, states, sweep, ticker
+from tenure.jobs import health, rescue, states, ticker
 from tenure.jobs.attempt import supervisor
-from tenure.jobs.attempt.claim import Claim
+from tenure.jobs.attempt.claim import Claim, Worker
 from tenure.jobs.attempt.invocation import Invocation
+from tenure.jobs.attempt.loop import Loop
 from tenure.jobs.attempt.placeholder import MissingResult
 from tenure.jobs.attempt.steps import Steps, _Call
-from tenure.jobs.records import Step, StoredRun, Work
+from tenure.jobs.items import Items, _Pace
+from tenure.jobs.records import Step, StoredRun
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.transactions.outbox import OutboxMover
 from tenure.jobs.transactions.step_table import StepTransaction
 from tenure.jobs.worker.dispatcher import JobDispatcher
+from tests.simulation.jobs import scripts
 from tests.simulation.jobs.run import run
 from tests.simulation.jobs.transactions import TransactionWorld
 from tests.simulation.jobs.world import World
 from tests.simulation.mutant import LIVENESS, SAFETY, Mutant, patched
 
-_decide, _item_ends, _throttled = ticker.decide, states.item_ends, states.throttled
-_lock_row = StepTransaction._lock_row
+_decide, _new_item = ticker.decide, states.new_item
+_lock_row, _save = StepTransaction._lock_row, Loop._save
 
 
 async def _nothing(*_: object) -> None:
@@ -38,18 +39,31 @@ async def _no_losses(*_: object) -> list[Loss]:
     return []
 
 
-async def _drop_unfinished_item(loop: Loop) -> None:
-    loop._run.split = None
+async def _move_cursor_first(loop: Loop) -> None:
+    progress = loop.progress
+    while progress.pending and progress.pending[0] in loop._met:
+        progress.after = progress.pending.pop(0)
+        del loop._met[progress.after]
+    await _save(loop)
+
+
+async def _pass_pending_items(loop: Loop) -> None:
+    loop.progress.after, loop.progress.pending = loop._position(), []
+    await _save(loop)
+
+
+def _item_of_one_run(*args: Any) -> StoredRun:
+    run = _new_item(*args)
+    run.item = run.item and replace(run.item, once_per="run")
+    return run
+
+
+async def _only_claims_of_others(storage: JobStorage, run: StoredRun, worker: Worker) -> bool:
+    return run.owner is not None and run.owner.name != worker.lease.name
 
 
 def _skip_silently(*args: Any) -> ticker.Decision:
     return _decide(*args)._replace(skipped=[])
-
-
-def _forget_lower_items(run: StoredRun, work: Work, *args: Any) -> None:
-    item: Any = work.item
-    _item_ends(run, work, *args)
-    run.work = [each for each in run.work if each.item is None or each.item > item] or [Work(attempts=1)]
 
 
 async def _call_again(steps: Steps, step: Step, terms: Any) -> object:
@@ -93,16 +107,25 @@ MUTANTS = {
         SAFETY + "has started",
         seed=2,
     ),
-    "a loop drops an item that fails": Mutant(
-        patched(Loop, "_create_split_run", _drop_unfinished_item),
-        _serving("billing", "service errors"),
-        SAFETY + "not happened",
+    "the cursor passes items that have no run": Mutant(
+        patched(Loop, "_save", _pass_pending_items), _serving("parallel", "kills", faults_s=8), SAFETY + "not happened"
     ),
-    "the cursor passes items in progress": Mutant(
-        patched(states, "item_ends", _forget_lower_items),
-        _serving("parallel", "kills", faults_s=8),
-        SAFETY + "not happened",
-        seed=1,
+    "the cursor moves without delay": Mutant(
+        patched(Loop, "_save", _move_cursor_first), scripts.failover_loses_only_a_new_item, SAFETY + "not happened"
+    ),
+    "a loop ignores a failover": Mutant(
+        patched(Loop, "_check_nothing_lost", _nothing), scripts.failover_loses_only_a_new_item, SAFETY + "not happened"
+    ),
+    "a stale item is requeued": Mutant(
+        patched(rescue, "_is_stale_item", _nothing), scripts.frozen_worker_recreates_a_deleted_item, SAFETY + "twice"
+    ),
+    "a rescue ignores the run's lease": Mutant(
+        patched(rescue, "run_lease_name", lambda run: "job/other"),
+        scripts.transaction_outlives_its_workers_lease,
+        SAFETY + "taken over",
+    ),
+    "each run has its own invoices": Mutant(
+        patched(states, "new_item", _item_of_one_run), _serving("dunning", "service errors"), SAFETY + "not listed"
     ),
     "a loop keeps getting wider": Mutant(
         patched(_Pace, "succeeded", lambda pace: setattr(pace, "width", 8)),
@@ -113,7 +136,7 @@ MUTANTS = {
         patched(_Pace, "began", lambda *_: None), _serving("paced", faults_s=1), SAFETY + "exceeds its rate"
     ),
     "retry_after is ignored": Mutant(
-        patched(states, "throttled", lambda failed, until: _throttled(failed, 0.0)),
+        patched(Items, "_pause", lambda *_: None),
         _serving("paced", "service errors", faults_s=8),
         SAFETY + "asked to wait",
     ),
@@ -139,7 +162,12 @@ MUTANTS = {
         seed=1,
     ),
     "a dead worker keeps its claims": Mutant(
-        patched(Roster, "is_alive", lambda *_: True), _serving("charges", "kills"), LIVENESS + "is not finished", seed=2
+        patched(rescue, "rescue", _nothing), _serving("charges", "kills"), LIVENESS + "is not finished"
+    ),
+    "a worker keeps the claims that a failover brought back": Mutant(
+        patched(rescue, "_is_unchanged", _only_claims_of_others),
+        _serving("charges", backend="store", fault="lost writes"),
+        LIVENESS + "is not finished",
     ),
     "the queue is never polled": Mutant(
         patched(JobDispatcher, "_poll", _nothing), _serving("charges", "kills"), LIVENESS + "is not finished", seed=1
@@ -169,9 +197,6 @@ MUTANTS = {
         _serving("endless", "service errors", faults_s=8),
         LIVENESS + "is not finished",
         seed=17,
-    ),
-    "a delayed run never enters the queue": Mutant(
-        patched(sweep, "promote", _nothing), _serving("reminders", faults_s=1), LIVENESS + "is not finished", seed=2
     ),
     "a step's row is ignored": Mutant(
         patched(StepTransaction, "_lock_row", _ignore_row),
