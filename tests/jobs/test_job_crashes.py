@@ -344,7 +344,6 @@ def count_cases(
             way(billing)
             billing.check()
         cases += 1
-    print("CASES", cases)
     return cases
 
 

@@ -234,6 +234,8 @@ class Items:
         if self._stopped or (count := self._pace.allowed(len(self._busy), self._clock())) <= 0:
             wait_s = self._pace.next_at - self._clock()
             return WAIT_SLICE_S if len(self._busy) >= int(self._pace.width) else min(wait_s, WAIT_SLICE_S)
+        if not await self._storage.knows_losses():
+            return WAIT_SLICE_S
         if loop is not None and has_new and not (has_retries and self._prefers_retry):
             runs, first = await loop.next_items(count), True
         else:

@@ -74,9 +74,14 @@ class _Sweep:
         self._before = storage.earliest() - job.retention
         self._loops: dict[str, StoredRun | None] = {}
         self._examples: set[str] = set()
+        self._needed: set[str] = set()
 
     async def run(self) -> None:
         job, storage = self._job, self._storage
+        if job.each is not None:
+            # ``rescue`` takes a new item without a loop for a stale one, so the loops of claimed items must stay.
+            claimed = storage.runs(queues.of_state("running", job.name, "item"))
+            self._needed = {keys.run_key(job.name, run.item.loop) async for run in claimed if run.item}
         shelf: queues.Shelf
         for shelf in ("run", "id", "example"):
             await self._drain(shelf, self._delete, before=self._before)
@@ -109,7 +114,7 @@ class _Sweep:
             return
         async for page in self._storage.index_pages(queues.kept(self._job.name, shelf)):
             old = [each for place, each in enumerate(page) if place < count and each.time / 1e6 < before]
-            await self._storage.for_each(old, handle)
+            await self._storage.for_each([each for each in old if each.key not in self._needed], handle)
             if (count := count - len(old)) <= 0 or len(old) < len(page) or self._job.stopping.is_set():
                 return
 

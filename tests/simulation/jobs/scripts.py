@@ -53,7 +53,7 @@ class Stage:
 
     def _define(self, coordinator: tenure.aio.Coordinator) -> AsyncJob:
         async def each(run: AsyncRun, after: int | None) -> list[int]:
-            return list(self._items) if after is None else []
+            return [item for item in self._items if after is None or item > after]
 
         async def function(run: AsyncRun, item: int) -> None:
             async def call(key: str) -> None:

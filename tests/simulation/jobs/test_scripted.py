@@ -144,7 +144,7 @@ def test_crash_that_keeps_an_items_new_run_does_not_stop_the_loop() -> None:
         stage.store.crash(0.0)
 
     with contextlib.closing(stage.world), around_first_item(lambda: asyncio.sleep(0), crash):
-        assert (finish(stage.operator, stage.job.run("a")).state, stage.calls) == ("done", [0, 1, 2])
+        assert (finish(stage.operator, stage.job.run("a")).state, sorted(stage.calls)) == ("done", [0, 1, 2])
 
 
 def test_recreated_item_is_suspect_although_its_loop_survived(world: World) -> None:
@@ -172,8 +172,7 @@ def test_recreated_item_is_suspect_although_its_loop_survived(world: World) -> N
 
     with around_first_item(lambda: asyncio.sleep(0.2), lambda: asyncio.sleep(0)):
         finish(process, main())
-    assert (len(calls), finish(process, coordinator.jobs.run("job", "a:1")).state) in ((1, "in_doubt"), (1, "done"))
-    print("STATE", finish(process, coordinator.jobs.run("job", "a:1")).state)
+    assert (len(calls), finish(process, coordinator.jobs.run("job", "a:1")).state) == (1, "in_doubt")
 
 
 @pytest.mark.parametrize("backend", ["store", "local"])

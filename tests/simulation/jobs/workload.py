@@ -179,7 +179,12 @@ class Application:
                 if spec.by_invoice and item is not None:
                     self.paid.add((name, item))
 
-        options: dict[str, Any] = {"max_attempts": 100, "backoff": (1, 8), "retention": self.retention_s, **spec.options}
+        options: dict[str, Any] = {
+            "max_attempts": 100,
+            "backoff": (1, 8),
+            "retention": self.retention_s,
+            **spec.options,
+        }
         if spec.items:
             options = {"each": items, "once_per": "run", **options}
         job = tenure.aio.job(coordinator, name, version=version, lease_time=LEASE_S, **options)(function)

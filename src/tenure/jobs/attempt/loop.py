@@ -76,6 +76,8 @@ class Loop:
             await self._read()
         elif not self._to_create:
             await self._next_batch(count)
+        if not await self._storage.knows_losses():
+            return []
         return [self._to_create.popleft() for _ in range(min(count, len(self._to_create)))]
 
     def created(self, run: StoredRun) -> None:
@@ -239,7 +241,7 @@ class Loop:
 
     async def _check_nothing_lost(self) -> None:
         storage = self._storage
-        await storage.losses()
+        await storage.knows_losses()
         epoch = self._current_epoch()
 
         async def check(item: Item) -> None:

@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 import tenure.jobs.storage.keys as keys
 import tenure.jobs.storage.queues as queues
 from tenure.core.backend import Backend, Loss, Write
-from tenure.core.errors import CoordinationError, VersionConflictError
+from tenure.core.errors import CoordinationError, Unavailable, VersionConflictError
 from tenure.core.index import TAKE_MAX, Position
 from tenure.jobs import states
 from tenure.jobs.codec import S, decode
@@ -344,6 +344,13 @@ class JobStorage(BackendAccess):
         if noticed is None:
             noticed = await self._call(lambda backend, timeout_s: backend.losses(timeout_s))
         return sorted((*noticed, *self.shared.declared), key=lambda loss: loss.until)
+
+    async def knows_losses(self) -> bool:
+        """Return False during the grace period after a crash or failover, in which no attempt can begin."""
+        with contextlib.suppress(Unavailable):
+            await self.losses()
+            return True
+        return False
 
     # Methods that register workers and check which ones are alive.
 
