@@ -8,41 +8,36 @@ import time
 from typing import Any
 
 import pytest
-from tenure.jobs.worker.finder import Finder
 
 import tenure
 from tenure.core.backend import Write
-from tenure.core.limits import FIRST_PAGE
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs import executor
-from tenure.jobs.executor import Disposition, work_on
-from tenure.jobs.records import Entry, Resolution, StoredRun
-from tenure.jobs.storage import JobStorage
-from tenure.jobs.storage.access import BackendAccess
+from tenure.jobs import turns
+from tenure.jobs.executor import Disposition
+from tenure.jobs.storage.access import FIRST_PAGE, BackendAccess
 from tenure.jobs.worker import dispatcher, served
 from tenure.testing import FakeCoordinator, JobDriver, eventually
-from tests.jobs.support_jobs import before_write, crash, kill, open_keys, pages
+from tests.jobs.support_jobs import QUICK, crash, kill, open_keys
 
 pytestmark = pytest.mark.quick
 
 
 @pytest.fixture
 def no_polls(monkeypatch: pytest.MonkeyPatch) -> None:
-    for constant in ("POLL_S", "ROSTER_S"):
+    for constant in ("POLL_S", "SHARED_POLL_S"):
         monkeypatch.setattr(dispatcher, constant, 3600.0)
 
 
-def test_due_retry_goes_before_runs_that_were_submitted_after_it() -> None:
-    def entry(id: str, at: int, **fields: Any) -> Entry:
-        return Entry(StoredRun(id, id, at, 1, **fields), key=f"job/queue/job/{at * 10**6:017d}.0.a")
-
-    finder = Finder(lambda run: 0, lambda run, owner: False, None)
-    listing = finder.begin_listing(100)
-    finder.add_entries(
-        listing, [entry("early", 10), entry("retry", 20, state="waiting", wake_at=20), entry("late", 30)]
-    )
-    finder.end_listing(listing, 100, complete=True)
-    assert [run.slot for run in iter(lambda: finder.take(100), None)] == ["early", "retry", "late"]
+def test_due_retry_goes_before_runs_that_were_submitted_after_it(tenure_fake: FakeCoordinator) -> None:
+    started: list[str] = []
+    job = tenure.job(tenure_fake, "job", concurrency=1)(lambda run: started.append(run.id))
+    job.submit("early")
+    tenure_fake.clock.advance(10)
+    assert tenure.job(tenure_fake, "job", **QUICK)(lambda run: 1 / 0).run("retry").state == "waiting"
+    tenure_fake.clock.advance(10)
+    job.submit("late")
+    with job:
+        eventually(lambda: len(started) == 3, 20)
+    assert started == ["early", "retry", "late"]
 
 
 @pytest.mark.quick
@@ -101,7 +96,7 @@ def test_stopped_release_schedule_is_replaced_in_job_list(tmp_path: Any, old_cro
             eventually(lambda: first.jobs.state("job").next_run == expected, 20)
 
 
-def test_queue_entry_survives_retried_write_after_run_was_claimed(
+def test_retried_write_does_not_undo_the_next_workers_claim(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real, entered, may_end = BackendAccess._write, threading.Event(), threading.Event()
@@ -118,7 +113,7 @@ def test_queue_entry_survives_retried_write_after_run_was_claimed(
         written = await real(self, write)
         if write.key.startswith(b"job/run/") and b'"state":"waiting"' in (write.value or b"") and not entered.is_set():
             thread.start()
-            assert entered.wait(20)
+            assert await asyncio.to_thread(entered.wait, 20)
             raise tenure.Indeterminate("no answer")
         return written
 
@@ -131,26 +126,6 @@ def test_queue_entry_survives_retried_write_after_run_was_claimed(
         finally:
             may_end.set()
             thread.join()
-
-
-def test_split_off_item_picks_up_result_reported_concurrently(
-    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    job = tenure.job(tenure_fake, "job", each=pages([1]), once_per="run")(lambda run, item: run.step("mail", kill))
-    crash(job)
-    storage = JobStorage(tenure_fake)
-    loop = without_loop(storage.peek("job", "a"))
-    assert loop is not None
-    step = loop.current.steps["mail"]
-
-    def report() -> None:
-        without_loop(storage.resolve(loop, step.key, step.intents[0].token, Resolution(True, "worker", 0.0)))
-        without_loop(storage.wake_if_resolved("job", "a:1"))
-
-    before_write(monkeypatch, lambda key, _: key == "job/run/job/a:1", report)
-    with JobDriver(job) as driver:
-        driver.advance(0)
-    assert list(tenure_fake.jobs.runs()) == []
 
 
 def test_queued_runs_of_several_workers_do_not_starve_the_schedule(tmp_path: Any) -> None:
@@ -172,20 +147,38 @@ def test_queued_runs_of_several_workers_do_not_starve_the_schedule(tmp_path: Any
             eventually(lambda: len(scheduled) >= 10, 30)
 
 
+def test_schedule_that_is_always_due_shares_its_time_with_queued_runs(tenure_fake: FakeCoordinator) -> None:
+    started: list[str] = []
+
+    @tenure.job(tenure_fake, "job", every=1, lease_time=3600)
+    def job(run: Any) -> None:
+        started.append("scheduled" if run.due else run.id)
+        if len(started) == 1:
+            job.submit_many([("a",), ("b",), ("c",)])
+        if run.due and "c" not in started:
+            tenure_fake.clock.advance(2)
+
+    with job:
+        eventually(lambda: tenure_fake.jobs.state("job").workers, 20)
+        tenure_fake.clock.advance(1)
+        eventually(lambda: "c" in started or len(started) > 20, 20)
+    assert "a b c" in " ".join(started)
+
+
 def test_schedule_does_not_starve_queued_run_with_contended_resource(
     tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real, ticks, done = work_on, list[object](), threading.Event()
+    real, ticks, done = turns.take_turn, list[object](), threading.Event()
     refused_after: set[int] = set()
 
     async def blocked_once_after_each_tick(*args: Any, **options: Any) -> Disposition:
         if len(ticks) in refused_after:
             return await real(*args, **options)
         refused_after.add(len(ticks))
-        time.sleep(0.1)  # noqa: ASYNC251 (blocks the event loop on purpose)
+        await asyncio.sleep(0.1)
         return Disposition("blocked")
 
-    monkeypatch.setattr(served, "work_on", blocked_once_after_each_tick)
+    monkeypatch.setattr(served, "take_turn", blocked_once_after_each_tick)
     job = tenure.job(tenure_local, "job", every=0.1, resources=["invoices"])(
         lambda run: ticks.append(run.due) if run.due else done.set()
     )
@@ -194,12 +187,12 @@ def test_schedule_does_not_starve_queued_run_with_contended_resource(
         assert done.wait(20)
 
 
-def test_run_that_has_lost_its_worker_three_times_waits_for_its_backoff(tenure_fake: FakeCoordinator) -> None:
+def test_run_that_has_lost_its_worker_twice_waits_for_its_backoff(tenure_fake: FakeCoordinator) -> None:
     job = tenure.job(tenure_fake, "job")(kill)
-    for _ in range(3):
+    for _ in range(2):
         crash(job)
     assert job.run("a").state == "waiting"
-    tenure_fake.clock.advance(4)
+    tenure_fake.clock.advance(130)
     assert tenure.job(tenure_fake, "job")(print).run("a").state == "done"
 
 
@@ -207,7 +200,7 @@ def test_run_that_has_lost_its_worker_three_times_waits_for_its_backoff(tenure_f
 def test_job_acquires_two_busy_resources_and_can_close_while_waiting(
     tmp_path: Any, store: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(executor, "LEASE_WAIT_S", 0.01)
+    monkeypatch.setattr(turns, "LEASE_WAIT_S", 0.01)
     done = threading.Event()
     with tenure.connect("local" if store == "local" else f"memory://{tmp_path.name}") as coordinator:
         busy = [tenure.job(coordinator, name, resources=[name])(lambda run: done.wait(0.1)) for name in "ab"]

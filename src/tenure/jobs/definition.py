@@ -300,6 +300,10 @@ class Definition:
             found.zone, found.jitter_ms = str(plan.zone), plan.jitter_ms
         return found
 
+    @property
+    def run_kinds(self) -> tuple[RunKind, ...]:
+        return ("run",) if self.each is None else ("run", "item")
+
     def due_queues(self, kind: RunKind) -> tuple[tuple[str, int], ...]:
         """Return the queues from which this process may take the job's runs or items, given its pause state."""
         control, scheduled = self.storage.control(self.name), self.plan is not None

@@ -58,5 +58,5 @@ async def take_turn(job: Definition, worker: Worker, runner: Runner, kind: queue
             return await run_items(job, worker, runner, held if job.resources else ())
         (taken,) = await storage.take([Want("", due, job.version, 1)])
         for run in readable_runs(taken.records):
-            return await attempt(job, worker, runner, run, held)
+            return (await attempt(job, worker, runner, run, held))._replace(again_in_s=taken.next_in_s)
         return Disposition("idle", again_in_s=taken.next_in_s)

@@ -30,8 +30,6 @@ first attempt completed them.
 OPEN: Final = "open/"
 RUNNING: Final = "open/running/"
 WORKERS: Final = "workers/"
-OUTBOX: Final = "outbox"
-"""The waiting list of the workers that move submitted runs out of the outbox."""
 RING_SIZE: Final = 1 << 52
 # This is added to the time of a run that waits for an operator, so that it is never due.
 NEVER: Final = 1 << 52

@@ -84,9 +84,8 @@ class InlineWorker:
             return next_at
         await storage.refresh_controls()
         await rescue_all(storage, worker, queues.of_state("running", job.name))
-        kinds: tuple[queues.RunKind, ...] = ("run", "item") if job.each else ("run",)
-        answers = await storage.take([Want("", job.due_queues(kind), job.version, 0) for kind in kinds])
-        for kind, taken in zip(kinds, answers, strict=True):
+        answers = await storage.take([Want("", job.due_queues(kind), job.version, 0) for kind in job.run_kinds])
+        for kind, taken in zip(job.run_kinds, answers, strict=True):
             if (wait_s := taken.next_in_s) <= 0:
                 outcome = await take_turn(job, worker, runner, kind)
                 if outcome.kind in ("attempted", "taken"):

@@ -44,9 +44,8 @@ class ScheduleTimer:
         yields = self._went_last or self._storage.monotonic() < self._queue_priority_until
         return self.blocked or (self.is_due and not yields)
 
-    def queue_went(self, *, blocked: bool = False) -> None:
-        """Note that queued runs had a turn. If they were blocked, they keep their priority."""
-        self._went_last = blocked
+    def queue_went(self) -> None:
+        self._went_last = False
 
     def begin(self) -> None:
         self.at, self._began, self._went_last = math.inf, self._storage.monotonic(), True

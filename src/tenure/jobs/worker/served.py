@@ -61,7 +61,7 @@ class ServedJob:
         self.fingerprint = zlib.crc32(encode(job.registration))
         self.sweep_at = math.inf
         self.tasks: set[asyncio.Task[Any]] = set()
-        self.feeds = [Feed(job, "run", self._free), *([Feed(job, "item", self._free)] if job.each else ())]
+        self.feeds = [Feed(job, kind, self._free, self.dispatch) for kind in job.run_kinds]
         self.schedule: ScheduleTimer | None = None
         # The tasks that occupy a slot. A run gives its slot back before its final write.
         self._slots: set[object] = set()
@@ -130,14 +130,13 @@ class ServedJob:
     def _start_one(self, worker: Worker) -> bool:
         """Start a queued run or a check of the schedule. Return False if none is due."""
         schedule = self.schedule
-        if (schedule is None or not schedule.has_priority) and any(
-            self._start_from(each, worker) for each in self.feeds
-        ):
-            # Runs and retries of items alternate too.
-            self.feeds.reverse()
-            if schedule is not None:
-                schedule.queue_went()
-            return True
+        if schedule is None or not schedule.has_priority:
+            if any(self._start_from(each, worker) for each in self.feeds):
+                # Runs and retries of items alternate too.
+                self.feeds.reverse()
+                return True
+            if any(each.blocked for each in self.feeds):
+                return False
         if schedule is None or not schedule.is_due:
             return False
         schedule.begin()
@@ -198,13 +197,15 @@ class ServedJob:
 
     def _turn_ended(self, feed: Feed, outcome: Disposition | None) -> None:
         now, kind = self._loop.clock(), None if outcome is None else outcome.kind
-        if kind == "blocked" and self.schedule is not None:
-            self.schedule.queue_went(blocked=True)
+        feed.blocked = kind == "blocked"
+        if not feed.blocked and self.schedule is not None:
+            self.schedule.queue_went()
         if outcome is not None and kind == "idle":
             # Items can be due but paused, so the index alone does not tell when to return.
             feed.back_off(now, min(max(outcome.again_in_s, PAUSE_MIN_S), PAUSE_MAX_S) if feed.kind == "item" else 0.0)
-        elif kind in ("attempted", "taken"):
+        elif outcome is not None and kind in ("attempted", "taken"):
             feed.reset()
+            feed.is_due = outcome.again_in_s <= 0
         else:
             # A job with shared resources retries after the minimum delay, so that it rejoins their wait queue quickly.
-            feed.back_off(now, PAUSE_MIN_S if kind == "blocked" and self.job.queues else None)
+            feed.back_off(now, PAUSE_MIN_S if feed.blocked and self.job.queues else None)

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from tenure.core.backend import OUTBOX_LIST
 from tenure.core.index import RESERVATION_S, TAKE_MAX, WANTS_MAX, Taken, Want
 from tenure.core.values import Record
 from tenure.jobs.definition import Definition
@@ -33,20 +34,25 @@ class Feed:
 
     Args:
         free: returns the number of free slots, or None if the worker must not start this job.
+        answered: called after each answer from the backend.
 
     Attributes:
         ask_at: when to ask, on the monotonic clock.
         listed: the worker may be on the waiting list, or has been woken, so others rely on it to take new runs.
         is_due: a run is due that needs a lease.
+        blocked: the last turn did not get its leases, and the feed will ask again shortly.
     """
 
-    def __init__(self, job: Definition, kind: queues.RunKind, free: Callable[[], int | None]) -> None:
-        self.job, self.kind, self._free = job, kind, free
+    def __init__(
+        self, job: Definition, kind: queues.RunKind, free: Callable[[], int | None], answered: Callable[[], object]
+    ) -> None:
+        self.job, self.kind, self._free, self._answered = job, kind, free, answered
         self.name = queues.waiting_list(job.name, kind)
         self.needs_lease = kind == "item" or bool(job.resources)
         self.ask_at = 0.0
-        self.listed = self.is_due = False
-        self._reserved: deque[tuple[str, Record, float]] = deque()
+        self.listed = self.is_due = self.blocked = False
+        self._reserved: deque[tuple[str, Record]] = deque()
+        self._reserved_until = 0.0
         self._started: deque[float] = deque(maxlen=AHEAD_MAX)
         self._resume_at = self._pause_s = 0.0
         self._by_timer = False
@@ -56,6 +62,7 @@ class Feed:
         self.ask_at, self._by_timer = 0.0, False
 
     def reset(self) -> None:
+        self.blocked = False
         self._resume_at = self._pause_s = 0.0
         self.nudge()
 
@@ -70,13 +77,13 @@ class Feed:
 
     def next_at(self, now: float) -> float:
         """Return when ``want`` may next have something to ask without another event."""
-        expiry = self._reserved[0][2] if self._reserved else math.inf
+        expiry = self._reserved_until if self._reserved else math.inf
         ask_at = max(self.ask_at, self._resume_at)
         return min(expiry, ask_at if ask_at > now else math.inf)
 
     def want(self, now: float) -> Want | None:
         free, due = self._free(), self.job.due_queues(self.kind)
-        if self._reserved and (free is None or not due or self._reserved[0][2] <= now):
+        if self._reserved and self._reserved_until <= now:
             # Let another worker have these runs.
             self._reserved.clear()
             self.listed, self.ask_at = True, 0.0
@@ -84,12 +91,13 @@ class Feed:
             return None
         if free is None or not due or (limit := self._room(free, now)) is None:
             return self.leave()
-        self.ask_at = math.inf
+        self.listed, self.ask_at = True, math.inf
         return Want(self.name, due, self.job.version, limit)
 
     def _room(self, free: int, now: float) -> int | None:
         if self.needs_lease:
-            return 0 if free and not self.is_due else None
+            # Ask even without a free slot, or a schedule that is always due would get every slot first.
+            return None if self.is_due else 0
         while self._started and self._started[0] < now - AHEAD_S:
             self._started.popleft()
         # Runs that merely filled the slots say nothing about how quickly they end.
@@ -105,7 +113,15 @@ class Feed:
         return Want(self.name, self.job.due_queues(self.kind), self.job.version, 0, wait=False)
 
     def answered(self, want: Want, taken: Taken, now: float, *, is_responsible: bool) -> None:
-        self._reserved.extend((key, record, now + RESERVATION_S) for key, record in taken.records)
+        self.blocked = False
+        if want.wait:
+            self._note(want, taken, now, is_responsible)
+        self._answered()
+
+    def _note(self, want: Want, taken: Taken, now: float, is_responsible: bool) -> None:
+        if taken.records:
+            self._reserved += taken.records
+            self._reserved_until = now + RESERVATION_S
         self.is_due = self.needs_lease and taken.next_in_s <= 0
         self.listed = self.needs_lease or len(taken.records) < want.limit
         found = self.is_due or bool(taken.records)
@@ -120,14 +136,13 @@ class Feed:
         if not self._reserved:
             return None
         self._started.append(now)
-        return self._reserved.popleft()[:2]
+        return self._reserved.popleft()
 
 
 class Taker:
     """Sends the requests of all feeds, and passes on the answers.
 
     Args:
-        answered: called with each feed that has received an answer.
         is_responsible: returns whether this worker follows the delayed runs of the given waiting list in any case.
         outbox: called when the outbox may have new rows.
     """
@@ -135,11 +150,10 @@ class Taker:
     def __init__(
         self,
         services: Services,
-        answered: Callable[[Feed], object],
         is_responsible: Callable[[str], bool],
         outbox: Callable[[], object],
     ) -> None:
-        self._storage, self._answered, self._is_responsible = services.storage, answered, is_responsible
+        self._storage, self._is_responsible = services.storage, is_responsible
         self._outbox, self._joins_outbox = outbox, False
         self.feeds: list[Feed] = []
         # The feeds that may have something to ask, so that a busy job does not pay for a hundred idle ones.
@@ -153,7 +167,7 @@ class Taker:
 
     def woken(self, name: str) -> None:
         """Ask for the runs of a waiting list, or of all if ``name`` is empty."""
-        if name in ("", queues.OUTBOX) and self._storage.backend.outbox is not None:
+        if name in ("", OUTBOX_LIST) and self._storage.backend.outbox is not None:
             self._joins_outbox = True
             if name:
                 self._outbox()
@@ -175,7 +189,7 @@ class Taker:
         storage, now = self._storage, self._storage.monotonic()
         asked: list[tuple[Feed | None, Want]] = [(feed, want) for feed in self._active if (want := feed.want(now))]
         if self._joins_outbox:
-            asked.append((None, Want(queues.OUTBOX, (), 0, 0)))
+            asked.append((None, Want(OUTBOX_LIST, (), 0, 0)))
         self._joins_outbox = False
         try:
             for start in range(0, len(asked), WANTS_MAX):
@@ -194,12 +208,11 @@ class Taker:
         answers = await self._storage.take([want for _, want in asked])
         now = self._storage.monotonic()
         for (feed, want), taken in zip(asked, answers, strict=True):
-            if feed is not None and want.wait:
+            if feed in self._active:
                 follows = taken.next_in_s < math.inf and self._is_responsible(feed.name)
                 feed.answered(want, taken, now, is_responsible=follows)
-                self._answered(feed)
-            if feed is not None and not feed.listed:
-                self._rejoin(feed.name)
+                if not feed.listed:
+                    self._rejoin(feed.name)
 
     def _rejoin(self, name: str) -> None:
         """Ask again for other copies of a job, because the whole process has left their waiting list."""
