@@ -1,4 +1,4 @@
-"""Counts the requests of coordinators before batching, and the rows that their listings read."""
+"""Counts the requests of coordinators before batching, the rows that they read and their notifications."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.cluster.client.backend import RaftBackend
 from tenure.cluster.client.link import connection
 from tenure.cluster.protocol.codec import pack
 from tenure.cluster.protocol.codes import Op
@@ -33,16 +34,18 @@ class Counts:
 
     Attributes:
         sent: each request, as its kind and its key.
-        rows: the number of records that listings have returned.
-        watches: the requests that wait for a notification on Raft. They deliver notifications, as ``LISTEN`` does on
-            PostgreSQL, so they are not in ``sent``.
-        pings: the heartbeats of connections to Raft nodes. They do not reach the log or the lease table.
+        rows: the number of records and leases that listings and ``take`` have returned.
+        notifications: the wake-ups and messages that have arrived.
+
+    On Raft, a watch counts as a notification, as it does the work of ``LISTEN``. The heartbeats of connections are not
+    counted, because they reach neither the log nor the lease table.
     """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.sent: list[str] = []
-        self.rows = self.watches = self.pings = 0
-        finished, pages = StoreLoop.finished, BackendAccess._raw_pages
+        self.rows = self.notifications = 0
+        finished, notified, on_wake = StoreLoop.finished, StoreLoop.on_notification, RaftBackend.on_wake
+        pages, take, index_page = BackendAccess._pages, BackendAccess.take, BackendAccess.index_page
 
         def count_store(loop: StoreLoop, jobs: list[Any], answers: list[Any]) -> None:
             self.sent += [
@@ -54,22 +57,45 @@ class Counts:
         def count_raft(frame: Any) -> bytes:
             code, *arguments = frame[-1]
             if code == Op.RECORD_WATCH:
-                self.watches += 1
-            elif code == Op.PING:
-                self.pings += 1
-            else:
+                self.notifications += 1
+            elif code != Op.PING:
                 keys = [each.decode() for each in arguments if isinstance(each, bytes) and each.startswith(b"job/")]
                 self.sent.append(f"{Op(code).name} {keys[0] if keys else ''}")
             return pack(frame)
 
-        async def count_rows(access: BackendAccess, prefix: str) -> Any:
-            async for page, last in pages(access, prefix):
+        def count_notification(loop: StoreLoop, key: str, payload: str) -> None:
+            self.notifications += 1
+            notified(loop, key, payload)
+
+        def count_wakes(backend: RaftBackend, woken: Callable[[str], object]) -> Any:
+            def counted(name: str) -> None:
+                self.notifications += 1
+                woken(name)
+
+            return on_wake(backend, counted)
+
+        async def count_pages(*args: Any) -> Any:
+            async for page, last in pages(*args):
                 self.rows += len(page)
                 yield page, last
 
+        async def count_taken(*args: Any) -> Any:
+            answers = await take(*args)
+            self.rows += sum(len(each.records) for each in answers)
+            return answers
+
+        async def count_indexed(*args: Any) -> Any:
+            page = await index_page(*args)
+            self.rows += len(page)
+            return page
+
         monkeypatch.setattr(StoreLoop, "finished", count_store)
         monkeypatch.setattr(connection, "pack", count_raft)
-        monkeypatch.setattr(BackendAccess, "_raw_pages", count_rows)
+        monkeypatch.setattr(StoreLoop, "on_notification", count_notification)
+        monkeypatch.setattr(RaftBackend, "on_wake", count_wakes)
+        monkeypatch.setattr(BackendAccess, "_pages", count_pages)
+        monkeypatch.setattr(BackendAccess, "take", count_taken)
+        monkeypatch.setattr(BackendAccess, "index_page", count_indexed)
 
     def during(self, seconds: float) -> list[str]:
         """Wait for ``seconds`` of real time, and return the requests sent in the meantime."""

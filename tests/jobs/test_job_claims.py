@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -10,6 +11,7 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
+from tenure.core.runtime.io_thread import on_io_thread
 from tenure.core.runtime.steps import without_loop
 from tenure.errors import VersionConflictError
 from tenure.jobs import Run
@@ -89,12 +91,12 @@ def test_frozen_worker_does_not_recreate_deleted_item(
         tenure_fake.lose("job/job/a")
         other.advance(1)
         other.advance(110)
-        assert (charges.effects, stored_keys(tenure_fake, "job/run/")) == ({"ada": 1}, [])
+        assert (charges.effects, stored_keys(tenure_fake, "job/run/", "job/item/")) == ({"ada": 1}, [])
         if id_is_reused:
             items.clear()
             other.run("a")
 
-    before_write(monkeypatch, lambda key, _: key == "job/run/job/a:1", freeze)
+    before_write(monkeypatch, lambda key, _: key == "job/item/job/1/a", freeze)
     sleeper.run("a")
     other.advance(1)
     assert (charges.effects, states(tenure_fake), open_keys(tenure_fake)) == ({"ada": 1}, {}, [])
@@ -132,26 +134,6 @@ def test_worker_that_loses_claim_race_does_not_call_function(
     assert attempts == [1]
 
 
-def test_entry_of_a_slow_submitter_survives_a_worker_and_a_sweep(
-    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    driver = JobDriver(job := stepping(tenure_fake, str))
-    for id, seconds in (("a", 1), ("b", 600)):
-        before_write(monkeypatch, lambda key, _: key.startswith("job/run/"), lambda s=seconds: driver.advance(s))  # type: ignore[misc]  # a lambda's default
-        assert job.submit(id)
-        driver.advance(0)
-        assert stored(tenure_fake, id).state == "done"
-
-
-def test_sweep_recreates_missing_queue_entry(tenure_fake: FakeCoordinator) -> None:
-    job = stepping(tenure_fake, str)
-    job.submit("a")
-    tenure_fake.records.delete(*open_keys(tenure_fake))
-    sweep_now(job)
-    JobDriver(job).advance(0)
-    assert stored(tenure_fake).state == "done"
-
-
 # Claims that no worker is executing.
 
 
@@ -169,7 +151,7 @@ def lose_response(
             return await real(storage, write)
         if applied:
             await real(storage, write)
-        then()
+        await asyncio.to_thread(then) if on_io_thread() else then()
         lost.append(write)
         raise tenure.Indeterminate("no answer")
 
@@ -179,8 +161,8 @@ def lose_response(
 
 
 def arrive(coordinator: tenure.Coordinator, write: Write) -> None:
-    assert write.value is not None
-    coordinator.records.put(RUN, write.value, expected_version=write.expected_version)
+    backend = coordinator._backend
+    backend.run(backend.write_record(write, 20))
 
 
 @pytest.mark.parametrize(("write", "applied"), [(b'"owner"', True), (b'"state":"done"', False)], ids=["claim", "end"])
@@ -277,7 +259,7 @@ def test_worker_rejoins_and_finishes_run_after_losing_lease(monkeypatch: pytest.
                 # The worker record for the old lease is removed too.
                 eventually(lambda: [old.endswith(key[-16:]) for key in stored_keys(fake, "job/worker/")] == [False], 20)
                 assert old not in worker_names(fake)
-                assert stored(fake).current.attempts == 1
+                assert stored(fake).work.attempts == 1
             finally:
                 proceed.set()
             eventually(lambda: stored(fake).state == "done", 20)

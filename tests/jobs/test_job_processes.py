@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import signal
 import subprocess
 import sys
@@ -109,9 +108,9 @@ def test_kills_freeze_and_changing_items_neither_repeat_nor_lose_work(
 
 def _owner_pid(coordinator: tenure.Coordinator, name: str) -> int:
     """Return the pid of the process that claimed the run most recently."""
-    record = coordinator.records.get(f"job/run/{name}/a")
-    assert record is not None
-    return int(json.loads(record.value)["node_id"].rpartition(":")[2])
+    node_id = coordinator.jobs.run(name, "a").node_id
+    assert node_id is not None
+    return int(node_id.rpartition(":")[2])
 
 
 @pytest.mark.shows("K16")

@@ -2,24 +2,33 @@
 
 from __future__ import annotations
 
+import functools
+import itertools
 import queue
 import statistics
 import threading
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
 
+import psycopg
 import pytest
 
 import tenure
+from tenure.core.backend import Write
+from tenure.core.index import Want
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Run
-from tenure.jobs.storage import JobStorage
-from tenure.jobs.worker import dispatcher
+from tenure.jobs.storage import queues
+from tenure.jobs.storage.access import BackendAccess
+from tenure.jobs.worker import dispatcher, ring, taker
+from tenure.jobs.worker.cleaner import Cleaner
+from tenure.jobs.worker.taker import Taker
 from tenure.testing import eventually
 from tests.jobs.support_queue import Counts, add_idle_runs, backend, kinds, workers
 
 # This covers all of a worker's poll intervals, and each long run is polled for cancellation twice.
 WINDOW_S = 60.0
+LARGE = [pytest.mark.campaign, pytest.mark.timeout(7200)]
 STORES_IN_CAMPAIGN = [*(pytest.param(each, marks=pytest.mark.campaign) for each in ("postgresql", "redis")), "raft"]
 
 
@@ -48,38 +57,137 @@ def counts(monkeypatch: pytest.MonkeyPatch) -> Counts:
 @pytest.fixture
 def no_polls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable polling, so that workers can only react to notifications."""
-    for constant in ("POLL_S", "ROSTER_S", "PROMOTE_S"):
-        monkeypatch.setattr(dispatcher, constant, 3600.0)
+    monkeypatch.setattr(dispatcher, "POLL_S", 3600.0)
+    monkeypatch.setattr(dispatcher, "SHARED_POLL_S", 3600.0)
+    monkeypatch.setattr(ring, "REFRESH_S", 3600.0)
+
+
+@pytest.fixture
+def finished(monkeypatch: pytest.MonkeyPatch) -> queue.SimpleQueue[None]:
+    """Receive an entry after each attempt's last write, so that a test can wait for it without a request."""
+    found, real = queue.SimpleQueue[None](), Cleaner.attempt_ended
+
+    def ended(*args: Any) -> None:
+        real(*args)
+        found.put(None)
+
+    monkeypatch.setattr(Cleaner, "attempt_ended", ended)
+    return found
+
+
+@pytest.fixture
+def waiting(monkeypatch: pytest.MonkeyPatch) -> dict[object, set[str]]:
+    """Collect the waiting lists that each backend was on after its last ``take``, in the order of those requests."""
+    found, real = dict[object, set[str]](), BackendAccess.take
+
+    async def take(access: BackendAccess, wants: Sequence[Want]) -> Any:
+        can_wait, answers = access.backend.is_woken_remotely(), await real(access, wants)
+        lists = found[access.backend] = found.pop(access.backend, set())
+        for want, taken in zip(wants, answers, strict=True):
+            stays = can_wait and want.wait and not 0 < want.limit == len(taken.records)
+            (lists.add if stays else lists.discard)(want.name)
+        return answers
+
+    monkeypatch.setattr(BackendAccess, "take", take)
+    return found
+
+
+def until_waiting(waiting: dict[object, set[str]], name: str, count: int) -> None:
+    eventually(lambda: sum(name in each for each in list(waiting.values())) == count, 60, "the workers are waiting")
 
 
 def one_step(coordinator: tenure.Coordinator, name: str, do: Callable[[str], object], **options: Any) -> Any:
     return tenure.job(coordinator, name, **options)(lambda run: run.step("call", lambda key: do(run.id), key_ttl=3600))
 
 
-@pytest.mark.parametrize(("count", "limit"), [(1, 10), pytest.param(50, 25, marks=pytest.mark.campaign)])
+class Cost(NamedTuple):
+    requests: float
+    rows: float
+    notifications: float
+
+
+def is_lease_traffic(request: str) -> bool:
+    """Return whether the request keeps a worker's lease or waits for its neighbor's, which an idle worker does too."""
+    return request.endswith(("Refresh ", "root")) or "job/.worker/" in request or "SESSION_RENEW" in request
+
+
+@pytest.mark.parametrize("count", [4, pytest.param(50, marks=LARGE)])
+@pytest.mark.usefixtures("no_polls")
 @pytest.mark.shows("K18")
-def test_requests_for_one_submitted_run(target: str, name: str, counts: Counts, count: int, limit: int) -> None:
-    called: queue.SimpleQueue[str] = queue.SimpleQueue()
-    with workers(target, count, lambda each: [one_step(each, name, called.put)]) as client:
-        job, costs = one_step(client, name, print), []
-        for number in range(9):
-            before = len(counts.sent)
-            job.submit(str(number))
-            assert called.get(timeout=20) == str(number)
-            counts.during(0.05 if count == 1 else 0.6)
-            costs.append(counts.sent[before:])
-        eventually(lambda: not list(client.jobs.runs(name)), 20, "all runs are done")
-    if count > 1:
-        # Ignore the background traffic of the fifty workers, which another test measures.
-        costs = [[each for each in cost if not is_idle_traffic(each)] for cost in costs]
-    assert 0 < statistics.median(map(len, costs)) <= limit, [kinds(cost) for cost in costs]
-    assert called.empty()
+def test_run_costs_at_most_seven_requests_and_no_more_with_many_workers(
+    targets: Callable[[], str],
+    name: str,
+    counts: Counts,
+    count: int,
+    finished: queue.SimpleQueue[None],
+    waiting: dict[object, set[str]],
+) -> None:
+    def cost_with(name: str, count: int) -> Cost:
+        """Return the median, because a few runs also pay for the job's history or a check of the capacity."""
+        costs = []
+        with workers(targets(), count, lambda each: [one_step(each, name, str)]) as client:
+            until_waiting(waiting, f"{name}/run", count)
+            job = one_step(client, name, str)
+            for number in range(21):
+                sent, rows, notifications = len(counts.sent), counts.rows, counts.notifications
+                job.submit(str(number))
+                finished.get(timeout=20)
+                requests = [each for each in counts.sent[sent:] if not is_lease_traffic(each)]
+                costs.append((len(requests), counts.rows - rows, counts.notifications - notifications))
+            assert {client.jobs.run(name, str(number)).state for number in range(21)} == {"done"}
+        return Cost(*map(statistics.median, zip(*costs, strict=True)))
+
+    few, many = cost_with(f"{name}-few", 2), cost_with(f"{name}-many", count)
+    assert 0 < few.requests <= 7
+    assert 0 < many.requests <= 7
+    assert (few.rows, few.notifications) == (many.rows, many.notifications) == (1, 1)
 
 
-def is_idle_traffic(request: str) -> bool:
-    return request.endswith(("Refresh ", "job/queue/", "job/control/", "job/worker/", "job/later/", "root")) or any(
-        part in request for part in ("job/.worker/", "SESSION_RENEW")
-    )
+@pytest.mark.parametrize("count", [1000, pytest.param(100_000, marks=LARGE)])
+@pytest.mark.usefixtures("no_polls")
+@pytest.mark.shows("K18")
+def test_cost_of_a_run_does_not_grow_with_the_backlog(
+    targets: Callable[[], str],
+    name: str,
+    counts: Counts,
+    count: int,
+    waiting: dict[object, set[str]],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A tenth as many runs are failed, delayed or done. The runs after the first 80 wait for the costs to be noted."""
+    # How many runs a worker reserves in advance depends on the machine's speed.
+    monkeypatch.setattr(taker, "AHEAD_S", 0.0)
+    runs, concurrency = 80, 2
+
+    def cost_with(name: str, backlog: int) -> Cost:
+        called, may_end = list[str](), threading.Event()
+
+        def call(id: str) -> None:
+            called.append(id)
+            if int(id) >= runs:
+                may_end.wait(60)
+
+        with workers(targets(), 2, lambda each: [one_step(each, name, call, concurrency=concurrency)]) as client:
+            until_waiting(waiting, f"{name}/run", 2)
+            client.jobs.pause(name)
+            until_waiting(waiting, f"{name}/run", 0)
+            add_idle_runs(client, name, range(backlog // 10))
+            one_step(client, name, call).submit_many([(str(number),) for number in range(backlog)])
+            sent, rows, notifications = len(counts.sent), counts.rows, counts.notifications
+            try:
+                client.jobs.resume(name)
+                eventually(lambda: sum(int(id) >= runs for id in called) == 2 * concurrency, 60, "all slots are busy")
+                requests = [each for each in counts.sent[sent:] if not is_lease_traffic(each)]
+                totals = len(requests), counts.rows - rows, counts.notifications - notifications
+                return Cost(*(total / len(called) for total in totals))
+            finally:
+                client.jobs.pause(name)
+                may_end.set()
+
+    for cost in (cost_with(f"{name}-short", 100), cost_with(f"{name}-long", count)):
+        assert 0 < cost.requests <= 6
+        assert 1 <= cost.rows <= 1.5
+        assert cost.notifications <= 0.25
 
 
 @pytest.mark.shows("K18")
@@ -118,30 +226,6 @@ def test_long_runs_cost_each_worker_two_requests_per_second(target: str, name: s
     assert 0 < len(sent) / 10 / WINDOW_S <= 2, kinds(sent)
 
 
-@pytest.mark.parametrize("count", [300, pytest.param(100_000, marks=[pytest.mark.campaign, pytest.mark.timeout(7200)])])
-@pytest.mark.shows("K18")
-def test_rows_read_for_a_new_run_do_not_grow_with_failed_delayed_and_finished_runs(
-    target: str, name: str, counts: Counts, count: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def rows_for_a_new_run(id: str) -> int:
-        """Submit a run before the worker starts, so that it has to be found by listing, and count the rows read."""
-        one_step(client, name, print).submit(id)
-        rows: queue.SimpleQueue[int] = queue.SimpleQueue()
-        before = counts.rows
-        with one_step(client, name, lambda _: rows.put(counts.rows - before)):
-            return rows.get(timeout=20)
-
-    if "://" not in target:
-        # In a nearly full group, a worker also archives finished runs. Disable that, because it reads them all and is
-        # unrelated to finding a run.
-        monkeypatch.setattr("tenure.jobs.sweep.EARLY_SWEEP_THRESHOLD", 1.0)
-    with tenure.connect(target) as client:
-        add_idle_runs(client, name, range(100))
-        few = rows_for_a_new_run("first")
-        add_idle_runs(client, name, range(100, count))
-        assert rows_for_a_new_run("second") <= 2 * few
-
-
 @pytest.mark.usefixtures("no_polls")
 @pytest.mark.shows("K19")
 def test_submit_pause_resume_cancel_and_run_now_need_no_poll(target: str, name: str) -> None:
@@ -174,7 +258,7 @@ def test_submit_pause_resume_cancel_and_run_now_need_no_poll(target: str, name: 
 
 @pytest.mark.usefixtures("no_polls")
 @pytest.mark.shows("K18")
-def test_idle_worker_steals_runs_from_busy_worker(target: str, name: str) -> None:
+def test_busy_worker_leaves_new_runs_to_an_idle_one(target: str, name: str) -> None:
     may_end, done = threading.Event(), []
 
     def call(id: str) -> None:
@@ -197,39 +281,144 @@ def test_multi_page_backlog_runs_in_order_without_blocking_other_job(targets: Ca
     target, done = targets(), []
     with tenure.connect(target) as client:
         job = tenure.job(client, name, concurrency=1)(lambda run: done.append(int(run.id)))
-        for number in range(300):
-            job.submit(str(number))
+        job.submit_many([(str(number),) for number in range(150)])
         other = tenure.job(client, f"{name}z")(lambda run: done.append(-1))
         other.submit("a")
         with other:
             eventually(lambda: done, 20, "the job behind the backlog has run")
         with job:
-            eventually(lambda: len(done) == 301, 120, "the backlog is done")
-    assert done == [-1, *range(300)]
+            eventually(lambda: len(done) == 151, 120, "the backlog is done")
+    assert done == [-1, *range(150)]
+
+
+def test_run_does_not_wait_for_the_slow_poll_if_the_woken_worker_is_frozen(
+    target: str, name: str, waiting: dict[object, set[str]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatcher, "POLL_S", 3600.0)
+    # The first worker is responsible for all of the ring, which must not matter to the other's polls.
+    places = iter(range(2, 0, -1))
+    monkeypatch.setattr(queues, "ring_place", functools.cache(lambda text: next(places) if "/" in text else 0))
+    real, frozen, called = Taker.woken, list[Taker](), queue.SimpleQueue[str]()
+
+    def woken(taker: Taker, waiting_list: str) -> None:
+        if waiting_list and not frozen:
+            frozen.append(taker)
+        if taker not in frozen:
+            real(taker, waiting_list)
+
+    monkeypatch.setattr(Taker, "woken", woken)
+    with workers(target, 2, lambda each: [one_step(each, name, called.put)]) as client:
+        for number in itertools.takewhile(lambda _: not frozen, itertools.count()):
+            one_step(client, name, print).submit(str(number))
+            assert called.get(timeout=30) == str(number)
+
+
+def test_idle_worker_polls_for_all_of_its_jobs_in_one_request(
+    target: str, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    real, polls = BackendAccess.take, list[set[str]]()
+
+    async def take(access: BackendAccess, wants: Sequence[Want]) -> Any:
+        polls.append({want.name for want in wants} - {"outbox"})
+        return await real(access, wants)
+
+    monkeypatch.setattr(dispatcher, "POLL_S", 0.05)
+    monkeypatch.setattr(BackendAccess, "take", take)
+    lists = {f"{name}{number}/run" for number in range(20)}
+    with workers(target, 1, lambda each: [one_step(each, f"{name}{number}", print) for number in range(20)]):
+        eventually(lambda: polls[-5:] == [lists] * 5, 20, "five consecutive requests have asked for all jobs")
+
+
+@pytest.mark.usefixtures("no_polls")
+def test_runs_that_share_a_resource_start_in_order_on_several_workers(target: str, name: str) -> None:
+    started: list[int] = []
+
+    def define(coordinator: tenure.Coordinator) -> Any:
+        return tenure.job(coordinator, name, resources=[f"{name}-ledger"])(lambda run: started.append(int(run.id)))
+
+    with workers(target, 3, lambda each: [define(each)]) as client:
+        holder = client.acquire(f"{name}-ledger", lease_time=60)
+        assert holder is not None
+        for number in range(15):
+            define(client).submit(str(number))
+        eventually(lambda: client.state(f"{name}-ledger").waiters == 3, 20, "all workers compete for the resource")
+        holder.release()
+        eventually(lambda: len(started) == 15, 60, "all runs have started")
+    assert started == list(range(15))
+
+
+@pytest.mark.usefixtures("no_polls")
+def test_copies_of_a_job_in_one_process_stand_in_for_each_other(target: str, name: str) -> None:
+    may_end, called = threading.Event(), queue.SimpleQueue[str]()
+
+    def call(id: str) -> None:
+        called.put(id)
+        if id == "long":
+            may_end.wait(60)
+
+    with tenure.connect(target) as coordinator, one_step(coordinator, name, call, concurrency=1) as job:
+
+        def execute(*ids: str) -> None:
+            for id in ids:
+                job.submit(id)
+                assert called.get(timeout=20) == id
+
+        with one_step(coordinator, name, call, concurrency=1):
+            try:
+                execute("long", "while one is busy", "again")
+            finally:
+                may_end.set()
+        execute("after one has closed", "and again")
+
+
+@pytest.mark.usefixtures("no_polls")
+@pytest.mark.parametrize("targets", ["postgresql"], indirect=True)
+def test_outbox_wakes_one_worker_and_none_that_has_stopped(
+    target: str, name: str, counts: Counts, finished: queue.SimpleQueue[None], waiting: dict[object, set[str]]
+) -> None:
+    notifications = []
+    with (
+        workers(target, 4, lambda each: [one_step(each, name, str)]) as client,
+        psycopg.connect(target.partition("?")[0]) as connection,
+    ):
+        until_waiting(waiting, "outbox", 4)
+        with one_step(client, name, str) as job:
+            until_waiting(waiting, "outbox", 5)
+        for number in range(9):
+            before = counts.notifications
+            job.submit(str(number), connection=connection)
+            connection.commit()
+            finished.get(timeout=20)
+            notifications.append(counts.notifications - before)
+    # One is for the row in the outbox, and one for the run.
+    assert statistics.median(notifications) == 2
+
+
+@pytest.mark.parametrize("targets", ["postgresql"], indirect=True)
+def test_workers_delete_the_waiting_list_entries_of_dead_workers(target: str, name: str) -> None:
+    url, namespace = target.partition("?")[0], target.rpartition("=")[2]
+    with tenure.connect(target) as coordinator, psycopg.connect(url, autocommit=True) as connection:
+        coordinator.jobs.names()
+        connection.execute("INSERT INTO tenure_waiting VALUES (%s, 'gone/run', 'dead', 1, '2020-01-01')", [namespace])
+        with one_step(coordinator, name, str):
+            eventually(lambda: not connection.execute("SELECT FROM tenure_waiting WHERE client = 'dead'").rowcount, 40)
 
 
 def test_worker_reclaims_own_claim_restored_by_lost_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """The worker's lease is still valid, so no other worker would ever take over the run."""
     monkeypatch.setattr(dispatcher, "POLL_S", 0.05)
-    monkeypatch.setattr(dispatcher, "MARK_AFTER_S", 0.0)
-    may_return, called = threading.Event(), []
+    real, writes, called = BackendAccess._write, list[Write](), list[str]()
 
-    def call(id: str) -> None:
-        called.append(id)
-        may_return.wait(20)
+    async def recorded(access: BackendAccess, write: Write) -> Any:
+        if write.key == b"job/run/job/a":
+            writes.append(write)
+        return await real(access, write)
 
-    with tenure.local() as coordinator, one_step(coordinator, "job", call) as job:
+    monkeypatch.setattr(BackendAccess, "_write", recorded)
+    with tenure.local() as coordinator, one_step(coordinator, "job", called.append) as job:
         job.submit("a")
-        records = coordinator.records
-
-        def is_marked() -> bool:
-            return any(entry.claimed_by for entry in without_loop(JobStorage(coordinator).open_entries("job")))
-
-        eventually(lambda: called and is_marked(), 20, "the run's entry names its worker")
-        before = [*records.list("job/run/"), *records.list("job/queue/")]
-        may_return.set()
-        eventually(lambda: not list(records.list("job/queue/")), 20, "the run is done")
-        for key, record in before:
-            records.put(key, record.value)
+        eventually(lambda: coordinator.jobs.run("job", "a").state == "done", 20, "the run is done")
+        claim = writes[1]._replace(expected_version=None)
+        without_loop(real(BackendAccess(coordinator), claim))
         eventually(lambda: coordinator.jobs.run("job", "a").state == "done", 20, "the run is done again")
     assert called == ["a", "a"]

@@ -77,7 +77,7 @@ def test_resume_without_a_pause_skips_nothing(tenure_fake: FakeCoordinator) -> N
 
 
 @pytest.mark.shows("J20")
-@pytest.mark.parametrize("write", ["job/queue/", "job/run/", "job/cursor/"])
+@pytest.mark.parametrize("write", ["job/run/", "job/cursor/"])
 def test_pause_stops_a_run_that_is_being_created(
     tenure_fake: FakeCoordinator, write: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
