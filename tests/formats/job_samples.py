@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from datetime import date, datetime
 from decimal import Decimal
 from pathlib import Path
@@ -31,10 +32,10 @@ ITEM = r.StoredRun(
     1.5,
     2,
     state="in_doubt",
-    parent="night",
-    unverified=True,
     wake_at=9.5,
-    work=[r.Work(4, STEPS, attempts=2, attempt=3, progress_at=8.5)],
+    seen=11.5,
+    work=r.Work(STEPS, attempts=2, attempt=3, deaths=1, interrupted=True, failing_since=4.5, steps_done=["charge"]),
+    item=r.LoopItem(4, "night", "run", 1.25, released=True),
     job="billing",
 )
 RUN = r.StoredRun(
@@ -44,44 +45,34 @@ RUN = r.StoredRun(
     2,
     state="running",
     updated=8.5,
-    entry="job/queue/billing/00000000001500000.0.0b",
-    first_revision=3,
-    args=["a"],
-    loop=True,
-    single_attempt=True,
-    due_ms=1000,
-    requested=True,
-    bypassed_pause=900,
+    ended=10.5,
     owner=OWNER,
+    args=["a"],
     error="ValueError: why",
     traceback=FAILURE.traceback,
-    work=[
-        r.Work((UUID(int=1), Decimal("1.50"), date(2026, 1, 2), datetime(2026, 1, 2, 3, tzinfo=ZoneInfo("Asia/Seoul"))))
-    ],
-    after=4,
-    split=ITEM,
-    misses=1,
-    items=4,
-    items_split=1,
-    began=2.5,
-    attempt_began=7.5,
-    ended=10.5,
-    node_id="host:1",
-    token=7,
-    failing_since=4.5,
     failures=[FAILURE],
-    steps_done=["charge"],
-    suspect_since=2.0,
-    checked_until=3.5,
-    copied=True,
-    outbox_written=1.25,
-    traceparent=f"00-{1:032x}-{2:016x}-01",
+    origin=r.Origin(True, True, 1000, True, 900, True, 1.25, f"00-{1:032x}-{2:016x}-01"),
+    execution=r.Execution(2.5, 7.5, "host:1", 7),
+    loss=r.LossCheck(3, 2.0, 3.5, copied=True),
+    loop=r.LoopProgress(
+        "item",
+        4,
+        [(UUID(int=1), Decimal("1.50"), date(2026, 1, 2), datetime(2026, 1, 2, 3, tzinfo=ZoneInfo("Asia/Seoul")))],
+        items=4,
+        skipped=1,
+        unfinished=2,
+        misses=1,
+        pauses=1,
+        slowed=True,
+        cleaned=True,
+    ),
 )
-SUMMARY = r.Summary("night", "failed", 10.5, 2.5, 3.0, 1000, "host:1", 7, 4, "ValueError: why", 2)
+# A real run never has all of these fields at once.
+RUN = replace(RUN, wake_at=ITEM.wake_at, seen=ITEM.seen, work=ITEM.work, item=ITEM.item)
+SUMMARY = r.Summary("night", "failed", 10.5, 2.5, 3.0, 1000, "host:1", 7, 4, "ValueError: why", 2, 1)
 SAMPLES: list[Stored] = [
     RUN,
-    r.Entry(r.StoredRun("night", "b1", 1.5, 2), OWNER),
-    r.Resolution(True, "operator", 8.5, {"id": 1}, result_missing=True, new_key=True),
+    r.Resolution(True, "operator", 8.5, {"id": 1}, result_missing=True, new_key=True, run="job/run/billing/night"),
     r.Duplicate("billing", "night:4", "mail", "k2", INTENT, 11.5),
     r.Registration(
         "billing", "job", "@daily Asia/Seoul", 1000, "@daily", "Asia/Seoul", 500, 2, "beat", ["invoices"], True
@@ -89,8 +80,9 @@ SAMPLES: list[Stored] = [
     r.Control([r.Pause(100, 200), r.Pause(900)], 2, 3000, ["night"]),
     r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused")]),
     r.JobHistory([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True)),
-    r.Swept(12.5, 11.5),
-    r.WorkerRecord(OWNER, "host:1", {"billing": 2}, {"billing": 77}, {"mail": 20}),
+    r.Swept(12.5),
+    r.RetryPause(12.5, 10, 1),
+    r.WorkerRecord(OWNER, "host:1", {"billing": 2}, 77, {"mail": 20}),
     r.DeclaredLosses([r.DeclaredLoss(1.5, 2.5, copy=True, first_version=3)]),
 ]
 

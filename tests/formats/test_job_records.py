@@ -11,10 +11,14 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.core.backend import Write
+from tenure.core.runtime.steps import without_loop
+from tenure.core.values import Record
 from tenure.jobs import records
 from tenure.jobs.attempt.steps import key_of
-from tenure.jobs.codec import OLDEST_FORMAT, NewerFormat, Part, Stored, Unreadable, decode, encode
-from tenure.jobs.storage import Message, Ready, keys
+from tenure.jobs.codec import NewerFormat, Part, Stored, Unreadable, decode, encode
+from tenure.jobs.storage import JobStorage, Message, keys, queues
+from tenure.jobs.storage.encoding import decode_run, encode_run
 from tenure.jobs.times import run_id
 from tests.formats.job_samples import ITEM, SAMPLES, stored
 from tests.support import eventually
@@ -22,6 +26,8 @@ from tests.support import eventually
 pytestmark = [pytest.mark.quick, pytest.mark.shows("J3")]
 
 ADVICE = "open runs depend on these: see 'Change a format' in docs/contributing.md"
+
+PER_ITEM = dataclasses.replace(ITEM, item=records.LoopItem(4, "night", "item"))
 
 each_kind = pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: type(sample).__name__)
 
@@ -68,6 +74,7 @@ def test_idempotency_keys_and_scheduled_run_ids_do_not_change() -> None:
         "d95a249c-b0e8-5803-93e7-38c0ac79013a",
         "27f930d3-36d2-54a2-9824-2ea3e2439080",
     ], ADVICE
+    assert key_of(PER_ITEM, "charge", 0) == "45781e7f-8fe6-576b-b652-b6b76f806eca", ADVICE
     assert [run_id(1000), run_id(1001)] == ["1970-01-01T00:00:01Z", "1970-01-01T00:00:01.001Z"], ADVICE
 
 
@@ -76,21 +83,29 @@ def test_keys_and_notifications_do_not_change(tenure_local: tenure.Coordinator) 
     job.submit("é")
     tenure_local.jobs.pause("billing")
     hashed = "4a99557e4033c3539de2eb65472017cad5f9557f7a0625a09f1c3f6e2ba69c4c"
-    entry = json.loads(tenure_local.records.get(f"job/run/billing/{hashed}").value)["entry"]  # type: ignore[union-attr]  # the run is open
-    assert entry.startswith("job/queue/billing/")
-    assert {"job/about/billing", "job/control/billing", entry} <= {key for key, _ in tenure_local.records.list()}
-    assert keys.EntryKey.of("job/later/00000000001500000.3.0b/billing") == ("billing", 1.5, 3)
-    assert keys.EntryKey.of("job/parked/billing/00000000001500000.3.0b") == ("billing", 1.5, 3)
+    found = {key for key, _ in tenure_local.records.list()}
+    assert {"job/about/billing", "job/control/billing", f"job/run/billing/{hashed}"} <= found
+    assert [keys.key_of(ITEM), keys.key_of(PER_ITEM)] == ["job/item/billing/4/night", "job/item/billing/4/"]
     assert keys.resolution_key(ITEM, "k2", 7) == "job/resolution/billing/b1/k2/7"
-    assert keys.run_lease_name("billing", "night") == "job/billing/night"
+    assert keys.run_lease_name(records.StoredRun("night", "b1", 1.5, 2, job="billing")) == "job/billing/night"
+    assert keys.run_lease_name(ITEM) == "job/billing/.item/e0082d0bd77dbc711aad0803a9f90727"
     assert keys.worker_key("job/.worker/0a") == "job/worker/0a"
-    assert keys.bucket("billing", "night") == ("job/archive/billing/2b87", bytes.fromhex("176473d7313395b6"))
     assert [*keys.FOLDERS.values(), keys.DECLARED] == [
-        f"job/{each}" for each in ("about/", "control/", "cursor/", "history/", "swept/", "control/.losses")
+        f"job/{each}" for each in ("about/", "control/", "cursor/", "history/", "swept/", "slowed/", "control/.losses")
     ]
-    message = Message("ready", "billing", run=Ready("entry", "night", 2, 9.5, 900, announced=True))
-    assert str(message) == "ready,billing,,entry,night,2,9.5,900"
+    assert queues.position_of(ITEM, 9.0) == ("open/in_doubt/billing/item/", 9_500_000, 2, "billing/item")
+    message = Message("cancel", "job/run/billing/night")
+    assert str(message) == "cancel,job/run/billing/night"
     assert Message.parse(f"{message},later") == message
+
+
+@pytest.mark.parametrize(
+    ("item", "stub"), [(ITEM, b"done 12 b1"), (PER_ITEM, b"done 12 b1 night")], ids=["run", "item"]
+)
+def test_stubs_do_not_change(item: records.StoredRun, stub: bytes) -> None:
+    assert encode_run(dataclasses.replace(item, state="done", stub=True)) == stub, ADVICE
+    found = decode_run(keys.key_of(item), Record(stub, 1, None))
+    assert (encode_run(found), keys.loop_key(found)) == (stub, "job/run/billing/night")
 
 
 @each_kind
@@ -107,7 +122,10 @@ def test_unknown_field_survives_a_save_at_every_level(sample: Stored) -> None:
 def change(coordinator: tenure.Coordinator, key: str, **fields: object) -> bytes:
     """Set fields of a stored record, as a later release would."""
     data = json.dumps({**read(coordinator, key), **fields}).encode()
-    coordinator.records.put(key, data)
+    storage, position = JobStorage(coordinator), None
+    if key.startswith("job/run/") and (run := without_loop(storage.peek(key))):
+        position = queues.position_of(run, storage.now())
+    without_loop(storage._write(Write(key.encode(), data, None, None, position=position)))
     return data
 
 
@@ -121,7 +139,7 @@ def test_workers_and_operators_keep_unknown_fields(tenure_local: tenure.Coordina
     old = tenure.job(tenure_local, "billing")(print)
     old.submit("a")
     tenure_local.jobs.pause("billing")
-    change(tenure_local, "job/run/billing/a", later=1, work=[{"later": 2}])
+    change(tenure_local, "job/run/billing/a", later=1, work={"later": 2})
     change(tenure_local, "job/about/billing", later=3)
     change(tenure_local, "job/control/billing", later=4, pauses=[{"start_ms": 1, "later": 5}])
 
@@ -134,7 +152,7 @@ def test_workers_and_operators_keep_unknown_fields(tenure_local: tenure.Coordina
         read(tenure_local, f"job/{key}") for key in ("run/billing/a", "about/billing", "control/billing")
     )
     assert about["version"] == 2
-    assert [part["later"] for part in (run, run["work"][0], about, control, control["pauses"][0])] == [1, 2, 3, 4, 5]
+    assert [part["later"] for part in (run, run["work"], about, control, control["pauses"][0])] == [1, 2, 3, 4, 5]
 
 
 @each_kind
@@ -170,8 +188,8 @@ def test_worker_skips_only_the_record_with_a_newer_format(key: str, tenure_local
     ]
 
 
-def test_record_below_the_oldest_format_is_refused() -> None:
-    for sample in SAMPLES:
-        older = json.loads(encode(sample)) | {"format": OLDEST_FORMAT - 1}
-        with pytest.raises(Unreadable, match="not written by a job"):
-            decode(type(sample), "key", json.dumps(older).encode())
+@each_kind
+def test_record_below_the_oldest_format_is_refused(sample: Stored) -> None:
+    older = json.loads(encode(sample)) | {"format": sample.OLDEST_FORMAT - 1}
+    with pytest.raises(Unreadable, match=r"earlier release of tenure, in format \d.*open runs with that release"):
+        decode(type(sample), "key", json.dumps(older).encode())

@@ -1,18 +1,17 @@
-"""Tests that loops, split-off items, scheduled runs and other jobs get fair access to shared resources."""
+"""Tests that loops, their retries, scheduled runs and other jobs get fair access to shared resources."""
 
 from __future__ import annotations
 
 import math
-import threading
 from typing import Any
 
 import pytest
-from tenure.jobs.attempt.loops import YIELD_AFTER_S
 
 import tenure
 from tenure.jobs import Run
 from tenure.jobs.health import OVERDUE_S, findings
-from tenure.jobs.records import Owner, Registration, StoredRun, Work
+from tenure.jobs.items import TURN_S
+from tenure.jobs.records import Registration, StoredRun
 from tenure.jobs.status import JobStatus
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, pages, states
@@ -24,45 +23,39 @@ pytestmark = pytest.mark.quick
 SHARED: dict[str, Any] = {"resources": ["rows"], "lease_time": 3600}
 
 
-def test_loop_with_slow_pages_makes_progress_although_an_item_is_always_due(tenure_fake: FakeCoordinator) -> None:
-    done: list[int] = []
+def test_item_that_is_always_due_does_not_starve_its_loop(tenure_fake: FakeCoordinator) -> None:
+    calls: list[int] = []
 
-    def slow_page(run: Run, after: int | None) -> list[int]:
-        tenure_fake.clock.advance(YIELD_AFTER_S + 1)
-        return pages(range(6))(run, after)
-
-    job = tenure.job(tenure_fake, "job", each=slow_page, once_per="run", **SHARED, **QUICK)(
-        lambda run, item: done.append(6 // item)
-    )
-    assert ([job.run("a").state for _ in range(3)], len(done)) == (["ready", "ready", "done"], 5)
-
-
-@pytest.mark.parametrize(("backoff", "state"), [(0, "ready"), (DAY, "done")])
-def test_loop_yields_only_to_due_items_of_any_loop(tenure_fake: FakeCoordinator, backoff: int, state: str) -> None:
-    @tenure.job(tenure_fake, "job", each=pages(range(3)), once_per="run", backoff=(backoff, backoff), **SHARED)
+    @tenure.job(tenure_fake, "job", each=pages(range(6)), once_per="run", max_attempts=50, **SHARED, **QUICK)
     def job(run: Run, item: int) -> None:
-        if run.id == "first":
-            raise OSError
-        tenure_fake.clock.advance(YIELD_AFTER_S)
+        calls.append(item)
+        assert item or 5 in calls
 
-    assert [job.run(id).state for id in ("first", "second")] == ["done", state]
+    assert (job.run("a").state, states(tenure_fake)) == ("done", {})
 
 
-def test_loop_does_not_wait_for_a_slow_item_in_order_to_yield(tenure_fake: FakeCoordinator) -> None:
-    last_done = threading.Event()
+@pytest.mark.parametrize(("backoff", "open_items"), [(0, 0), (DAY, 3)])
+def test_loop_retries_the_due_items_of_earlier_loops(
+    tenure_fake: FakeCoordinator, backoff: int, open_items: int
+) -> None:
+    options: dict[str, Any] = {"each": pages(range(3)), "once_per": "run", **SHARED}
+    tenure.job(tenure_fake, "job", backoff=(2 * backoff + 1,) * 2, **options)(lambda run, item: 1 / 0).run("first")
+    tenure_fake.clock.advance(2)
+    assert tenure.job(tenure_fake, "job", **options)(lambda run, item: None).run("second").state == "done"
+    assert len(states(tenure_fake)) == open_items
 
-    @tenure.job(tenure_fake, "job", each=pages(range(6), 6), once_per="run", item_concurrency=2, **SHARED, **QUICK)
+
+def test_turn_of_retries_ends_so_that_other_runs_get_the_resources(tenure_fake: FakeCoordinator) -> None:
+    order: list[str] = []
+    other = tenure.job(tenure_fake, "other", **SHARED)(lambda run: order.append("other"))
+
+    @tenure.job(tenure_fake, "job", each=pages([1]), once_per="run", **SHARED, **QUICK)
     def job(run: Run, item: int) -> None:
-        if item == 0:
-            assert last_done.wait(60)
-        elif item == 1:
-            raise OSError
-        elif item == 5:
-            last_done.set()
-        else:
-            tenure_fake.clock.advance(YIELD_AFTER_S)
+        order.append("item")
+        tenure_fake.clock.advance(TURN_S / 2 + 1)
+        raise OSError
 
-    assert (job.run("a").state, list(states(tenure_fake))) == ("done", ["a:1"])
+    assert (job.run("a").state, other.run("b").state, order) == ("done", "done", ["item", "item", "other"])
 
 
 def test_rate_limited_loop_keeps_scheduled_runs_from_piling_up(tenure_fake: FakeCoordinator) -> None:
@@ -76,7 +69,11 @@ def test_rate_limited_loop_keeps_scheduled_runs_from_piling_up(tenure_fake: Fake
 
     with JobDriver(job) as driver:
         driver.advance(100)
-    assert (calls == sorted(calls), len(calls) >= 6, len(states(tenure_fake)) <= 1) == (True, True, True)
+    assert (calls == sorted(calls), len(calls) >= 6, sum(run.items > 0 for run in tenure_fake.jobs.runs()) <= 1) == (
+        True,
+        True,
+        True,
+    )
 
 
 def test_always_due_schedule_does_not_starve_queued_runs(tenure_fake: FakeCoordinator) -> None:
@@ -153,10 +150,7 @@ def test_schedule_with_usually_slow_loop_is_healthy(tenure_fake: FakeCoordinator
 
 @pytest.mark.parametrize("command", ["pause", "cancel"])
 @pytest.mark.parametrize("coordinator", ["local", "memory"], indirect=True)
-def test_paused_or_cancelled_run_stops_waiting_for_resources(
-    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, command: str
-) -> None:
-    monkeypatch.setattr("tenure.jobs.executor.WAITING_POLL_S", 0.0)
+def test_paused_or_cancelled_run_stops_waiting_for_resources(coordinator: tenure.Coordinator, command: str) -> None:
     busy = coordinator.acquire("b", lease_time=600)
     assert busy is not None
     with busy, tenure.job(coordinator, "job", resources=["a", "b"])(print) as job:
@@ -166,20 +160,6 @@ def test_paused_or_cancelled_run_stops_waiting_for_resources(
         lease = coordinator.acquire("a", wait_time=30)
         assert lease is not None
         lease.release()
-
-
-@pytest.mark.parametrize(
-    ("parent", "misses", "reported"), [("loop", 0, False), ("loop", 5, True), ("other", 0, True), (None, 0, True)]
-)
-def test_pending_first_retry_is_reported_unless_its_loop_is_healthy(
-    parent: str | None, misses: int, reported: bool
-) -> None:
-    loop = StoredRun("loop", "a", 1.0, 1, "running", 99.0, loop=True, owner=Owner("worker", 1), items=9, misses=misses)
-    retry = StoredRun(
-        "a", "a", 1.0, 1, "waiting", parent=parent, wake_at=2.0, failing_since=1.0, work=[Work(attempts=1)]
-    )
-    job = JobStatus(Registration("job", "job"), open=[loop, retry])
-    assert ("retrying" in [each.kind for each in findings(job, 100.0)]) == reported
 
 
 @pytest.mark.parametrize("both_waits", [True, False])

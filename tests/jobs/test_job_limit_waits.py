@@ -148,7 +148,7 @@ def test_shutdown_returns_a_waiting_run_to_the_queue(coordinator: tenure.Coordin
     with declare(function) as job:
         job.submit("a")
         eventually(lambda: coordinator.state("mail").waiters, 10)
-    assert [(run.id, run.state) for run in coordinator.jobs.runs("job")] == [("a", "ready")]
+    assert {run.state for run in coordinator.jobs.runs("job")} == {"ready"}
     assert cleaned.is_set()
     blocker.release()
     with declare(function):

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
 import itertools
 import threading
 from collections import Counter
 from typing import Any
 
 import pytest
-from tenure.jobs.attempt.pools import TaskCallPool
 
 import tenure
-from tenure.jobs import AsyncRun, Run
+from tenure.jobs import Run
 from tenure.jobs.definition import ITEM_CONCURRENCY_MAX
+from tenure.jobs.items import _Pace
 from tenure.testing import FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, QUICK, Service, crash, kill, pages, record_writes, states, stored
+from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, kill, pages, record_writes, states, stored
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick
@@ -32,31 +32,31 @@ def test_items_run_concurrently_up_to_the_limit(coordinator: tenure.Coordinator)
         inside.remove(item)
 
     assert (job.run("a").state, states(coordinator)) == ("done", {})
-    assert (service.effects, stored(coordinator).items) == (Counter(range(32)), 32)
+    assert (service.effects, coordinator.jobs.run("job", "a").items) == (Counter(range(32)), 32)
 
 
-def test_concurrent_asyncio_items_share_their_writes(
+def test_started_loop_saves_its_position_for_many_items_at_once(
     tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("tenure.jobs.attempt.loop.BATCH_S", 600)
     writes, keys = record_writes(monkeypatch), list[str]()
 
-    async def charge(key: str) -> None:
-        keys.append(key)
+    @tenure.job(tenure_local, "job", each=pages(range(320), 320), once_per="run")
+    def job(run: Run, item: int) -> None:
+        run.step("charge", keys.append)
 
-    @tenure.aio.job(tenure_local, "job", each=pages(range(320), 320), once_per="run", item_concurrency=32)
-    async def job(run: AsyncRun, item: int) -> None:
-        await run.step("charge", charge)
-
-    assert asyncio.run(job.run("a")).state == "done"
+    with job:
+        job.submit("a")
+        eventually(lambda: stored(tenure_local).finished, 60)
     assert (len(keys), len(set(keys))) == (320, 320)
-    assert len(writes) < 160
+    assert writes.count("job/run/job/a") < 20
 
 
-def test_item_that_kills_its_worker_uses_up_only_its_own_attempts(tenure_local: tenure.Coordinator) -> None:
+def test_item_that_kills_its_worker_does_not_fail_the_items_beside_it(tenure_local: tenure.Coordinator) -> None:
     service, together = Service(knows_keys=True), threading.Barrier(4)
 
     @tenure.job(
-        tenure_local, "job", each=pages(range(8), 8), once_per="run", item_concurrency=4, max_attempts=3, **QUICK
+        tenure_local, "job", each=pages(range(8), 8), once_per="run", item_concurrency=4, max_attempts=1, **QUICK
     )
     def job(run: Run, item: int) -> None:
         def charge(key: str) -> str:
@@ -67,13 +67,16 @@ def test_item_that_kills_its_worker_uses_up_only_its_own_attempts(tenure_local: 
 
         run.step("charge", charge, key_ttl=DAY)
 
-    for _ in range(3):
-        crash(job)
-    assert job.run("a").state == "done"
-    assert (states(tenure_local), service.effects) == ({"a:2": "failed"}, Counter({*range(8)} - {2}))
+    def is_settled() -> bool:
+        with contextlib.suppress(Killed):
+            job.run("a")
+        return states(tenure_local) == {"a:2": "failed"}
+
+    eventually(is_settled, 90)
+    assert service.effects == Counter({*range(8)} - {2})
 
 
-def test_items_whose_results_overflow_the_record_finish_as_runs_of_their_own(tenure_local: tenure.Coordinator) -> None:
+def test_concurrent_items_can_all_have_large_results(tenure_local: tenure.Coordinator) -> None:
     service, together, receipts = Service(), threading.Barrier(32), list[int]()
 
     @tenure.job(tenure_local, "job", each=pages(range(64), 64), once_per="run", item_concurrency=32)
@@ -87,8 +90,7 @@ def test_items_whose_results_overflow_the_record_finish_as_runs_of_their_own(ten
         run.step("receipt", lambda key: receipts.append(item))
 
     assert job.run("a").state == "done"
-    assert states(tenure_local)
-    assert {job.run(id).state for id in states(tenure_local)} == {"done"}
+    assert states(tenure_local) == {}
     assert (service.effects, sorted(receipts)) == (Counter(range(64)), list(range(64)))
 
 
@@ -109,28 +111,16 @@ def test_item_that_hangs_is_a_problem_while_the_others_make_progress(tenure_fake
     assert (job.run("a").state, found) == ("done", ["too_long"])
 
 
-def test_items_begin_at_the_rate(tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The loop's clock is patched to advance only while the loop is waiting for its rate limit."""
-    now, began, real = [0.0], list[float](), TaskCallPool.wait
-
-    async def wait(pool: TaskCallPool, seconds: float) -> None:
-        if pool._tasks:
-            await real(pool, seconds)
-        else:
-            now[0] += seconds + 1e-9
-
-    monkeypatch.setattr(TaskCallPool, "clock", lambda pool: now[0])
-    monkeypatch.setattr(TaskCallPool, "wait", wait)
-
-    @tenure.aio.job(tenure_local, "job", each=pages(range(10), 3), once_per="run", item_concurrency=4, item_rate=2)
-    async def job(run: AsyncRun, item: int) -> None:
-        began.append(now[0])
-
-    assert asyncio.run(job.run("a")).state == "done"
-    assert began == pytest.approx([item / 2 for item in range(10)], abs=1e-6)
+def test_items_begin_at_the_rate_and_do_not_make_up_for_a_delay() -> None:
+    pace, began = _Pace(2, 4, 0.0), []
+    for now in (tick / 100 for tick in [*range(120), *range(1000, 1120)]):
+        for _ in range(pace.allowed(0, now)):
+            pace.began(now)
+            began.append(now)
+    assert began == pytest.approx([0, 0.5, 1, 10, 10.5, 11], abs=0.031)
 
 
-def test_retry_after_pauses_the_whole_loop_and_splits_nothing_off(tenure_fake: FakeCoordinator) -> None:
+def test_retry_after_pauses_the_whole_loop(tenure_fake: FakeCoordinator) -> None:
     """The fake service allows three calls per minute."""
     calls: list[tuple[int, int]] = []
     refusals = Counter[int]()
@@ -151,7 +141,7 @@ def test_retry_after_pauses_the_whole_loop_and_splits_nothing_off(tenure_fake: F
         job.submit("a")
         driver.advance(200)
     assert (calls, refusals) == ([(item // 3, item) for item in range(9)], {0: 1, 1: 1})
-    assert (stored(tenure_fake).state, stored(tenure_fake).items_split) == ("done", 0)
+    assert (stored(tenure_fake).state, states(tenure_fake)) == ("done", {})
 
 
 def test_permanently_rate_limited_item_does_not_block_others(tenure_fake: FakeCoordinator) -> None:
@@ -234,9 +224,6 @@ def test_cancelled_loop_keeps_steps_of_unfinished_items(
         run.step("book", pytest.fail)
 
     assert job.run("a").state == "cancelled"
-    left = [
-        (work.item, name, step.done, step.result)
-        for work in stored(tenure_local).work
-        for name, step in work.steps.items()
-    ]
-    assert left == [(0, "charge", True, None), (1, "charge", True, None)]
+    left = [stored(tenure_local, f"a:{item}") for item in range(2)]
+    assert [(item.state, item.work.steps["charge"].done) for item in left] == [("cancelled", True)] * 2
+    assert [item.work.steps["charge"].result for item in left] == [None, None]

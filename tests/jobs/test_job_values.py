@@ -77,7 +77,7 @@ def test_size_of_arguments_counts_utf8_bytes(tenure_local: tenure.Coordinator) -
     ],
     ids=lambda items: type(items[0]).__name__,
 )
-def test_items_keep_their_type_and_key_when_they_are_split_off(
+def test_items_keep_their_type_and_key_when_they_are_retried(
     tenure_local: tenure.Coordinator, items: list[Any]
 ) -> None:
     calls: list[tuple[str, str]] = []
@@ -91,11 +91,9 @@ def test_items_keep_their_type_and_key_when_they_are_split_off(
 
         run.step("charge", do, key_ttl=DAY)
 
-    job.run("a")
-    assert [job.run(id).state for id in states(tenure_local)] == ["done", "done"]
-    assert [item for item, _ in calls[:2]] == list(map(repr, items))
-    assert sorted(calls[:2]) == sorted(calls[2:])
-    assert calls[0][1] != calls[1][1]
+    assert (job.run("a").state, states(tenure_local)) == ("done", {})
+    assert sorted(item for item, _ in calls) == sorted(map(repr, items * 2))
+    assert len(set(calls)) == len({key for _, key in calls}) == 2
 
 
 def test_uuid_item_has_the_key_of_its_string() -> None:

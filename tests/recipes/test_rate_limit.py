@@ -119,7 +119,7 @@ def test_rate_limited_step_is_not_recorded_as_started(tenure_fake: FakeCoordinat
             run.step("mail", str)
 
     assert [job.run(id).state for id in "ab"] == ["done", "waiting"]
-    assert not stored(tenure_fake, "b").current.steps
+    assert not stored(tenure_fake, "b").work.steps
     tenure_fake.clock.advance(61)
     assert job.run("b").state == "done"
 

@@ -33,7 +33,7 @@ from tenure.jobs.records import (
 )
 from tenure.jobs.rescue import has_ended, rescue
 from tenure.jobs.status import Doubt, JobState, RunFailure, RunState
-from tenure.jobs.storage import JobStorage, job_name, slot
+from tenure.jobs.storage import JobStorage, job_name, queues, slot
 from tenure.jobs.submission import add_run, new_run, not_submittable, start_time
 from tenure.jobs.times import ms_of
 from tenure.jobs.transactions.outbox import OutboxMover
@@ -102,9 +102,6 @@ class AsyncJobs:
 
     async def item(self, name: str, item: Item, run: RunId | None = None) -> RunState | None:
         """Return the newest outcome of a loop's item, or None if no loop has started it within the ``retention``.
-
-        With ``once_per="item"``, a Raft group does not keep which loop completed an item, so the id of the result can
-        be ``unknown:ITEM``.
 
         Args:
             run: the id of a loop. Return the outcome in that loop, or None if it has skipped or not reached the item.
@@ -300,6 +297,24 @@ class AsyncJobs:
         await self._record_history(name)
         if run is not None and run.state != "cancelled":
             raise UsageError(f"run {id!r} of {name!r} is {run.state}", "it finished before it could be cancelled")
+        if run is not None and run.loop is not None:
+            await self._release_items(run)
+
+    async def _release_items(self, loop: StoredRun) -> None:
+        """Cancel the items that a cancelled loop was executing, even if its worker has died or not noticed yet."""
+        storage = self._storage
+
+        async def release(item: StoredRun | None) -> None:
+            while item is not None and item.state in ("running", "ready"):
+                item.loss.first_revision = item.loss.first_revision or item.revision
+                try:
+                    await storage.apply(item, states.released())
+                except VersionConflictError:
+                    item = await storage.peek(item.key)
+
+        for state in ("running", "ready"):
+            items = [each async for each in storage.runs(queues.of_state(state, loop.job, "item"))]
+            await storage.for_each([each for each in items if each.item and each.item.loop == loop.id], release)
 
     async def _record_history(self, name: str) -> None:
         """Update the job's history, unless a concurrent command is already doing so.

@@ -70,11 +70,16 @@ def decode(kind: type[S], key: str, data: bytes, revision: int = 0) -> S:
             record: S = _codec(kind).load(found)
             record.revision = revision
             return record
-        newer = number > kind.FORMAT
+        newer, older = number > kind.FORMAT, 0 < number < kind.OLDEST_FORMAT
     except MALFORMED:
-        newer = False
+        newer = older = False
     if newer:
         raise NewerFormat(f"the record {key!r} was written by a later release of tenure", "upgrade this process")
+    if older:
+        raise Unreadable(
+            f"the record {key!r} was written by an earlier release of tenure, in format {number}",
+            "finish the job's open runs with that release, and then delete the record",
+        )
     raise Unreadable(
         f"the record {key!r} was not written by a job", "delete it, and keep your own records outside job/"
     )

@@ -11,6 +11,7 @@ import contextlib
 import functools
 import math
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Final
 
 from tenure.core.errors import CoordinationError, UsageError
@@ -18,11 +19,11 @@ from tenure.core.index import Want
 from tenure.electors.context import AnyLease
 from tenure.jobs import states
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, Worker
-from tenure.jobs.attempt.loop import Loop
+from tenure.jobs.attempt.loop import Loop, count_miss
 from tenure.jobs.attempt.runners import UNWIND_S, Runner
 from tenure.jobs.attempt.supervisor import CallSupervisor, wait_for
 from tenure.jobs.definition import Definition
-from tenure.jobs.executor import Disposition, Outcome, check_claimable, claim_run, execute
+from tenure.jobs.executor import Disposition, Outcome, check_claimable, claim_run, execute, may_claim
 from tenure.jobs.records import RetryPause, StoredRun, describe
 from tenure.jobs.rescue import rescue_all
 from tenure.jobs.storage import keys, queues, readable_runs
@@ -37,6 +38,8 @@ WAIT_SLICE_S: Final = 0.2
 # A loop that has fallen behind ``item_rate`` may start items faster to make up for at most this many seconds.
 RATE_SLACK_S: Final = 0.02
 CLOSE_POLL_S: Final = 0.002
+# An item pauses its loop with at most this many requests to retry later, because the limit may apply to it alone.
+RETRY_AFTER_PAUSES: Final = 3
 
 
 class _Pace:
@@ -46,10 +49,10 @@ class _Pace:
     successful items.
     """
 
-    def __init__(self, rate: float | None, width: int, now: float, *, slow_start: bool) -> None:
+    def __init__(self, rate: float | None, width: int, now: float) -> None:
         self._interval_s, self._max_width = 0.0 if rate is None else 1 / rate, width
         self.next_at = now
-        self.width = 1.0 if slow_start else float(width)
+        self.width = float(width)
 
     def allowed(self, busy: int, now: float) -> int:
         """Return how many items may start now."""
@@ -73,14 +76,20 @@ class _Retries:
 
     Only the holder of the job's leases does that. If the job has none, a lease just for this purpose stands in.
 
+    Args:
+        gives_way: take nothing while a loop is in progress or due, because the loop retries items at its own pace.
+
     Attributes:
         next_at: when to read the queues again, as a Unix time.
+        streak: the stored ``RetryPause`` once this worker may retry items, and the changes since.
     """
 
-    def __init__(self, job: Definition, worker: Worker, *, allowed: bool) -> None:
+    def __init__(self, job: Definition, worker: Worker, *, allowed: bool, gives_way: bool) -> None:
         self._job, self._worker, self._storage, self._allowed = job, worker, job.io, allowed
         self._lease: AnyLease | None = None
-        self.paused_until: float | None = None
+        self._stored: RetryPause | None = None
+        self._look_for_loop_at = 0.0 if gives_way else math.inf
+        self.streak = RetryPause()
         self.next_at = 0.0
         self.next_due_at = math.inf
 
@@ -101,17 +110,42 @@ class _Retries:
             self._lease = await storage.acquire(keys.retries_lease_name(job.name), job.lease_time)
             if self._lease is None:
                 return False
-        if self.paused_until is None:
-            self.paused_until = (await storage.read(RetryPause, job.name) or RetryPause()).until
-        self.next_due_at = self.paused_until
-        return storage.now() >= self.paused_until
+        await self.load()
+        self.next_due_at = self.streak.until
+        return storage.now() >= self.streak.until and not await self._is_loop_due()
 
-    async def pause(self, until: float) -> None:
-        """Keep all workers from retrying the job's items before this time."""
-        job, storage = self._job, self._storage
-        while (pause := await storage.read(RetryPause, job.name) or RetryPause()).until < until:
-            pause.until = until
-            await storage.write(job.name, pause)
+    async def _is_loop_due(self) -> bool:
+        if (now := self._storage.now()) < self._look_for_loop_at:
+            return False
+        # A loop moves through these queues in this order.
+        for state in ("waiting", "ready", "running"):
+            queue = queues.of_state(state, self._job.name, "run")
+            for first in await self._storage.index_page(queue, (queue, 0, ""), 1):
+                is_due = state != "waiting" or first.time <= queues.micros(now)
+                if is_due and any(may_claim(self._job, run) for run in readable_runs([(first.key, first.record)])):
+                    self.next_due_at = now + RETRY_POLL_S
+                    return True
+        self._look_for_loop_at = now + RETRY_POLL_S
+        return False
+
+    async def load(self) -> None:
+        if self._stored is None:
+            self._stored = await self._storage.read(RetryPause, self._job.name) or RetryPause()
+            self.streak = replace(self._stored, until=max(self._stored.until, self.streak.until))
+
+    def pause(self, until: float) -> None:
+        """Retry no items before this time. Other workers follow once ``save`` has been called."""
+        self.streak.until = max(self.streak.until, until)
+
+    async def save(self) -> None:
+        job, storage, own = self._job, self._storage, self.streak
+        while own != (self._stored or RetryPause()):
+            found = await storage.read(RetryPause, job.name) or RetryPause()
+            counts = found if self._stored is None else own
+            if await storage.write(
+                job.name, replace(counts, until=max(found.until, own.until), revision=found.revision)
+            ):
+                return
 
     def close(self) -> None:
         if self._lease is not None:
@@ -132,18 +166,16 @@ class Items:
         self._job, self._storage, self._worker, self._resources, self._loop = job, job.io, worker, resources, loop
         self._runner, self._clock = runner, asyncio.get_running_loop().time
         self._changed = asyncio.Event() if loop is None else loop.claim.changed
-        self._retries = _Retries(job, worker, allowed=loop is None or bool(resources))
+        gives_way = loop is None and not resources and not worker.direct
+        self._retries = _Retries(job, worker, allowed=loop is None or bool(resources), gives_way=gives_way)
         width = job.item_concurrency if runner.can_abandon else 1
-        self._pace = _Pace(
-            job.item_rate, width, self._clock(), slow_start=loop is not None and loop.progress.misses > 0
-        )
+        self._pace = _Pace(job.item_rate, width, self._clock())
         # The attempts that have not ended, and those of them whose function has not succeeded yet.
         self._tasks: dict[Claim, asyncio.Task[Outcome]] = {}
         self._busy: set[Claim] = set()
         self._prefers_retry = True
         self._turn_ends_at = self._end_of_turn()
         self._attempted = self._stopped = False
-        self._pause_until = 0.0
         self._ending: BaseException | None = None
 
     def _end_of_turn(self) -> float:
@@ -152,6 +184,10 @@ class Items:
 
     async def run(self) -> Disposition:
         """Raises whatever ended the loop's attempt early, once the items in progress have ended."""
+        if self._loop is None:
+            await self._retries.load()
+        if (self._retries.streak if self._loop is None else self._loop.progress).misses:
+            self._pace.width = 1.0
         try:
             while not self._stopped or self._tasks:
                 wait_s = RETRY_POLL_S
@@ -211,11 +247,10 @@ class Items:
             await asyncio.wait(tasks)
 
     async def _wrap_up(self) -> None:
-        now = self._storage.now()
         # The next turn may be another worker's, so tell it about a pause or a slow rate.
-        until = max(self._pause_until, now + self._pace.next_at - self._clock() - WAIT_SLICE_S)
-        if until > now:
-            await self._retries.pause(until)
+        if (wait_s := self._pace.next_at - self._clock() - WAIT_SLICE_S) > 0:
+            self._retries.pause(self._storage.now() + wait_s)
+        await self._retries.save()
         if self._loop is not None and not isinstance(self._ending, ClaimLost):
             await self._loop.finish()
 
@@ -286,6 +321,7 @@ class Items:
     def _succeeded(self, claim: Claim, first: bool) -> None:
         self._busy.discard(claim)
         self._pace.succeeded()
+        self._retries.streak.misses = self._retries.streak.pauses = 0
         if first and self._loop is not None:
             self._loop.succeeded()
         self._changed.set()
@@ -312,20 +348,29 @@ class Items:
                 # Nothing has failed, so keep the items in order.
                 self._pause(run.wake_at or now, states.NO_SLOT)
             return
-        if loop is not None and first and (pause_s := loop.missed(run)) is not None:
-            self._pause(now + pause_s, f"{loop.progress.misses} consecutive items failed")
+        self._count_miss(run, ended, loop if first else None)
         if ended.retry_after is not None:
-            self._pause(now + ended.retry_after, run.error or "")
+            self._pause(now + ended.retry_after, run.error if run.work.attempts <= RETRY_AFTER_PAUSES else None)
         elif ended.refused:
             # Only the first of several consecutive failures causes a delay. The loop's pauses handle the rest.
             is_first_miss = first and loop is not None and loop.progress.misses == 1
             self._pace.refused(self._clock() + (self._job.slow_down_s if is_first_miss else 0.0))
 
-    def _pause(self, until: float, reason: str) -> None:
-        self._pause_until = max(self._pause_until, until)
+    def _count_miss(self, run: StoredRun, ended: EndAttempt, loop: Loop | None) -> None:
+        """Pause after a series of failures. Failed retries have their own series, which does not hold up the loop."""
+        now, streak = self._storage.now(), self._retries.streak
+        if loop is not None:
+            if (pause_s := loop.missed(run)) is not None:
+                self._pause(now + pause_s, f"{loop.progress.misses} consecutive items failed")
+        elif ended.transition.failure and (pause_s := count_miss(self._job, streak, run, paused=streak.until > now)):
+            self._pause(now + pause_s, None)
+
+    def _pause(self, until: float, reason: str | None) -> None:
+        """Pause the retries, and with a ``reason`` also the loop."""
+        self._retries.pause(until)
         if (loop := self._loop) is None or loop.exhausted:
             self._stop(None)
-        else:
+        elif reason is not None:
             loop.progress.slowed = True
             self._stop(EndAttempt(states.postponed(loop.claim.run, reason, until)))
 

@@ -18,7 +18,6 @@ from tenure.jobs.values import item_text
 
 # How often a listing reads the queues that keep changing.
 PASSES_MAX: Final = 3
-UNKNOWN_LOOP: Final = "unknown"
 
 
 @dataclass
@@ -181,15 +180,11 @@ async def read_item(storage: JobStorage, job: str, item: str, loop: str | None) 
 
 
 async def _loop_of_stub(storage: JobStorage, stub: StoredRun, guess: str | None) -> str:
-    """Return the id of the loop that created an item. With ``once_per="item"``, a stub can only confirm a guess."""
-    key, guessed = keys.loop_key(stub.key), guess and keys.run_key(stub.job, guess)
-    if guess and key == guessed:
+    """Return the id of the loop that created an item, or its hash if the id is long and the loop is gone."""
+    if guess and keys.slot(guess) == keys.loop_slot(stub):
         return guess
-    if key is not None:
-        loop = await storage.peek(key)
-        return (loop and loop.id) or key.split("/", 3)[3]
-    loop = await storage.peek(guessed) if guessed else None
-    return guess if guess and loop and loop.instance == stub.instance else UNKNOWN_LOOP
+    loop = await storage.peek(keys.loop_key(stub))
+    return (loop and loop.id) or keys.loop_slot(stub)
 
 
 async def for_display(storage: JobStorage, run: StoredRun) -> StoredRun:

@@ -256,12 +256,14 @@ class LoopItem(Part):
     """The item that a run processes, and the id of the loop that created the run.
 
     Attributes:
+        loop_created: when that loop was created. The finished items of a loop share this time in the index.
         released: the run was cancelled only because its loop was, so a later loop may continue it.
     """
 
     value: Item
     loop: str
     once_per: OncePer
+    loop_created: float = 0.0
     released: bool = False
 
 
@@ -283,6 +285,7 @@ class StoredRun(Stored):
         loop, item: set for a loop that has started, and for one of its items.
         key: the key of the record, or an empty string until it is first needed.
         stub: only the run's identity and outcome are stored, to save space.
+        stub_loop: for the stub of an item with ``once_per="item"``, the key segment of its loop's id.
     """
 
     FORMAT: ClassVar[int] = 3
@@ -311,6 +314,7 @@ class StoredRun(Stored):
     job: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
     key: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
     stub: bool = field(default=False, kw_only=True, compare=False, metadata=NOT_STORED)
+    stub_loop: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
 
     @property
     def finished(self) -> bool:
@@ -519,9 +523,16 @@ class Swept(Stored):
 
 @dataclass
 class RetryPause(Stored):
-    """The time until which none of a job's failed items may be retried, because its loops have slowed down."""
+    """Slows down the retries of a job's items, whichever worker makes them.
+
+    Attributes:
+        until: no item may be retried before this time.
+        misses, pauses: as in ``LoopProgress``, for consecutive failed retries.
+    """
 
     until: float = 0.0
+    misses: int = 0
+    pauses: int = 0
 
 
 @dataclass

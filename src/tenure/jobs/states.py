@@ -62,7 +62,7 @@ SOURCES: Final[dict[Event, tuple[State, ...]]] = {
     "postponed": _CLAIMED,
     "handed_back": _CLAIMED,
     "abandoned": _CLAIMED,
-    "released": _CLAIMED,
+    "released": ("ready", *_CLAIMED),
     "worker_lost": _CLAIMED,
     "held_back": _CLAIMABLE,
     "resolved": ("waiting", "in_doubt", "failed"),
@@ -179,7 +179,7 @@ def new_item(loop: StoredRun, item: Item, now: float) -> StoredRun:
         origin=Origin(due_ms=origin.due_ms, bypassed_pause=origin.bypassed_pause, traceparent=origin.traceparent),
         execution=Execution(token=loop.execution.token),
         loss=LossCheck(0, loop.loss.suspect_since, loop.loss.checked_until),
-        item=LoopItem(item, loop.id, loop.loop.once_per),
+        item=LoopItem(item, loop.id, loop.loop.once_per, loop.created),
         job=loop.job,
     )
 
@@ -262,7 +262,7 @@ def abandoned(run: StoredRun) -> Transition:
 
 
 def released() -> Transition:
-    """Cancel an item because its loop was cancelled. It keeps its steps, so that a later loop can continue it."""
+    """Cancel an item because its loop was cancelled. If a later loop can continue it, it keeps its step results."""
     return Transition("released", "cancelled", 0, "its loop was cancelled")
 
 
@@ -369,7 +369,7 @@ def _finish(run: StoredRun, event: Event, now: float) -> None:
     """Mark the run as finished, and drop everything that is not needed for deduplication or display."""
     steps = run.work.steps
     run.ended, run.args, run.origin = now, [], replace(run.origin, traceparent=None)
-    if event == "released" and run.item is not None:
+    if event == "released" and run.item is not None and run.item.once_per == "item":
         run.work, run.item = Work(steps), replace(run.item, released=True)
         return
     if run.state == "cancelled":

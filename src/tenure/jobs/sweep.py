@@ -12,12 +12,11 @@ from dataclasses import replace
 from typing import Final
 
 from tenure.core.errors import VersionConflictError
-from tenure.core.index import Indexed
+from tenure.core.index import TAKE_MAX, Indexed
 from tenure.jobs.codec import Unreadable, decode
 from tenure.jobs.definition import Definition
 from tenure.jobs.records import HISTORY_LENGTH, Cursor, Resolution, StoredRun, Swept
 from tenure.jobs.storage import JobStorage, keys, queues, readable_runs
-from tenure.jobs.storage.access import FIRST_PAGE
 
 SWEEPS_PER_RETENTION: Final = 24
 SWEEP_MIN_S: Final = 1.0
@@ -72,7 +71,7 @@ class _Sweep:
     def __init__(self, job: Definition, storage: JobStorage) -> None:
         self._job, self._storage = job, storage
         self._before = storage.earliest() - job.retention
-        self._loops: dict[str, StoredRun | None] = {}
+        self._loops: dict[tuple[str, str], StoredRun | None] = {}
         self._examples: set[str] = set()
         self._needed: set[str] = set()
 
@@ -88,8 +87,9 @@ class _Sweep:
         await self._drain("resolution", self._expire_resolution, before=self._before)
         # Loops go before their items, because ``rescue`` relies on that order.
         await self._expire_scheduled()
-        for shelf in ("item", "retried"):
-            await self._expire_items(shelf)
+        await self._expire_items_of_loops()
+        for shelf in ("identity", "retried"):
+            await self._drain(shelf, self._expire_item, before=self._before - SEEN_RESOLUTION * job.retention)
         for shelf in ("run", "retried") if storage.backend.limits_records else ():
             await self._drain(shelf, self._shrink, count=await self._size(shelf) - DETAILS_KEPT)
         if self._examples:
@@ -173,31 +173,46 @@ class _Sweep:
         if self._job.each is not None:
             await self._drain("scheduled", mark, before=self._before)
 
-    async def _expire_items(self, shelf: queues.Shelf) -> None:
-        """Delete finished items, up to the first that must be kept. The items of an open loop are passed over."""
-        storage, queue = self._storage, queues.kept(self._job.name, shelf)
-        since: float | None = 0.0
-        while since is not None and not self._job.stopping.is_set():
-            pages, since = storage.index_pages(queue, queues.micros(since), FIRST_PAGE), None
-            async for page in pages:
-                old = []
-                for entry in page:
-                    if (resume_at := await self._keeps_item(entry)) is not None:
-                        break
-                    old.append(entry)
-                await storage.for_each(old, self._delete_early)
-                if resume_at is not None or self._job.stopping.is_set():
-                    since = None if resume_at == math.inf else resume_at
-                    break
+    async def _loop_of(self, item: StoredRun) -> StoredRun | None:
+        """Return an item's loop, or None if the cleanup has deleted or marked it."""
+        # The id may be submitted again during the sweep, so the answer only holds for items of the same instance.
+        key = keys.loop_key(item)
+        if (key, item.instance) not in self._loops:
+            self._loops[key, item.instance] = await self._storage.peek(key)
+        loop = self._loops[key, item.instance]
+        return None if loop is None or (loop.loop is not None and loop.loop.cleaned) else loop
 
-    async def _keeps_item(self, entry: Indexed) -> float | None:
-        """Return None if the item has expired, or else the earliest time of a later item that may have."""
-        time = entry.time / 1e6
-        if (key := keys.loop_key(entry.key)) is None:
-            return None if time < self._before - SEEN_RESOLUTION * self._job.retention else math.inf
-        if key not in self._loops:
-            self._loops[key] = await self._storage.peek(key)
-        if (loop := self._loops[key]) is None or (loop.loop is not None and loop.loop.cleaned):
-            # The id may have been submitted again since the loop was read, so check that the item is older than that.
-            return None if time < self._before + self._job.retention else math.inf
-        return math.inf if loop.finished else max(loop.updated, time) + 1.0
+    async def _expire_items_of_loops(self) -> None:
+        """Delete the items whose loop is gone. The first item of any other loop is enough to skip all of them."""
+        # Only scheduled runs are deleted before their retention has passed.
+        before = self._before if self._job.plan is None else math.inf
+        queue, limit = queues.kept(self._job.name, "item"), 1
+        after = (queue, 0, "")
+        while not self._job.stopping.is_set() and (page := await self._storage.index_page(queue, after, limit)):
+            if page[0].time / 1e6 >= before:
+                return
+            old = await self._without_loop(page)
+            await self._storage.for_each(old, self._delete)
+            if len(old) < len(page):
+                after, limit = (queue, page[len(old)].time + 1, ""), 1
+            else:
+                after, limit = page[-1][:3], min(2 * limit, TAKE_MAX)
+
+    async def _without_loop(self, page: list[Indexed]) -> list[Indexed]:
+        """Return the items up to the first whose loop is still there."""
+        for place, entry in enumerate(page):
+            for item in readable_runs([(entry.key, entry.record)]):
+                if await self._loop_of(item) is not None:
+                    return page[:place]
+        return page
+
+    async def _expire_item(self, entry: Indexed) -> None:
+        """Delete an item whose own retention has passed, unless its loop may still ask for the outcome."""
+        for item in readable_runs([(entry.key, entry.record)]):
+            loop = await self._loop_of(item)
+            if loop is None or (loop.finished and keys.is_once_per_item(entry.key)):
+                await self._delete(entry)
+            elif not loop.finished:
+                # Move the item to the end of its shelf, so that the next sweeps do not read it.
+                with contextlib.suppress(VersionConflictError):
+                    await self._storage.save(replace(item, seen=round(max(self._storage.clocks()), 3)))

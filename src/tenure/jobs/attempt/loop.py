@@ -20,7 +20,8 @@ from tenure.jobs.attempt.calls import next_page
 from tenure.jobs.attempt.claim import EndAttempt
 from tenure.jobs.attempt.supervisor import CallSupervisor
 from tenure.jobs.codec import size_of
-from tenure.jobs.records import LoopProgress, StoredRun
+from tenure.jobs.definition import Definition
+from tenure.jobs.records import LoopProgress, RetryPause, StoredRun
 from tenure.jobs.storage import ID_MAX_CHARACTERS, key_of
 from tenure.jobs.sweep import SEEN_RESOLUTION
 from tenure.jobs.values import Item, as_item, item_text
@@ -44,6 +45,15 @@ def pauses_after(misses: int, leaves_doubt: bool) -> bool:
     beyond = misses - PAUSE_AFTER_MISSES[-1]
     probes = leaves_doubt and misses >= PAUSE_AFTER_MISSES[0]
     return probes or misses in PAUSE_AFTER_MISSES or (beyond > 0 and beyond % PAUSE_EVERY_MISSES == 0)
+
+
+def count_miss(job: Definition, streak: LoopProgress | RetryPause, item: StoredRun, *, paused: bool) -> float | None:
+    """Add a failed item to a series of failures, and return the seconds for which a new pause must last, if any."""
+    streak.misses += 1
+    if paused or not pauses_after(streak.misses, states.is_unsafe_to_repeat(item, job.io.now())):
+        return None
+    streak.pauses += 1
+    return min(PAUSE_MAX_S, job.retry.delay(streak.pauses, job.io.random()))
 
 
 class Loop:
@@ -104,12 +114,8 @@ class Loop:
 
     def missed(self, item: StoredRun) -> float | None:
         """Count an item that its first attempt did not complete, and return the seconds to pause, if any."""
-        progress = self.progress
-        progress.misses, progress.unfinished = progress.misses + 1, progress.unfinished + 1
-        if progress.slowed or not pauses_after(progress.misses, states.is_unsafe_to_repeat(item, self._storage.now())):
-            return None
-        progress.pauses += 1
-        return min(PAUSE_MAX_S, self._job.retry.delay(progress.pauses, self._storage.random()))
+        self.progress.unfinished += 1
+        return count_miss(self._job, self.progress, item, paused=self.progress.slowed)
 
     async def finish(self) -> None:
         """Bring the cursor up to date for the write that ends the attempt, and drop the items that have not started."""
@@ -208,16 +214,18 @@ class Loop:
         if found is None:
             return True
         is_own, per_item = found.instance == run.instance, self.progress.once_per == "item"
-        if per_item and found.item is not None and found.item.released:
-            run.revision, run.instance, run.work, run.loss = found.revision, found.instance, found.work, found.loss
+        if found.item is not None and found.item.released:
+            run.revision, run.work, run.loss = found.revision, found.work, found.loss
+            # The outcomes of calls in progress are reported under the old instance.
+            run.instance = found.instance if found.work.steps else run.instance
             run.execution.token = max(run.execution.token, found.execution.token)
             return True
         if not per_item and not is_own and found.finished:
             # The record is left over from an earlier loop with the same id.
             run.revision = found.revision
             return True
-        now = max(self._storage.clocks())
-        if found.ended is not None and now - (found.seen or found.ended) > SEEN_RESOLUTION * self._job.retention:
+        now, seen = max(self._storage.clocks()), found.seen or found.ended
+        if per_item and seen is not None and now - seen > SEEN_RESOLUTION * self._job.retention:
             await self._storage.save(replace(found, seen=round(now, 3)))
         self._met[item] = not is_own
         return False

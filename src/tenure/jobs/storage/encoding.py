@@ -18,13 +18,15 @@ from tenure.jobs.records import State, StoredRun
 UnreadableRecords = list[tuple[str, Unreadable]]
 """Collects the records that a listing could not decode, as pairs of job name and error."""
 
-_stub: Final = re.compile(rb"(done|cancelled) (\d{1,12}) (\w*)").fullmatch
+_stub: Final = re.compile(rb"(done|cancelled) (\d{1,12}) (\w*) ?(\S*)").fullmatch
 
 
 def encode_run(run: StoredRun) -> bytes:
-    if run.stub:
-        return f"{run.state} {math.ceil(run.seen or run.ended or 0)} {run.instance}".encode()
-    return encode(run)
+    if not run.stub:
+        return encode(run)
+    key = keys.key_of(run)
+    loop = f" {keys.loop_slot(run)}" if keys.is_item(key) and keys.is_once_per_item(key) else ""
+    return f"{run.state} {math.ceil(run.seen or run.ended or 0)} {run.instance}{loop}".encode()
 
 
 def decode_run(key: str, record: Record) -> StoredRun:
@@ -33,6 +35,7 @@ def decode_run(key: str, record: Record) -> StoredRun:
         state: State = "done" if found[1] == b"done" else "cancelled"
         ended = float(found[2])
         run = StoredRun("", found[3].decode(), ended, 0, state, ended, ended=ended, revision=record.version, stub=True)
+        run.stub_loop = found[4].decode()
     else:
         run = decode(StoredRun, key, record.value, record.version)
     run.job, run.key = keys.job_of(key), key

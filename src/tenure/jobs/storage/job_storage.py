@@ -158,12 +158,12 @@ class JobStorage(BackendAccess):
         cause: BaseException | None = None,
     ) -> None:
         """Apply a transition, save the run and log the change. Raises VersionConflictError like ``save``."""
-        interrupts, work = run.owner is not None and transition.event == "cancelled", run.work
+        interrupts, work = run.owner is not None and transition.state == "cancelled", run.work
         states.apply(run, transition, self.now())
         if run.finished:
             # Retention is measured from this time, so use the later clock to avoid shortening it.
             run.ended = round(max(self.clocks()), 3)
-            run.stub = self.backend.limits_records and queues.shelf_of(run) == "item"
+            run.stub = self.backend.limits_records and queues.shelf_of(run) in ("item", "identity")
         await self.save(run, persist, Message("cancel", run.key) if interrupts else None)
         self.note_for_history(run)
         log_transition(run, work, transition.event, cause)

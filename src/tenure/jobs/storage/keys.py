@@ -105,10 +105,17 @@ def is_item(key: str) -> bool:
     return key.startswith(ITEMS)
 
 
-def loop_key(item_key: str) -> str | None:
-    """Return the key of the loop that an item belongs to, or None if it belongs to no single loop."""
-    _, _, job, _, loop = item_key.split("/", 4)
-    return f"job/run/{job}/{loop}" if loop else None
+def is_once_per_item(item_key: str) -> bool:
+    return not item_key.split("/", 4)[4]
+
+
+def loop_slot(item: StoredRun) -> str:
+    """Return the key segment of the loop that created an item's run, even if that is a stub."""
+    return slot(item.item.loop) if item.item is not None else item.stub_loop or item.key.split("/", 4)[4]
+
+
+def loop_key(item: StoredRun) -> str:
+    return f"job/run/{item.job}/{loop_slot(item)}"
 
 
 def job_of(key: str) -> str:

@@ -22,9 +22,9 @@ from tenure.jobs import states
 from tenure.jobs.records import StoredRun
 
 RunKind = Literal["run", "item"]
-Shelf = Literal["run", "scheduled", "id", "item", "retried", "example", "resolution"]
-"""Finished runs are ``"run"`` or ``"scheduled"``, or ``"id"`` as stubs. Finished items are ``"retried"`` unless their
-first attempt completed them.
+Shelf = Literal["run", "scheduled", "id", "item", "identity", "retried", "example", "resolution"]
+"""Finished runs are ``"run"`` or ``"scheduled"``, or ``"id"`` as stubs. Finished items with a failure to show are
+``"retried"``. The others are ``"item"``, in the order of their loops, or with ``once_per="item"``, ``"identity"``.
 """
 
 OPEN: Final = "open/"
@@ -57,17 +57,24 @@ def ring_place(text: str) -> int:
 
 
 def shelf_of(run: StoredRun) -> Shelf:
-    if keys.is_item(keys.key_of(run)):
-        return "item" if run.stub or (run.state == "done" and not run.failures) else "retried"
-    return "id" if run.stub else "run" if run.origin.due_ms is None else "scheduled"
+    if not keys.is_item(key := keys.key_of(run)):
+        return "id" if run.stub else "run" if run.origin.due_ms is None else "scheduled"
+    if not run.stub and (run.state != "done" or run.failures):
+        return "retried"
+    return "identity" if keys.is_once_per_item(key) else "item"
+
+
+def _kept_since(run: StoredRun, shelf: Shelf) -> float:
+    if shelf == "item" and run.item is not None:
+        return run.item.loop_created
+    return (run.origin.due_ms or 0) / 1000 if shelf == "scheduled" else run.seen or run.ended or 0.0
 
 
 def position_of(run: StoredRun, now: float) -> Position:
     """Return a run's position. It wakes a worker if the run is due soon after ``now``."""
     if run.ended is not None:
         shelf = shelf_of(run)
-        time = (run.origin.due_ms or 0) / 1000 if shelf == "scheduled" else run.seen or run.ended
-        return Position(kept(run.job, shelf), micros(time))
+        return Position(kept(run.job, shelf), micros(_kept_since(run, shelf)))
     kind: RunKind = "run" if run.item is None else "item"
     if run.owner is not None:
         return Position(of_state("running", run.job, kind), micros(run.execution.attempt_began or 0.0))
