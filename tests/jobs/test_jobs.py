@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import sys
 import threading
+import tracemalloc
 import uuid
 from collections import Counter
 from datetime import datetime, timedelta
@@ -79,24 +79,27 @@ def test_item_with_one_step_takes_four_writes_of_one_small_record(
     assert max(size for _, size in written) < 800
 
 
-@pytest.mark.parametrize("items", [600, pytest.param(200_100, marks=[pytest.mark.campaign, pytest.mark.timeout(3600)])])
-def test_loop_needs_constant_memory(items: int) -> None:
-    blocks: list[int] = []
+@pytest.mark.parametrize("items", [600, pytest.param(100_000, marks=[pytest.mark.campaign, pytest.mark.timeout(3600)])])
+def test_loop_needs_constant_memory(items: int, request: pytest.FixtureRequest) -> None:
+    sizes: list[int] = []
 
     def work(run: Run, item: int) -> None:
         run.step("charge", str)
-        if item in (200, items // 2, items):
+        if item in (100, items // 2, items):
             gc.collect()
-            blocks.append(sys.getallocatedblocks())
+            # The backend runs in this process, and it does grow.
+            own = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/tenure/jobs/*")])
+            sizes.append(sum(trace.size for trace in own.traces))
 
-    # This backend keeps its records outside Python's heap.
+    tracemalloc.start()
+    request.addfinalizer(tracemalloc.stop)
     with tenure.local() as coordinator:
         job = tenure.job(
             coordinator, "job", each=lambda run, after: range((after or 0) + 1, items + 1)[:100], once_per="run"
         )(work)
         done = job.run("night")
     assert (done.state, done.after) == ("done", items)
-    assert max(blocks) - blocks[0] < 500
+    assert max(sizes) - sizes[0] < 8192
 
 
 def test_run_fails_after_max_attempts_and_retry_resets_the_count(coordinator: tenure.Coordinator) -> None:

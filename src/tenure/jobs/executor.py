@@ -30,6 +30,7 @@ from tenure.jobs.logs import call_of
 from tenure.jobs.records import Cursor, Owner, StoredRun
 from tenure.jobs.rescue import has_ended, rescue
 from tenure.jobs.storage import key_of
+from tenure.jobs.storage.access import StillWanted
 from tenure.jobs.times import run_id
 from tenure.observe.jobs import log_fields
 
@@ -107,7 +108,7 @@ async def _verify_origin(job: Definition, run: StoredRun) -> Disposition | None:
 
 @contextlib.asynccontextmanager
 async def holding(
-    job: Definition, names: Sequence[str], wait_time: float, wanted: Callable[[], bool] = lambda: True
+    job: Definition, names: Sequence[str], wait_time: float, wanted: StillWanted = lambda: True
 ) -> AsyncIterator[list[AnyLease] | None]:
     """Hold leases on all ``names`` during the block. Yields None if they cannot all be acquired.
 

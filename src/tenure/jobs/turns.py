@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
 
 from tenure.core.index import Want
 from tenure.electors.context import AnyLease
@@ -13,6 +14,9 @@ from tenure.jobs.executor import Disposition, check_claimable, claim_run, execut
 from tenure.jobs.items import run_items, run_loop
 from tenure.jobs.records import StoredRun
 from tenure.jobs.storage import keys, queues, readable_runs
+
+# How often a turn that waits for its leases checks whether it still has a run to execute.
+WAITING_POLL_S: Final = 2.0
 
 
 async def attempt(
@@ -46,10 +50,8 @@ async def take_turn(job: Definition, worker: Worker, runner: Runner, kind: queue
     storage = job.io
     await storage.refresh_controls(worker.controls_age_s)
     names = job.resources or ((keys.retries_lease_name(job.name),) if kind == "item" else ())
-    wait_s, control = worker.resource_wait_s if job.queues else LEASE_WAIT_S, storage.control(job.name)
-    async with holding(
-        job, names, 0.0 if worker.direct else wait_s, lambda: storage.control(job.name) == control
-    ) as held:
+    wait_s = worker.resource_wait_s if job.queues else LEASE_WAIT_S
+    async with holding(job, names, 0.0 if worker.direct else wait_s, _is_still_due(job, kind)) as held:
         if held is None:
             return Disposition("blocked")
         if not (due := job.due_queues(kind)):
@@ -60,3 +62,20 @@ async def take_turn(job: Definition, worker: Worker, runner: Runner, kind: queue
         for run in readable_runs(taken.records):
             return (await attempt(job, worker, runner, run, held))._replace(again_in_s=taken.next_in_s)
         return Disposition("idle", again_in_s=taken.next_in_s)
+
+
+def _is_still_due(job: Definition, kind: queues.RunKind) -> Callable[[], Awaitable[bool]]:
+    """Return a check for a waiting turn, whose runs may be paused, cancelled or executed elsewhere in the meantime."""
+    storage = job.io
+    control, asked_at = storage.control(job.name), storage.monotonic()
+
+    async def check() -> bool:
+        nonlocal asked_at
+        if storage.monotonic() - asked_at >= WAITING_POLL_S:
+            asked_at = storage.monotonic()
+            (taken,) = await storage.take([Want("", job.due_queues(kind), job.version, 0)])
+            if taken.next_in_s > 0:
+                return False
+        return storage.control(job.name) == control
+
+    return check

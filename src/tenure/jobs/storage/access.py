@@ -32,6 +32,8 @@ T = TypeVar("T")
 
 RetryPredicate = Callable[[], bool]
 """A callback that returns whether a failed write should still be retried."""
+StillWanted = Callable[[], bool | Awaitable[bool]]
+"""A callback that returns whether to keep waiting for a lease."""
 
 # Clock skew between this machine and the server is ignored up to this many seconds.
 SKEW_TOLERANCE_S: Final = 2.0
@@ -114,7 +116,7 @@ class BackendAccess:
         return lease
 
     async def acquire_all(
-        self, names: Sequence[str], lease_time: float, wait_time: float, wanted: Callable[[], bool]
+        self, names: Sequence[str], lease_time: float, wait_time: float, wanted: StillWanted
     ) -> list[AnyLease] | None:
         """Acquire leases on all ``names`` or on none. Stop waiting as soon as ``wanted`` returns False.
 
@@ -134,7 +136,7 @@ class BackendAccess:
         return held if len(held) == len(names) else None
 
     async def _wait_in_queue(
-        self, names: Sequence[str], lease_time: float, wait_time: float, wanted: Callable[[], bool]
+        self, names: Sequence[str], lease_time: float, wait_time: float, wanted: StillWanted
     ) -> list[AnyLease]:
         backend, timeout_s = self.coordinator._open("acquire", None)
         spec = arguments.acquire_spec(
@@ -144,7 +146,7 @@ class BackendAccess:
         leases: list[AnyLease] = []
         backend.loop.start(call, task := TaskWaiter())
         try:
-            while not (await asyncio.wait({task.future}, timeout=STILL_NEEDED_CHECK_S))[0] and wanted():
+            while not (await asyncio.wait({task.future}, timeout=STILL_NEEDED_CHECK_S))[0] and await settled(wanted()):
                 pass
             leases = [AsyncLease(backend, each) for each in (task.future.done() and task.future.result()) or ()]
         finally:
