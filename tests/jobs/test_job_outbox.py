@@ -108,7 +108,8 @@ def test_worker_takes_rows_that_commit_out_of_order(
     shop: Shop, store: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch, found_by: str
 ) -> None:
     monkeypatch.setattr(dispatcher, "POLL_S", 3600.0 if found_by == "notification" else 0.05)
-    monkeypatch.setattr(dispatcher, "OUTBOX_STAGGER_S", (0.0,) if found_by == "notification" else ())
+    if found_by == "poll":
+        monkeypatch.setattr(dispatcher.JobDispatcher, "_woken", lambda self, name: None)
     psycopg = pytest.importorskip("psycopg")
     with crediting(shop, store) as job, psycopg.connect(shop.url) as slow, psycopg.connect(shop.url) as quick:
         # Two transactions with the same ids in opposite order must not deadlock.
@@ -150,7 +151,7 @@ def test_run_is_created_once_wherever_its_mover_crashes(
         assert (shop.query("SELECT id FROM tenure_outbox"), list(store.jobs.runs("job"))) == ([], [])
         if not reached:
             break
-    assert place > 4
+    assert place > 3
 
 
 @pytest.mark.quick

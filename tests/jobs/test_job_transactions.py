@@ -310,7 +310,7 @@ def test_frozen_worker_neither_blocks_nor_overlaps_its_successor(
 @kinds("sqlite")
 def test_step_does_not_begin_while_its_run_is_being_cancelled(shop: Shop, fake: FakeCoordinator) -> None:
     async def function(run: Any, db: Any) -> None:
-        await JobStorage(fake).change_control("job", lambda control: control.cancelling.append("a"))
+        await JobStorage(fake).change_control("job", lambda control: control.cancelling.append("job/run/job/a"))
         await shop.step(run, kill, connection=db)
 
     assert shop.job(fake, function).run("a").state == "cancelled"
@@ -352,11 +352,25 @@ def test_step_writes_once_after_a_loss_of_writes(shop: Shop, fake: FakeCoordinat
     definition_of(job).probe = lambda when, step: when == "after" and kill()
     crash(job)
     if record == "is lost":
-        without_loop(JobStorage(fake).discard(stored(fake)))
+        without_loop(JobStorage(fake).discard(stored(fake).key, stored(fake).revision))
     fake.clock.advance(1)
     fake.jobs.declare_restore()
     assert crediting(shop, fake).run("a").state == "done"
     assert shop.credits == ["a"]
+
+
+@kinds("sqlite")
+def test_later_loop_does_not_repeat_the_commit_of_a_cancelled_item(
+    shop: Shop, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # A store that may lose writes would trust the row for that reason.
+    monkeypatch.setattr(JobStorage, "may_lose_writes", lambda self: False)
+    job = crediting(shop, fake, each=pages([1]), once_per="item")
+    definition_of(job).probe = lambda when, step: when == "after" and kill()
+    crash(job)
+    fake.jobs.cancel("job", "a")
+    crediting(shop, fake, each=pages([1]), once_per="item").run("b")
+    assert (shop.credits, stored(fake, "b:1").state) == (["1"], "done")
 
 
 @kinds("sqlite")
@@ -382,7 +396,7 @@ def test_row_is_deleted_one_retention_period_after_run_ends(shop: Shop, fake: Fa
     def rows_after(seconds: float) -> set[str]:
         fake.clock.advance(seconds)
         run_once(job, f"later-{next(ids)}")
-        return set(shop.query("SELECT run FROM tenure_steps WHERE run IN ('open', 'done')"))
+        return {key.rpartition("/")[2] for key in shop.query("SELECT run FROM tenure_steps")} & {"open", "done"}
 
     job = shop.job(fake, function, retention=60)
     assert [run_once(job, id).state for id in ("open", "done")] == ["failed", "done"]
@@ -416,7 +430,7 @@ def test_ordinary_step_is_refused_while_writes_are_uncommitted(shop: Shop, fake:
     refused = writes in ("before", "inside")
     assert (run.state, len(calls)) == ("failed" if refused else "done", writes != "before")
     assert shop.credits == ["ada"] * (writes == "and commits")
-    assert not refused or ("connection=" in run.error and not stored(fake).current.steps["credit"].done)
+    assert not refused or ("connection=" in run.error and not stored(fake).work.steps["credit"].done)
 
 
 @pytest.fixture

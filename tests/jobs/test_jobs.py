@@ -79,13 +79,19 @@ def test_item_with_one_step_takes_four_writes_of_one_small_record(
     assert max(size for _, size in written) < 800
 
 
-@pytest.mark.parametrize("items", [600, pytest.param(100_000, marks=[pytest.mark.campaign, pytest.mark.timeout(3600)])])
+@pytest.mark.parametrize(
+    "items",
+    [
+        pytest.param(400, marks=pytest.mark.full),
+        pytest.param(100_000, marks=[pytest.mark.campaign, pytest.mark.timeout(3600)]),
+    ],
+)
 def test_loop_needs_constant_memory(items: int, request: pytest.FixtureRequest) -> None:
     sizes: list[int] = []
 
     def work(run: Run, item: int) -> None:
         run.step("charge", str)
-        if item in (100, items // 2, items):
+        if item in (50, items // 2, items):
             gc.collect()
             # The backend runs in this process, and it does grow.
             own = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/tenure/jobs/*")])

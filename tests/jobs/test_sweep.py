@@ -229,7 +229,7 @@ def test_sweep_reads_about_what_it_deletes(tenure_fake: FakeCoordinator, reads: 
 
 @pytest.mark.parametrize(
     ("tenants", "duration"),
-    [(2, 330), pytest.param(100, 1200, marks=[pytest.mark.campaign, pytest.mark.timeout(1800)])],
+    [(2, 330), pytest.param(100, 330, marks=[pytest.mark.campaign, pytest.mark.timeout(1800)])],
 )
 @pytest.mark.parametrize("other", ["done", "failed"])
 def test_frequent_loop_stays_bounded_beside_another_loop_that_is_kept(

@@ -370,7 +370,7 @@ def _finish(run: StoredRun, event: Event, now: float) -> None:
     steps = run.work.steps
     run.ended, run.args, run.origin = now, [], replace(run.origin, traceparent=None)
     if event == "released" and run.item is not None and run.item.once_per == "item":
-        run.work, run.item = Work(steps), replace(run.item, released=True)
+        run.work, run.item = Work(steps, attempt=run.work.attempt), replace(run.item, released=True)
         return
     if run.state == "cancelled":
         # Keep the started steps, because an operator may need to complete or undo them manually.

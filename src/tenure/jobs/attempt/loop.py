@@ -22,7 +22,7 @@ from tenure.jobs.attempt.supervisor import CallSupervisor
 from tenure.jobs.codec import size_of
 from tenure.jobs.definition import Definition
 from tenure.jobs.records import LoopProgress, RetryPause, StoredRun
-from tenure.jobs.storage import ID_MAX_CHARACTERS, key_of
+from tenure.jobs.storage import ID_MAX_CHARACTERS, key_of, keys
 from tenure.jobs.sweep import SEEN_RESOLUTION
 from tenure.jobs.values import Item, as_item, item_text
 
@@ -215,9 +215,8 @@ class Loop:
             return True
         is_own, per_item = found.instance == run.instance, self.progress.once_per == "item"
         if found.item is not None and found.item.released:
-            run.revision, run.work, run.loss = found.revision, found.work, found.loss
-            # The outcomes of calls in progress are reported under the old instance.
-            run.instance = found.instance if found.work.steps else run.instance
+            # Resolutions and the rows of transactional steps belong to the old instance.
+            run.revision, run.instance, run.work, run.loss = found.revision, found.instance, found.work, found.loss
             run.execution.token = max(run.execution.token, found.execution.token)
             return True
         if not per_item and not is_own and found.finished:
@@ -227,7 +226,8 @@ class Loop:
         now, seen = max(self._storage.clocks()), found.seen or found.ended
         if per_item and seen is not None and now - seen > SEEN_RESOLUTION * self._job.retention:
             await self._storage.save(replace(found, seen=round(now, 3)))
-        self._met[item] = not is_own
+        # An item that this loop continued for a cancelled one has that loop's instance.
+        self._met[item] = not (is_own or (per_item and keys.loop_slot(found) == keys.loop_slot(run)))
         return False
 
     # Methods that move the cursor.
