@@ -7,25 +7,25 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from bench.capacity import archive, costs, model, simulation
+from bench.capacity import costs, model, raft_storage, simulation
 from bench.peers.page import IMAGES, fill, rows
 from bench.report import ROOT, argument_parser, print_line
 
 PAGE: Final = ROOT / "docs" / "capacity.md"
 TOLERANCE: Final = 0.25
 WORKERS: Final = (10, 30, 100, 300, 1000)
-# With fewer workers, the rows of the queue matter too. With more, the formula underestimates the requests.
-CHECKED_WORKERS: Final = (100, 300)
+# Ten times as many workers and runs may cost at most this many times as much.
+GROWTH_MAX: Final = 15
 RUNS_PER_WORKER_AND_DAY: Final = 10_000
 
 DESCRIPTION = f"""\
 Checks the formulas of docs/capacity.md, and rewrites its tables and its plot.
 
   servers      counts requests and stored bytes on a Raft node, PostgreSQL and Redis (10 minutes)
-  simulation   simulates up to 1,000 workers and 10 million runs a day (35 minutes, 4 GB of memory)
+  simulation   simulates up to 1,000 workers and 10 million runs a day (5 minutes)
 
-The exit status is 1 if a result differs from its formula by more than {TOLERANCE:.0%}. It needs PostgreSQL,
-redis-server and matplotlib.
+The exit status is 1 if a result differs from its formula by more than {TOLERANCE:.0%}, or if 1,000 workers cost more
+than {GROWTH_MAX} times as much as 100. It needs PostgreSQL, redis-server and matplotlib.
 """
 
 
@@ -48,13 +48,13 @@ def servers() -> tuple[dict[str, str], list[str]]:
         [row[0].label, *(f"{each.measured:.1f} ({each.formula:.1f})" for each in row)]
         for row in zip(*by_backend, strict=True)
     ]
-    progress("raft: filling the archive")
-    raft = archive.measure()
+    progress("raft: measuring the storage")
+    raft = raft_storage.measure()
     storage = [
         ["PostgreSQL, with indexes", f"{measured['postgresql'][1]:,.0f}"],
         ["Redis", f"{measured['redis'][1]:,.0f}"],
         ["Raft, a job's newest 1,000 to 1,500 runs", f"{raft.per_detailed_run:,.0f}"],
-        ["Raft, older runs", f"{raft.per_archived_run:,.0f}"],
+        ["Raft, older runs", f"{raft.per_stub:,.0f}"],
     ]
     limit = f"With one job and a week's retention, a Raft group is full at about {round(raft.runs_per_day, -4):,.0f}"
     sections = {
@@ -64,23 +64,32 @@ def servers() -> tuple[dict[str, str], list[str]]:
     return sections, deviations(cost for found in by_backend for cost in found)
 
 
+def runs_per_s(workers: int) -> float:
+    return workers * RUNS_PER_WORKER_AND_DAY / model.DAY_S
+
+
 def predicted(workers: int) -> model.Load:
     """The simulated store has no outbox to poll, so its requests are those of Redis."""
-    return model.namespace("redis", workers, workers * RUNS_PER_WORKER_AND_DAY / model.DAY_S)
+    return model.namespace("redis", workers, runs_per_s(workers))
 
 
 def compared(result: simulation.Result) -> list[costs.Cost]:
-    simulated = (*result.load, result.rows_per_start)
-    formulas = (*predicted(result.workers), model.rows_per_worker_change(result.workers + 1))
-    names = (*model.Load._fields, "rows per start")
     return [
         costs.Cost(f"{name} with {result.workers} workers", formula, found)
-        for name, formula, found in zip(names, formulas, simulated, strict=True)
+        for name, formula, found in zip(model.Load._fields, predicted(result.workers), result.load, strict=True)
+    ]
+
+
+def excessive_growth(few: simulation.Result, many: simulation.Result) -> list[str]:
+    return [
+        f"{many.workers} workers need {large / small:.1f} times as many {name} as {few.workers}"
+        for name, small, large in zip(model.Load._fields, few.load, many.load, strict=True)
+        if large > GROWTH_MAX * small
     ]
 
 
 def simulations() -> tuple[dict[str, str], list[str]]:
-    results = [simulation.simulate(each, each * RUNS_PER_WORKER_AND_DAY / model.DAY_S, progress) for each in WORKERS]
+    results = [simulation.simulate(each, runs_per_s(each), progress) for each in WORKERS]
     table = [
         [
             f"{result.workers:,}",
@@ -89,10 +98,10 @@ def simulations() -> tuple[dict[str, str], list[str]]:
         ]
         for result in results
     ]
-    head = ["Workers", "Runs a day", "Requests/s", "Rows read/s", "Notifications/s", "Rows read when a worker starts"]
+    head = ["Workers", "Runs a day", "Requests/s", "Rows read/s", "Notifications/s"]
     draw(results)
-    checked = [result for result in results if result.workers in CHECKED_WORKERS]
-    return {"simulation": rows(head, table)}, deviations(cost for result in checked for cost in compared(result))
+    problems = deviations(cost for result in results for cost in compared(result))
+    return {"simulation": rows(head, table)}, problems + excessive_growth(results[WORKERS.index(100)], results[-1])
 
 
 def draw(results: Sequence[simulation.Result]) -> None:

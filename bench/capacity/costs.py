@@ -25,7 +25,7 @@ LEASE_S: Final = 10
 IDLE_S: Final = 40.0
 LEASES: Final = 50
 RUNS: Final = 20
-# Long enough for the polls of the other workers that follow a run.
+# Runs that follow each other more quickly share their requests for the job's history.
 RUN_GAP_S: Final = 0.6
 ITEMS: Final = 300
 STORED_RUNS: Final = 2000
@@ -63,21 +63,23 @@ def job_costs(kind: str, target: str, counts: Counts) -> Iterator[Cost]:
         idle_per_s = len(counts.during(IDLE_S)) / IDLE_S
         yield Cost("An idle worker, per second", model.idle_worker(kind, LEASE_S), idle_per_s / WORKERS)
 
-        def extra_requests(job: str, steps: int, runs: int, calls: int) -> float:
+        single, loop = define_jobs(client, finished)
+
+        def extra_requests(job: Any, steps: int, runs: int, calls: int) -> float:
             before, began = len(counts.sent), client.monotonic()
             for _ in range(runs):
-                client.jobs.submit(job, uuid.uuid4(), steps)
+                job.submit(uuid.uuid4(), steps)
                 for _ in range(calls):
                     finished.get(timeout=TIMEOUT_S)
                 counts.during(RUN_GAP_S)
             return len(counts.sent) - before - idle_per_s * (client.monotonic() - began)
 
         for steps, label in ((1, "one step"), (3, "three steps")):
-            measured = extra_requests("single", steps, RUNS, 1) / RUNS
-            yield Cost(f"A run with {label}", model.run(kind, steps, WORKERS), measured)
+            measured = extra_requests(single, steps, RUNS, 1) / RUNS
+            yield Cost(f"A run with {label}", model.run(steps), measured)
         for steps, label in ((1, "one step"), (3, "three steps")):
-            measured = extra_requests("loop", steps, 1, ITEMS) / ITEMS
-            yield Cost(f"An item with {label}", model.item(kind, steps), measured)
+            measured = extra_requests(loop, steps, 1, ITEMS) / ITEMS
+            yield Cost(f"An item with {label}", model.item(steps), measured)
 
 
 def lease_costs(kind: str, target: str, counts: Counts) -> Iterator[Cost]:
@@ -121,7 +123,7 @@ def bytes_per_finished_run(target: str) -> float:
 
 
 def measure(kind: str, progress: Callable[[str], None]) -> tuple[list[Cost], float | None]:
-    """Return the request counts, and the bytes per finished run on a store. ``archive.py`` measures those on Raft."""
+    """Return the request counts, and the bytes per finished run on a store. For Raft, see ``raft_storage.py``."""
     with (
         tempfile.TemporaryDirectory() as folder,
         backend(kind, Path(folder)) as new_target,

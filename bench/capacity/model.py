@@ -18,7 +18,7 @@ class Load(NamedTuple):
 
 def idle_worker(backend: str, lease_time: float) -> float:
     """Requests per second: the renewals of the worker's lease, and its polls."""
-    return 3 / lease_time + {"raft": 0.45, "postgresql": 1.5, "redis": 1.3}[backend]
+    return 3 / lease_time + {"raft": 0.5, "postgresql": 1.5, "redis": 1.3}[backend]
 
 
 def held_leases(backend: str, count: int, lease_time: float) -> float:
@@ -30,24 +30,19 @@ def acquire_and_release(backend: str) -> float:
     return 2
 
 
-def run(backend: str, steps: int, workers: int) -> float:
-    """Requests for one run, from its submission until it has finished.
+def run(steps: int) -> float:
+    """The submission, ``take``, the claim, the completion and the steps, and two for the job's history.
 
-    Up to four other workers poll the queue shortly afterwards, in case the first one did not pick the run up.
+    On a store, the submitter also checks that a worker has reacted. Frequent runs share that and the history.
     """
-    return (10 if backend == "raft" else 9) + 2 * steps + min(workers - 1, 4)
+    return 6 + 2 * steps
 
 
-def item(backend: str, steps: int) -> float:
-    return 2 * steps
+def item(steps: int) -> float:
+    return 2 + 2 * steps
 
 
 def namespace(backend: str, workers: int, runs_per_s: float, steps: int = 1, lease_time: float = 10) -> Load:
-    """Every worker lists all workers and their leases about every 20 s, and is notified of every run."""
-    requests = workers * idle_worker(backend, lease_time) + runs_per_s * run(backend, steps, workers)
-    return Load(requests, workers**2 / 10, workers * runs_per_s)
-
-
-def rows_per_worker_change(workers: int) -> float:
-    """When a worker starts, all workers list the workers and their leases again."""
-    return 2 * workers**2
+    """Each run is read once and wakes one worker. The other rows are read to notice the deaths of workers."""
+    requests = workers * idle_worker(backend, lease_time) + runs_per_s * run(steps)
+    return Load(requests, runs_per_s + workers / 2, runs_per_s)

@@ -17,13 +17,14 @@ import tenure
 from bench.capacity.model import Load
 from tenure.jobs import AsyncRun
 from tenure.stores import Document, Seen
+from tenure.stores.rules.requests import ListIndex, Take
 from tests.simulation.jobs.backends import Network, SimulatedStore
 from tests.simulation.jobs.processes import Process, Timeline
 
 # The new store's grace period has to pass before workers can start.
 WARM_UP_S: Final = 20.0
-# Two rounds of the slowest frequent poll, which lists the workers.
-WINDOW_S: Final = 38.0
+# Two rounds of the slowest frequent poll, in which a worker finds its neighbor.
+WINDOW_S: Final = 40.0
 SETTLE_S: Final = 2.0
 PAGE: Final = 500
 CALL_S: Final = 0.1
@@ -34,14 +35,12 @@ class Result(NamedTuple):
 
     Attributes:
         load: the average during the measurement.
-        rows_per_start: the additional rows that were read when one more worker started.
         start_delay_s: the median time from submitting a run until its step began.
     """
 
     workers: int
     runs_per_s: float
     load: Load
-    rows_per_start: float
     start_delay_s: float
 
 
@@ -50,13 +49,22 @@ class CountingStore(SimulatedStore):
 
     def __init__(self, network: Network) -> None:
         super().__init__(network)
-        self.notifies = self._batches = self._in_order = True
+        self.notifies = self._batches = self._in_order = self._indexes = True
         self.requests = self.rows = self.notifications = 0
         self._keys: list[str] = []
 
     def _execute(self, process: Process, request: Any) -> Any:
         self.requests += 1
-        return super()._execute(process, request)
+        answer = super()._execute(process, request)
+        if isinstance(request, Take):
+            self.rows += sum(len(each[0]) for each in answer)
+        elif isinstance(request, ListIndex):
+            self.rows += len(answer)
+        return answer
+
+    def _notify(self, loop: object | None, key: str, payload: str) -> None:
+        self.notifications += loop is not None
+        super()._notify(loop, key, payload)
 
     def _scan(self, prefix: str, cursor: Any) -> tuple[dict[str, Seen], object]:
         start = bisect.bisect_right(self._keys, cursor) if cursor else bisect.bisect_left(self._keys, prefix)
@@ -68,8 +76,6 @@ class CountingStore(SimulatedStore):
     def _swap(self, process: Process, key: str, version: object, new: Document | None) -> tuple[bool, Seen]:
         existed = key in self._rows
         swapped, seen = super()._swap(process, key, version, new)
-        if swapped and new is not None and new.wake:
-            self.notifications += sum(loop.listening for loop in self._loops)
         if key in self._rows and not existed:
             bisect.insort(self._keys, key)
         elif existed and key not in self._rows:
@@ -95,7 +101,7 @@ class Simulation:
         self._processes.append((process, backend))
         process.spawn(program(tenure.Coordinator(backend).aio))
 
-    async def work(self, coordinator: tenure.aio.Coordinator) -> None:
+    def _define(self, coordinator: tenure.aio.Coordinator) -> Any:
         @tenure.aio.job(coordinator, "job")
         async def job(run: AsyncRun) -> None:
             async def call(key: str) -> None:
@@ -104,14 +110,17 @@ class Simulation:
 
             await run.step("call", call, key_ttl=3600)
 
-        job.start()
+        return job
+
+    async def work(self, coordinator: tenure.aio.Coordinator) -> None:
+        self._define(coordinator).start()
         await asyncio.Event().wait()
 
     async def submit(self, coordinator: tenure.aio.Coordinator, runs_per_s: float) -> None:
-        submissions = []
+        job, submissions = self._define(coordinator), []
         for number in range(round(runs_per_s * WINDOW_S)):
             self.submitted[str(number)] = self.timeline.now
-            submissions.append(asyncio.ensure_future(coordinator.jobs.submit("job", number)))
+            submissions.append(asyncio.ensure_future(job.submit(number)))
             await asyncio.sleep(1 / runs_per_s)
         await asyncio.gather(*submissions)
 
@@ -143,11 +152,9 @@ def simulate(workers: int, runs_per_s: float, progress: Callable[[str], None] = 
         simulation.spawn(lambda coordinator: simulation.submit(coordinator, runs_per_s))
         totals = simulation.advance(WINDOW_S)
         simulation.advance(SETTLE_S)
-        simulation.spawn(simulation.work)
-        rows_per_start = simulation.advance(SETTLE_S).rows
         assert not simulation.timeline.crashes, simulation.timeline.crashes[0]
     finally:
         simulation.close()
     assert sorted(id for id, _ in simulation.started) == sorted(simulation.submitted), "a run was lost or repeated"
     delay_s = statistics.median(at - simulation.submitted[id] for id, at in simulation.started)
-    return Result(workers, runs_per_s, Load(*(total / WINDOW_S for total in totals)), rows_per_start, delay_s)
+    return Result(workers, runs_per_s, Load(*(total / WINDOW_S for total in totals)), delay_s)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import pytest
 
 from bench.capacity import costs, model, simulation
-from bench.capacity.__main__ import TOLERANCE, deviations
+from bench.capacity.__main__ import compared, deviations, excessive_growth, runs_per_s
 
 
-def test_simulated_requests_and_notifications_match_the_formulas() -> None:
-    load, expected = simulation.simulate(workers=10, runs_per_s=1.0).load, model.namespace("redis", 10, 1.0)
-    assert load.requests == pytest.approx(expected.requests, rel=TOLERANCE)
-    assert load.notifications == pytest.approx(expected.notifications, rel=TOLERANCE)
+@pytest.mark.parametrize("workers", [6, pytest.param(100, marks=[pytest.mark.campaign, pytest.mark.timeout(3600)])])
+def test_simulated_costs_match_the_formulas_and_grow_with_the_number_of_workers(workers: int) -> None:
+    few, many = (simulation.simulate(each, runs_per_s(each)) for each in (workers, 10 * workers))
+    assert excessive_growth(few, many) == []
+    assert deviations([*compared(few), *compared(many)]) == []
 
 
 @pytest.mark.campaign

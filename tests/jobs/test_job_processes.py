@@ -14,6 +14,7 @@ import pytest
 
 import tenure
 from tenure.jobs import Run
+from tenure.jobs.storage.encoding import decode_run
 from tenure.testing import FakeCoordinator
 from tests.cli.support_cli import environ
 from tests.jobs.support_jobs import QUICK, Service, pages, states, stepping
@@ -108,7 +109,9 @@ def test_kills_freeze_and_changing_items_neither_repeat_nor_lose_work(
 
 def _owner_pid(coordinator: tenure.Coordinator, name: str) -> int:
     """Return the pid of the process that claimed the run most recently."""
-    node_id = coordinator.jobs.run(name, "a").node_id
+    record = coordinator.records.get(key := f"job/run/{name}/a")
+    assert record is not None
+    node_id = decode_run(key, record).execution.node_id
     assert node_id is not None
     return int(node_id.rpartition(":")[2])
 
