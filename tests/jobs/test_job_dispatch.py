@@ -23,8 +23,7 @@ pytestmark = pytest.mark.quick
 
 @pytest.fixture
 def no_polls(monkeypatch: pytest.MonkeyPatch) -> None:
-    for constant in ("POLL_S", "SHARED_POLL_S"):
-        monkeypatch.setattr(dispatcher, constant, 3600.0)
+    monkeypatch.setattr(dispatcher, "POLL_S", 3600.0)
 
 
 def test_due_retry_goes_before_runs_that_were_submitted_after_it(tenure_fake: FakeCoordinator) -> None:

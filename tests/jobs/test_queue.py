@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import functools
-import itertools
 import queue
 import statistics
 import threading
@@ -18,7 +16,6 @@ from tenure.core.backend import Write
 from tenure.core.index import Want
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Run
-from tenure.jobs.storage import queues
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.worker import dispatcher, ring, taker
 from tenure.jobs.worker.cleaner import Cleaner
@@ -58,7 +55,6 @@ def counts(monkeypatch: pytest.MonkeyPatch) -> Counts:
 def no_polls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable polling, so that workers can only react to notifications."""
     monkeypatch.setattr(dispatcher, "POLL_S", 3600.0)
-    monkeypatch.setattr(dispatcher, "SHARED_POLL_S", 3600.0)
     monkeypatch.setattr(ring, "REFRESH_S", 3600.0)
 
 
@@ -291,26 +287,25 @@ def test_multi_page_backlog_runs_in_order_without_blocking_other_job(targets: Ca
     assert done == [-1, *range(150)]
 
 
-def test_run_does_not_wait_for_the_slow_poll_if_the_woken_worker_is_frozen(
-    target: str, name: str, waiting: dict[object, set[str]], monkeypatch: pytest.MonkeyPatch
+@pytest.mark.usefixtures("no_polls")
+@pytest.mark.parametrize("submitter", ["client", "worker"])
+def test_run_needs_no_poll_if_the_woken_worker_is_frozen(
+    target: str, name: str, submitter: str, waiting: dict[object, set[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dispatcher, "POLL_S", 3600.0)
-    # The first worker is responsible for all of the ring, which must not matter to the other's polls.
-    places = iter(range(2, 0, -1))
-    monkeypatch.setattr(queues, "ring_place", functools.cache(lambda text: next(places) if "/" in text else 0))
-    real, frozen, called = Taker.woken, list[Taker](), queue.SimpleQueue[str]()
-
-    def woken(taker: Taker, waiting_list: str) -> None:
-        if waiting_list and not frozen:
-            frozen.append(taker)
-        if taker not in frozen:
-            real(taker, waiting_list)
-
-    monkeypatch.setattr(Taker, "woken", woken)
-    with workers(target, 2, lambda each: [one_step(each, name, called.put)]) as client:
-        for number in itertools.takewhile(lambda _: not frozen, itertools.count()):
-            one_step(client, name, print).submit(str(number))
-            assert called.get(timeout=30) == str(number)
+    name, called, ignored = name + submitter, queue.SimpleQueue[str](), threading.Event()
+    with tenure.connect(target) as first, one_step(first, name, called.put) as job:
+        until_waiting(waiting, f"{name}/run", 1)
+        with tenure.connect(target) as client, tenure.connect(target) as last, one_step(last, name, print):
+            until_waiting(waiting, f"{name}/run", 2)
+            real = Taker.woken
+            monkeypatch.setattr(
+                Taker,
+                "woken",
+                lambda self, name: ignored.set() if self._storage.backend is last._backend else real(self, name),
+            )
+            (job if submitter == "worker" else one_step(client, name, print)).submit("a")
+            assert called.get(timeout=20) == "a"
+    assert ignored.is_set()
 
 
 def test_idle_worker_polls_for_all_of_its_jobs_in_one_request(

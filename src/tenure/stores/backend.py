@@ -15,7 +15,7 @@ from tenure.core.backend import Backend, Election, EventPage, Grants, Loss, Page
 from tenure.core.candidates import Candidacy, CandidateInfo, Candidates, Strategy
 from tenure.core.facts import BackendFacts
 from tenure.core.held_leases import HeldLeases
-from tenure.core.index import Indexed, QueueSize, Taken, Want
+from tenure.core.index import Indexed, Position, QueueSize, Taken, Want
 from tenure.core.lease_state import LeaseState
 from tenure.core.promises import Promises
 from tenure.core.runtime.call_loop import Call
@@ -52,6 +52,8 @@ WATCH_EVERY_S: Final = 1.0
 FIRST_SWEEP_S: Final = 5.0
 # Leaving the waiting lists is only a courtesy, so it must not hold up closing for long.
 LEAVE_LISTS_S: Final = 1.0
+# The client that a write has woken may be frozen. If the record is still free after this long, another one is woken.
+WAKE_AGAIN_S: Final = 0.5
 
 T = TypeVar("T")
 
@@ -106,6 +108,7 @@ class StoreBackend(Backend):
         self._holding = Holding(loop, self.held, self._rules, self.timeout_s)
         self._registrations = StoreRegistrations(self._holding)
         self._views = Views(self._rules)
+        self._following: set[str] = set()
         self._monitor = Monitor(self._holding)
         # The last request for each waiting list that this client may be on.
         self._waiting: dict[str, Want] = {}
@@ -188,7 +191,7 @@ class StoreBackend(Backend):
         return self.task(f"get {key.decode()!r}", lambda _: read_record(self.documents, key.decode()), timeout_s)
 
     def write_record(self, write: Write, timeout_s: float) -> Call[Any]:
-        return self._holding.write(write, timeout_s)
+        return self._holding.write(write, timeout_s, self._woke)
 
     def records(self, prefix: bytes, cursor: Any, timeout_s: float) -> Call[Page[tuple[str, Record]]]:
         return self.task("list", lambda _: self._views.records(prefix.decode(), cursor), timeout_s)
@@ -205,9 +208,33 @@ class StoreBackend(Backend):
                     self._waiting[want.name] = want
                 else:
                     self._waiting.pop(want.name, None)
-            return self._views.take(sent)
+            answers = yield from self._views.take(sent)
+            for want, taken in zip(sent, answers, strict=True):
+                if 0 < want.limit == len(taken.records) and self._waiting.get(want.name) is want:
+                    del self._waiting[want.name]
+            return answers
 
         return self.task("take", rule, timeout_s)
+
+    def _woke(self, position: Position) -> None:
+        """Follow up on a write's wake-up. One check covers all the writes for a waiting list until then."""
+        if self.loop.store.keeps_waiting_lists and position.wakes not in self._following:
+            self._following.add(position.wakes)
+            self.loop.call_later(WAKE_AGAIN_S, self._wake_again, position)
+
+    def _wake_again(self, position: Position) -> None:
+        queue, time, level, name = position
+
+        def rule(task: Task[None]) -> Rule[None]:
+            if name not in self._waiting:
+                yield from self._views.take((Want(name, ((queue, time),), level, 0, wait=False),))
+            # Passing the turn on would remove this client from the list, so it looks for itself.
+            if name in self._waiting and self._waiting[name].level >= level:
+                self.loop.announce("", name)
+
+        self._following.remove(name)
+        if not self.loop.closing:
+            self._holding.spawn("take", rule).background = True
 
     def indexed(self, prefix: str, after: tuple[str, int, str], limit: int, timeout_s: float) -> Call[list[Indexed]]:
         return self.task("list", lambda _: self._views.indexed(prefix, after, limit), timeout_s)

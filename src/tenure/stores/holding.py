@@ -10,6 +10,7 @@ from tenure.core.arguments import AcquireSpec
 from tenure.core.backend import Grants, Write
 from tenure.core.errors import LossReason, UsageError, lost_error
 from tenure.core.held_leases import HeldLeases
+from tenure.core.index import Position
 from tenure.core.lease_state import RENEW_AT, LeaseState, counted_from
 from tenure.core.limits import CLOCK_DRIFT
 from tenure.core.runtime import logs
@@ -463,7 +464,8 @@ class Holding:
 
     # Record writes, which may be protected by a lease.
 
-    def write(self, write: Write, timeout_s: float) -> Task[Any]:
+    def write(self, write: Write, timeout_s: float, woke: Callable[[Position], object]) -> Task[Any]:
+        """``woke`` is called after a successful write whose position names a waiting list."""
         hold = None if write.lease is None else hold_of(write.lease, self.held)
         position = None if write.value is None else write.position
         waiting_list = position.wakes if position else ""
@@ -481,6 +483,8 @@ class Holding:
         def ended(error: BaseException | None) -> None:
             if error is None and not self.loop.receives_remote_messages():
                 self.loop.announce(write.message, waiting_list)
+            if error is None and position and waiting_list:
+                woke(position)
             if not record_write.end() and hold is not None and not self.loop.stopped:
                 cleanup = self.spawn(
                     f"settle {record_write.about}", lambda _: record_write.invalidate(self.rules), float("inf")

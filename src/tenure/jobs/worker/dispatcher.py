@@ -29,9 +29,8 @@ from tenure.jobs.worker.taker import Feed, Taker
 POLL_S: Final = 5.0
 POLL_FRACTION: Final = 0.2
 POLL_MIN_S: Final = 0.05
-# The worker that was woken for a run may be frozen. When there are few workers, they therefore poll more often, so that
-# the others together do so about this often.
-SHARED_POLL_S: Final = 1.0
+# However often a worker polls for runs, it checks the running runs and the outbox at most this often.
+RESCUE_MIN_S: Final = 1.0
 
 _dispatchers: Final[WeakKeyDictionary[Backend, dict[float, JobDispatcher]]] = WeakKeyDictionary()
 
@@ -75,7 +74,7 @@ class JobDispatcher:
         self._watcher, self._mover = services.add(self._watch_messages), services.add(self._move_outbox)
         self._membership = WorkerMembership(self.storage, lease_time, self._served, self._wake, self._attempt_ended)
         self._rescuer = Rescuer(services, lambda: self.worker, lambda: self.is_responsible("rescue"))
-        self._ring = Ring(services, lease_time, self._rescuer.died, self._record_lost, self._poller.request)
+        self._ring = Ring(services, lease_time, self._rescuer.died, self._record_lost)
         self._taker = Taker(services, self.is_responsible, self._mover.request)
         self._cleaner = Cleaner(services, self._served)
         self._unsubscribe = [self.backend.on_wake(self._woken)]
@@ -263,16 +262,14 @@ class JobDispatcher:
             self._watcher.request()
 
     async def _poll(self) -> float:
-        now, others = self.storage.monotonic(), self._ring.others
+        now = self.storage.monotonic()
         poll_s = self._poll_s(notified=self.backend.is_woken_remotely())
         if self.worker is not None:
             self._taker.woken("")
             if now >= self._rescue_at:
-                self._rescue_at = now + 0.9 * max(SHARED_POLL_S, poll_s)
+                self._rescue_at = now + 0.9 * max(RESCUE_MIN_S, poll_s)
                 self._rescuer.poll()
                 self._mover.request()
-        if others:
-            poll_s = min(poll_s, others * SHARED_POLL_S)
         return poll_s * (1 - self.storage.random() / 10)
 
     async def _move_outbox(self) -> float:

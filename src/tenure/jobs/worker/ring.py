@@ -16,7 +16,6 @@ from tenure.jobs.worker.service import Services
 
 REFRESH_S: Final = 20.0
 WATCH_S: Final = 3600.0
-OTHERS_MAX: Final = 5
 
 
 class Ring:
@@ -25,10 +24,6 @@ class Ring:
     Args:
         died: requeues the runs of the worker with this lease name.
         forgotten: called if the store has lost this worker's own record.
-        accompanied: called when this worker is no longer alone.
-
-    Attributes:
-        others: the number of other workers, up to ``OTHERS_MAX``. It may be ``REFRESH_S`` old.
     """
 
     def __init__(
@@ -37,10 +32,8 @@ class Ring:
         lease_time: float,
         died: Callable[[str], Awaitable[object]],
         forgotten: Callable[[], object],
-        accompanied: Callable[[], object],
     ) -> None:
         self._storage, self._lease_time, self._died, self._forgotten = services.storage, lease_time, died, forgotten
-        self._accompanied, self.others = accompanied, 0
         self._own = self._next = ""
         self._place, self._length = 0, queues.RING_SIZE
         self.refresher, self._watcher = services.add(self._refresh), services.add(self._watch)
@@ -64,17 +57,14 @@ class Ring:
         storage, own = self._storage, self._own
         if not own:
             return math.inf
-        found = await storage.index_page(queues.WORKERS, (queues.WORKERS, self._place, ""), 1 + OTHERS_MAX)
-        if missing := 1 + OTHERS_MAX - len(found):
-            found += await storage.index_page(queues.WORKERS, ("", 0, ""), missing)
+        found = await storage.index_page(queues.WORKERS, (queues.WORKERS, self._place, ""), 2)
+        if len(found) < 2:
+            found += await storage.index_page(queues.WORKERS, ("", 0, ""), 1)
         if own != self._own:
             return 0.0
         names = [keys.worker_lease_name(each.key) for each in found]
         if own not in names:
             self._forgotten()
-        was_alone, self.others = not self.others, len(set(names) - {own})
-        if was_alone and self.others:
-            self._accompanied()
         following = next((name for name in names if name != own), "")
         self._length = self._distance(following) if following else queues.RING_SIZE
         if following != self._next:
