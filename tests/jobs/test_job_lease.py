@@ -53,21 +53,24 @@ def test_item_counts_its_own_attempts_and_its_tokens_rise_above_those_of_its_loo
     seen: list[tuple[str, int, int]] = []
     tokens: list[int] = []
 
-    @tenure.job(coordinator, "job", each=pages([1, 2, 3]), once_per="run", **QUICK)
+    def each(run: Run, after: int | None) -> list[int]:
+        if not tokens:
+            tokens.append(run.token)
+        return pages([1, 2, 3])(run, after)
+
+    @tenure.job(coordinator, "job", each=each, once_per="run", **QUICK)
     def job(run: Run, item: int) -> None:
         seen.append((run.id, item, run.attempt))
         if item == 2:
             tokens.append(run.token)
-            if run.attempt == 1:
+            if run.attempt < 3:
                 raise OSError
-            if run.attempt < 4:
+            if run.attempt == 3:
                 kill()
 
+    crash(job)
     assert job.run("a").state == "done"
-    crash(job, "a:2")
-    crash(job, "a:2")
-    assert job.run("a:2").state == "done"
-    assert seen == [("a", 1, 1), ("a", 2, 1), ("a", 3, 1), ("a", 2, 2), ("a", 2, 3), ("a", 2, 4)]
+    assert sorted(seen) == [("a", 1, 1), ("a", 2, 1), ("a", 2, 2), ("a", 2, 3), ("a", 2, 4), ("a", 3, 1)]
     assert is_rising(tokens)
 
 
@@ -91,7 +94,7 @@ def test_idempotency_key_is_unchanged(tenure_fake: FakeCoordinator, id: str, ite
     )
     def job(run: Run, *_: object) -> None:
         if run.attempt == 1:
-            # Fail the first attempt, so that a loop item reaches the step only after being split off.
+            # Fail the first attempt, so that a loop item reaches the step only in a retry.
             raise OSError
         run.step(step, keys.append)
 
@@ -174,8 +177,8 @@ def test_release_ends_only_its_own_claim(coordinator: tenure.Coordinator) -> Non
         assert leases["a"].release()
         assert_has_ended(coordinator, leases["a"])
         leases["b"].verify()
-    assert stored(coordinator, "a").token > leases["a"].token
-    assert stored(coordinator, "b").token == leases["b"].token
+    assert stored(coordinator, "a").execution.token > leases["a"].token
+    assert stored(coordinator, "b").execution.token == leases["b"].token
 
 
 def test_cancel_ends_only_that_runs_lease(coordinator: tenure.Coordinator) -> None:

@@ -14,7 +14,7 @@ import pytest
 
 import tenure
 from tenure.jobs import AsyncRun, Run, definition
-from tenure.jobs.attempt import pools, supervisor
+from tenure.jobs.attempt import supervisor
 from tenure.jobs.attempt.invocation import Invocation
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.worker.dispatcher import JobDispatcher
@@ -150,7 +150,7 @@ def test_timeout_cancels_a_task_and_its_step_is_repeated_with_the_same_key(tenur
 def test_timeout_while_the_intent_is_written_makes_no_call_and_leaves_no_doubt(
     tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pools, "UNWIND_S", 60)
+    monkeypatch.setattr(supervisor, "UNWIND_S", 60)
     before_write(monkeypatch, lambda key, value: b"intents" in value, lambda: tenure_fake.clock.advance(6))
     attempts: list[int] = []
 
@@ -170,7 +170,7 @@ def test_overruled_call_is_reported_as_duplicate_despite_timeout(
     tenure_fake: FakeCoordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch, answers: bool
 ) -> None:
     """The timeout occurs either during the call or while the worker is reporting its result."""
-    monkeypatch.setattr(pools, "UNWIND_S", 60)
+    monkeypatch.setattr(supervisor, "UNWIND_S", 60)
     resolve, timed_out = JobStorage.resolve, asyncio.Event()
 
     async def resolve_slowly(*args: Any) -> Any:
@@ -350,7 +350,7 @@ def test_thread_start_failure_fails_attempt_and_backs_off(
 ) -> None:
     job = tenure.job(tenure_fake, "job", timeout=600)(lambda run: None)
     with monkeypatch.context() as patch:
-        patch.setattr("tenure.jobs.attempt.pools._PoolThread", Mock(side_effect=RuntimeError("can't start new thread")))
+        patch.setattr("tenure.jobs.attempt.runners.DaemonThread", Mock(side_effect=RuntimeError("can't start new thread")))
         state = job.run("a")
     assert (state.state, state.error) == ("waiting", "RuntimeError: can't start new thread")
     tenure_fake.clock.advance(1)
