@@ -19,7 +19,6 @@ from tenure.errors import VersionConflictError
 from tenure.jobs import Job, Run
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.sweep import promote
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.contract.support_backend import plain
 from tests.jobs.support_jobs import (
