@@ -52,7 +52,7 @@ RUN = r.StoredRun(
     traceback=FAILURE.traceback,
     failures=[FAILURE],
     origin=r.Origin(True, True, 1000, True, 900, True, 1.25, f"00-{1:032x}-{2:016x}-01"),
-    execution=r.Execution(2.5, 7.5, "host:1", 7),
+    execution=r.Execution(2.5, 7.5, "host:1", 7, has_hung=True),
     loss=r.LossCheck(3, 2.0, 3.5, copied=True),
     loop=r.LoopProgress(
         "item",

@@ -1,4 +1,4 @@
-"""Starts and stops three ``program_embedded`` processes, which form a Raft group."""
+"""Starts and stops three worker processes, which form a Raft group."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ class Group:
         self.peers = ",".join(f"127.0.0.1:{port}" for port in free_ports(3))
         self.processes: list[subprocess.Popen[bytes]] = []
 
-    def start(self) -> None:
-        program = [sys.executable, "-m", "tests.jobs.program_embedded"]
+    def start(self, module: str = "program_embedded") -> None:
+        program = [sys.executable, "-m", f"tests.jobs.{module}"]
         self.processes = [
             subprocess.Popen([*program, address, self.peers, str(self.directory)], env=environ())
             for address in self.peers.split(",")

@@ -51,12 +51,12 @@ def test_log_and_error_mention_gil_and_lease_time(url: str, tmp_path: Path) -> N
             successor.submit("a")
             assert worker.stdout.readline() == b"blocking\n"
             with successor:
-                eventually(lambda: coordinator.jobs.run("render", "a").state == "failed", 60)
+                eventually(lambda: coordinator.jobs.run("render", "a").state == "done", 60)
             worker.stdin.write(b"\n")
             eventually(lambda: "job.interrupted" in log.read_text(), 30)
         finally:
             worker.kill()
         (line,) = [each for each in log.read_text().splitlines() if "job.interrupted" in each]
-        for text in (line, str(coordinator.jobs.run("render", "a").error)):
+        for text in (line, coordinator.jobs.failures("render")[0].error):
             assert "GIL" in text, log.read_text()
             assert "increase lease_time" in text

@@ -1,10 +1,8 @@
-"""Tests that a Raft group, whose capacity is limited, archives finished runs and rejects new ones before it is full."""
+"""Tests that a Raft group, whose capacity is limited, shrinks finished runs and rejects new ones before it is full."""
 
 from __future__ import annotations
 
-import contextlib
 import itertools
-import threading
 from typing import Any
 
 import pytest
@@ -13,15 +11,12 @@ import tenure
 from tenure.cluster._table import TABLE_LIMITS
 from tenure.cluster.client import rows
 from tenure.core.limits import FULL_THRESHOLD, RECORD_VALUE_MAX_BYTES
-from tenure.jobs import Job, capacity, sweep
-from tenure.jobs.storage import JobStorage, keys
+from tenure.core.runtime.steps import without_loop
+from tenure.jobs import Job, Run, capacity, sweep
+from tenure.jobs.storage import JobStorage
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import (
     DAY,
-    Killed,
-    before_write,
-    crash,
-    kill,
     open_keys,
     pages,
     states,
@@ -49,9 +44,8 @@ def ran() -> list[str]:
 
 @pytest.fixture
 def job(tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, ran: list[str]) -> Job:
-    """Provide a job that keeps the full record of only one finished run, and whose archive has a single bucket."""
+    """Provide a job that keeps the full record of only one finished run."""
     monkeypatch.setattr(sweep, "DETAILS_KEPT", 1)
-    monkeypatch.setattr(keys, "ARCHIVE_BUCKETS", 1)
     return tenure.job(tenure_fake, "job", retention=DAY)(lambda run: ran.append(run.id))
 
 
@@ -62,10 +56,11 @@ def finish(fake: FakeCoordinator, job: Job, ids: str) -> None:
 
 
 def details(coordinator: tenure.Coordinator) -> list[str]:
-    return [key.removeprefix("job/run/job/") for key in stored_keys(coordinator, "job/run/")]
+    """Return the ids of the runs that have not shrunk to stubs."""
+    return [key.split("/")[-1] for key, record in coordinator.records.list("job/run/") if b"{" in record.value]
 
 
-def test_archived_id_does_not_run_again(tenure_fake: FakeCoordinator, job: Job, ran: list[str]) -> None:
+def test_id_of_a_stub_does_not_run_again(tenure_fake: FakeCoordinator, job: Job, ran: list[str]) -> None:
     job.submit("x")
     tenure_fake.jobs.cancel("job", "x")
     finish(tenure_fake, job, "abc")
@@ -78,7 +73,7 @@ def test_archived_id_does_not_run_again(tenure_fake: FakeCoordinator, job: Job, 
     assert (ran, details(tenure_fake), open_keys(tenure_fake)) == (["a", "b", "c"], ["c"], [])
 
 
-def test_archived_id_expires_after_the_retention(tenure_fake: FakeCoordinator, job: Job, ran: list[str]) -> None:
+def test_id_of_a_stub_expires_after_the_retention(tenure_fake: FakeCoordinator, job: Job, ran: list[str]) -> None:
     finish(tenure_fake, job, "abc")
     sweep_now(job)
     tenure_fake.clock.advance(DAY - 25)
@@ -86,82 +81,13 @@ def test_archived_id_expires_after_the_retention(tenure_fake: FakeCoordinator, j
     assert [job.submit(id) for id in "abc"] == [True, False, False]
     tenure_fake.clock.advance(25)
     sweep_now(job)
-    assert stored_keys(tenure_fake, "job/archive/") == []
+    assert stored_keys(tenure_fake, "job/run/job/b") == []
 
 
-def test_id_that_is_archived_during_its_submission_does_not_run_again(
-    tenure_fake: FakeCoordinator, job: Job, ran: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    finish(tenure_fake, job, "ab")
-    before_write(monkeypatch, lambda key, value: key == "job/run/job/a" and bool(value), lambda: sweep_now(job))
-    assert not job.submit("a")
-    JobDriver(job).advance(0)
-    assert ran == ["a", "b"]
-
-
-def test_worker_does_not_run_an_archived_id_before_its_submitter_has_withdrawn_it(
-    tenure_fake: FakeCoordinator, job: Job, ran: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    finish(tenure_fake, job, "ab")
-    sweep_now(job)
-    driver = JobDriver(job)
-    before_write(monkeypatch, lambda key, value: key == "job/run/job/a" and not value, lambda: driver.advance(0))
-    assert not job.submit("a")
-    assert ran == ["a", "b"]
-
-
-def test_archived_id_does_not_run_again_after_its_submitter_has_crashed(
-    tenure_fake: FakeCoordinator, job: Job, ran: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    finish(tenure_fake, job, "ab")
-    sweep_now(job)
-    before_write(monkeypatch, lambda key, value: key == "job/run/job/a" and not value, kill)
-    crash(job)
-    assert job.run("a").state == "done"
-    JobDriver(job).advance(0)
-    assert (ran, states(tenure_fake), open_keys(tenure_fake)) == (["a", "b"], {}, [])
-
-
-def test_started_worker_does_not_run_an_archived_id_that_an_operator_retries(
-    tenure_local: tenure.Coordinator, ran: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sweep, "DETAILS_KEPT", 1)
-    job = tenure.job(tenure_local, "job")(lambda run: ran.append(run.id))
-    assert [job.run(id).state for id in "ab"] == ["done"] * 2
-    sweep_now(job)
-    with job:
-        job.submit("c")
-        eventually(lambda: "c" in ran, 20)
-        before_write(monkeypatch, lambda key, value: key == "job/run/job/a" and not value, kill)
-        crash(job)
-        # The worker may already have found and discarded the run by polling.
-        with contextlib.suppress(tenure.UsageError):
-            tenure_local.jobs.retry("job", "a")
-        eventually(lambda: not open_keys(tenure_local), 20)
-    assert ran == ["a", "b", "c"]
-
-
-def test_sweep_crash_loses_no_run_id(tenure_fake: FakeCoordinator, job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
-    finish(tenure_fake, job, "ab")
-    before_write(monkeypatch, lambda key, _: key.startswith("job/archive/"), kill)
-    with pytest.raises(Killed):
-        sweep_now(job)
-    assert not job.submit("a")
-
-
-def test_loop_is_not_archived_while_it_has_open_items(tenure_fake: FakeCoordinator, job: Job) -> None:
-    loop = tenure.job(tenure_fake, "job", each=pages([1]), once_per="run")(lambda run, item: run.attempt > 1 or 1 / 0)
-    finish(tenure_fake, loop, "a")
-    finish(tenure_fake, job, "bc")
-    sweep_now(job)
-    assert details(tenure_fake) == ["a", "a:1", "c"]
-    assert loop.run("a:1").state == "done"
-
-
-def test_busy_worker_archives_without_waiting_for_the_next_sweep(
+def test_busy_worker_shrinks_runs_without_waiting_for_the_next_sweep(
     tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in (("DETAILS_KEPT", 2), ("ARCHIVE_AFTER_ATTEMPTS", 10), ("SWEEP_MIN_S", 0.0)):
+    for name, value in (("DETAILS_KEPT", 2), ("SHRINK_AFTER_ATTEMPTS", 10), ("SWEEP_MIN_S", 0.0)):
         monkeypatch.setattr(sweep, name, value)
     with tenure.job(tenure_local, "job")(lambda run: None) as job:
         for number in range(10):
@@ -192,90 +118,74 @@ def fill(coordinator: tenure.Coordinator, fraction: float) -> None:
         coordinator.records.put(f"filler/{number}", bytes(RECORD_VALUE_MAX_BYTES))
 
 
+def used(coordinator: tenure.Coordinator) -> float:
+    return without_loop(JobStorage(coordinator).capacity_used())
+
+
+@pytest.fixture
+def tiny_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lower the capacity to 512 KiB, and the limits that depend on it accordingly."""
+    monkeypatch.setitem(TABLE_LIMITS, "records_bytes_max", 1 << 19)
+    monkeypatch.setattr(rows, "RECORDS_MAX_BYTES", 1 << 19)
+    monkeypatch.setattr(capacity, "CHECK_BYTES", 8192)
+    monkeypatch.setattr(capacity, "DETAILED_FAILURES", 10)
+
+
+class Outage:
+    """A job function whose last step is refused until ``is_over`` is set."""
+
+    def __init__(self, result: str = "") -> None:
+        self.result, self.is_over = result, False
+        self.tried: set[int] = set()
+        self.sent: list[int] = []
+
+    def __call__(self, run: Run, number: int) -> None:
+        if self.result:
+            run.step("render", lambda key: self.result)
+        run.step("send", lambda key: self._send(number), retry_on=ConnectionRefusedError)
+
+    def _send(self, number: int) -> None:
+        self.tried.add(number)
+        if not self.is_over:
+            raise ConnectionRefusedError(f"mail {number}: " + "the service is down. " * 10)
+        self.sent.append(number)
+
+
+@pytest.mark.shows("L16")
 @pytest.mark.full
-@pytest.mark.parametrize("loop", [False, True], ids=["backlog", "loop"])
-def test_failing_runs_do_not_use_up_the_space_that_they_need_to_finish(
-    tenure_local: tenure.Coordinator, caplog: pytest.LogCaptureFixture, loop: bool
-) -> None:
-    recovered = threading.Event()
-    sent: list[int] = []
-
-    def function(run: Any, number: int) -> None:
-        run.step("render", lambda key: "x" * 4000)
-        if number % 2 and not recovered.is_set():
-            raise ConnectionRefusedError
-        run.step("send", lambda key: sent.append(number))
-
-    job = tenure.job(
-        tenure_local, "job", each=pages(list(range(300))) if loop else None, once_per="run" if loop else None
-    )(function)
-    assert job.submit("all") if loop else all(job.submit(str(number), number) for number in range(300))
-    fill(tenure_local, 0.99)
-    with job:
-        eventually(lambda: caplog.text.count("job.storage_nearly_full") >= 2 or "RECORDS_MAX" in caplog.text, 60)
-        recovered.set()
-        assert "RECORDS_MAX" not in caplog.text
+@pytest.mark.usefixtures("tiny_group")
+def test_outage_takes_no_new_space_and_leaves_room_for_other_jobs(tenure_local: tenure.Coordinator) -> None:
+    outage, numbers = Outage(), itertools.count()
+    job = tenure.job(tenure_local, "job", backoff=(1, 1), max_attempts=1000)(outage)
+    with pytest.raises(tenure.Unavailable, match="other jobs can work"):
+        all(job.submit(number, number) for number in numbers)
+    count, before = next(numbers) - 1, used(tenure_local)
+    with job, tenure.job(tenure_local, "other")(lambda run: None) as other:
+        eventually(lambda: len(outage.tried) == count, 60)
+        assert used(tenure_local) < before + 0.02
+        assert other.submit("a")
+        eventually(lambda: not states(tenure_local, "other"), 60)
+        assert 0 < sum(run.traceback is not None for run in tenure_local.jobs.runs("job")) < 50
+        outage.is_over = True
         eventually(lambda: not open_keys(tenure_local), 60)
-    assert sorted(sent) == list(range(300))
+    assert sorted(outage.sent) == list(range(count))
 
 
-def test_backpressure_applies_only_to_failures_at_a_new_peak(tenure_fake: FakeCoordinator, job: Job) -> None:
-    storage = JobStorage(tenure_fake)
-    backpressure = capacity.Backpressure(storage, "job")
-
-    def delay_after(excess: float, *, failed: bool = True) -> float:
-        tenure_fake.clock.advance(301)
-        storage.shared.capacity_used = capacity.BACKPRESSURE_THRESHOLD + excess
-        backpressure.attempt_ended(failed=failed, recovered=False)
-        return backpressure.delay_s()
-
-    assert delay_after(0) == 0
-    delays = [delay_after(number / 1000) for number in range(1, 13)]
-    assert 0 < delays[0] <= 1
-    assert 149 < delays[-1] <= 300
-    tenure_fake.clock.advance(301)
-    backpressure.run_taken()
-    assert backpressure.delay_s() > 149, "other runs must wait for the trial run"
-    backpressure.run_skipped()
-    assert backpressure.delay_s() == 0
-    assert delay_after(0.005) == delay_after(0.099, failed=False) == 0
-    assert 0 < delay_after(0.099) <= 1
-    assert delay_after(0.101, failed=False) == 0
-    assert delay_after(0.101) > 1
-    backpressure.attempt_ended(failed=False, recovered=True)
-    assert 0 < delay_after(0.11) <= 1
-    storage.shared.capacity_used = capacity.BACKPRESSURE_THRESHOLD
-    assert backpressure.delay_s() == 0
-
-
+@pytest.mark.shows("L16")
 @pytest.mark.full
-def test_long_runs_do_not_prolong_backpressure(
-    tenure_local: tenure.Coordinator, caplog: pytest.LogCaptureFixture
+@pytest.mark.usefixtures("tiny_group")
+@pytest.mark.parametrize("loop", [False, True], ids=["backlog", "loop"])
+def test_step_results_of_failing_runs_do_not_use_up_the_space_that_they_need_to_finish(
+    tenure_fake: FakeCoordinator, loop: bool
 ) -> None:
-    finish = threading.Event()
-    job = tenure.job(tenure_local, "job", max_attempts=1)(lambda run: finish.wait(60) if "long" in run.id else 1 / 0)
-    for id, delay in (("long", 0), ("first", 0), ("long trial", 3600), ("last", 3600)):
-        job.submit(id, delay=delay)
-    fill(tenure_local, 0.81)
-    JobStorage(tenure_local).shared.capacity_checked_at -= capacity.CHECK_S
-    with job:
-        try:
-            eventually(lambda: "job.storage_nearly_full" in caplog.text, 20)
-            tenure_local.jobs.retry("job", "long trial")
-            tenure_local.jobs.retry("job", "last")
-            eventually(lambda: tenure_local.jobs.run("job", "last").state == "failed", 20)
-        finally:
-            finish.set()
-
-
-def test_open_loop_does_not_keep_the_tracebacks_of_all_retried_items(tenure_fake: FakeCoordinator, job: Job) -> None:
-    loop = tenure.job(tenure_fake, "job", each=pages([1, 2, 3, 4, 5, 6, 7]), once_per="run")(
-        lambda run, item: item % 2 == 0 or run.attempt > 1 or 1 / 0
-    )
-    ids = ["a:1", "a:3", "a:5"]
-    for id in ("a", *ids):
-        assert loop.run(id).state == "done"
-        tenure_fake.clock.advance(10)
-    sweep_now(loop)
-    runs = [tenure_fake.jobs.run("job", id) for id in ids]
-    assert [(run.state, bool(run.traceback)) for run in runs] == [("done", True), ("done", False), ("done", True)]
+    outage = Outage("x" * 4000)
+    each: dict[str, Any] = {"each": pages(range(150), 100), "once_per": "run"} if loop else {}
+    job = tenure.job(tenure_fake, "job", backoff=(1000, 1000), **each)(outage)
+    job.submit("all") if loop else job.submit_many([(number, number) for number in range(150)])
+    with JobDriver(job, raise_errors=False) as driver:
+        driver.advance(400)
+        assert 30 < len(outage.tried) < 100
+        assert tenure.job(tenure_fake, "other")(lambda run: None).run("a").state == "done"
+        outage.is_over = True
+        driver.advance(1500)
+    assert (sorted(outage.sent), open_keys(tenure_fake)) == (list(range(150)), [])

@@ -9,11 +9,10 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.core.runtime.steps import without_loop
 from tenure.jobs import AsyncRun, Run
 from tenure.jobs.storage import JobStorage
 from tenure.testing import FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, QUICK, crash, kill, pages, states, stepping, stored
+from tests.jobs.support_jobs import DAY, QUICK, crash, kill, pages, states, stepping
 
 pytestmark = pytest.mark.quick
 
@@ -131,8 +130,9 @@ def test_on_error_receives_item_of_asyncio_loop(tenure_local: tenure.Coordinator
 
 def test_on_error_is_called_when_run_fails_after_worker_death(tenure_local: tenure.Coordinator) -> None:
     seen: list[str] = []
-    job = tenure.job(tenure_local, "job", max_attempts=1, on_error=lambda run, error: seen.append(str(error)))(kill)
-    crash(job)
+    job = tenure.job(tenure_local, "job", **QUICK, on_error=lambda run, error: seen.append(str(error)))(kill)
+    for _ in range(5):
+        crash(job)
     assert (job.run("a").state, ["worker died" in each and "GIL" in each for each in seen]) == ("failed", [True])
 
 
@@ -154,9 +154,11 @@ def test_failure_of_a_schedule_is_kept_for_the_retention(tenure_fake: FakeCoordi
     with JobDriver(report, raise_errors=False) as driver:
         driver.advance(6 * DAY)
         id = times[0].strftime("%Y-%m-%dT%H:%M:%SZ")
-        assert "in report" in str(stored(tenure_fake, id).traceback)
+        assert [(each.id, "in report" in str(each.traceback)) for each in tenure_fake.jobs.failures("job")] == [
+            (id, True)
+        ]
         driver.advance(2 * DAY)
-    assert without_loop(JobStorage(tenure_fake).peek("job", id)) is None
+    assert tenure_fake.jobs.failures("job") == []
 
 
 def test_long_traceback_keeps_the_job_function_and_the_origin(tenure_local: tenure.Coordinator) -> None:

@@ -14,11 +14,12 @@ from typing import Any
 import pytest
 
 import tenure
+from tenure.core.backend import Write
 from tenure.core.runtime.steps import without_loop
 from tenure.errors import VersionConflictError
 from tenure.jobs import Job, Run
 from tenure.jobs.decorators import definition_of
-from tenure.jobs.storage import JobStorage
+from tenure.jobs.storage import JobStorage, queues
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.contract.support_backend import plain
 from tests.jobs.support_jobs import (
@@ -31,13 +32,14 @@ from tests.jobs.support_jobs import (
     frozen,
     kill,
     only,
-    open_keys,
     pages,
     states,
     stepping,
+    stored,
     stored_keys,
     sweep_now,
 )
+from tests.jobs.support_schedules import advance_until
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick
@@ -196,18 +198,17 @@ def test_new_key_bypasses_error_cached_by_service(coordinator: tenure.Coordinato
 
 
 @pytest.mark.shows("K4")
-@pytest.mark.parametrize(("has_step", "kills"), [(False, 3), (True, 4)])
-def test_item_that_kills_its_process_fails_alone(coordinator: tenure.Coordinator, has_step: bool, kills: int) -> None:
-    """An item is saved by its first step, so with steps, the first crash is attributed to the previous item."""
+@pytest.mark.parametrize("has_step", [False, True])
+def test_item_that_kills_its_process_fails_alone(coordinator: tenure.Coordinator, has_step: bool) -> None:
     done: list[int] = []
 
-    @tenure.job(coordinator, "job", each=pages([1, 2, 3]), once_per="run", **QUICK, max_attempts=3)
+    @tenure.job(coordinator, "job", each=pages([1, 2, 3]), once_per="run", **QUICK)
     def job(run: Run, item: int) -> None:
         if item == 2:
             kill()
         run.step("note", lambda key: done.append(item)) if has_step else done.append(item)
 
-    for _ in range(kills):
+    for _ in range(5):
         crash(job)
     assert job.run("a").state == "done"
     assert (done, states(coordinator)) == ([1, 3], {"a:2": "failed"})
@@ -232,10 +233,7 @@ def test_item_is_not_lost_to_another_run_with_its_id(coordinator: tenure.Coordin
         coordinator, "job", each=lambda run, after: [1] if run.id == "a" and not after else [], once_per="run"
     )(lambda run, item: 1 / 0)
     job.submit("a:1")
-    assert job.run("a").state == "failed"
-    assert job.run("a:1").state == "done"
-    coordinator.jobs.retry("job", "a")
-    assert job.run("a").state == "done"
+    assert [job.run(id).state for id in ("a", "a:1")] == ["done", "done"]
     assert states(coordinator) == {"a:1": "waiting"}
 
 
@@ -306,15 +304,12 @@ def test_rollback_leaves_runs_of_the_higher_version_waiting(coordinator: tenure.
     assert charges.effects == {"ada": 2}
 
 
-def test_retry_with_version_also_reassigns_item_being_split_off(
-    coordinator: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_retry_with_version_reassigns_an_item(coordinator: tenure.Coordinator) -> None:
     each = pages([1])
-    before_write(monkeypatch, lambda key, _: key == "job/run/job/a:1", kill)
-    crash(tenure.job(coordinator, "job", each=each, once_per="run", version=2)(lambda run, item: 1 / 0))
-    coordinator.jobs.retry("job", "a", version=1)
+    tenure.job(coordinator, "job", each=each, once_per="run", version=2)(lambda run, item: 1 / 0).run("a")
+    coordinator.jobs.retry("job", "a:1", version=1)
     tenure.job(coordinator, "job", each=each, once_per="run")(lambda run, item: None).run("a")
-    assert (only(coordinator).id, only(coordinator).version) == ("a:1", 1)
+    assert states(coordinator) == {}
 
 
 @pytest.mark.shows("K10")
@@ -358,8 +353,12 @@ def test_result_that_a_worker_reports_first_overrules_the_operator(
 ) -> None:
     charges = Charges()
     successor = stepping(tenure_fake, charges)
+
+    def is_reported() -> bool:
+        return bool(stored_keys(tenure_fake, "job/resolution/")) if charges.effects else False
+
     # The worker dies right after reporting its result, so the operator still sees the run as in doubt.
-    before_write(monkeypatch, lambda key, _: key.startswith("job/queue/") and bool(charges.effects), kill)
+    before_write(monkeypatch, lambda key, _: key.startswith("job/run/") and is_reported(), kill)
     crash(stepping(tenure_fake, frozen(tenure_fake, lambda: successor.run("a"), charges)))
     with pytest.raises(VersionConflictError, match="done, by the worker"):
         tenure_fake.jobs.resolve("job", "a", done=False)
@@ -383,20 +382,20 @@ def test_result_that_is_reported_during_the_last_lookup_prevents_the_repeat(
 
 @pytest.mark.shows("K11")
 def test_stale_resolution_does_not_resolve_later_call(coordinator: tenure.Coordinator) -> None:
-    """A split-off item must not reuse its loop's tokens, even on a backend that counts versions per key."""
+    """An item must not reuse its tokens, even on a backend that counts versions per key."""
     job = tenure.job(coordinator, "job", each=pages([1]), once_per="run", **QUICK)(
         lambda run, item: run.step("charge", lambda key: 1 / 0)
     )
     job.run("a")
     tokens: list[int] = []
     for _ in range(3):
-        assert job.run("a:1").state == "in_doubt"
+        assert only(coordinator).state == "in_doubt"
         for stale in tokens:
             with pytest.raises(VersionConflictError):
                 coordinator.jobs.resolve("job", "a:1", done=False, token=stale)
         tokens.append(doubt_of(coordinator).token)
         coordinator.jobs.resolve("job", "a:1", done=False, token=tokens[-1])
-        assert job.run("a:1").state == "waiting"
+        job.run("a")
 
 
 def test_not_done_resolves_only_the_call_that_raised_it(tenure_fake: FakeCoordinator) -> None:
@@ -417,6 +416,73 @@ def test_later_successful_lookup_resolves_doubt(tenure_fake: FakeCoordinator) ->
         found[doubt_of(tenure_fake).key] = "late"
         driver.advance(1)
     assert not states(tenure_fake)
+
+
+# An outage between two writes that belong together.
+
+
+def outage() -> None:
+    raise tenure.Unavailable("the store is down")
+
+
+@pytest.mark.shows("L18")
+@pytest.mark.parametrize("during_attempt", [False, True])
+def test_resolved_run_continues_although_it_could_not_be_woken(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, during_attempt: bool
+) -> None:
+    """The run is woken by the operator, or by the worker that held it when the operator resolved it."""
+    crash(stepping(tenure_fake, kill))
+    job = stepping(tenure_fake, kill)
+    assert job.run("a").state == "in_doubt"
+
+    def resolve(*_: object) -> None:
+        before_write(monkeypatch, lambda key, value: key == "job/run/job/a" and b"in_doubt" not in value, outage)
+        tenure_fake.jobs.resolve("job", "a", done=True)
+
+    if during_attempt:
+        looking_up = tenure.job(tenure_fake, "job", backoff=(3600, 3600))
+        tenure_fake.jobs.retry("job", "a")
+        looking_up(lambda run: run.step("charge", kill, lookup=lambda key: None)).run("a")
+        tenure_fake.clock.advance(3600)
+        looking_up(lambda run: run.step("charge", kill, lookup=resolve)).run("a")
+    else:
+        with pytest.raises(tenure.Unavailable):
+            resolve()
+    assert states(tenure_fake) == {"a": "in_doubt"}
+    with job:
+        advance_until(tenure_fake, lambda: not states(tenure_fake), 5.0)
+
+
+@pytest.mark.shows("L18")
+def test_interrupted_cancel_does_not_cancel_a_later_run_with_that_id(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = tenure.job(tenure_fake, "job", retention=100)(lambda run: run.step("charge", str))
+    job.submit("a")
+    before_write(monkeypatch, lambda key, _: key == "job/run/job/a", lambda: tenure_fake.jobs.retry("job", "a"))
+    before_write(monkeypatch, lambda key, value: key == "job/control/job" and b"cancelling" not in value, outage)
+    with pytest.raises(tenure.Unavailable):
+        tenure_fake.jobs.cancel("job", "a")
+    tenure_fake.clock.advance(101)
+    sweep_now(job)
+    assert job.run("a").state == "done"
+
+
+@pytest.mark.shows("L18")
+@pytest.mark.parametrize("outage_s", [0, 25])
+def test_scheduled_run_is_not_left_open_if_the_cursor_could_not_follow(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, outage_s: int
+) -> None:
+    ids: list[str] = []
+    driver = JobDriver(tenure.job(tenure_fake, "job", every=10)(lambda run: ids.append(run.id)))
+    before_write(monkeypatch, lambda key, value: key == "job/cursor/job" and b"newest" in value, outage)
+    with pytest.raises(tenure.Unavailable):
+        driver.advance(10)
+    assert len(states(tenure_fake)) == 1
+    tenure_fake.clock.advance(outage_s)
+    driver.advance(20)
+    assert (states(tenure_fake), len(set(ids))) == ({}, len(ids))
+    assert len(ids) >= 2
 
 
 # The store.
@@ -464,7 +530,7 @@ def test_id_is_forgotten_after_its_retention_unless_an_open_run_needs_it(tenure_
         tenure_fake.jobs.resolve("job", "a:1", done=True)
         tenure_fake.clock.advance(101)
         sweep_now(job)
-        assert [run.id for run in tenure_fake.jobs.runs(state="done")] == ["a"]
+        assert job.submit("b")
         driver.advance(0)
         driver.advance(110)
     left = {key.split("/")[1] for key in stored_keys(tenure_fake, "job/")}
@@ -483,23 +549,29 @@ def test_retention_counts_from_the_end_of_a_run(tenure_fake: FakeCoordinator) ->
         assert job.submit("a") is is_forgotten
 
 
+def rewrite_as_newer_release(coordinator: tenure.Coordinator, id: str) -> object:
+    run = stored(coordinator, id)
+    write = Write(run.key.encode(), b'{"format":99}', None, None, position=queues.position_of(run, 0.0))
+    return without_loop(JobStorage(coordinator)._write(write))
+
+
 def test_run_written_by_newer_release_is_ignored(tenure_fake: FakeCoordinator) -> None:
     job = stepping(tenure_fake, str)
     job.submit("b")
-    later = tenure_fake.records.put("job/run/job/b", b'{"format":3}')
+    later = rewrite_as_newer_release(tenure_fake, "b")
     assert JobDriver(job).run("a").state == "done"
     sweep_now(job)
     assert tenure_fake.records.get("job/run/job/b") == later
     assert [problem.kind for problem in tenure_fake.jobs.problems()] == ["unreadable"]
 
 
-def test_delayed_run_of_newer_release_does_not_block_promotion(tenure_fake: FakeCoordinator) -> None:
-    job = tenure.job(tenure_fake, "job", backoff=(1000, 1000))(lambda run: 1 / 0)
-    assert [job.run(id).state for id in "ab"] == ["waiting"] * 2
-    tenure_fake.records.put("job/run/job/a", b'{"format":3}')
-    tenure_fake.clock.advance(1000)
-    without_loop(promote(definition_of(job).storage))
-    assert [key.split("/")[1] for key in open_keys(tenure_fake)] == ["later", "queue"]
+def test_delayed_run_of_newer_release_does_not_block_the_others(tenure_fake: FakeCoordinator) -> None:
+    job = tenure.job(tenure_fake, "job")(lambda run: None)
+    job.submit("a", delay=10)
+    job.submit("b", delay=20)
+    rewrite_as_newer_release(tenure_fake, "a")
+    JobDriver(job).advance(20)
+    assert tenure_fake.jobs.run("job", "b").state == "done"
 
 
 # Mistakes in the function.
@@ -589,7 +661,7 @@ def test_item_that_keeps_killing_its_worker_backs_off_while_the_loop_continues(t
             "call", lambda key: kill() if item in crashing else handled.append(item), key_ttl=3600
         )
     )
-    for _ in range(3):
+    for _ in range(2):
         crash(job)
     assert job.run("a").state == "done"
     assert tenure_fake.jobs.run("job", "a:1").state == "waiting"

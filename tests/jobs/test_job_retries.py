@@ -11,7 +11,7 @@ import tenure
 from tenure.jobs import Run
 from tenure.jobs.states import WORKER_LOST
 from tenure.testing import FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, crash, kill, only, pages, states
+from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, crash, kill, pages, states
 
 pytestmark = pytest.mark.quick
 
@@ -64,15 +64,19 @@ def test_each_finished_step_resets_the_attempts(coordinator: tenure.Coordinator)
     assert [job.run("a").state for _ in range(5)] == ["waiting"] * 4 + ["done"]
 
 
-def test_run_that_keeps_killing_its_worker_backs_off_and_then_fails(tenure_fake: FakeCoordinator) -> None:
-    job = tenure.job(tenure_fake, "job", max_attempts=4)(kill)
-    for _ in range(3):
+@pytest.mark.shows("L14")
+def test_run_that_keeps_killing_its_worker_backs_off_for_minutes_and_then_fails(tenure_fake: FakeCoordinator) -> None:
+    job = tenure.job(tenure_fake, "job", max_attempts=1)(kill)
+    crash(job)
+    for longest_s in (128, 256, 512):
         crash(job)
-    assert job.run("a").state == "waiting"
-    tenure_fake.clock.advance(4)
+        assert job.run("a").state == "waiting"
+        tenure_fake.clock.advance(longest_s / 2 - 1)
+        assert job.run("a").state == "waiting"
+        tenure_fake.clock.advance(longest_s / 2 + 1)
     crash(job)
     state = job.run("a")
-    assert (state.state, state.attempts, state.error) == ("failed", 4, WORKER_LOST)
+    assert (state.state, str(state.error).endswith(WORKER_LOST)) == ("failed", True)
 
 
 @pytest.mark.parametrize(("bad", "pauses"), [(50, 3), pytest.param(300, 6, marks=pytest.mark.full)])
@@ -112,15 +116,16 @@ def test_unfinished_run_fails_clearly_when_job_type_changes(tenure_fake: FakeCoo
     assert (problem.kind, calls) == ("failed", [])
     assert "deploy the old code" in problem.message
     if old != "schedule":
-        tenure_fake.jobs.retry("job", only(tenure_fake).id)
+        tenure_fake.jobs.retry("job", next(id for id, state in states(tenure_fake).items() if state == "failed"))
         JobDriver(SHAPES[old](tenure_fake)(lambda *args: calls.append(args))).advance(0)
         assert (states(tenure_fake), len(calls)) == ({}, 2 if old == "loop" else 1)
 
 
-def test_split_off_item_fails_clearly_when_the_job_is_no_longer_a_loop(tenure_local: tenure.Coordinator) -> None:
-    tenure.job(tenure_local, "job", each=pages([1]), once_per="run", **QUICK)(lambda run, item: 1 / 0).run("a")
-    state = tenure.job(tenure_local, "job")(kill).run("a:1")
-    assert (state.state, "with each=" in str(state.error)) == ("failed", True)
+def test_open_item_is_reported_when_the_job_is_no_longer_a_loop(tenure_fake: FakeCoordinator) -> None:
+    tenure.job(tenure_fake, "job", each=pages([1]), once_per="run")(lambda run, item: 1 / 0).run("a")
+    with JobDriver(tenure.job(tenure_fake, "job")(kill)) as driver:
+        driver.advance(3600)
+        assert any("a:1" in each.message for each in tenure_fake.jobs.problems())
 
 
 def test_retry_converts_unstarted_run_to_new_job_type(tenure_local: tenure.Coordinator) -> None:

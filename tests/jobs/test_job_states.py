@@ -10,7 +10,7 @@ import pytest
 
 from tenure.core.backend import Loss
 from tenure.jobs import states
-from tenure.jobs.records import Intent, Owner, Resolution, State, Step, StoredRun, Work
+from tenure.jobs.records import Execution, Intent, LossCheck, Origin, Owner, Resolution, State, Step, StoredRun, Work
 from tenure.jobs.states import Event, RetryPolicy, Transition
 
 pytestmark = pytest.mark.quick
@@ -31,16 +31,18 @@ EVENTS: dict[Event, Callable[[StoredRun], Transition]] = {
     "abandoned": states.abandoned,
     "resolved": lambda run: states.resolved(run, [Resolution(True, "operator", NOW)]) or pytest.fail("must resume"),
     "retried": states.retried,
-    "requeued": states.requeued,
+    "released": lambda run: states.released(),
+    "worker_lost": lambda run: states.worker_lost(run, NOW),
+    "held_back": lambda run: states.held_back(run, NOW + 1),
     "cancelled": lambda run: states.cancelled(),
 }
 
 # The state and attempt count after each event, starting from two attempts. A dash means that the event is not allowed.
 TABLE = """
 event           scheduled    ready        running      waiting      in_doubt     failed       done  cancelled
-claimed         running/3    running/3    running/3    running/3    in_doubt/3   -            -     -
+claimed         running/3    running/3    -            running/3    in_doubt/3   -            -     -
 completed       -            -            done/0       -            done/0       -            -     -
-completed_late  -            -            -            -            -            -            -     -
+completed_late  -            done/0       done/0       -            -            done/0       -     -
 attempt_failed  -            -            waiting/2    -            waiting/2    -            -     -
 rejected        -            -            failed/2     -            failed/2     -            -     -
 marked_in_doubt -            -            in_doubt/1   -            in_doubt/1   -            -     -
@@ -49,7 +51,9 @@ handed_back     -            -            ready/1      -            ready/1     
 abandoned       -            -            ready/2      -            ready/2      -            -     -
 resolved        -            -            -            ready/2      ready/0      ready/0      -     -
 retried         ready/0      ready/0      ready/0      ready/0      ready/0      ready/0      -     -
-requeued        scheduled/2  ready/2      running/2    waiting/2    in_doubt/2   failed/2     -     -
+released        -            -            cancelled/0  -            cancelled/0  -            -     -
+worker_lost     -            -            ready/1      -            in_doubt/1   -            -     -
+held_back       waiting/2    waiting/2    -            waiting/2    in_doubt/2   -            -     -
 cancelled       cancelled/0  cancelled/0  cancelled/0  cancelled/0  cancelled/0  cancelled/0  -     -
 """
 HEADER, *ROWS = (line.split() for line in TABLE.strip().splitlines())
@@ -58,7 +62,7 @@ EXPECTED = {row[0]: dict(zip(HEADER[1:], row[1:], strict=True)) for row in ROWS}
 
 def run_in(state: State, attempts: int = 2, **fields: Any) -> StoredRun:
     ended = NOW if state in ("done", "cancelled") else None
-    return StoredRun("a", "instance", 0.0, 1, state, work=[Work(attempts=attempts)], ended=ended, job="job", **fields)
+    return StoredRun("a", "instance", 0.0, 1, state, work=Work(attempts=attempts), ended=ended, job="job", **fields)
 
 
 def after(run: StoredRun, event: Event) -> StoredRun:
@@ -79,7 +83,7 @@ def test_event_in_every_state(event: Event) -> None:
             found[state] = "-"
             assert run == before
         else:
-            found[state] = f"{run.state}/{run.current.attempts}"
+            found[state] = f"{run.state}/{run.work.attempts}"
             assert run.owner == (OWNER if event == "claimed" else None)
             assert run.finished == (run.state in ("done", "cancelled"))
     assert found == EXPECTED[event]
@@ -87,7 +91,7 @@ def test_event_in_every_state(event: Event) -> None:
 
 @pytest.mark.parametrize("event", ["attempt_failed", "rejected"])
 def test_failed_run_of_a_schedule_is_finished_and_accepts_only_a_late_success(event: Event) -> None:
-    run = after(run_in("running", 1, single_attempt=True), event)
+    run = after(run_in("running", 1, origin=Origin(single_attempt=True)), event)
     assert (run.state, run.finished) == ("failed", True)
     for refused in EVENTS.keys() - {"completed_late"}:
         with pytest.raises(ValueError, match="cannot be"):
@@ -96,7 +100,8 @@ def test_failed_run_of_a_schedule_is_finished_and_accepts_only_a_late_success(ev
 
 
 def test_ready_at_in_every_state() -> None:
-    assert {state: states.ready_at(run_in(state, wake_at=5.0)) for state in get_args(State)} == {
+    runs = [run_in(state, wake_at=5.0, owner=OWNER if state == "running" else None) for state in get_args(State)]
+    assert {run.state: states.ready_at(run) for run in runs} == {
         "scheduled": 5.0,
         "ready": 0.0,
         "running": 0.0,
@@ -128,7 +133,7 @@ def test_last_failed_attempt_leaves_a_doubt_only_if_its_key_has_expired(
     run = run_in("running", attempts)
     if call_age is not None:
         intents = [Intent(1, "node", NOW - call_age), Intent(2, "node", NOW)]
-        run.current.steps["charge"] = Step("key", 1, intents=intents, key_ttl=100)
+        run.work.steps["charge"] = Step("key", 1, intents=intents, key_ttl=100)
     after(run, "attempt_failed")
     assert (run.state, run.wake_at) == (state, wake_at)
 
@@ -138,51 +143,41 @@ def test_backoff_doubles_up_to_limit_with_jitter() -> None:
     assert RETRY.delay(2, 1.0) == 10
 
 
-def test_takeover_records_the_lost_attempt_and_the_higher_version() -> None:
-    run = run_in("running", node_id="dead")
-    states.apply(run, states.claimed(run, OWNER, "successor", 2, counts=False), NOW)
+def test_takeover_records_the_death_and_the_higher_version() -> None:
+    run = after(run_in("running", execution=Execution(node_id="dead")), "worker_lost")
+    states.apply(run, states.claimed(run, OWNER, "successor", 2, counts=True), NOW)
     assert [(each.error, each.node_id) for each in run.failures] == [(states.WORKER_LOST, "dead")]
-    assert (run.version, run.node_id, run.current.attempts, run.failing_since) == (2, "successor", 2, NOW)
-    assert after(run_in("waiting"), "claimed").failures == []
+    assert (run.version, run.execution.node_id) == (2, "successor")
+    assert (run.work.attempts, run.work.deaths, run.work.failing_since) == (2, 1, NOW)
 
 
 def test_finished_step_counts_as_progress() -> None:
-    run = run_in("in_doubt", failing_since=1.0)
-    states.step_done(run)
-    assert (run.state, run.current.attempts, run.failing_since) == ("running", 1, None)
+    run = run_in("in_doubt")
+    run.work.failing_since, run.work.deaths = 1.0, 2
+    states.progressed(run)
+    assert (run.state, run.work.attempts, run.work.deaths, run.work.failing_since) == ("running", 1, 0, None)
 
 
 def test_finished_run_keeps_neither_arguments_nor_results() -> None:
     run = run_in("running", args=["secret"])
-    run.current.steps["charge"] = Step("key", 1, done=True, result="secret")
+    run.work.steps["charge"] = Step("key", 1, done=True, result="secret")
     assert "secret" not in repr(after(run, "completed"))
-    assert run.steps_done == ["charge"]
-
-
-def test_only_consecutive_split_off_items_count_as_misses() -> None:
-    run, misses = run_in("running"), []
-    for item, fails in enumerate([True, True, False, True]):
-        work = states.item_begins(run, item, None)
-        states.item_ends(run, work, EVENTS["attempt_failed"](run) if fails else None, NOW)
-        misses.append(run.misses)
-    assert (misses, run.after, run.items, run.items_split) == ([1, 2, 0, 1], 3, 4, 3)
-    assert run.split is not None
-    assert (run.split.id, run.split.state, run.split.instance) == ("a:3", "waiting", "instance")
+    assert run.work.steps_done == ["charge"]
 
 
 def test_loss_marks_only_runs_that_were_open_or_due_and_never_moves_the_mark() -> None:
     first, second = Loss(100.0, 200.0, 50), Loss(300.0, 400.0, 60)
     runs = [
-        run_in("ready", first_revision=49, revision=49),
-        run_in("ready", first_revision=49, revision=49, updated=150.0),
-        run_in("ready", first_revision=50, revision=50),
-        run_in("ready", first_revision=70, revision=70, due_ms=120_000),
-        run_in("ready", first_revision=70, revision=70),
-        run_in("done", first_revision=49, revision=49),
+        run_in("ready", loss=LossCheck(49), revision=49),
+        run_in("ready", loss=LossCheck(49), revision=49, updated=150.0),
+        run_in("ready", loss=LossCheck(50), revision=50),
+        run_in("ready", loss=LossCheck(70), revision=70, origin=Origin(due_ms=120_000)),
+        run_in("ready", loss=LossCheck(70), revision=70),
+        run_in("done", loss=LossCheck(49), revision=49),
     ]
     for run in runs:
         states.mark_suspect(run, [first, second])
-    assert [run.suspect_since for run in runs] == [100.0, 150.0, 300.0, 120.0, None, None]
+    assert [run.loss.suspect_since for run in runs] == [100.0, 150.0, 300.0, 120.0, None, None]
     states.clear_suspect(runs[0])
     states.mark_suspect(runs[0], [first, second])
-    assert runs[0].suspect_since is None
+    assert runs[0].loss.suspect_since is None

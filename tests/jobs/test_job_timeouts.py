@@ -14,7 +14,7 @@ import pytest
 
 import tenure
 from tenure.jobs import AsyncRun, Run, definition
-from tenure.jobs.attempt import supervisor
+from tenure.jobs.attempt import hanging, supervisor
 from tenure.jobs.attempt.invocation import Invocation
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.worker.dispatcher import JobDispatcher
@@ -64,7 +64,7 @@ def test_timeout_fails_the_attempt_with_the_stack_and_a_late_result_resolves_the
     tenure_fake: FakeCoordinator, hang: Hang
 ) -> None:
     results: list[str] = []
-    job = tenure.job(tenure_fake, "job", timeout=5, resources=["rows"], **QUICK)(
+    job = tenure.job(tenure_fake, "job", timeout=5, **QUICK)(
         lambda run: results.append(run.step("mail", hang.in_the_service))
     )
     state = hang.time_out(tenure_fake, lambda: job.run("a"))
@@ -83,9 +83,7 @@ def test_abandoned_thread_begins_no_step_and_its_leases_fail(
     refused, checked = list[str](), threading.Event()
 
     def function(run: Run, item: int = 1) -> None:
-        if item == 2:
-            hang.over.set()
-            assert checked.wait(60)
+        if checked.is_set():
             tenure_fake.records.put("fenced", b"2", lease=tenure.assert_leader("rows"))
             return
         rows = tenure.assert_leader("rows")
@@ -110,12 +108,72 @@ def test_abandoned_thread_begins_no_step_and_its_leases_fail(
         resources=["rows"],
         each=pages([1, 2]) if loop else None,
         once_per="run" if loop else None,
+        **QUICK,
     )(function)
-    assert hang.time_out(tenure_fake, lambda: job.run("a")).state == ("done" if loop else "waiting")
+    assert hang.time_out(tenure_fake, lambda: job.run("a")).state == ("ready" if loop else "waiting")
     hang.over.set()
     assert checked.wait(60)
     assert refused == ["NotLeaderError", "NotLeaderError", "FencedError", "FencedError", "ClaimLost"]
-    assert states(tenure_fake) == {"a:1" if loop else "a": "waiting"}
+    assert states(tenure_fake)["a:1" if loop else "a"] == "waiting"
+    eventually(lambda: job.run("a").state == "done", 20)
+
+
+@pytest.mark.shows("L14")
+@pytest.mark.parametrize("ending", ["returns", "cancelled"])
+@pytest.mark.parametrize("loop", [False, True], ids=["run", "item"])
+def test_abandoned_thread_keeps_its_resources_and_is_reported(
+    tenure_local: tenure.Coordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch, loop: bool, ending: str
+) -> None:
+    monkeypatch.setattr(supervisor, "CANCEL_POLL_S", 0.05)
+    users: list[str] = []
+
+    def function(run: Run, item: int = 1) -> None:
+        users.append(f"{run.id}{item}")
+        if run.id == "a" and item == 1:
+            hang.in_the_service()
+
+    each: dict[str, Any] = {"each": pages([1, 2]), "once_per": "run"} if loop else {}
+    job = tenure.job(tenure_local, "job", timeout=0.5, resources=["rows"], **each, **QUICK)(function)
+    other = tenure.job(tenure_local, "other", resources=["rows"])(function)
+    id = "a:1" if loop else "a"
+    with job:
+        job.submit("a")
+        assert hang.began.wait(20)
+        eventually(lambda: states(tenure_local)[id] == "waiting", 20)
+        (problem,) = tenure_local.jobs.problems()
+        assert f"Run {id} has timed out" in problem.message
+        assert "keeps the job's resources" in problem.message
+        assert (other.run("b").state, users) == ("ready", ["a1"])
+        hang.over.set() if ending == "returns" else tenure_local.jobs.cancel("job", id)
+        eventually(lambda: other.run("b").state == "done" and not states(tenure_local), 20)
+    eventually(lambda: not tenure_local.jobs.problems(), 20)
+
+
+@pytest.mark.shows("L14")
+@pytest.mark.parametrize("loop", [False, True], ids=["run", "item"])
+def test_hanging_run_leaves_two_threads_in_all_workers_and_does_not_stop_its_job(
+    coordinator: tenure.Coordinator, hang: Hang, monkeypatch: pytest.MonkeyPatch, loop: bool
+) -> None:
+    monkeypatch.setattr(hanging, "RECHECK_S", (0.1, 0.1))
+    threads: list[int] = []
+
+    def function(run: Run, item: int = 1) -> None:
+        if run.id == "a" and item == 1:
+            threads.append(run.attempt)
+            hang.in_the_service()
+
+    each: dict[str, Any] = {"each": pages([1, 2]), "once_per": "run"} if loop else {}
+    workers = [tenure.job(coordinator, "job", timeout=0.3, concurrency=1, **each, **QUICK)(function) for _ in range(2)]
+    id = "a:1" if loop else "a"
+    with workers[0], workers[1]:
+        workers[0].submit("a")
+        eventually(lambda: any("still running" in str(run.error) for run in coordinator.jobs.runs("job")), 20)
+        workers[0].submit("b")
+        eventually(lambda: list(states(coordinator)) == [id], 20)
+        assert len(threads) == 2
+        assert [f"Run {id} has timed out" in each.message for each in coordinator.jobs.problems()] == [True]
+        hang.over.set()
+        eventually(lambda: not states(coordinator), 20)
 
 
 def test_timeout_cancels_a_task_and_its_step_is_repeated_with_the_same_key(tenure_local: tenure.Coordinator) -> None:
@@ -276,7 +334,7 @@ def test_worker_with_too_many_hung_calls_reports_that_and_continues_when_they_re
         hang.in_the_service()
 
     with job:
-        job.submit("a")
+        job.submit_many([("a",), ("b",)])
         eventually(lambda: any("3 calls that timed out" in each.message for each in tenure_local.jobs.problems()), 20)
         assert len(calls) <= 3
         hang.over.set()
@@ -350,7 +408,9 @@ def test_thread_start_failure_fails_attempt_and_backs_off(
 ) -> None:
     job = tenure.job(tenure_fake, "job", timeout=600)(lambda run: None)
     with monkeypatch.context() as patch:
-        patch.setattr("tenure.jobs.attempt.runners.DaemonThread", Mock(side_effect=RuntimeError("can't start new thread")))
+        patch.setattr(
+            "tenure.jobs.attempt.runners.DaemonThread", Mock(side_effect=RuntimeError("can't start new thread"))
+        )
         state = job.run("a")
     assert (state.state, state.error) == ("waiting", "RuntimeError: can't start new thread")
     tenure_fake.clock.advance(1)

@@ -13,6 +13,7 @@ from prometheus_client import CollectorRegistry
 
 import tenure
 from tenure.core.errors import UsageError
+from tenure.core.runtime.io_thread import on_io_thread
 from tenure.observe import (
     JobCall,
     JobCallResult,
@@ -28,6 +29,7 @@ from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, crash, kill, pages, stepping, stored
 from tests.observe.support_observers import Form, observing, run_example
 from tests.observe.support_observers import form as form
+from tests.support import eventually
 
 pytestmark = pytest.mark.quick
 
@@ -53,7 +55,7 @@ def test_prometheus_counts_each_item_and_step(tenure_local: tenure.Coordinator, 
 
     registry = CollectorRegistry()
     with observing(PrometheusMetrics(registry)):
-        form.run(tenure_local, job, each=pages([0, 1, 2]), item_concurrency=2)
+        form.run(tenure_local, job, each=pages([0, 1, 2]), item_concurrency=2, backoff=(DAY, DAY))
 
     def value(metric: str, **labels: str) -> float | None:
         return registry.get_sample_value(f"tenure_job_{metric}", {"job_name": "job", **labels})
@@ -62,6 +64,22 @@ def test_prometheus_counts_each_item_and_step(tenure_local: tenure.Coordinator, 
     assert [value("steps_total", step="charge", result=each) for each in ("done", "failed")] == [2, 1]
     assert (value("attempt_seconds_count"), value("step_seconds_count", step="charge")) == (3, 3)
     assert value("errors_total", state="waiting") == 1
+
+
+def test_observers_of_a_timeout_are_not_called_on_the_io_thread(tenure_fake: FakeCoordinator, form: Form) -> None:
+    seen: list[tuple[str, bool]] = []
+
+    class Threads(JobObserver):
+        def on_call_ended(self, result: JobCallResult) -> None:
+            seen.append((result.outcome, on_io_thread()))
+
+    async def job(run: Any) -> None:
+        await form.hang(tenure_fake, 5)
+
+    with observing(Threads()):
+        form.run(tenure_fake, job, timeout=5)
+        eventually(lambda: seen)
+    assert seen == [("timeout", False)]
 
 
 def test_schedule_is_observed(tenure_fake: FakeCoordinator) -> None:
@@ -161,7 +179,7 @@ def test_broken_observer_affects_neither_the_run_nor_other_observers(
 
     with observing(Broken(), Meddling(), seen := Recorder()):
         assert form.run(tenure_local, job).error == "ZeroDivisionError: division by zero"
-        assert stored(tenure_local).traceparent is None
+        assert stored(tenure_local).origin.traceparent is None
         assert form.run(tenure_local, job).state == "done"
     assert [outcome for _, _, outcome in seen.ended] == ["failed", "failed", "done", "done"]
     assert caplog.text.count("job.observer_failed") == 5

@@ -3,7 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Literal
+from typing import Final, Literal
+
+POOLER_WARNING: Final = (
+    "A connection pooler is in use, so waiters poll instead of being notified, and leases can expire while the pool "
+    "is full. Connect directly, or give tenure its own pool"
+)
 
 
 @dataclass(frozen=True, slots=True)

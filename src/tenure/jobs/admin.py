@@ -46,7 +46,6 @@ T = TypeVar("T")
 REGISTRATION_RETRY_DELAYS_S: Final = (0.02, 0.08, 0.2, 0.7)
 # ``retry`` sleeps for these intervals while a worker holds the run, because the worker may be about to release it.
 OWNER_WAIT_S: Final = (0.05, 0.15, 0.3, 0.5, 1.0)
-CANCELLING_KEPT: Final = 100
 
 
 async def job_problems(coordinator: AnyCoordinator) -> list[Problem]:
@@ -289,11 +288,11 @@ class AsyncJobs:
                         # A busy run is updated so often that this write could conflict
                         # forever, so also ask its worker to cancel it.
                         cancel_requested = True
-                        await storage.change_control(name, functools.partial(_request_cancel, key, True))
+                        await storage.request_cancel(name, key, wanted=True)
                     run = await storage.peek(key)
         finally:
             if cancel_requested:
-                await storage.change_control(name, functools.partial(_request_cancel, key, False))
+                await storage.request_cancel(name, key, wanted=False)
         await self._record_history(name)
         if run is not None and run.state != "cancelled":
             raise UsageError(f"run {id!r} of {name!r} is {run.state}", "it finished before it could be cancelled")
@@ -506,10 +505,6 @@ def _unknown(name: str) -> UsageError:
     return UsageError(
         f"no job is registered as {name!r}", "a job registers when it starts; `tenure jobs list` shows the names"
     )
-
-
-def _request_cancel(key: str, wanted: bool, control: Control) -> None:
-    control.cancelling = [*(each for each in control.cancelling if each != key), *[key] * wanted][-CANCELLING_KEPT:]
 
 
 def _blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:

@@ -68,7 +68,7 @@ class Client:
         ):
             await storage.wake_if_resolved(key_of(new))
             if (run := await storage.peek(new.key)) is None:
-                await capacity.check_room(storage, len(encode(new)))
+                await capacity.check_room(storage, job.name, len(encode(new)))
             attempted = False
             if own and resources is not None:
                 worker = Worker(own[0], direct=True, nested=nested, controls_age_s=CONTROLS_MAX_AGE_S)

@@ -81,12 +81,12 @@ def job(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> Blocki
         item_rate: the maximum number of items that one loop starts per second, including retries.
         timeout: the time limit for one call of the function, which in a loop means one item. When it is exceeded, the
             attempt fails with ``TimeoutError``, and an async function is cancelled. A thread cannot be killed, so a
-            blocking function may overlap with the next attempt or the next holder of a resource, although it loses
-            its leases and cannot start another step. For that reason, there is no timeout by default.
+            blocking function may overlap with the next attempt, unless the job has ``resources``. It loses its leases
+            and cannot start another step. Because of that overlap, there is no timeout by default.
         on_error: a callback that is called as ``on_error(run, exception)`` after each failed attempt. It cannot run
             steps, and exceptions that it raises are logged.
         resources: lease names that each run holds while it executes. Jobs that share a resource never run at the same
-            time, except for a call that was abandoned after a timeout or cancellation.
+            time, except for a call that was abandoned because its run was cancelled.
         version: increase this when you change the job's steps. Workers skip runs that a higher version has submitted
             or worked on.
         max_attempts: the run fails after this many attempts without progress. Completing a step resets the count.

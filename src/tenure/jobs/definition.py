@@ -127,12 +127,14 @@ class AbandonedCalls:
     """Tracks a job's calls that were abandoned after a timeout or cancellation but are still running. Thread-safe.
 
     Attributes:
-        changed: called whenever ``is_full`` changes.
+        changed: called whenever ``is_full`` changes or a watcher ends.
+        watchers: the tasks of ``hanging.watch``, each with the key of its run. Only used on the I/O thread.
     """
 
     def __init__(self, limit: int = ABANDONED_MAX) -> None:
         self.limit = limit
         self.changed: Callable[[], object] = lambda: None
+        self.watchers: dict[asyncio.Task[None], str] = {}
         self._calls: set[object] = set()
         self._lock = threading.Lock()
 
@@ -309,7 +311,15 @@ class Definition:
         control, scheduled = self.storage.control(self.name), self.plan is not None
         if self.version < control.below:
             return ()
-        return due_queues(self.name, kind, self.storage.clocks(), paused=control.paused, scheduled=scheduled)
+        is_held = kind == "run" and self.name in self.storage.shared.usage.held
+        return due_queues(
+            self.name, kind, self.storage.clocks(), paused=control.paused, scheduled=scheduled, only_retries=is_held
+        )
+
+    @property
+    def is_hanging_on_resources(self) -> bool:
+        """Whether an abandoned call in this process keeps the job's explicit resources."""
+        return self.queues and bool(self.abandoned.watchers)
 
     def waits_for_drain(self, *, direct: bool) -> bool:
         """Return whether a drain delays new work. ``direct`` is true for a call of ``job.run``.

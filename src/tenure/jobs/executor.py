@@ -16,11 +16,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
-from tenure.core.errors import CoordinationError, UsageError, VersionConflictError
+from tenure.core.errors import CoordinationError, VersionConflictError
 from tenure.core.lease_state import TIMED_OUT
 from tenure.core.runtime import logs
 from tenure.electors.context import AnyLease
 from tenure.jobs import states
+from tenure.jobs.attempt import hanging
 from tenure.jobs.attempt.calls import job_function
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, Worker
 from tenure.jobs.attempt.runners import Runner
@@ -119,12 +120,12 @@ async def holding(
     try:
         yield held
         for lease in reversed(held or ()):
-            await job.io.release(lease)
+            if not hanging.is_kept(job, lease):
+                await job.io.release(lease)
     finally:
         # A coroutine that is being closed must not await.
         for lease in held or ():
-            with contextlib.suppress(UsageError):
-                lease._release_soon()
+            hanging.release_when_free(job, lease)
 
 
 async def claim_run(
@@ -133,13 +134,14 @@ async def claim_run(
     """Claim a run that is new or has passed ``check_claimable``. The caller must ``close`` the claim."""
     storage = job.io
     await storage.refresh_controls(worker.controls_age_s)
+    hanging_s = await hanging.delay_s(job, run)
     if not worker.accepts_work(job) or not may_claim(job, run):
         return Disposition("not_now")
     if any(lease.confidence == "lost" for lease in (worker.lease, *resources)):
         return Disposition("not_now")
-    if delay_s := _quarantine_s(job, run):
+    if (delay_s := hanging_s or _quarantine_s(job, run)) and not states.is_exhausted(run, job.retry):
         with contextlib.suppress(VersionConflictError):
-            await storage.apply(run, states.held_back(run, storage.now() + delay_s))
+            await storage.apply(run, states.held_back(run, storage.now() + delay_s, hangs=bool(hanging_s)))
         return Disposition("taken")
     claim = Claim(job, worker, run, resources)
     try:
@@ -155,7 +157,7 @@ async def claim_run(
 
 def _quarantine_s(job: Definition, run: StoredRun) -> float:
     """Return how long to delay a run that may be killing its workers, or 0 if it may start."""
-    if not states.may_kill_worker(run) or states.is_exhausted(run, job.retry):
+    if not states.may_kill_worker(run):
         return 0.0
     delay_s = job.retry.delay(run.work.deaths + DEATH_BACKOFF_STEPS, job.io.random()) if run.work.interrupted else 0.0
     others = (each for key, each in job.io.shared.dangerous.items() if key != key_of(run))

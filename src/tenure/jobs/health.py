@@ -13,7 +13,7 @@ from typing import Final, Literal, NamedTuple, get_args
 from tenure.core.problems import Problem, problem
 from tenure.core.values import moment
 from tenure.jobs import states
-from tenure.jobs.records import StoredRun
+from tenure.jobs.records import HANGING_MAX, StoredRun
 from tenure.jobs.status import JobStatus
 from tenure.jobs.times import run_id
 
@@ -297,6 +297,14 @@ def _too_long(job: JobStatus, now: float) -> Iterator[Diagnosis]:
             "were cancelled are still hanging. Restart it, and add timeouts to the calls that the job's function makes."
         )
         yield Diagnosis("too_long", now, message, len(job.saturated))
+    for id, calls in job.hanging.items():
+        if job.about.resources or len(calls) >= HANGING_MAX:
+            effect = "keeps the job's resources" if job.about.resources else "is not retried"
+            message = (
+                f"Run {id} has timed out, but its function is still running on {calls[0].node_id}. Until that returns, "
+                f"the run {effect}. Restart that process, or cancel the run."
+            )
+            yield Diagnosis("too_long", now - max(each.age for each in calls), message)
     running = [run for run in job.open if run.owner is not None]
     # A loop makes no progress while it waits for a slow item, which is reported itself.
     has_items = any(run.item is not None for run in running)

@@ -29,6 +29,8 @@ _OMITTED: Final = "  ... {} frames omitted ...\n"
 HISTORY_LENGTH: Final = 20
 SKIPS_KEPT: Final = 50
 PAUSES_KEPT: Final = 50
+# A run is not retried while this many of its abandoned calls still hang.
+HANGING_MAX: Final = 2
 _INTERNAL_MODULES: Final = ("tenure.jobs.", "tenure.integrations.", "tenure.core.runtime.")
 
 _PASSWORD: Final = re.compile(
@@ -199,12 +201,16 @@ class Work(Group):
 
 @dataclass
 class Execution(Group):
-    """When the first and the latest attempt began, and the worker and fencing token of the latest one."""
+    """When the first and the latest attempt began, and the worker and fencing token of the latest one.
+
+    ``has_hung`` is set once a call has been abandoned, after which each claim checks how many still hang.
+    """
 
     began: float | None = None
     attempt_began: float | None = None
     node_id: str | None = None
     token: int = 0
+    has_hung: bool = False
 
 
 @dataclass

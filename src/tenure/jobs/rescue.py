@@ -6,6 +6,7 @@ from collections.abc import Collection
 from typing import Final
 
 from tenure.core.errors import VersionConflictError
+from tenure.core.promises import POOLER_WARNING
 from tenure.jobs import states
 from tenure.jobs.attempt.claim import LEASE_WAIT_S, Worker
 from tenure.jobs.records import Owner, StoredRun
@@ -37,7 +38,8 @@ async def rescue(storage: JobStorage, run: StoredRun, held: str = "") -> bool:
         if await _is_stale_item(storage, run):
             await storage.discard(run.key, run.revision)
             return False
-        await storage.apply(await storage.checked(run), states.worker_lost(run, storage.now()))
+        pooled = POOLER_WARNING in storage.backend.promises.warnings
+        await storage.apply(await storage.checked(run), states.worker_lost(run, storage.now(), pooled=pooled))
     except VersionConflictError:
         return False
     finally:

@@ -13,6 +13,7 @@ from typing import Final, Literal, NamedTuple
 
 from tenure.core.backend import Loss
 from tenure.jobs.records import (
+    HANGING_MAX,
     Execution,
     Failure,
     LoopItem,
@@ -78,10 +79,15 @@ SUSPICIOUS_DEATHS: Final = 2
 DEATHS_MAX: Final = 5
 FAILURES_KEPT: Final = 10
 FAILURES_MAX_BYTES: Final = 2048
+BRIEF_ERROR_MAX_CHARACTERS: Final = 80
 STEP_NAMES_KEPT: Final = 10
 NO_SLOT: Final = "waiting for a free slot of a Limit"
 WORKER_LOST: Final = (
     "its worker died or lost its lease (in an outage, or because C code held the GIL; if so, increase lease_time)"
+)
+POOL_FULL: Final = (
+    "its worker lost its lease during a transaction, probably because transactions filled the connection pool that "
+    "tenure shares with them: give tenure a direct URL or its own pool"
 )
 
 
@@ -106,6 +112,7 @@ class Transition:
         owner, node_id: the worker that holds the run after the transition.
         failure: append ``error`` to the run's list of failed attempts.
         version: reassign the run to this job version.
+        brief: to save space, keep only the start of the error, no traceback, and no earlier failures.
     """
 
     event: Event
@@ -118,6 +125,7 @@ class Transition:
     failure: bool = False
     traceback: str | None = None
     version: int | None = None
+    brief: bool = False
 
 
 # Functions that inspect a run without changing it.
@@ -231,7 +239,7 @@ def attempt_failed(
 
 def attempt_lost(run: StoredRun, now: float, retry: RetryPolicy) -> Transition:
     """Like ``attempt_failed``, for a last attempt that was interrupted. Its failure is already in the run's list."""
-    error = f"{DEATHS_MAX} workers died during its attempts" if run.work.deaths >= DEATHS_MAX else run.error
+    error = _deaths_error(run, "so it was given up") if run.work.deaths >= DEATHS_MAX else run.error
     return replace(attempt_failed(run, error or WORKER_LOST, now, retry, 0.0), failure=False)
 
 
@@ -273,20 +281,33 @@ def _not_counted(run: StoredRun) -> int:
 # Events for a run that no live worker holds, which any process may apply.
 
 
-def worker_lost(run: StoredRun, now: float) -> Transition:
-    """The run's worker has lost its lease. Deaths are counted apart from attempts, except in a schedule's only one."""
+def worker_lost(run: StoredRun, now: float, *, pooled: bool = False) -> Transition:
+    """The run's worker has lost its lease. Deaths are counted apart from attempts, except in a schedule's only one.
+
+    ``pooled`` says that the store is reached through a connection pooler.
+    """
     if run.state == "in_doubt":
         return Transition("worker_lost", "in_doubt", _not_counted(run), run.error, now)
     attempts = run.work.attempts if run.origin.single_attempt else _not_counted(run)
-    return Transition("worker_lost", "ready", attempts, WORKER_LOST, failure=True)
+    # Only a step with ``connection=`` is in progress without an intent.
+    in_transaction = any(not step.done and not step.intents for step in run.work.steps.values())
+    error = POOL_FULL if pooled and in_transaction else WORKER_LOST
+    return Transition("worker_lost", "ready", attempts, error, failure=True)
 
 
-def held_back(run: StoredRun, until: float) -> Transition:
-    """Delay a run that may be killing its workers, so that the other runs on them can finish."""
+def held_back(run: StoredRun, until: float, *, hangs: bool = False) -> Transition:
+    """Delay a run that may be killing its workers or using up their threads, so that other runs can finish."""
     if run.state == "in_doubt":
         return Transition("held_back", "in_doubt", run.work.attempts, run.error, until)
-    why = f"{run.work.deaths} workers died during its attempts, so it is retried slowly, in case it is the cause"
+    why = _deaths_error(run, "so it is retried slowly")
+    if hangs:
+        why = f"{HANGING_MAX} of its calls have timed out and are still running, so it waits until one of them returns"
     return Transition("held_back", "waiting", run.work.attempts, why, until)
+
+
+def _deaths_error(run: StoredRun, consequence: str) -> str:
+    last = "".join(f". Last failure: {each.error}" for each in run.failures[-1:])
+    return f"{run.work.deaths} workers were lost during its attempts, {consequence}{last}"
 
 
 def resolved(run: StoredRun, resolutions: Sequence[Resolution]) -> Transition | None:
@@ -323,8 +344,7 @@ def apply(run: StoredRun, transition: Transition, now: float) -> None:
     run.work = copy.copy(run.work)
     error = transition.error and error_text(transition.error)
     if transition.failure and error:
-        _note_failure(run, Failure(round(now, 3), error, run.execution.node_id))
-        run.traceback = transition.traceback
+        error = _note_failure(run, transition, error, round(now, 3))
     _count(run, transition)
     if event == "claimed":
         execution = run.execution
@@ -350,11 +370,16 @@ def _count(run: StoredRun, transition: Transition) -> None:
     work.attempts, work.interrupted = transition.attempts, event == "worker_lost"
 
 
-def _note_failure(run: StoredRun, failure: Failure) -> None:
-    failures = [*run.failures, failure][-FAILURES_KEPT:]
+def _note_failure(run: StoredRun, transition: Transition, error: str, now: float) -> str:
+    """Add a failure to the run's list, and return the error as it was stored."""
+    run.traceback = transition.traceback
+    if transition.brief:
+        error, run.traceback, run.failures = error[:BRIEF_ERROR_MAX_CHARACTERS], None, []
+    failures = [*run.failures, Failure(now, error, run.execution.node_id)][-FAILURES_KEPT:]
     while len(failures) > 1 and sum(len(ascii(each.error)) for each in failures) > FAILURES_MAX_BYTES:
         del failures[0]
-    run.failures, run.work.failing_since = failures, run.work.failing_since or failure.at
+    run.failures, run.work.failing_since = failures, run.work.failing_since or now
+    return error
 
 
 def _reset_failures(run: StoredRun) -> None:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Final, Literal
 
-from tenure.core.values import moment
+from tenure.core.values import LeaseInfo, moment
 from tenure.jobs import listing, states
 from tenure.jobs.codec import S, Unreadable
 from tenure.jobs.records import (
@@ -28,7 +28,7 @@ from tenure.jobs.records import (
     Summary,
     WorkerRecord,
 )
-from tenure.jobs.storage import JobStorage, UnreadableRecords, name_slot, run_key
+from tenure.jobs.storage import JobStorage, UnreadableRecords, keys, name_slot, run_key
 from tenure.jobs.times import at
 from tenure.jobs.values import Item
 
@@ -223,6 +223,7 @@ class JobStatus:
         unread: the number of further unfinished runs, by state.
         item_counts: the outcomes of the items of each loop, by its id, once the caller has used ``count_items``.
         saturated: the live workers that have stopped executing the job because too many of its calls hang.
+        hanging: the leases of the abandoned calls that are still running, by the id of their run.
         competitors: for each job that shares a resource with this one, the start and end times of its recent attempts,
             oldest first.
         outbox: the number of this job's submissions in the outbox, and when the oldest was inserted.
@@ -239,6 +240,7 @@ class JobStatus:
     item_counts: Mapping[str, ItemCounts] = field(default_factory=dict)
     workers: list[WorkerRecord] = field(default_factory=list)
     saturated: list[WorkerRecord] = field(default_factory=list)
+    hanging: dict[str, list[LeaseInfo]] = field(default_factory=dict)
     duplicates: list[Duplicate] = field(default_factory=list)
     competitors: list[list[tuple[float, float]]] = field(default_factory=list)
     outbox: tuple[int, float] | None = None
@@ -310,6 +312,9 @@ async def read_status(storage: JobStorage, name: str | None = None, limit: float
         job.duplicates = [each for each in duplicates if each.job == key]
         job.unreadable = next((error.detail for each, error in problems if each == key), None)
         await _add_newest_run(storage, job)
+    for lease in await storage.hanging_calls():
+        if (key := keys.job_of(lease.name)) in jobs:
+            jobs[key].hanging.setdefault(str(lease.metadata.get("id")), []).append(lease)
     if name is None:
         _add_competitors([job for job in jobs.values() if job.about.resources], storage.now())
     elif sharing := [job for job in jobs.values() if job.about.resources]:

@@ -81,7 +81,7 @@ def signature_of(function: Callable[..., object]) -> inspect.Signature | None:
 async def add_run(storage: JobStorage, run: StoredRun) -> bool:
     """Store a new run. Returns False if its id is already in use, and raises Unavailable if the backend is full."""
     try:
-        await capacity.check_room(storage, len(encode(run)))
+        await capacity.check_room(storage, run.job, len(encode(run)))
     except CoordinationError:
         if await storage.peek(key_of(run)) is None:
             raise

@@ -15,7 +15,7 @@ from tenure.core.errors import VersionConflictError
 from tenure.core.index import TAKE_MAX, Indexed
 from tenure.jobs.codec import Unreadable, decode
 from tenure.jobs.definition import Definition
-from tenure.jobs.records import HISTORY_LENGTH, Cursor, Resolution, StoredRun, Swept
+from tenure.jobs.records import HISTORY_LENGTH, Control, Cursor, Resolution, StoredRun, Swept
 from tenure.jobs.storage import JobStorage, keys, queues, readable_runs
 
 SWEEPS_PER_RETENTION: Final = 24
@@ -77,6 +77,7 @@ class _Sweep:
 
     async def run(self) -> None:
         job, storage = self._job, self._storage
+        await self._drop_cancel_requests()
         if job.each is not None:
             # ``rescue`` takes a new item without a loop for a stale one, so the loops of claimed items must stay.
             claimed = storage.runs(queues.of_state("running", job.name, "item"))
@@ -84,6 +85,7 @@ class _Sweep:
         shelf: queues.Shelf
         for shelf in ("run", "id", "example"):
             await self._drain(shelf, self._delete, before=self._before)
+        await storage.wake_resolved(queues.resolved(job.name))
         await self._drain("resolution", self._expire_resolution, before=self._before)
         # Loops go before their items, because ``rescue`` relies on that order.
         await self._expire_scheduled()
@@ -97,6 +99,13 @@ class _Sweep:
         for duplicate in await storage.duplicates(job.name):
             if duplicate.listed < self._before:
                 await storage.delete_duplicate(duplicate)
+
+    async def _drop_cancel_requests(self) -> None:
+        """Remove the requests that an interrupted ``cancel`` has left, before they can hit a new run with that id."""
+        storage, name = self._storage, self._job.name
+        for key in (await storage.read(Control, name) or Control()).cancelling:
+            if (run := await storage.peek(key)) is None or run.finished:
+                await storage.request_cancel(name, key, wanted=False)
 
     async def _size(self, shelf: queues.Shelf) -> int:
         sizes = await self._storage.queue_sizes(queues.kept(self._job.name, shelf))

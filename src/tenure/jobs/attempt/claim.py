@@ -14,7 +14,7 @@ from tenure.core.errors import CoordinationError, LossReason, UsageError, Versio
 from tenure.core.lease import LeaseBase
 from tenure.core.runtime.steps import without_loop
 from tenure.electors.context import AnyLease
-from tenure.jobs import states
+from tenure.jobs import capacity, states
 from tenure.jobs.attempt.views import ViewState, verify_lease
 from tenure.jobs.definition import Definition
 from tenure.jobs.errors import NonRetryableError
@@ -95,7 +95,7 @@ class Worker:
     def accepts_work(self, job: Definition) -> bool:
         """Return whether this worker can start another run or loop item. Pauses are checked separately."""
         delayed = not self.nested and job.waits_for_drain(direct=self.direct)
-        return not (job.stopping.is_set() or job.abandoned.is_full or delayed)
+        return not (job.stopping.is_set() or job.abandoned.is_full or job.is_hanging_on_resources or delayed)
 
 
 def owner_of(lease: AnyLease) -> Owner:
@@ -194,6 +194,7 @@ class Claim:
         """
         storage = self.storage
         self.withdraw(LossReason.RELEASED)
+        transition = await capacity.fitted(storage, self.run, transition)
         await self._write(storage, lambda: storage.apply(self.run, transition, self.job.should_retry_write, cause))
         self.settled, self._unwritable = True, "the attempt has ended"
 

@@ -17,6 +17,7 @@ from typing import Final
 
 from tenure.core.errors import LossReason
 from tenure.core.lease import AsyncLease
+from tenure.core.runtime.io_thread import on_io_thread
 from tenure.electors import context
 from tenure.electors.context import AnyLease
 from tenure.jobs import states
@@ -110,9 +111,9 @@ class Invocation:
 
     def _shown(self, resource: AnyLease) -> AnyLease:
         """Return the lease on a resource as user code sees it."""
-        if self.job.each is not None and self._timeout is not None:
-            # When one item times out, the worker keeps the resources. Each item therefore gets its own proxies for
-            # them, which can be invalidated without affecting the other items.
+        if self._timeout is not None and (self.job.each is not None or self.job.queues):
+            # When a call times out, the worker keeps the resources. Each call therefore gets its own proxies for them,
+            # which can be invalidated without affecting the leases or the other items of a loop.
             return self._view(resource.name, resource.token, ViewedResource(resource))
         return resource._for_threads() if self.storage.blocks and isinstance(resource, AsyncLease) else resource
 
@@ -128,7 +129,12 @@ class Invocation:
             self.finished = True
         self.job.abandoned.discard(self)
         self._end_views(LossReason.RELEASED, "")
-        self.observation.end(self.outcome)
+        self.tell_observers()
+
+    def tell_observers(self) -> None:
+        """Report the outcome, unless this is the I/O thread. The supervisor then calls this again on a runner."""
+        if not on_io_thread():
+            self.observation.end(self.outcome)
 
     def check(self) -> None:
         """Raise ClaimLost if this call was abandoned, for example after a timeout, or its lease has ended."""
@@ -237,7 +243,7 @@ class Invocation:
             self.withdrawn, self.outcome = True, outcome()
             self.limit_waits.withdrawn = True
         self._end_views(LossReason.EXPIRED, str(self.outcome))
-        self.observation.end(self.outcome)
+        self.tell_observers()
 
     def _end_views(self, reason: LossReason, detail: str) -> None:
         for state in self._states:

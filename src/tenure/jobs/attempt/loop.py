@@ -135,7 +135,7 @@ class Loop:
             return
         batch = self._take_batch(least)
         try:
-            await capacity.check_room(self._storage, ITEM_BYTES * len(batch))
+            await capacity.check_room(self._storage, self._job.name, ITEM_BYTES * len(batch))
         except Unavailable as error:
             raise EndAttempt(states.postponed(self._run, error.detail, self._storage.now() + FULL_RETRY_S)) from None
         self.progress.pending += batch

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from tenure.core.errors import CoordinationError
 from tenure.core.runtime import logs
+from tenure.jobs.attempt import hanging
 from tenure.jobs.attempt.calls import error_handler
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import Body, Invocation
@@ -54,12 +55,12 @@ class _Started:
 
     def __init__(self, claim: Claim, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self.returned = False
-        self._claim, post = claim, claim.storage.backend.loop.post
+        self.changed, post = claim.changed, claim.storage.backend.loop.post
         self.call = UserCall(work, lambda: post(self._note))
 
     def _note(self) -> None:
         self.returned = True
-        self._claim.changed.set()
+        self.changed.set()
         # These two refer to each other, and most of the attempt, so do not leave them to the garbage collector.
         del self.call
 
@@ -89,6 +90,7 @@ class CallSupervisor:
         except RuntimeError as error:
             # Failing the attempt makes the lack of threads visible, and retries it after a backoff.
             invocation.finish(invocation.failure(error))
+            await self._on_runner(invocation.tell_observers, UNWIND_S)
         else:
             await self._supervise(invocation, started, call)
         if isinstance(outcome := invocation.outcome, EndAttempt):
@@ -135,6 +137,7 @@ class CallSupervisor:
             # The call has just returned, or has begun to wait for a ``Limit``, which suspends its timeout.
             await self._supervise(invocation, started, call)
             return
+        await self._on_runner(invocation.tell_observers, UNWIND_S)
         if self.runner.cancel(call, lambda: invocation.shielded):
             await self._until_returned(started, UNWIND_S)
         if started.returned and not invocation.finished:
@@ -148,11 +151,16 @@ class CallSupervisor:
                 "job.abandoned name=%s id=%s hung_calls=%d", job.name, claim.run.id, len(job.abandoned),
                 extra=log_fields(invocation.observation.call),
             )  # fmt: skip
+        if hangs and claim.cancellation is None:
+            started.changed = asyncio.Event()
+            await hanging.watch(claim, lambda: self._until_returned(started, CANCEL_POLL_S))
 
-    async def _until_returned(self, started: _Started, limit_s: float) -> None:
+    async def _until_returned(self, started: _Started, limit_s: float) -> bool:
+        """Wait for at most ``limit_s``, and return whether the call has returned or never will."""
         until = self.clock() + limit_s
         while not started.returned and self.runner.alive and (left_s := until - self.clock()) > 0:
-            await wait_for(self.claim.changed, min(left_s, WAIT_MAX_S))
+            await wait_for(started.changed, min(left_s, WAIT_MAX_S))
+        return started.returned or not self.runner.alive
 
     async def wait(self, seconds: float) -> None:
         """Wait for ``claim.changed`` for at most ``seconds``, and watch for a shutdown or a cancellation."""
@@ -168,8 +176,10 @@ class CallSupervisor:
         """
         job, run, exception = self.claim.job, self.claim.run, ended.exception
         if exception is not None and observers():
-            call = ended.call or call_of(run, work)
-            await self._tell_observers(JobFailure(call, ended.step, exception, ended.transition.state))
+            failure = JobFailure(ended.call or call_of(run, work), ended.step, exception, ended.transition.state)
+            await self._on_runner(
+                lambda: [each.call("on_job_failure", failure) for each in observers()], ON_ERROR_TIMEOUT_S
+            )
         await save()
         if exception is not None and ended.transition.failure:
             job.probe_failure(exception, ended.transition.state == "waiting")
@@ -183,15 +193,17 @@ class CallSupervisor:
                 )  # fmt: skip
                 job.probe_failure(failed.exception or exception, False)
 
-    async def _tell_observers(self, failure: JobFailure) -> None:
-        async def tell() -> None:
-            for each in observers():
-                each.call("on_job_failure", failure)
+    async def _on_runner(self, tell_observers: Callable[[], object], limit_s: float) -> None:
+        """Call the observers, if there are any, where they cannot delay the renewal of leases."""
 
-        started = _Started(self.claim, tell)
-        with contextlib.suppress(RuntimeError):
-            self.runner.start(started.call)
-            await self._until_returned(started, ON_ERROR_TIMEOUT_S)
+        async def tell() -> None:
+            tell_observers()
+
+        if observers():
+            started = _Started(self.claim, tell)
+            with contextlib.suppress(RuntimeError):
+                self.runner.start(started.call)
+                await self._until_returned(started, limit_s)
 
     def _log_if_stopping(self) -> None:
         claim, now = self.claim, self.clock()

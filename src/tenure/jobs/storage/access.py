@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import itertools
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 from tenure.core import arguments
@@ -109,9 +109,13 @@ class BackendAccess:
         """See ``Coordinator.ready``."""
         return await self._call(lambda backend, timeout_s: backend.ready(timeout_s))
 
-    async def acquire(self, name: str, lease_time: float, wait_time: float = 0.0) -> AnyLease | None:
+    async def acquire(
+        self, name: str, lease_time: float, wait_time: float = 0.0, metadata: Mapping[str, str] | None = None
+    ) -> AnyLease | None:
         """Acquire a lease that is renewed until it is released."""
-        got = self.coordinator.acquire(name, lease_time=lease_time, wait_time=wait_time, auto_extend=True)
+        got = self.coordinator.acquire(
+            name, lease_time=lease_time, wait_time=wait_time, auto_extend=True, metadata=metadata
+        )
         lease: AnyLease | None = await settled(got)
         return lease
 

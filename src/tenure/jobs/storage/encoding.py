@@ -18,12 +18,16 @@ from tenure.jobs.records import State, StoredRun
 UnreadableRecords = list[tuple[str, Unreadable]]
 """Collects the records that a listing could not decode, as pairs of job name and error."""
 
+FAILURE_RESERVE_BYTES: Final = 768
+"""On a backend with limited capacity, a run is padded by this much until its first attempt. See ``capacity.py``."""
+
 _stub: Final = re.compile(rb"(done|cancelled) (\d{1,12}) (\w*) ?(\S*)").fullmatch
 
 
-def encode_run(run: StoredRun) -> bytes:
+def encode_run(run: StoredRun, *, reserve: bool = False) -> bytes:
     if not run.stub:
-        return encode(run)
+        is_new = run.execution.began is None and not run.finished
+        return encode(run) + b" " * FAILURE_RESERVE_BYTES if reserve and is_new else encode(run)
     key = keys.key_of(run)
     loop = f" {keys.loop_slot(run)}" if keys.is_item(key) and keys.is_once_per_item(key) else ""
     return f"{run.state} {math.ceil(run.seen or run.ended or 0)} {run.instance}{loop}".encode()

@@ -15,8 +15,9 @@ import tenure.jobs.storage.queues as queues
 from tenure.core.backend import Backend, Loss, Write
 from tenure.core.errors import CoordinationError, Unavailable, VersionConflictError
 from tenure.core.index import TAKE_MAX, Position
+from tenure.core.values import LeaseInfo
 from tenure.jobs import states
-from tenure.jobs.codec import S, decode
+from tenure.jobs.codec import S, Unreadable, decode
 from tenure.jobs.logs import log_transition
 from tenure.jobs.records import (
     HISTORY_LENGTH,
@@ -42,6 +43,34 @@ from tenure.jobs.storage.messages import Message
 
 NOTIFY_KEYS: Final = 64
 DECLARED_KEPT: Final = 16
+CANCELLING_KEPT: Final = 100
+
+
+@dataclass
+class JobUsage:
+    """The fraction of the capacity that a job uses, and the number and share of its runs that are failing."""
+
+    share: float = 0.0
+    failing: int = 0
+    failing_share: float = 0.0
+
+
+@dataclass
+class Usage:
+    """How much of a limited backend was in use at ``read_at``, and how many bytes this process has ``written`` since.
+
+    Attributes:
+        held: the jobs whose failing runs use so much that they must not start other runs.
+    """
+
+    used: float = 0.0
+    jobs: dict[str, JobUsage] = field(default_factory=dict)
+    held: set[str] = field(default_factory=set)
+    read_at: float = -math.inf
+    written: int = 0
+
+    def of(self, job: str) -> JobUsage:
+        return self.jobs.get(job) or JobUsage()
 
 
 @dataclass
@@ -62,9 +91,7 @@ class SharedState:
     read_at: float = -math.inf
     changes: int = 0
     changes_seen: int = 0
-    capacity_checked_at: float = -math.inf
-    capacity_used: float = 0.0
-    written_since_check: int = 0
+    usage: Usage = field(default_factory=Usage)
     was_durable: bool = False
     notify_key: int = 0
     retry_logged_at: dict[str, float] = field(default_factory=dict)
@@ -146,7 +173,8 @@ class JobStorage(BackendAccess):
         now = self.now()
         run.updated = round(now, 3)
         key, position = keys.key_of(run).encode(), queues.position_of(run, now if wake else -math.inf)
-        write = Write(key, encode_run(run), None, run.revision, self._attached_text(message), position=position)
+        value = encode_run(run, reserve=self.backend.limits_records)
+        write = Write(key, value, None, run.revision, self._attached_text(message), position=position)
         run.revision = await self._save(write, persist)
         await self._notify_after_write(message)
 
@@ -204,7 +232,8 @@ class JobStorage(BackendAccess):
     async def resolve(self, run: StoredRun, key: str, token: int, resolution: Resolution) -> Resolution:
         """Record whether a step's call took effect, unless that is already recorded. Return the stored outcome."""
         new = replace(resolution, revision=0, run=keys.key_of(run))
-        while not await self.keep_resolution(run.job, keys.resolution_key(run, key, token), new):
+        position = Position(queues.resolved(run.job), queues.micros(self.now()))
+        while not await self._try_save(keys.resolution_key(run, key, token), new, position=position):
             if (first := await self.resolution(run, key, token)) is not None:
                 return first
         return resolution
@@ -215,15 +244,24 @@ class JobStorage(BackendAccess):
         found = [await self.resolution(run, step.key, each.token) for step in steps for each in step.intents]
         return [each for each in found if each is not None]
 
-    async def wake_if_resolved(self, key: str) -> None:
-        """Requeue a run if its pending step's outcome is now known. For a claimed run, its worker does this later."""
+    async def wake_if_resolved(self, key: str) -> bool:
+        """Requeue a run if its pending step's outcome is now known. Return False if a worker holds it."""
         while (run := await self.load(key)) is not None:
             idle = run.owner is None and not run.finished and run.state in states.SOURCES["resolved"]
             if not idle or (transition := states.resolved(run, await self.resolutions(run))) is None:
-                return
+                return run.owner is None
             with contextlib.suppress(VersionConflictError):
                 await self.apply(run, transition)
-                return
+                break
+        return True
+
+    async def wake_resolved(self, prefix: str = queues.RESOLVED) -> None:
+        """Wake the runs of recent resolutions, in case an outage or a crash has kept their writers from doing so."""
+        async for page in self.index_pages(prefix):
+            for key, resolution in readable(Resolution, [(each.key, each.record) for each in page]).items():
+                with contextlib.suppress(Unreadable):
+                    if await self.wake_if_resolved(resolution.run):
+                        await self.keep_resolution(keys.job_of(key), key, resolution)
 
     async def keep_resolution(self, job: str, key: str, resolution: Resolution) -> bool:
         """Write a resolution, whose retention starts now. Return False if it was modified since it was read."""
@@ -325,6 +363,15 @@ class JobStorage(BackendAccess):
             if await self._try_save(keys.CONTROL + name_slot(job), control, self._attached_text(Message("control"))):
                 return await self._controls_written()
 
+    async def request_cancel(self, job: str, key: str, *, wanted: bool) -> None:
+        """Add a run to ``Control.cancelling``, or remove it."""
+
+        def change(control: Control) -> None:
+            others = [each for each in control.cancelling if each != key]
+            control.cancelling = [*others, *[key] * wanted][-CANCELLING_KEPT:]
+
+        await self.change_control(job, change)
+
     async def declare_loss(self, since: float, copy: bool) -> None:
         while True:
             found = await self._read(DeclaredLosses, keys.DECLARED) or DeclaredLosses()
@@ -364,6 +411,10 @@ class JobStorage(BackendAccess):
     async def live_workers(self) -> set[str]:
         """Return the lease names of the live workers. A name missing here does not prove that its lease has ended."""
         return {lease.name for lease in await self._leases(keys.WORKER_LEASE)}
+
+    async def hanging_calls(self, prefix: str = keys.HANGING_LEASE) -> list[LeaseInfo]:
+        """Return the leases of abandoned calls that are still running. Their metadata has the ``id`` of the run."""
+        return await self._leases(prefix)
 
     async def is_held(self, owner: Owner) -> bool:
         """Return whether the owner's lease is listed as held. False does not prove that the lease has ended."""

@@ -38,6 +38,7 @@ ITEMS: Final = "job/item/"
 CONTROL: Final = "job/control/"
 DECLARED: Final = CONTROL + ".losses"
 WORKER_LEASE: Final = "job/.worker/"
+HANGING_LEASE: Final = "job/.hanging/"
 _is_job_name: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_\-:.]{0,99}").fullmatch
 # A plain id is shorter than a SHA-256 hex digest, so it can never collide with the hash of another id.
 _is_plain_id: Final = re.compile(r"[A-Za-z0-9_\-:./]{1,63}").fullmatch
@@ -129,6 +130,11 @@ def run_lease_name(run: StoredRun) -> str:
 def retries_lease_name(job: str) -> str:
     """Return the lease whose holder may retry the items of a job that has no other leases."""
     return f"job/{job}/.retries"
+
+
+def hanging_prefix(run: StoredRun) -> str:
+    """Return the prefix of the leases that stand for the run's hanging calls."""
+    return f"{HANGING_LEASE}{run.job}/{_hashed(key_of(run))[:16]}/"
 
 
 def is_run_lease_of(job: str, name: str) -> bool:

@@ -4,6 +4,7 @@
 ``open/STATE/JOB/KIND/``      the unfinished runs that no worker holds, by the time at which they are due
 ``open/running/JOB/KIND/``    the runs that a worker holds, by the start of the attempt
 ``open/forced/JOB/KIND/``     the runs that ``run_now`` created during a pause, whatever their state
+``resolved/JOB/``             the resolutions whose run may not have been woken yet
 ``kept/JOB/SHELF/``           what the cleanup deletes, oldest first
 ``workers/``                  the workers, by their place in the ring
 ============================  ==========================================================================
@@ -29,7 +30,9 @@ Shelf = Literal["run", "scheduled", "id", "item", "identity", "retried", "exampl
 
 OPEN: Final = "open/"
 RUNNING: Final = "open/running/"
+RESOLVED: Final = "resolved/"
 WORKERS: Final = "workers/"
+FAILING: Final = ("waiting", "in_doubt", "failed")
 RING_SIZE: Final = 1 << 52
 # This is added to the time of a run that waits for an operator, so that it is never due.
 NEVER: Final = 1 << 52
@@ -46,6 +49,16 @@ def of_state(state: str, job: str, kind: RunKind | None = None) -> str:
 
 def kept(job: str, shelf: Shelf) -> str:
     return f"kept/{job}/{shelf}/"
+
+
+def resolved(job: str) -> str:
+    return f"{RESOLVED}{job}/"
+
+
+def owner_of(queue: str) -> tuple[str, bool]:
+    """Return the job that a queue belongs to, which is empty for that of the workers, and whether its runs fail."""
+    first, second, *rest = [*queue.split("/"), ""]
+    return (rest[0], second in FAILING) if first == "open" else (second, False)
 
 
 def waiting_list(job: str, kind: RunKind) -> str:
@@ -89,16 +102,18 @@ def position_of(run: StoredRun, now: float) -> Position:
 
 
 def due_queues(
-    job: str, kind: RunKind, clocks: tuple[float, float], *, paused: bool, scheduled: bool
+    job: str, kind: RunKind, clocks: tuple[float, float], *, paused: bool, scheduled: bool, only_retries: bool
 ) -> tuple[tuple[str, int], ...]:
     """Return the queues from which a worker takes runs, each with the latest time that is due in it.
 
     A delayed run must be due by both clocks. A ready run always is, whatever the clock of its submitter said.
     """
     now = micros(clocks[1])
-    due = {} if paused else {"ready": NUMBER_MAX, "waiting": now, "in_doubt": now}
-    if kind == "run" and not paused:
-        due["scheduled"] = micros(min(clocks))
+    due = {} if paused else {"waiting": now, "in_doubt": now}
+    if not paused and not only_retries:
+        due["ready"] = NUMBER_MAX
+        if kind == "run":
+            due["scheduled"] = micros(min(clocks))
     if scheduled:
         due["forced"] = now
     return tuple((of_state(state, job, kind), latest) for state, latest in due.items())

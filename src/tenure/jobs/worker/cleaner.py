@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
-from tenure.jobs import capacity, sweep
+from tenure.jobs import sweep
 from tenure.jobs.definition import Definition
 from tenure.jobs.worker.served import ServedJob
 from tenure.jobs.worker.service import Services, log_retry
@@ -42,7 +42,7 @@ class Cleaner:
         storage = self._storage
         if storage.monotonic() >= self._check_capacity_at:
             self._check_capacity_at = storage.monotonic() + CHECK_S
-            if await capacity.usage(storage) > sweep.EARLY_SWEEP_THRESHOLD:
+            if storage.backend.limits_records and await storage.capacity_used() > sweep.EARLY_SWEEP_THRESHOLD:
                 for served in self._jobs:
                     served.job.attempts_since_sweep = sweep.SHRINK_AFTER_ATTEMPTS
         for served in sorted(self._jobs, key=lambda each: each.sweep_at):

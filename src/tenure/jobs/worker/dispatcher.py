@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 from tenure.core.backend import Backend
 from tenure.core.coordinator import AsyncBaseCoordinator
 from tenure.core.errors import CoordinationError
+from tenure.jobs import capacity
 from tenure.jobs.attempt.claim import Claim, Worker
 from tenure.jobs.storage import NOTIFY, JobStorage, Message
 from tenure.jobs.transactions.outbox import OutboxMover
@@ -239,6 +240,7 @@ class JobDispatcher:
         # cached copy.
         worker.controls_age_s = 3 * poll_s if notified else poll_s
         await self.storage.refresh_controls((1.5 if notified else 0.9) * poll_s)
+        await capacity.recheck(self.storage)
         if await membership.has_new_loss():
             self._rescuer.check()
         if self._checks_registrations:

@@ -6,7 +6,7 @@ import math
 
 from tenure.core.index import Want
 from tenure.core.limits import LEASE_MAX_MS
-from tenure.jobs import direct, sweep
+from tenure.jobs import capacity, direct, sweep
 from tenure.jobs.attempt.claim import Worker, owner_of
 from tenure.jobs.attempt.runners import Runner
 from tenure.jobs.definition import Definition
@@ -84,6 +84,7 @@ class InlineWorker:
             return next_at
         await storage.refresh_controls()
         await rescue_all(storage, worker, queues.of_state("running", job.name))
+        await capacity.recheck(storage)
         answers = await storage.take([Want("", job.due_queues(kind), job.version, 0) for kind in job.run_kinds])
         for kind, taken in zip(job.run_kinds, answers, strict=True):
             if (wait_s := taken.next_in_s) <= 0:

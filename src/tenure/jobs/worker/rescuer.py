@@ -18,6 +18,8 @@ AGAIN_S: Final = 0.5
 # The claim that creates a run is watched for this long if its outcome is unknown, because it may still be in flight.
 IN_FLIGHT_S: Final = 120.0
 IN_FLIGHT_POLL_S: Final = 2.0
+# How often one worker checks that the runs of new resolutions have been woken.
+RESOLVED_POLL_S: Final = 30.0
 
 
 class Rescuer:
@@ -36,6 +38,7 @@ class Rescuer:
     ) -> None:
         self._storage, self._worker, self._is_responsible = services.storage, worker, is_responsible
         self._checker, self._clearer = services.add(self._check), services.add(self._clear_all)
+        self._waker = services.add(self._wake_resolved)
         self._unsettled: dict[Claim, float] = {}
 
     @property
@@ -45,6 +48,11 @@ class Rescuer:
     def poll(self) -> None:
         if self._is_responsible():
             self.check()
+            self._waker.request(RESOLVED_POLL_S)
+
+    async def _wake_resolved(self) -> float:
+        await self._storage.wake_resolved()
+        return math.inf
 
     def check(self) -> None:
         self._checker.request()

@@ -8,7 +8,7 @@ from collections.abc import Set
 from typing import Final
 
 from tenure.core.errors import Unavailable
-from tenure.core.promises import Promises
+from tenure.core.promises import POOLER_WARNING, Promises
 from tenure.stores.store import Durability
 
 # An unprivileged role sees only the process id and application name in pg_stat_replication, so other views are used to
@@ -25,10 +25,6 @@ QUERY: Final = """SELECT pg_is_in_recovery(), current_setting('fsync'), current_
         ELSE 'standby' END))
     FROM pg_stat_replication r)"""
 
-_POOLED: Final = (
-    "A connection pooler is in use, so waiters poll instead of being notified, and leases can expire while the pool "
-    "is full. Connect directly, or give tenure its own pool"
-)
 _NOT_FLUSHED: Final = "A crash can lose committed writes. Set fsync and synchronous_commit to on"
 _ASYNCHRONOUS: Final = (
     "Replication is asynchronous, so a failover can lose recent writes. "
@@ -66,7 +62,7 @@ def interpret(row: list[bytes], other_commit_levels: Set[str], pooled: bool) -> 
         records="may_lose_writes" if risks else "durable",
         wakes="poll" if pooled else "push",
         fence_in_transaction=True,
-        warnings=(_POOLED, *risks) if pooled else tuple(risks),
+        warnings=(POOLER_WARNING, *risks) if pooled else tuple(risks),
     )
     return promises, "none" if _NOT_FLUSHED in risks else "replicated" if standby_names and not risks else "flushed"
 

@@ -1,0 +1,89 @@
+"""Keeps track of an abandoned call for as long as it hangs, because it may still use whatever its run was using.
+
+Each such call holds a lease, so that all workers can count a run's hanging calls, and the count corrects itself when a
+process dies. All of this runs on the I/O thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from tenure.core.errors import CoordinationError, UsageError
+from tenure.electors.context import AnyLease
+from tenure.jobs.attempt.claim import Claim
+from tenure.jobs.definition import Definition
+from tenure.jobs.records import HANGING_MAX, StoredRun
+from tenure.jobs.storage import keys
+
+# A run with too many hanging calls waits for as long as its last attempt is old, within these limits.
+RECHECK_S: Final = (1.0, 60.0)
+
+
+async def watch(claim: Claim, returns: Callable[[], Awaitable[bool]]) -> None:
+    """Record that a call hangs, until it has returned or its run has finished, for example because it was cancelled.
+
+    ``returns`` waits for a moment, and returns whether the call has returned.
+    """
+    job, storage = claim.job, claim.storage
+    name, leases = keys.hanging_prefix(claim.run) + storage.new_id(), list[AnyLease]()
+
+    async def hold() -> None:
+        with contextlib.suppress(CoordinationError):
+            if all(each.confidence == "lost" for each in leases):
+                lease = await storage.acquire(name, job.lease_time, metadata={"id": claim.run.id})
+                leases[:] = [] if lease is None else [lease]
+
+    async def wait() -> None:
+        while not await returns() and not storage.coordinator.closed and not await _has_finished(claim):
+            await hold()
+
+    def ended(task: asyncio.Task[None]) -> None:
+        del job.abandoned.watchers[task]
+        for lease in leases:
+            _release_soon(lease)
+        job.abandoned.changed()
+
+    claim.run.execution.has_hung = True
+    # The lease must exist before the attempt ends, because the next one may start at once.
+    await hold()
+    task = asyncio.get_running_loop().create_task(wait(), name="tenure abandoned call")
+    job.abandoned.watchers[task] = claim.key
+    task.add_done_callback(ended)
+
+
+async def _has_finished(claim: Claim) -> bool:
+    with contextlib.suppress(CoordinationError):
+        run = await claim.storage.peek(claim.key)
+        return run is None or run.finished
+    return False
+
+
+def _release_soon(lease: AnyLease) -> None:
+    with contextlib.suppress(UsageError):
+        lease._release_soon()
+
+
+def is_kept(job: Definition, lease: AnyLease) -> bool:
+    return job.is_hanging_on_resources and lease.name in job.resources
+
+
+def release_when_free(job: Definition, lease: AnyLease) -> None:
+    """Release a lease in the background, as soon as no hanging call keeps it."""
+    if is_kept(job, lease):
+        ended = asyncio.gather(*job.abandoned.watchers, return_exceptions=True)
+        ended.add_done_callback(lambda _: _release_soon(lease))
+    else:
+        _release_soon(lease)
+
+
+async def delay_s(job: Definition, run: StoredRun) -> float:
+    """Return how long a run must wait because too many of its calls still hang, or 0 if it may start."""
+    # A call of ``on_error`` is abandoned after the attempt's last write, so only its own process knows of it.
+    if not run.execution.has_hung and run.key not in job.abandoned.watchers.values():
+        return 0.0
+    if len(await job.io.hanging_calls(keys.hanging_prefix(run))) < HANGING_MAX:
+        return 0.0
+    return min(max(job.io.now() - (run.execution.attempt_began or 0.0), RECHECK_S[0]), RECHECK_S[1])

@@ -1,0 +1,153 @@
+"""Tests runs that kill their worker, outlast its shutdown, fail in masses, or fill the pool that renews its lease."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+import sys
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+
+import tenure
+from tenure.core.runtime.steps import without_loop
+from tenure.jobs import Run, health
+from tenure.jobs.decorators import definition_of
+from tenure.jobs.storage import JobStorage
+from tests.cli.support_cli import environ
+from tests.jobs.support_embedded import Group
+from tests.jobs.support_jobs import states
+from tests.stores.support_servers import PgBouncer, Postgres
+from tests.support import eventually
+
+StartWorker = Callable[[], "subprocess.Popen[bytes]"]
+
+
+@pytest.fixture
+def operator(tmp_path: Path) -> Iterator[tenure.Coordinator]:
+    with tenure.connect(f"sqlite:///{tmp_path}/tenure.db") as opened:
+        yield opened
+
+
+@pytest.fixture
+def start_worker(tmp_path: Path) -> Iterator[StartWorker]:
+    command = [sys.executable, "-m", "tests.jobs.program_harm", f"sqlite:///{tmp_path}/tenure.db", str(tmp_path)]
+    (tmp_path / "calls").touch()
+    with contextlib.ExitStack() as stack:
+
+        def start() -> subprocess.Popen[bytes]:
+            process = stack.enter_context(subprocess.Popen(command, env=environ()))
+            stack.callback(process.kill)
+            return process
+
+        yield start
+
+
+def calls(directory: Path) -> list[str]:
+    return (directory / "calls").read_text().split()
+
+
+@pytest.mark.shows("L14")
+@pytest.mark.timeout(180)
+def test_run_that_kills_its_workers_fails_without_its_neighbors(
+    operator: tenure.Coordinator, start_worker: StartWorker, tmp_path: Path
+) -> None:
+    tenure.job(operator, "mail")(print).submit_many([("poison",), ("a",), ("b",)])
+    assert [start_worker().wait(60) for _ in range(5)] == [-9] * 5
+    survivor = start_worker()
+    eventually(lambda: states(operator, "mail") == {"poison": "failed"}, 60)
+    assert (Counter(calls(tmp_path)), survivor.poll()) == ({"poison": 5, "a": 3, "b": 3}, None)
+    assert "5 workers were lost" in str(operator.jobs.run("mail", "poison").error)
+
+
+@pytest.mark.shows("L15")
+def test_long_run_is_handed_back_between_two_steps_after_sigterm(
+    operator: tenure.Coordinator, start_worker: StartWorker, tmp_path: Path
+) -> None:
+    later: list[str] = []
+    successor = tenure.job(operator, "long", max_attempts=1)(
+        lambda run: [run.step(str(number), later.append) for number in range(40)]
+    )
+    successor.submit("a")
+    worker = start_worker()
+    eventually(lambda: calls(tmp_path), 60)
+    worker.terminate()
+    assert worker.wait(60) == 0
+    state = operator.jobs.run("long", "a")
+    assert (state.state, state.attempts, state.error) == ("ready", 0, None)
+    assert successor.run("a").state == "done"
+    assert len(later) > 20
+    assert len(calls(tmp_path)) + len(later) == len({*calls(tmp_path), *later}) == 40
+
+
+@pytest.mark.shows("L16")
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("count", [200, pytest.param(100_000, marks=pytest.mark.campaign)])
+def test_failing_backlog_on_an_embedded_group_costs_no_lease_blocks_no_job_and_drains(
+    tmp_path: Path, count: int
+) -> None:
+    group, patience_s = Group(tmp_path), 60 + count / 150
+    with contextlib.ExitStack() as stack:
+        group.start("program_backlog")
+        for process in group.processes:
+            stack.enter_context(process)
+            stack.callback(process.kill)
+        operator = stack.enter_context(tenure.connect(group.peers, wait=False, timeout=30))
+        other = tenure.job(operator, "other")(print)
+
+        def holders() -> set[tuple[str, int]]:
+            return {(each.name, each.token) for each in operator.leases() if each.name.startswith(("holder", "job/.w"))}
+
+        def open_runs(prefix: str) -> int:
+            """Count runs, after checking that the other job still works."""
+            other.submit(id := uuid4())
+            eventually(lambda: operator.jobs.run("other", id).state == "done", 30)
+            return sum(each.records for each in without_loop(JobStorage(operator).queue_sizes(prefix)).values())
+
+        eventually(lambda: len(holders()) == 6, 60, "all workers are running")
+        before = holders()
+        assert tenure.job(operator, "mail")(print).submit_many((number,) for number in range(count)) == count
+        eventually(lambda: not open_runs("open/ready/mail/"), patience_s, "every run has been attempted")
+        assert "storage_nearly_full" not in group.log()
+        (tmp_path / "finish").touch()
+        eventually(lambda: not open_runs("open/"), patience_s, "the backlog has drained")
+        assert holders() == before
+    assert sorted(group.senders()) == list(range(count))
+
+
+@pytest.mark.shows("L17")
+@pytest.mark.timeout(180)
+def test_transactions_that_fill_a_shared_pool_are_named_as_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health, "RETRYING_S", 0.0)
+    both_began = threading.Barrier(2)
+    with (
+        Postgres().running() as server,
+        PgBouncer(server).running() as pooler,
+        tenure.connect(f"{pooler.url}?grace=0") as coordinator,
+        tenure.connect(f"{server.url}?grace=0") as operator,
+    ):
+
+        @tenure.job(coordinator, "job", lease_time=2, accept_lost_writes=True, backoff=(600, 600))
+        def job(run: Run) -> None:
+            def outlast_the_lease(key: str) -> None:
+                if run.attempt <= 2:
+                    assert run.lease.lost.wait(60)
+
+            with server.psycopg.connect(pooler.url, prepare_threshold=None) as connection:
+                run.step("update", outlast_the_lease, connection=connection)
+
+        # Two transactions fill the pool, so neither begins while the other run still needs the store.
+        definition_of(job).probe = lambda when, step: when == "before" and both_began.wait(60)
+        with job:
+            job.submit_many([("a",), ("b",)])
+            eventually(lambda: states(operator) == {"a": "waiting", "b": "waiting"}, 90)
+            (problem,) = [each for each in operator.jobs.problems() if each.subject == "job"]
+            for text in (problem.message, operator.jobs.run("job", "a").error):
+                assert "give tenure a direct URL or its own pool" in str(text)
+            for id in "ab":
+                operator.jobs.retry("job", id)
+            eventually(lambda: not states(operator), 60)
