@@ -28,11 +28,15 @@ from tests.simulation.jobs.world import World
 from tests.simulation.mutant import LIVENESS, SAFETY, Mutant, patched
 
 _decide, _new_item = ticker.decide, states.new_item
-_lock_row, _save = StepTransaction._lock_row, Loop._save
+_lock_row, _save, _time_left = StepTransaction._lock_row, Loop._save, Invocation.time_left
 
 
 async def _nothing(*_: object) -> None:
     pass
+
+
+async def _never_again(*_: object) -> float:
+    return math.inf
 
 
 async def _no_losses(*_: object) -> list[Loss]:
@@ -141,7 +145,7 @@ MUTANTS = {
         SAFETY + "asked to wait",
     ),
     "a call that has timed out continues": Mutant(
-        patched(Invocation, "expire_if_overdue", lambda *_: None),
+        patched(Invocation, "time_left", lambda invocation: _time_left(invocation) + 20),
         _serving("blocked", "service errors", faults_s=8),
         SAFETY + "after its timeout",
         seed=9,
@@ -170,7 +174,7 @@ MUTANTS = {
         LIVENESS + "is not finished",
     ),
     "the queue is never polled": Mutant(
-        patched(JobDispatcher, "_poll", _nothing), _serving("charges", "kills"), LIVENESS + "is not finished", seed=1
+        patched(JobDispatcher, "_poll", _never_again), _serving("charges", "kills", "lost messages", backend="store"), LIVENESS + "is not finished", seed=1
     ),
     "a resolution wakes no run": Mutant(
         patched(JobStorage, "wake_if_resolved", _nothing),
