@@ -29,7 +29,7 @@ from tests.jobs.support_jobs import DAY, QUICK, Killed, Service, open_keys, page
 from tests.support import eventually
 
 KINDS = ("idempotent", "has a lookup", "neither")
-HOUR = 3600
+INTERVAL_S = 10
 LOOP = [1, 2, 3]
 # This timeout is only ever reached by advancing the fake clock.
 TIMEOUT_S = 1000
@@ -238,7 +238,7 @@ class UnpaidInvoices(Billing):
 
     def __init__(self, coordinator: tenure.Coordinator, faults: Faults, kind: str, people: list[int]) -> None:
         self.unpaid, self.is_down = list(people), True
-        options: dict[str, Any] = {"every": HOUR, "once_per": "item", "backoff": (4 * HOUR, 4 * HOUR)}
+        options: dict[str, Any] = {"every": INTERVAL_S, "once_per": "item", "backoff": (4 * INTERVAL_S, 4 * INTERVAL_S)}
         super().__init__(coordinator, faults, kind, people, each=pages(self.unpaid), **options)
 
     def _charge(self, who: int, key: str) -> str:
@@ -472,13 +472,13 @@ def by_the_schedule_through_an_outage(billing: Billing) -> None:
     with billing.faults.suspended(), JobDriver(billing.job):
         pass
     for _ in range(2):
-        fake.clock.advance(HOUR)
+        fake.clock.advance(INTERVAL_S)
         with survived(), JobDriver(billing.job, raise_errors=False) as driver:
             driver.advance(0)
     billing.is_down = False
 
     def work() -> None:
-        fake.clock.advance(4 * HOUR)
+        fake.clock.advance(4 * INTERVAL_S)
         with JobDriver(billing.job, raise_errors=False) as driver:
             driver.advance(0)
 
@@ -487,8 +487,9 @@ def by_the_schedule_through_an_outage(billing: Billing) -> None:
 
 
 @pytest.mark.parametrize(("error", "kind"), FAULTS_AND_KINDS)
+@pytest.mark.parametrize("invoices", [[1], pytest.param(LOOP, marks=CAMPAIGN)])
 def test_fault_anywhere_in_an_outage_that_outlasts_the_interval_charges_each_invoice_once(
-    faults: Faults, error: Any, kind: str
+    faults: Faults, error: Any, kind: str, invoices: list[int]
 ) -> None:
     faults.error, way = error, by_the_schedule_through_an_outage
-    assert count_cases(FakeCoordinator, faults, way, kind, [1, 2], application=UnpaidInvoices) > 45
+    assert count_cases(FakeCoordinator, faults, way, kind, invoices, application=UnpaidInvoices) > 45

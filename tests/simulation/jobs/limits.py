@@ -76,4 +76,7 @@ class Limits:
 
 def _group(job: str, run: AsyncRun) -> str:
     """Name the calls that share a limit if the job has no leases, so that its loops and retries can overlap."""
-    return f"{job} retries" if run.item is not None and run.attempt > 1 else f"{job} {run.id}"
+    if run.item is not None and run.attempt > 1:
+        return f"{job} retries"
+    # A loop that the store has lost can overlap with a new one that has the same id.
+    return f"{job} {run.id} {run._invocation.run.instance}"

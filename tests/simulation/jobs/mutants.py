@@ -89,16 +89,14 @@ MUTANTS = {
         patched(states, "key_is_valid", lambda *_: True),
         _serving("orders", "service errors"),
         SAFETY + "not listed",
-        seed=2,
     ),
     "intents are not saved": Mutant(
-        patched(Claim, "save", _nothing), _serving("orders", "kills"), SAFETY + "not listed", seed=7
+        patched(Claim, "save", _nothing), _serving("orders", "kills"), SAFETY + "not listed"
     ),
     "an overruled call is not listed": Mutant(
         patched(_Call, "_record_duplicate", _nothing),
         _serving("payouts", "freezes", faults_s=40),
         SAFETY + "not listed",
-        seed=13,
     ),
     "a schedule is retried": Mutant(
         patched(states, "is_exhausted", lambda *_: False),
@@ -109,7 +107,6 @@ MUTANTS = {
         patched(JobStorage, "losses", _no_losses),
         _serving("tick-all", backend="store", fault="lost writes"),
         SAFETY + "has started",
-        seed=2,
     ),
     "the cursor passes items that have no run": Mutant(
         patched(Loop, "_save", _pass_pending_items), _serving("parallel", "kills", faults_s=8), SAFETY + "not happened"
@@ -148,7 +145,6 @@ MUTANTS = {
         patched(Invocation, "time_left", lambda invocation: _time_left(invocation) + 20),
         _serving("blocked", "service errors", faults_s=8),
         SAFETY + "after its timeout",
-        seed=9,
     ),
     "a delay is ignored": Mutant(
         patched(states, "delay", lambda *_: None), _serving("reminders", faults_s=1), SAFETY + "before it was due"
@@ -157,13 +153,11 @@ MUTANTS = {
         patched(Steps, "_fetch_again", _call_again),
         _serving("receipts", "service errors", faults_s=8),
         SAFETY + "not listed",
-        seed=1,
     ),
     "a missing result becomes None": Mutant(
         patched(MissingResult, "permanent", lambda step: None),
         _serving("receipts", "service errors", faults_s=8),
         SAFETY + "not the result",
-        seed=1,
     ),
     "a dead worker keeps its claims": Mutant(
         patched(rescue, "rescue", _nothing), _serving("charges", "kills"), LIVENESS + "is not finished"
@@ -174,13 +168,14 @@ MUTANTS = {
         LIVENESS + "is not finished",
     ),
     "the queue is never polled": Mutant(
-        patched(JobDispatcher, "_poll", _never_again), _serving("charges", "kills", "lost messages", backend="store"), LIVENESS + "is not finished", seed=1
+        patched(JobDispatcher, "_poll", _never_again),
+        _serving("charges", "kills", "lost messages", backend="store"),
+        LIVENESS + "is not finished",
     ),
     "a resolution wakes no run": Mutant(
         patched(JobStorage, "wake_if_resolved", _nothing),
         _serving("orders", "service errors"),
         LIVENESS + "is not finished",
-        seed=3,
     ),
     "skipped times are not recorded": Mutant(
         patched(ticker, "decide", _skip_silently), _serving("digest", fault="no workers"), LIVENESS + "is not finished"
@@ -194,13 +189,11 @@ MUTANTS = {
         patched(Invocation, "time_left", lambda _: math.inf),
         _serving("hung", "service errors", faults_s=8),
         LIVENESS + "is not finished",
-        seed=1,
     ),
     "cancel waits for a call that hangs": Mutant(
         patched(supervisor, "CANCEL_GRACE_S", math.inf),
         _serving("endless", "service errors", faults_s=8),
         LIVENESS + "is not finished",
-        seed=17,
     ),
     "a step's row is ignored": Mutant(
         patched(StepTransaction, "_lock_row", _ignore_row),
@@ -211,7 +204,6 @@ MUTANTS = {
         patched(StepTransaction, "_is_same_run", _nothing),
         lambda seed: run(TransactionWorld("store", "lost writes", seed, "fees", [])),
         SAFETY + "not listed",
-        seed=8,
     ),
     "the outbox is not read": Mutant(
         patched(OutboxMover, "drain", _nothing),

@@ -147,6 +147,23 @@ def test_crash_that_keeps_an_items_new_run_does_not_stop_the_loop() -> None:
         assert (finish(stage.operator, stage.job.run("a")).state, sorted(stage.calls)) == ("done", [0, 1, 2])
 
 
+def test_loop_that_the_store_has_lost_starts_no_more_items(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The second batch has four items, and the loss is so short that the worker keeps its lease.
+    monkeypatch.setattr("tenure.jobs.attempt.loop.BATCH_S", 1000)
+    monkeypatch.setattr("tests.simulation.jobs.scripts.BEFORE_STEP_S", 0.2)
+    stage = Stage(0, items=6)
+    # Without notifications, the worker would soon read the loop to see whether it was cancelled.
+    stage.store.notifies = True
+    with contextlib.closing(stage.world):
+        stage.start_worker()
+        stage.submit()
+        while len(stage.began) < 4:
+            stage.wait(0.02)
+        assert "job/run/job/a" in stage.store.lose_writes(stage.world.timeline.now - 0.5, 0.0)
+        stage.wait(30)
+        assert len(stage.began) == 4
+
+
 def test_recreated_item_is_suspect_although_its_loop_survived(world: World) -> None:
     store, calls = world.server, []
     assert isinstance(store, SimulatedStore)

@@ -88,6 +88,9 @@ class Loop:
             await self._next_batch(count)
         if not await self._storage.knows_losses():
             return []
+        if self._current_epoch() != self._epoch:
+            # The store may have lost the loop itself, whose items would then belong to nothing.
+            await self._save()
         return [self._to_create.popleft() for _ in range(min(count, len(self._to_create)))]
 
     def created(self, run: StoredRun) -> None:
