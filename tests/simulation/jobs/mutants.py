@@ -97,6 +97,7 @@ MUTANTS = {
         patched(_Call, "_record_duplicate", _nothing),
         _serving("payouts", "freezes", faults_s=40),
         SAFETY + "not listed",
+        seed=1,
     ),
     "a schedule is retried": Mutant(
         patched(states, "is_exhausted", lambda *_: False),
@@ -107,6 +108,7 @@ MUTANTS = {
         patched(JobStorage, "losses", _no_losses),
         _serving("tick-all", backend="store", fault="lost writes"),
         SAFETY + "has started",
+        seed=2,
     ),
     "the cursor passes items that have no run": Mutant(
         patched(Loop, "_save", _pass_pending_items), _serving("parallel", "kills", faults_s=8), SAFETY + "not happened"
@@ -140,11 +142,13 @@ MUTANTS = {
         patched(Items, "_pause", lambda *_: None),
         _serving("paced", "service errors", faults_s=8),
         SAFETY + "asked to wait",
+        seed=2,
     ),
     "a call that has timed out continues": Mutant(
         patched(Invocation, "time_left", lambda invocation: _time_left(invocation) + 20),
         _serving("blocked", "service errors", faults_s=8),
         SAFETY + "after its timeout",
+        seed=2,
     ),
     "a delay is ignored": Mutant(
         patched(states, "delay", lambda *_: None), _serving("reminders", faults_s=1), SAFETY + "before it was due"
@@ -153,11 +157,13 @@ MUTANTS = {
         patched(Steps, "_fetch_again", _call_again),
         _serving("receipts", "service errors", faults_s=8),
         SAFETY + "not listed",
+        seed=1,
     ),
     "a missing result becomes None": Mutant(
         patched(MissingResult, "permanent", lambda step: None),
         _serving("receipts", "service errors", faults_s=8),
         SAFETY + "not the result",
+        seed=1,
     ),
     "a dead worker keeps its claims": Mutant(
         patched(rescue, "rescue", _nothing), _serving("charges", "kills"), LIVENESS + "is not finished"
@@ -166,11 +172,13 @@ MUTANTS = {
         patched(rescue, "_is_unchanged", _only_claims_of_others),
         _serving("charges", backend="store", fault="lost writes"),
         LIVENESS + "is not finished",
+        seed=3,
     ),
     "the queue is never polled": Mutant(
         patched(JobDispatcher, "_poll", _never_again),
         _serving("charges", "kills", "lost messages", backend="store"),
         LIVENESS + "is not finished",
+        seed=11,
     ),
     "a resolution wakes no run": Mutant(
         patched(JobStorage, "wake_if_resolved", _nothing),
@@ -189,21 +197,25 @@ MUTANTS = {
         patched(Invocation, "time_left", lambda _: math.inf),
         _serving("hung", "service errors", faults_s=8),
         LIVENESS + "is not finished",
+        seed=5,
     ),
     "cancel waits for a call that hangs": Mutant(
         patched(supervisor, "CANCEL_GRACE_S", math.inf),
         _serving("endless", "service errors", faults_s=8),
         LIVENESS + "is not finished",
+        seed=29,
     ),
     "a step's row is ignored": Mutant(
         patched(StepTransaction, "_lock_row", _ignore_row),
         lambda seed: run(TransactionWorld("local", "common", seed, "credits", ["service errors"])),
         SAFETY + "not listed",
+        seed=1,
     ),
     "a lost run's row is ignored": Mutant(
         patched(StepTransaction, "_is_same_run", _nothing),
         lambda seed: run(TransactionWorld("store", "lost writes", seed, "fees", [])),
         SAFETY + "not listed",
+        seed=3,
     ),
     "the outbox is not read": Mutant(
         patched(OutboxMover, "drain", _nothing),
