@@ -168,6 +168,16 @@ def test_run_refuses_to_repeat_the_items_of_a_half_finished_loop(tmp_path: Path,
         assert coordinator.jobs.state("billing").requested
 
 
+def test_run_does_not_refuse_a_loop_that_runs_once_per_item(tmp_path: Path, jobs: Command) -> None:
+    url = f"sqlite:///{tmp_path}/loop.db"
+    with tenure.connect(url) as coordinator:
+        declare = tenure.job(
+            coordinator, "billing", cron="@yearly", each=lambda run, after: [1 // (not after)], once_per="item"
+        )
+        assert declare(print).run("a").state == "waiting"
+    assert "was requested" in jobs("run billing", 0, url)
+
+
 def test_resolve_all_applies_only_to_given_step(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
     job = tenure.job(tenure_coordinator, "cli-doubts", max_attempts=1)(
         lambda run, step: run.step(step, lambda key: 1 / 0)

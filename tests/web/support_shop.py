@@ -121,7 +121,7 @@ def shop(url: str) -> Iterator[tenure.Coordinator]:
         coordinator.jobs.run_now("billing")
         with billing, idle_worker(coordinator, NODES[0], simulated), idle_worker(coordinator, NODES[2], simulated):
             try:
-                eventually(lambda: any(run.after == 74 for run in coordinator.jobs.runs("billing")), 60)
+                eventually(lambda: coordinator.jobs.item("billing", 75), 60)
                 yield coordinator
             finally:
                 over.set()

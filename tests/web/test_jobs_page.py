@@ -61,7 +61,7 @@ def test_overview_shows_whether_jobs_ran(browser: Browser, busy: str) -> None:
     )
     assert browser.text("#jobs tr").startswith("exchange-rates Every 15 minutes Failed")
     assert browser.run(f'return document.querySelectorAll("{row("exchange-rates")} .strip .bad").length') == 4
-    browser.sees(row("billing"), "At 00:00 every day (UTC)", "Running", "74 of about 120 items", "web-2:")
+    browser.sees(row("billing"), "At 00:00 every day (UTC)", "Running", " of about 120 items", "web-2:")
     browser.sees(row("expire-sessions"), "Every 10 minutes · APScheduler", "OK")
     browser.screen(height=850)
     browser.screenshot("jobs")

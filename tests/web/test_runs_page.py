@@ -140,12 +140,35 @@ def test_parallel_items_share_one_progress_bar(browser: Browser, site: Site) -> 
         try:
             billing.submit("night")
             browser.open(url, VIEWER)
-            browser.sees("#jobs", "4 items", "3 in progress")
+            browser.sees("#jobs", " items", "3 in progress")
             browser.screenshot("parallel-list")
             browser.press("billing")
+            browser.sees("#open", *(f'night:["{key}","eu"]' for key, _ in items[4:7]))
             browser.press("night")
-            browser.sees("#steps", *(f'charge for item ["{key}","eu"]' for key, _ in items[4:7]))
+            browser.sees("#details", "3 running")
             assert browser.run("return document.querySelectorAll('#details progress').length") == 1
             browser.screenshot("parallel")
         finally:
             over.set()
+
+
+@pytest.mark.shows("L13")
+def test_loop_with_failed_items_is_not_shown_as_done(browser: Browser, site: Site) -> None:
+    coordinator, url = site
+
+    @tenure.job(coordinator, "billing", each=pages(range(30), 30), once_per="item")
+    def billing(run: Any, invoice: int) -> None:
+        if invoice % 10 == 7:
+            raise tenure.NonRetryableError("the card was declined")
+
+    billing.run("night")
+    browser.open(url, ADMIN)
+    browser.press("Show all")
+    browser.sees("#recent", "Items failed", "27 done, 3 failed")
+    browser.screenshots("loop")
+    browser.press("night:7")
+    browser.sees("#details", "the card was declined", "Loop night")
+    browser.screenshot("item")
+    browser.press("Cancel run")
+    browser.press("Cancel permanently")
+    browser.sees("#recent", "27 done, 2 failed, 1 cancelled")

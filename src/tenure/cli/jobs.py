@@ -353,10 +353,14 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
 
 
 def _run_now(coordinator: Coordinator, args: argparse.Namespace) -> int:
-    stopped = [run for run in coordinator.jobs.state(args.job).open if run.after is not None and run.state != "running"]
+    # With ``once_per="item"``, a new run skips the items that already have an outcome.
+    loops = [
+        (run, run.loop) for job in _read(coordinator, args.job, every_run=False)[0] for run in job.open if run.loop
+    ]
+    stopped = [(run.id, loop.after) for run, loop in loops if loop.once_per == "run" and loop.items and not run.owner]
     if stopped and not args.force:
         raise UsageError(
-            f"run {stopped[0].id} stopped after item {_item(stopped[0].after)}, and a new run would repeat its items "
+            f"run {stopped[0][0]} stopped after item {_item(stopped[0][1])}, and a new run would repeat its items "
             "with new idempotency keys",
             "use 'resume' or 'retry' to finish that run, or pass --force",
         )
@@ -484,7 +488,8 @@ ACTIONS = {
         "JOB --force",
         "run a scheduled job now",
         "Request an extra run of a scheduled job, even if it is paused. The run uses new idempotency keys, so it "
-        "repeats all side effects. To finish a failed run, use 'retry' instead.",
+        "repeats all side effects, unless it is a loop with once_per='item'. To finish a failed run, use "
+        "'retry' instead.",
         "run billing",
         _run_now,
     ),

@@ -384,7 +384,7 @@ class AsyncJobs:
         await self._storage.change_control(name, change)
 
     async def run_now(self, name: str) -> None:
-        """Request an extra run of a scheduled job, with new idempotency keys.
+        """Request an extra run of a scheduled job. It has new idempotency keys, except with ``once_per="item"``.
 
         The run starts even if the job is paused, unless ``pause`` is called again after the request. If another run is
         in progress, the new one starts after it. If no worker is running the job, the request waits for one. Several

@@ -30,6 +30,7 @@ class RunView:
         running_for: seconds since the current attempt started.
         wake_at: when the next attempt is due.
         item, parent: for an item of a loop, its text and the id of the loop.
+        in_progress: for a loop, the number of its items that are running.
         items: for a loop, the number of items that it has started or skipped.
         steps: one dict per step, with ``name``, ``done`` and ``result_missing``. A step whose outcome is
             unknown also has ``key``, ``token``, ``node_id`` and ``sent``.
@@ -48,6 +49,7 @@ class RunView:
     version: int | None = None
     attempts: int | None = None
     item: str | None = None
+    in_progress: int = 0
     items: int | None = None
     item_counts: ItemCounts | None = None
     parent: str | None = None
@@ -184,7 +186,8 @@ def _job(status: JobStatus, now: float, runs_max: int) -> JobView:
     job.urgent = [from_record(run, now) for run in urgent[:runs_max]]
     if running := [run for run in status.open if run.state == "running"]:
         first = min(running, key=lambda run: (run.execution.attempt_began or now, run.item is not None))
-        job.running = from_record(first, now)
+        in_progress = sum(run.item is not None and run.item.loop == first.id for run in running)
+        job.running = replace(from_record(first, now), in_progress=in_progress)
     begun = sorted((run for run in status.open if run.execution.began and run.item is None), key=_since)
     recent = [*(from_record(run, now) for run in begun[-HISTORY_LENGTH:]), *map(_from_summary, status.history.runs)]
     job.recent = sorted(recent, key=lambda run: -(run.began or run.ended or 0))[:HISTORY_LENGTH]

@@ -61,7 +61,7 @@ function jobActions(job) {
   const begun = job.kind === "job" ? "Submitted runs wait, and a loop stops after its current item." : "A run that has already started continues.";
   const pause = { title: `Pause ${name}?`, confirmLabel: "Pause job", message: `No new runs will start, and scheduled times during the pause are skipped. ${begun}` };
   const resume = { title: `Resume ${name}?`, confirmLabel: "Resume job", message: "The job runs again from its next scheduled time. Times that were skipped during the pause are not made up." };
-  const now = { title: `Run ${name} now?`, confirmLabel: "Start run", message: "This starts an extra run with all its side effects, even if the job is paused. It waits for any run in progress to finish, and for a worker to be available." };
+  const now = { title: `Run ${name} now?`, confirmLabel: "Start run", message: "This starts an extra run, even if the job is paused. It repeats all side effects, except those of a loop that runs once per item. It waits for any run in progress to finish, and for a worker to be available." };
   return app.admin && [
     given(job.written) && button("Run now", jobCommand(now, { command: "run_now", name }, `Requested a run of ${name}.`)),
     job.paused || job.below
@@ -197,7 +197,7 @@ function progress(job, run) {
   const items = job.usual_items > run.items ? `${number(run.items)} of about ${plural(job.usual_items, "item")}` : plural(run.items || 0, "item");
   const text = counted ? items : step ? `step “${step.name}”` : `for ${duration(run.running_for)}`;
   return h("div.progress", h("span", text), h("progress", { value: share > 0 && share < 1 && share, "aria-label": "Estimated progress" }),
-    run.item_counts && h("small", itemsText(run)));
+    run.item_counts ? h("small", itemsText(run)) : run.in_progress > 1 && h("small", `${number(run.in_progress)} in progress`));
 }
 
 // The job list.
@@ -236,7 +236,8 @@ function nextRun(job) {
 function jobRow(job) {
   const run = job.running;
   const [last] = job.recent;
-  const others = job.counts.running > 1 ? ` and ${job.counts.running - 1} more` : "";
+  const more = run ? job.counts.running - 1 - run.in_progress : 0;
+  const others = more > 0 ? ` and ${more} more` : "";
   return h("tr", { "data-key": job.name },
     h("td", h("a.name", { href: link("jobs", job.name), title: job.name }, job.name),
       h("small", { title: job.written }, job.times, job.kind in KINDS && !["job", "schedule"].includes(job.kind) && ` · ${KINDS[job.kind]}`)),
