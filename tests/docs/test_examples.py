@@ -119,10 +119,10 @@ def test_cancel_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
         worker = shop.start_worker()
         jobs.run_now("billing")
         assert shop.stripe.hanging.wait(60)
-        (hung,) = jobs.runs("billing")
-        jobs.cancel("billing", hung.id)
+        loop, hung = jobs.runs("billing")
+        jobs.cancel("billing", loop.id)
         eventually(lambda: "job.abandoned" in worker.printed(), 60, "the worker abandons the call")
-        assert jobs.run("billing", hung.id).doubt is not None
+        assert eventually(lambda: jobs.run("billing", hung.id).doubt, 60)
         jobs.run_now("billing")
         # An invoice has the same key in every run, so the first customer is not charged again.
         shop.wait_until_billed(shop.customers)

@@ -24,10 +24,9 @@ def test_whole_loop_waits_for_retry_after(tmp_path: Path) -> None:
         jobs, began = shop.coordinator.jobs, datetime.now(timezone.utc)
         shop.stripe.rate_limit, shop.stripe.retry_after = 0, "3600"
         shop.reader.run(ONE_ATTEMPT)
-        (loop,) = jobs.runs("billing")
-        assert loop.state == "waiting"
-        assert loop.due is not None
-        assert loop.due > began + timedelta(minutes=59)
+        loop, *items = jobs.runs("billing")
+        assert {run.state for run in (loop, *items)} == {"waiting"}
+        assert all(run.due is not None and run.due > began + timedelta(minutes=59) for run in (loop, *items))
         assert len(shop.stripe.requests) <= ITEM_CONCURRENCY
 
         shop.stripe.rate_limit, shop.stripe.declined = math.inf, {shop.customers[-1]}
