@@ -174,7 +174,9 @@ def test_run_does_not_refuse_a_loop_that_runs_once_per_item(tmp_path: Path, jobs
         declare = tenure.job(
             coordinator, "billing", cron="@yearly", each=lambda run, after: [1 // (not after)], once_per="item"
         )
-        assert declare(print).run("a").state == "waiting"
+        with declare(print) as job:
+            job.submit("a")
+            eventually(lambda: coordinator.jobs.run("billing", "a").state == "waiting", 20)
     assert "was requested" in jobs("run billing", 0, url)
 
 

@@ -122,7 +122,7 @@ def test_cancel_frees_a_job_that_hangs_on_a_socket(tmp_path: Path) -> None:
         loop, hung = jobs.runs("billing")
         jobs.cancel("billing", loop.id)
         eventually(lambda: "job.abandoned" in worker.printed(), 60, "the worker abandons the call")
-        assert eventually(lambda: jobs.run("billing", hung.id).doubt, 60)
+        assert jobs.run("billing", hung.id).doubt is not None
         jobs.run_now("billing")
         # An invoice has the same key in every run, so the first customer is not charged again.
         shop.wait_until_billed(shop.customers)

@@ -30,7 +30,8 @@ def test_whole_loop_waits_for_retry_after(tmp_path: Path) -> None:
         assert len(shop.stripe.requests) <= ITEM_CONCURRENCY
 
         shop.stripe.rate_limit, shop.stripe.declined = math.inf, {shop.customers[-1]}
-        jobs.retry("billing", "january")
+        for run in (loop, *items):
+            jobs.retry("billing", run.id)
         shop.start_worker()
         shop.wait_until_billed(shop.customers[:-1])
 

@@ -17,6 +17,7 @@ from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import BackendAccess
 from tenure.testing import FakeCoordinator
 from tests.jobs.support_jobs import pages, stored, sweep_now
+from tests.support import eventually
 
 pytestmark = pytest.mark.quick
 
@@ -105,6 +106,19 @@ def test_loop_counts_the_outcomes_of_its_items(tenure_fake: FakeCoordinator) -> 
     items.append(6)
     assert job.run("tuesday").item_counts == ItemCounts(done=1, skipped=5)
     assert jobs.run("job", "monday").item_counts == ItemCounts(done=3, retrying=1, cancelled=1)
+
+
+def test_operator_retries_an_item_while_its_job_waits_for_retry_after(tenure_local: tenure.Coordinator) -> None:
+    @tenure.job(tenure_local, "job", each=pages([1]), once_per="run")
+    def job(run: Run, item: int) -> None:
+        if run.attempt == 1:
+            raise tenure.NotDone(retry_after=3600)
+
+    job.run("a")
+    with job:
+        eventually(lambda: tenure_local.jobs.state("job").workers, 30)
+        tenure_local.jobs.retry("job", "a:1")
+        eventually(lambda: tenure_local.jobs.run("job", "a:1").state == "done", 30)
 
 
 def test_items_that_were_not_read_do_not_count_as_done(

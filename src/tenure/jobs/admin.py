@@ -27,6 +27,7 @@ from tenure.jobs.records import (
     Pause,
     Registration,
     Resolution,
+    RetryPause,
     State,
     Step,
     StoredRun,
@@ -232,7 +233,8 @@ class AsyncJobs:
     async def retry(self, name: str, id: RunId, *, version: int | None = None, clear_suspect: bool = False) -> None:
         """Make a run ready immediately and reset its attempt count, even if it was submitted for a later time.
 
-        Completed steps are not repeated, and a step that is in doubt stays in doubt.
+        Completed steps are not repeated, and a step that is in doubt stays in doubt. Retrying a loop or an item also
+        ends any pause that failures have imposed on the retries of the job's items.
 
         Args:
             version: reassign the run to this version of the job, for example after a rollback.
@@ -250,10 +252,16 @@ class AsyncJobs:
             if run.owner is None or await self._was_abandoned(run):
                 if clear_suspect:
                     states.clear_suspect(run)
+                if run.item or run.loop:
+                    await self._end_retry_pause(name)
                 with contextlib.suppress(VersionConflictError):
                     return await storage.apply(run, states.retried(run, wanted))
             await storage.sleep(pause_s)
         raise Unavailable(f"run {id!r} of {name!r} is running", "wait until this attempt has ended, or pause the job")
+
+    async def _end_retry_pause(self, name: str) -> None:
+        while (pause := await self._storage.read(RetryPause, name)) is not None and pause.until:
+            await self._storage.write(name, replace(pause, until=0.0))
 
     async def _was_abandoned(self, run: StoredRun) -> bool:
         """Requeue the run if its worker has lost its lease, and return whether that was the case."""

@@ -328,7 +328,9 @@ class Process:
         value = self.documents.new_id()
         number = history.call(self.name, "put", [key], value=value, expected=expected, token=number_of(lease))
         timeout_s = self.holding.timeout_s if world.now < world.healthy_at else 5.0
-        task = self.holding.write(Write(key.encode(), value.encode(), lease, expected), timeout_s, lambda position: None)
+        task = self.holding.write(
+            Write(key.encode(), value.encode(), lease, expected), timeout_s, lambda position: None
+        )
         written = yield from self._call(
             "a write",
             task,
