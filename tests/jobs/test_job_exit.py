@@ -118,3 +118,24 @@ def test_child_of_a_job_can_be_terminated_although_the_application_handles_sigte
         """
     )
     assert out.split() == ["-15", "handled", "handled"], err
+
+
+@pytest.mark.parametrize("options", ["", ", timeout=600"], ids=["in the caller's thread", "on another thread"])
+def test_ctrl_c_ends_job_run_and_frees_the_run_and_its_resources(options: str) -> None:
+    _, out, err, _ = run(
+        f"""
+        import signal
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        def function(run):
+            if run.attempt == 1:
+                signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+                time.sleep(600)
+        job = tenure.job(tenure.local(), "job", resources=["rows"]{options})(function)
+        try:
+            job.run("a")
+        except KeyboardInterrupt:
+            eventually(lambda: job.run("a").state == "done", 20)
+            print("continued")
+        """
+    )
+    assert out == "continued\n", err
