@@ -35,6 +35,8 @@ async def watch(claim: Claim, returns: Callable[[], Awaitable[bool]]) -> None:
             if all(each.confidence == "lost" for each in leases):
                 lease = await storage.acquire(name, job.lease_time, metadata={"id": claim.run.id})
                 leases[:] = [] if lease is None else [lease]
+                for each in leases:
+                    _release_if_lost(each)
 
     async def wait() -> None:
         while not await returns() and not storage.coordinator.closed and not await _has_finished(claim):
@@ -66,6 +68,11 @@ def _release_soon(lease: AnyLease) -> None:
         lease._release_soon()
 
 
+def _release_if_lost(lease: AnyLease) -> None:
+    """A coordinator that closes waits for its leases to be released, but it must not wait for a hanging call."""
+    lease.lost.on_set(lambda: _release_soon(lease))
+
+
 def is_kept(job: Definition, lease: AnyLease) -> bool:
     return job.is_hanging_on_resources and lease.name in job.resources
 
@@ -73,6 +80,7 @@ def is_kept(job: Definition, lease: AnyLease) -> bool:
 def release_when_free(job: Definition, lease: AnyLease) -> None:
     """Release a lease in the background, as soon as no hanging call keeps it."""
     if is_kept(job, lease):
+        _release_if_lost(lease)
         ended = asyncio.gather(*job.abandoned.watchers, return_exceptions=True)
         ended.add_done_callback(lambda _: _release_soon(lease))
     else:
