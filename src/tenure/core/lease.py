@@ -172,7 +172,7 @@ class LeaseBase:
         self._backend.begin_release(self._state, outcome, None)
 
 
-def release_all_soon(leases: Sequence[LeaseBase], outcome: Outcome) -> None:
+def release_all_soon(leases: Sequence[LeaseBase], outcome: Outcome = Outcome.COMPLETED) -> None:
     """Release leases in the background. Does nothing in a forked child, where they belong to the parent."""
     with contextlib.suppress(UsageError):
         for lease in leases:

@@ -14,8 +14,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final
 
-from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.errors import CoordinationError
 from tenure.core.index import Want
+from tenure.core.lease import release_all_soon
 from tenure.electors.context import AnyLease
 from tenure.jobs import states
 from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, Worker
@@ -149,8 +150,7 @@ class _Retries:
 
     def close(self) -> None:
         if self._lease is not None:
-            with contextlib.suppress(UsageError):
-                self._lease._release_soon()
+            release_all_soon([self._lease])
 
 
 class Items:

@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from tenure.core.errors import CoordinationError, LossReason, UsageError, VersionConflictError, lost_error
-from tenure.core.lease import LeaseBase
+from tenure.core.errors import CoordinationError, LossReason, VersionConflictError, lost_error
+from tenure.core.lease import LeaseBase, release_all_soon
 from tenure.core.runtime.steps import without_loop
 from tenure.electors.context import AnyLease
 from tenure.jobs import capacity, states
@@ -142,7 +142,6 @@ class Claim:
         self._winding_down_since = math.inf
         self._unwritable: object = None
         self._run_lease = worker.lease if worker.lease.name == self.lease_state.shown else None
-        self._own_run_lease = False
         self._writing, self._acquiring = threading.Lock(), threading.Lock()
         worker.claims[self] = None
         self._dangerous = self.storage.shared.dangerous
@@ -275,9 +274,8 @@ class Claim:
         self.worker.ended(self)
 
     def _release_run_lease(self) -> None:
-        if self._own_run_lease and self._run_lease is not None:
-            with contextlib.suppress(UsageError):
-                self._run_lease._release_soon()
+        if self._run_lease is not None and self._run_lease is not self.worker.lease:
+            release_all_soon([self._run_lease])
 
     def fencing_lease(self) -> LeaseBase | None:
         """Return the lease that fences this run's transactions and record writes, or None if the claim has ended.
@@ -292,7 +290,7 @@ class Claim:
                 lease = without_loop(storage.acquire(self.lease_state.shown, lease_time, 2 * lease_time))
                 try:
                     if lease is not None and without_loop(self.is_current(storage)):
-                        self._run_lease, self._own_run_lease, lease = lease, True, None
+                        self._run_lease, lease = lease, None
                         self.lease_state.depend_on(self._run_lease._state)
                 finally:
                     if lease is not None:

@@ -11,7 +11,8 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from tenure.core.errors import CoordinationError, UsageError
+from tenure.core.errors import CoordinationError
+from tenure.core.lease import release_all_soon
 from tenure.electors.context import AnyLease
 from tenure.jobs.attempt.claim import Claim
 from tenure.jobs.definition import Definition
@@ -44,8 +45,7 @@ async def watch(claim: Claim, returns: Callable[[], Awaitable[bool]]) -> None:
 
     def ended(task: asyncio.Task[None]) -> None:
         del job.abandoned.watchers[task]
-        for lease in leases:
-            _release_soon(lease)
+        release_all_soon(leases)
         job.abandoned.changed()
 
     claim.run.execution.has_hung = True
@@ -63,14 +63,9 @@ async def _has_finished(claim: Claim) -> bool:
     return False
 
 
-def _release_soon(lease: AnyLease) -> None:
-    with contextlib.suppress(UsageError):
-        lease._release_soon()
-
-
 def _release_if_lost(lease: AnyLease) -> None:
     """A coordinator that closes waits for its leases to be released, but it must not wait for a hanging call."""
-    lease.lost.on_set(lambda: _release_soon(lease))
+    lease.lost.on_set(lambda: release_all_soon([lease]))
 
 
 def is_kept(job: Definition, lease: AnyLease) -> bool:
@@ -82,9 +77,9 @@ def release_when_free(job: Definition, lease: AnyLease) -> None:
     if is_kept(job, lease):
         _release_if_lost(lease)
         ended = asyncio.gather(*job.abandoned.watchers, return_exceptions=True)
-        ended.add_done_callback(lambda _: _release_soon(lease))
+        ended.add_done_callback(lambda _: release_all_soon([lease]))
     else:
-        _release_soon(lease)
+        release_all_soon([lease])
 
 
 async def delay_s(job: Definition, run: StoredRun) -> float:

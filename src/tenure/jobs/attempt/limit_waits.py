@@ -6,7 +6,8 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator
 
-from tenure.core.errors import NotLeaderError, UsageError
+from tenure.core.errors import NotLeaderError
+from tenure.core.lease import release_all_soon
 from tenure.core.runtime.waiters import while_blocked
 from tenure.electors.context import AnyLease
 from tenure.jobs.attempt.claim import ClaimLost
@@ -106,9 +107,7 @@ class LimitWaits:
         """Release the slots of a call that was abandoned but is still running, so that it cannot block other runs."""
         with self._lock:
             slots, self._slots, self._abandoned = self._slots, [], True
-        for slot in slots:
-            with contextlib.suppress(UsageError):
-                slot._release_soon()
+        release_all_soon(slots)
 
     def counted_age(self) -> tuple[float, bool]:
         """Return the seconds that count toward the timeout, and whether the timeout is suspended now."""
