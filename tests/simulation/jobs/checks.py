@@ -206,7 +206,7 @@ class Observer:
                 await self._jobs.resume(name)
                 return [f"{name} is paused"]
         # This does not use the index, so that it also finds a run that is missing from it.
-        pages = [page for prefix in ("job/run/", "job/item/") async for page, _ in storage._raw_pages(prefix)]
+        pages = [await storage._records(prefix) for prefix in ("job/run/", "job/item/")]
         runs = [decode_run(key, record) for page in pages for key, record in page]
         left = [f"{run.job} {run.id} is {run.state}" for run in runs if not run.finished or run.owner]
         for name, spec in self._application.specs.items():

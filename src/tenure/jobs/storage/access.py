@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import itertools
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 from tenure.core import arguments
@@ -169,8 +169,7 @@ class BackendAccess:
                 lease.release()
 
     async def _leases(self, prefix: str) -> list[LeaseInfo]:
-        pages = self._pages(lambda backend, cursor, timeout_s: backend.leases(prefix.encode(), cursor, timeout_s))
-        return [lease async for page, _ in pages for lease in page]
+        return await self._all_pages(lambda backend, at, timeout_s: backend.leases(prefix.encode(), at, timeout_s))
 
     # Methods that read, write and delete records in the backend.
 
@@ -183,17 +182,18 @@ class BackendAccess:
         """See ``Backend.call_outbox``."""
         return await self._call(lambda backend, timeout_s: backend.call_outbox(call, timeout_s))
 
-    async def _pages(self, make: Callable[[Backend, Any, float], Call[Page[T]]]) -> AsyncIterator[tuple[list[T], bool]]:
-        """Yield each page of a listing, along with whether it is the last page."""
+    async def _all_pages(self, make: Callable[[Backend, Any, float], Call[Page[T]]]) -> list[T]:
+        """Read all pages of a listing."""
+        found: list[T] = []
         cursor = None
         while True:
             items, cursor = await self._call(lambda backend, timeout_s, at=cursor: make(backend, at, timeout_s))  # type: ignore[misc]  # mypy cannot infer a default
-            yield list(items), cursor is None
+            found += items
             if cursor is None:
-                return
+                return found
 
-    def _raw_pages(self, prefix: str) -> AsyncIterator[tuple[list[tuple[str, Record]], bool]]:
-        return self._pages(lambda backend, cursor, timeout_s: backend.records(prefix.encode(), cursor, timeout_s))
+    async def _records(self, prefix: str) -> list[tuple[str, Record]]:
+        return await self._all_pages(lambda backend, at, timeout_s: backend.records(prefix.encode(), at, timeout_s))
 
     async def take(self, wants: Sequence[Want]) -> list[Taken]:
         """See ``Backend.take``."""
@@ -229,10 +229,7 @@ class BackendAccess:
     async def _list(
         self, kind: type[S], prefix: str, unreadable: list[tuple[str, Unreadable]] | None = None
     ) -> dict[str, S]:
-        found: dict[str, S] = {}
-        async for page, _ in self._raw_pages(prefix):
-            found.update(readable(kind, page, unreadable))
-        return found
+        return readable(kind, await self._records(prefix), unreadable)
 
     async def _save(self, write: Write, persist: RetryPredicate | None = None) -> int:
         """Make a conditional write and return the new version, or raise VersionConflictError.
@@ -285,11 +282,11 @@ class BackendAccess:
 
 
 def readable(
-    kind: type[S], page: list[tuple[str, Record]], unreadable: list[tuple[str, Unreadable]] | None = None
+    kind: type[S], records: Iterable[tuple[str, Record]], unreadable: list[tuple[str, Unreadable]] | None = None
 ) -> dict[str, S]:
-    """Decode a page of records. Records that cannot be decoded are skipped and appended to ``unreadable``."""
+    """Decode records. Those that cannot be decoded are skipped and appended to ``unreadable``."""
     found = {}
-    for key, record in page:
+    for key, record in records:
         try:
             found[key] = decode(kind, key, record.value, record.version)
         except Unreadable as error:

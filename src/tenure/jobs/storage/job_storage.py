@@ -15,7 +15,7 @@ import tenure.jobs.storage.queues as queues
 from tenure.core.backend import Backend, Loss, Write
 from tenure.core.errors import CoordinationError, Unavailable, VersionConflictError
 from tenure.core.index import TAKE_MAX, Position
-from tenure.core.values import LeaseInfo
+from tenure.core.values import LeaseInfo, Record
 from tenure.jobs import states
 from tenure.jobs.codec import S, Unreadable, decode
 from tenure.jobs.logs import log_transition
@@ -213,8 +213,7 @@ class JobStorage(BackendAccess):
 
     async def item_runs(self, job: str, item: str) -> list[StoredRun]:
         """Return the stored runs of the item with this ``item_text``."""
-        pages = self._raw_pages(keys.item_prefix(job, item))
-        return [decode_run(key, record) async for page, _ in pages for key, record in page]
+        return [decode_run(key, record) for key, record in await self._records(keys.item_prefix(job, item))]
 
     async def keep_example(self, run: StoredRun) -> None:
         """Keep a copy of a run with a failed attempt, unless there is one of a similar run."""
@@ -341,13 +340,9 @@ class JobStorage(BackendAccess):
         changes = shared.changes
         if began - shared.read_at < max_age_s and changes == shared.changes_seen:
             return
-        controls: dict[str, Control] = {}
-        declared: tuple[Loss, ...] = ()
-        async for page, _ in self._raw_pages(keys.CONTROL):
-            controls.update(readable(Control, [each for each in page if each[0] != keys.DECLARED]))
-            for key, record in page:
-                if key == keys.DECLARED:
-                    declared = _losses_in(decode(DeclaredLosses, key, record.value, record.version))
+        records = dict(await self._records(keys.CONTROL))
+        declared = _losses_in(records.pop(keys.DECLARED, None))
+        controls = readable(Control, records.items())
         if (began, changes) >= (shared.read_at, shared.changes_seen):
             shared.controls = {key.removeprefix(keys.CONTROL): control for key, control in controls.items()}
             shared.declared, shared.read_at, shared.changes_seen = declared, began, changes
@@ -459,5 +454,8 @@ class JobStorage(BackendAccess):
             await self.notify(message)
 
 
-def _losses_in(found: DeclaredLosses) -> tuple[Loss, ...]:
+def _losses_in(record: Record | None) -> tuple[Loss, ...]:
+    if record is None:
+        return ()
+    found = decode(DeclaredLosses, keys.DECLARED, record.value, record.version)
     return tuple(Loss(each.since, each.until, each.first_version or found.revision, each.copy) for each in found.losses)
