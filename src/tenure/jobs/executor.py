@@ -100,7 +100,7 @@ async def _verify_origin(job: Definition, run: StoredRun) -> Disposition | None:
     cursor = await job.io.read(Cursor, job.name) or Cursor()
     if cursor.newest == run.id:
         return None
-    if (run.origin.due_ms or 0) > (cursor.followed_ms if run.origin.requested else cursor.last_ms):
+    if not cursor.has_passed(run.origin):
         # The worker that created the run has not advanced the schedule's cursor yet.
         return Disposition("not_now") if job.plan is not None else None
     await job.io.discard(run.key, run.revision)

@@ -191,6 +191,10 @@ class Work(Group):
     failing_since: float | None = None
     steps_done: list[str] = field(default_factory=list)
 
+    @property
+    def has_missing_result(self) -> bool:
+        return any(step.result_missing for step in self.steps.values())
+
     def open_step(self) -> tuple[str, Step] | None:
         """Return the name and state of the step whose outcome is unknown, or None.
 
@@ -461,6 +465,10 @@ class Cursor(Stored):
     followed_ms: int = 0
     newest: str | None = None
     skipped: list[Skip] = field(default_factory=list)
+
+    def has_passed(self, origin: Origin) -> bool:
+        """Return whether the cursor has been advanced to the scheduled or requested run with this origin."""
+        return (origin.due_ms or 0) <= (self.followed_ms if origin.requested else self.last_ms)
 
 
 @dataclass

@@ -55,7 +55,7 @@ async def _is_stale_item(storage: JobStorage, run: StoredRun) -> bool:
     """
     if run.item is None or run.work.steps or run.failures or run.work.attempt > 1:
         return False
-    loop = await storage.peek(keys.run_key(run.job, run.item.loop))
+    loop = await storage.peek(keys.loop_key(run))
     return loop is None or loop.instance != run.instance or (loop.loop is not None and loop.loop.cleaned)
 
 

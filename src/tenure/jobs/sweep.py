@@ -81,7 +81,7 @@ class _Sweep:
         if job.each is not None:
             # ``rescue`` takes a new item without a loop for a stale one, so the loops of claimed items must stay.
             claimed = storage.runs(queues.of_state("running", job.name, "item"))
-            self._needed = {keys.run_key(job.name, run.item.loop) async for run in claimed if run.item}
+            self._needed = {keys.loop_key(run) async for run in claimed if run.item}
         shelf: queues.Shelf
         for shelf in ("run", "id", "example"):
             await self._drain(shelf, self._delete, before=self._before)
@@ -167,8 +167,7 @@ class _Sweep:
 
         async def delete(entry: Indexed) -> None:
             for run in readable_runs([(entry.key, entry.record)]):
-                passed = (run.origin.due_ms or 0) <= (cursor.followed_ms if run.origin.requested else cursor.last_ms)
-                if passed and run.id != cursor.newest:
+                if cursor.has_passed(run.origin) and run.id != cursor.newest:
                     await self._delete_early(entry)
 
         async def mark(entry: Indexed) -> None:
@@ -224,4 +223,4 @@ class _Sweep:
             elif not loop.finished:
                 # Move the item to the end of its shelf, so that the next sweeps do not read it.
                 with contextlib.suppress(VersionConflictError):
-                    await self._storage.save(replace(item, seen=round(max(self._storage.clocks()), 3)))
+                    await self._storage.save(replace(item, seen=round(self._storage.latest(), 3)))

@@ -215,7 +215,7 @@ class Invocation:
         work = self.published
         if self.limit_waits.queued_s() < LIMIT_HAND_BACK_S or self.run.origin.single_attempt or self._kind != "attempt":
             return False
-        if self.in_step or any(step.result_missing for step in work.steps.values()):
+        if self.in_step or work.has_missing_result:
             return False
         ended = _without_slot(states.handed_back(self._run_with(work)))
         if self.storage.blocks:

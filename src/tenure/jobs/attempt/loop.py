@@ -226,7 +226,7 @@ class Loop:
             # The record is left over from an earlier loop with the same id.
             run.revision = found.revision
             return True
-        now, seen = max(self._storage.clocks()), found.seen or found.ended
+        now, seen = self._storage.latest(), found.seen or found.ended
         if per_item and seen is not None and now - seen > SEEN_RESOLUTION * self._job.retention:
             await self._storage.save(replace(found, seen=round(now, 3)))
         # An item that this loop continued for a cancelled one has that loop's instance.

@@ -251,7 +251,7 @@ class Steps:
         if step.intents:
             await self._handle_unknown_calls(step, options)
         if not step.done:
-            if any(each.result_missing for each in self.invocation.run.work.steps.values()):
+            if self.invocation.run.work.has_missing_result:
                 refuse_if_captured(options.do)
             await self._refuse_open_transaction(options)
             if options.database is None:
@@ -359,9 +359,7 @@ class Steps:
         invocation.check()
         await invocation.claim.is_paused(invocation.storage)
         # A result that could not be stored exists only in this attempt.
-        if invocation.claim.is_winding_down(HAND_BACK_AFTER_S) and not any(
-            step.result_missing for step in run.work.steps.values()
-        ):
+        if invocation.claim.is_winding_down(HAND_BACK_AFTER_S) and not run.work.has_missing_result:
             raise EndAttempt(states.handed_back(run))
 
     async def _perform(self, step: Step, options: _StepOptions) -> None:
@@ -569,7 +567,7 @@ class _Call:
 
     async def _record_duplicate(self) -> None:
         storage, call = self._storage, self._duplicate
-        await storage.add_duplicate(replace(call, listed=max(storage.clocks())))
+        await storage.add_duplicate(replace(call, listed=storage.latest()))
         log.error(
             "job.duplicate name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key, extra=log_fields()
         )

@@ -74,6 +74,10 @@ class BackendAccess:
         """Return the earlier of the local and the server time. Use it to decide what is due or may be deleted."""
         return min(self.clocks())
 
+    def latest(self) -> float:
+        """Return the later of the local and the server time. Use it where retention starts, to avoid shortening it."""
+        return max(self.clocks())
+
     def random(self) -> float:
         return self.backend.loop.random.random()
 

@@ -189,8 +189,7 @@ class JobStorage(BackendAccess):
         interrupts, work = run.owner is not None and transition.state == "cancelled", run.work
         states.apply(run, transition, self.now())
         if run.finished:
-            # Retention is measured from this time, so use the later clock to avoid shortening it.
-            run.ended = round(max(self.clocks()), 3)
+            run.ended = round(self.latest(), 3)
             run.stub = self.backend.limits_records and queues.shelf_of(run) in ("item", "identity")
         await self.save(run, persist, Message("cancel", run.key) if interrupts else None)
         self.note_for_history(run)
@@ -264,7 +263,7 @@ class JobStorage(BackendAccess):
 
     async def keep_resolution(self, job: str, key: str, resolution: Resolution) -> bool:
         """Write a resolution, whose retention starts now. Return False if it was modified since it was read."""
-        position = Position(queues.kept(job, "resolution"), queues.micros(max(self.clocks())))
+        position = Position(queues.kept(job, "resolution"), queues.micros(self.latest()))
         return await self._try_save(key, resolution, position=position)
 
     async def add_duplicate(self, duplicate: Duplicate) -> None:
