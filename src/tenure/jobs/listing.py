@@ -13,7 +13,7 @@ from tenure.core.errors import Unavailable
 from tenure.core.index import NUMBER_MAX, TAKE_MAX, Indexed, QueueSize
 from tenure.jobs import states
 from tenure.jobs.records import StoredRun
-from tenure.jobs.storage import JobStorage, UnreadableRecords, is_worker_lease, keys, queues, readable_runs
+from tenure.jobs.storage import JobStorage, UnreadableRecords, keys, queues, readable_runs
 from tenure.jobs.values import item_text
 
 # How often a listing reads the queues that keep changing.
@@ -123,12 +123,7 @@ async def _with_pending_changes(storage: JobStorage, runs: list[StoredRun]) -> l
             for run in read:
                 states.mark_suspect(run, losses)
     owners = {(run.owner.name, run.owner.token): run.owner for run in runs if run.owner is not None}
-    live = await storage.live_workers() if any(is_worker_lease(name) for name, _ in owners) else set()
-    dead = {
-        key
-        for key, owner in owners.items()
-        if not (owner.name in live if is_worker_lease(owner.name) else await storage.is_held(owner))
-    }
+    dead = {(owner.name, owner.token) for owner in await storage.unlisted(owners.values())}
     return [
         states.without_owner(run) if run.owner and (run.owner.name, run.owner.token) in dead else run for run in runs
     ]

@@ -10,7 +10,7 @@ from tenure.core.promises import POOLER_WARNING
 from tenure.jobs import states
 from tenure.jobs.attempt.claim import LEASE_WAIT_S, Worker
 from tenure.jobs.records import Owner, StoredRun
-from tenure.jobs.storage import JobStorage, is_worker_lease, keys, queues, run_lease_name
+from tenure.jobs.storage import JobStorage, keys, queues, run_lease_name
 
 PROBE_LEASE_S: Final = 1.0
 # The run's lease is released at once, so its length only matters if the rescuer dies too.
@@ -70,12 +70,10 @@ async def rescue_all(
     own = worker.lease.name
     runs = [(run, run.owner) async for run in storage.runs(prefix) if run.owner is not None]
     others = {owner.name: owner for _, owner in runs if owner.name != own and owner.name not in dead}
-    live = await storage.live_workers() if any(map(is_worker_lease, others)) else set()
     gone = {own, *dead}
-    for name, owner in others.items():
-        is_listed = name in live if is_worker_lease(name) else await storage.is_held(owner)
-        if not is_listed and await has_ended(storage, owner):
-            gone.add(name)
+    for owner in await storage.unlisted(others.values()):
+        if await has_ended(storage, owner):
+            gone.add(owner.name)
     remaining = []
 
     async def requeue(run: StoredRun) -> None:

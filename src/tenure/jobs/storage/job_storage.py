@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections import defaultdict, deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Collection
 from dataclasses import dataclass, field, replace
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -410,8 +410,16 @@ class JobStorage(BackendAccess):
         """Return the leases of abandoned calls that are still running. Their metadata has the ``id`` of the run."""
         return await self._leases(prefix)
 
-    async def is_held(self, owner: Owner) -> bool:
-        """Return whether the owner's lease is listed as held. False does not prove that the lease has ended."""
+    async def unlisted(self, owners: Collection[Owner]) -> list[Owner]:
+        """Return the owners whose leases are not listed as held. That does not prove that those leases have ended."""
+        live = await self.live_workers() if any(keys.is_worker_lease(each.name) for each in owners) else set()
+        return [
+            owner
+            for owner in owners
+            if not (owner.name in live if keys.is_worker_lease(owner.name) else await self._is_held(owner))
+        ]
+
+    async def _is_held(self, owner: Owner) -> bool:
         state = await self._call(lambda backend, timeout_s: backend.state(owner.name.encode(), True, timeout_s))
         return any(leader.token == owner.token for leader in state.leaders)
 
