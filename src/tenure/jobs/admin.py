@@ -293,8 +293,7 @@ class AsyncJobs:
                     await storage.apply(run, states.cancelled())
                 except VersionConflictError:
                     if not cancel_requested:
-                        # A busy run is updated so often that this write could conflict
-                        # forever, so also ask its worker to cancel it.
+                        # A busy run could make this write conflict forever, so also ask its worker to cancel it.
                         cancel_requested = True
                         await storage.request_cancel(name, key, wanted=True)
                     run = await storage.peek(key)

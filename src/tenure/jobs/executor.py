@@ -1,7 +1,7 @@
 """The stages of an attempt, which every kind of run goes through. All of this runs on the I/O thread.
 
-1. ``check_claimable``: is the run due, and may this worker have it?
-2. ``holding``: acquire the job's resources, if it has any.
+1. ``holding``: acquire the job's resources, if it has any.
+2. ``check_claimable``: is the run due, and may this worker have it?
 3. ``claim_run``: write this worker into the run's record, which fails if another worker was faster.
 4. ``execute``: call the job's function on its runner, and save the outcome.
 
@@ -201,7 +201,7 @@ async def _call(supervisor: CallSupervisor, loop_body: LoopBody | None) -> EndAt
         return EndAttempt(states.rejected(run, refusal))
     if run.origin.loop and loop_body is not None and not claim.exhausted:
         return await loop_body(supervisor)
-    return await supervisor.call(run.work, job_function(lost=claim.exhausted))
+    return await supervisor.call(run.work, job_function)
 
 
 def _refusal(job: Definition, run: StoredRun) -> str | None:

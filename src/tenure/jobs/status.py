@@ -459,18 +459,15 @@ def run_state(run: StoredRun, item_counts: ItemCounts | None = None) -> RunState
     )
 
 
-async def read_state(storage: JobStorage, run: StoredRun) -> RunState:
-    """Like ``run_state``, but count the items of a loop."""
-    return run_state(run, (await count_items(storage, run.job, [run] if run.loop else [])).get(run.id))
-
-
 async def read_run(storage: JobStorage, job: str, id: str, *, items: bool = True) -> RunState | None:
     """Return the state of a run, or with ``items`` also of an item. Return None if the id is unknown or has expired."""
     if items:
         run = await listing.read_record(storage, job, id)
     elif (run := await storage.peek(run_key(job, id))) is not None:
         run = await listing.for_display(storage, replace(run, id=id))
-    return None if run is None else await read_state(storage, run)
+    if run is None:
+        return None
+    return run_state(run, (await count_items(storage, run.job, [run] if run.loop else [])).get(run.id))
 
 
 def job_state(job: JobStatus) -> JobState:

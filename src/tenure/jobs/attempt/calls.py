@@ -19,21 +19,16 @@ from tenure.jobs.transactions import uncommitted
 from tenure.jobs.values import Item
 
 
-def job_function(*, lost: bool) -> Body:
-    """Return an invocation body that calls the job's function for a run or a loop item.
+async def job_function(invocation: Invocation) -> EndAttempt | None:
+    """The invocation body that calls the job's function for a run or a loop item.
 
-    Args:
-        lost: the previous attempt was the last one, and was interrupted. The body then reports that failure instead of
-            calling the function, unless a resolution has arrived in the meantime.
+    If the previous attempt was the last one and was interrupted, this reports that failure instead of calling the
+    function, unless a resolution has arrived in the meantime.
     """
-
-    async def body(invocation: Invocation) -> EndAttempt | None:
-        run, storage = invocation.run, invocation.storage
-        if not await apply_resolutions(invocation) and lost:
-            return EndAttempt(states.attempt_lost(run, storage.now(), invocation.job.retry))
-        return await (_call_schedule if run.origin.single_attempt else _call_function)(invocation)
-
-    return body
+    run = invocation.run
+    if not await apply_resolutions(invocation) and invocation.claim.exhausted:
+        return EndAttempt(states.attempt_lost(run, invocation.storage.now(), invocation.job.retry))
+    return await (_call_schedule if run.origin.single_attempt else _call_function)(invocation)
 
 
 def next_page(after: Item | None, page: deque[Any]) -> Body:
