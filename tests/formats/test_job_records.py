@@ -15,7 +15,7 @@ from tenure.core.backend import Write
 from tenure.core.runtime.steps import without_loop
 from tenure.core.values import Record
 from tenure.jobs import records
-from tenure.jobs.attempt.steps import key_of
+from tenure.jobs.attempt.steps import idempotency_key
 from tenure.jobs.codec import NewerFormat, Part, Stored, Unreadable, decode, encode
 from tenure.jobs.storage import JobStorage, Message, keys, queues
 from tenure.jobs.storage.encoding import decode_run, encode_run
@@ -70,11 +70,11 @@ def test_every_stored_sample_survives_a_save(sample: Stored) -> None:
 
 
 def test_idempotency_keys_and_scheduled_run_ids_do_not_change() -> None:
-    assert [key_of(ITEM, "charge", 0), key_of(ITEM, "charge", 1)] == [
+    assert [idempotency_key(ITEM, "charge", 0), idempotency_key(ITEM, "charge", 1)] == [
         "d95a249c-b0e8-5803-93e7-38c0ac79013a",
         "27f930d3-36d2-54a2-9824-2ea3e2439080",
     ], ADVICE
-    assert key_of(PER_ITEM, "charge", 0) == "45781e7f-8fe6-576b-b652-b6b76f806eca", ADVICE
+    assert idempotency_key(PER_ITEM, "charge", 0) == "45781e7f-8fe6-576b-b652-b6b76f806eca", ADVICE
     assert [run_id(1000), run_id(1001)] == ["1970-01-01T00:00:01Z", "1970-01-01T00:00:01.001Z"], ADVICE
 
 

@@ -168,7 +168,7 @@ class Definition:
     Attributes:
         storage: for the job's own threads or event loop. The I/O thread uses ``io`` instead.
         resources: the sorted lease names that each run holds. A scheduled job also holds its own name.
-        queues: True if the job has shared resources, in which case it waits in their queues.
+        shares_resources: the job was declared with ``resources``, so it queues for their leases.
         single_attempt: the job was created by ``tenure.scheduled``, so its function only receives the scheduled time.
         slow_down_s: how long a loop waits after a service rejects a call without specifying a retry delay.
         stopping: set when no more runs or items may start.
@@ -198,7 +198,7 @@ class Definition:
     each: Callable[..., Any] | None = None
     once_per: OncePer = "run"
     resources: tuple[str, ...] = ()
-    queues: bool = False
+    shares_resources: bool = False
     version: int = 1
     retry: RetryPolicy = NO_RETRY
     retention: float = 0.0
@@ -261,7 +261,7 @@ class Definition:
             each=given.each,
             once_per=_once_per(given),
             resources=tuple(sorted({name, *shared} if timed else shared)),
-            queues=bool(shared),
+            shares_resources=bool(shared),
             version=version_of(given.version),
             retry=retry,
             item_concurrency=item_concurrency,
@@ -296,7 +296,7 @@ class Definition:
     def registration(self) -> Registration:
         found = Registration(self.name, "schedule" if self.single_attempt else "job")
         found.version = None if self.single_attempt else self.version
-        found.resources = list(self.resources) if self.queues else []
+        found.resources = list(self.resources) if self.shares_resources else []
         if (plan := self.plan) is not None:
             found.times, found.every_ms, found.cron = str(plan), plan.every_ms, plan.cron
             found.zone, found.jitter_ms = str(plan.zone), plan.jitter_ms
@@ -319,7 +319,7 @@ class Definition:
     @property
     def is_hanging_on_resources(self) -> bool:
         """Whether an abandoned call in this process keeps the job's explicit resources."""
-        return self.queues and bool(self.abandoned.watchers)
+        return self.shares_resources and bool(self.abandoned.watchers)
 
     def waits_for_drain(self, *, direct: bool) -> bool:
         """Return whether a drain delays new work. ``direct`` is true for a call of ``job.run``.

@@ -158,7 +158,9 @@ async def tick(job: Definition, worker: Worker, runner: Runner, waiting_since_ms
         return Tick(Disposition("not_now"), again_ms / 1000)
     # With ``catch_up="none"``, wait only briefly for the resources, because a late run is skipped anyway.
     wait_s = LEASE_WAIT_S if plan.catch_up == "none" else worker.resource_wait_s
-    async with holding(job, job.resources, wait_s if job.queues else 0.0, lambda: may_claim(job, run)) as resources:
+    async with holding(
+        job, job.resources, wait_s if job.shares_resources else 0.0, lambda: may_claim(job, run)
+    ) as resources:
         if resources is None:
             return Tick(Disposition("blocked"), 0.0)
         try:

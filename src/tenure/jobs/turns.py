@@ -50,7 +50,7 @@ async def take_turn(job: Definition, worker: Worker, runner: Runner, kind: queue
     storage = job.io
     await storage.refresh_controls(worker.controls_age_s)
     names = job.resources or ((keys.retries_lease_name(job.name),) if kind == "item" else ())
-    wait_s = worker.resource_wait_s if job.queues else LEASE_WAIT_S
+    wait_s = worker.resource_wait_s if job.shares_resources else LEASE_WAIT_S
     async with holding(job, names, 0.0 if worker.direct else wait_s, _is_still_due(job, kind)) as held:
         if held is None:
             return Disposition("blocked")

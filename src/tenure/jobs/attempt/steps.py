@@ -51,7 +51,7 @@ HAND_BACK_AFTER_S: Final = 3.0
 _KEY_SPACE: Final = uuid.UUID("8f0b6c1e52a7493db1c4e07a9d35f268")
 
 
-def key_of(run: StoredRun, step: str, new_keys: int) -> str:
+def idempotency_key(run: StoredRun, step: str, new_keys: int) -> str:
     """Return a step's idempotency key, which is the same for every attempt, worker and job version."""
     if (item := run.item) is None:
         identity = [run.id, None]
@@ -89,7 +89,7 @@ async def apply_resolutions(invocation: Invocation, default: Resolution | None =
     settled, step.intents = unknown != step.intents, unknown
     if not unknown and default is not None and default.new_key:
         step.new_keys += 1
-        step.key = key_of(run, name, step.new_keys)
+        step.key = idempotency_key(run, name, step.new_keys)
     return settled and default is not None
 
 
@@ -297,7 +297,7 @@ class Steps:
             raise invocation.rejection(
                 f"the run's record has no room for step {name!r}: use each= for many items, or return smaller results"
             )
-        return work.steps.setdefault(name, Step(key_of(run, name, 0), invocation.job.version))
+        return work.steps.setdefault(name, Step(idempotency_key(run, name, 0), invocation.job.version))
 
     def _assume_lost_intent(self, step: Step, key_ttl: float) -> None:
         """If the store may have lost writes, assume that the step already made a call and the record of it was lost.

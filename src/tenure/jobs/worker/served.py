@@ -208,4 +208,4 @@ class ServedJob:
             feed.is_due = outcome.again_in_s <= 0
         else:
             # A job with shared resources retries after the minimum delay, so that it rejoins their wait queue quickly.
-            feed.back_off(now, PAUSE_MIN_S if feed.blocked and self.job.queues else None)
+            feed.back_off(now, PAUSE_MIN_S if feed.blocked and self.job.shares_resources else None)
