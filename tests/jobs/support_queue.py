@@ -45,7 +45,7 @@ class Counts:
         self.sent: list[str] = []
         self.rows = self.notifications = 0
         finished, notified, on_wake = StoreLoop.finished, StoreLoop.on_notification, RaftBackend.on_wake
-        pages, take, index_page = BackendAccess._pages, BackendAccess.take, BackendAccess.index_page
+        pages, take, index_page = BackendAccess._all_pages, BackendAccess.take, BackendAccess.index_page
 
         def count_store(loop: StoreLoop, jobs: list[Any], answers: list[Any]) -> None:
             self.sent += [
@@ -74,10 +74,10 @@ class Counts:
 
             return on_wake(backend, counted)
 
-        async def count_pages(*args: Any) -> Any:
-            async for page, last in pages(*args):
-                self.rows += len(page)
-                yield page, last
+        async def count_pages(storage: BackendAccess, *args: Any) -> Any:
+            found = await pages(storage, *args)
+            self.rows += len(found)
+            return found
 
         async def count_taken(*args: Any) -> Any:
             answers = await take(*args)
@@ -93,7 +93,7 @@ class Counts:
         monkeypatch.setattr(connection, "pack", count_raft)
         monkeypatch.setattr(StoreLoop, "on_notification", count_notification)
         monkeypatch.setattr(RaftBackend, "on_wake", count_wakes)
-        monkeypatch.setattr(BackendAccess, "_pages", count_pages)
+        monkeypatch.setattr(BackendAccess, "_all_pages", count_pages)
         monkeypatch.setattr(BackendAccess, "take", count_taken)
         monkeypatch.setattr(BackendAccess, "index_page", count_indexed)
 
