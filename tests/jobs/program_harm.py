@@ -38,8 +38,12 @@ def mail(run: Run) -> None:
 
 @tenure.job(coordinator, "long", max_attempts=1)
 def long(run: Run) -> None:
+    def step(key: str) -> None:
+        note(key)
+        time.sleep(0.5)
+
     for number in range(40):
-        run.step(str(number), lambda key: (note(key), time.sleep(0.5)))
+        run.step(str(number), step)
 
 
 tenure.serve(coordinator, mail, long)

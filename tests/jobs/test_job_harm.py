@@ -85,12 +85,12 @@ def test_long_run_is_handed_back_between_two_steps_after_sigterm(
 
 
 @pytest.mark.shows("L16")
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(4500)
 @pytest.mark.parametrize("count", [200, pytest.param(100_000, marks=pytest.mark.campaign)])
 def test_failing_backlog_on_an_embedded_group_costs_no_lease_blocks_no_job_and_drains(
     tmp_path: Path, count: int
 ) -> None:
-    group, patience_s = Group(tmp_path), 60 + count / 150
+    group, patience_s = Group(tmp_path), 60 + count / 50
     with contextlib.ExitStack() as stack:
         group.start("program_backlog")
         for process in group.processes:

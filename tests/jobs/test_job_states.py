@@ -153,7 +153,7 @@ def test_takeover_records_the_death_and_the_higher_version() -> None:
 
 def test_finished_step_counts_as_progress() -> None:
     run = run_in("in_doubt")
-    run.work.failing_since, run.work.deaths = 1.0, 2
+    run.work = Work(attempts=2, deaths=2, failing_since=1.0)
     states.progressed(run)
     assert (run.state, run.work.attempts, run.work.deaths, run.work.failing_since) == ("running", 1, 0, None)
 
