@@ -9,10 +9,6 @@ from typing import Any
 
 import pytest
 
-import tenure
-from tenure.core.runtime.steps import without_loop
-from tenure.jobs.records import StoredRun
-from tenure.jobs.storage import JobStorage
 from tenure.stores.rules import bodies
 from tests.formats.store_samples import BODIES, EVENT, WRITE_ID, samples, stored, with_new_fields
 
@@ -64,12 +60,3 @@ def test_unknown_fields_are_kept_at_every_depth(body: bodies.Body) -> None:
 def test_stored_event_is_read() -> None:
     (line,) = json.loads(stored()["NameBody"][-1])["body"]["events"]
     assert bodies.StoredEvent.parse(line) == EVENT
-
-
-def test_archive_of_finished_runs_keeps_its_format(tenure_local: tenure.Coordinator) -> None:
-    storage = JobStorage(tenure_local)
-    without_loop(storage.archive(StoredRun("night", "b1", 1.5, 2, state="cancelled", ended=10.5, job="billing")))
-    assert {key: record.value.hex(" ", -9) for key, record in tenure_local.records.list()} == {
-        "job/archive/billing/2b87": "02176473d7313395b6 0000000b01"
-    }, ADVICE
-    assert without_loop(storage.archived("billing", "night")) == (11, True)

@@ -44,9 +44,7 @@ def submit(shop: Shop, job: Any, id: str, method: str = "commit", **options: Any
 
 
 def move(store: tenure.Coordinator) -> None:
-    mover = outbox.OutboxMover(JobStorage(store))
-    mover.wanted = True
-    without_loop(mover.drain())
+    without_loop(outbox.OutboxMover(JobStorage(store)).drain())
 
 
 @kinds(*POSTGRESQL)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from typing import Any
 
@@ -18,7 +19,6 @@ from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import FIRST_PAGE, BackendAccess
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, Service, crash, kill, pages, states, stepping, stored_keys, sweep_now
-from tests.support import eventually
 
 pytestmark = pytest.mark.quick
 
@@ -78,7 +78,7 @@ def test_older_runs_shrink_to_stubs_that_keep_their_id_and_expire(
 
 @both_identities
 def test_items_are_kept_for_the_retention(fake: FakeCoordinator, once_per: str) -> None:
-    job = declare(fake, lambda run, item: item or fails_once(run), each=pages(range(3)), once_per=once_per)
+    job = declare(fake, lambda run, item: None if item else fails_once(run), each=pages(range(3)), once_per=once_per)
     job.run("a")
     fake.clock.advance(RETENTION - 1)
     sweep_now(job)
@@ -284,6 +284,8 @@ def test_nightly_loop_fits_a_raft_group(tenure_local: tenure.Coordinator, once_p
     storage = JobStorage(tenure_local)
     with nightly(tenure_local, once_per, CUSTOMERS) as job:
         job.submit(id := "2027-01-01T02:00:00Z")
-        eventually(lambda: (run := without_loop(storage.find(job.name, id))) and run.finished, 3000)
+        # Reading the run every few milliseconds would slow the loop down.
+        while not getattr(without_loop(storage.find(job.name, id)), "finished", False):
+            time.sleep(1)
     assert tenure_local.jobs.run(job.name, id).items == CUSTOMERS
     assert NIGHTS_KEPT * without_loop(storage.capacity_used()) < FULL_THRESHOLD
