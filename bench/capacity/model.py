@@ -39,7 +39,8 @@ def run(steps: int) -> float:
 
 
 def item(steps: int) -> float:
-    return 2 + 2 * steps
+    """The claim, the completion and the steps, and up to one for the progress of the loop."""
+    return 3 + 2 * steps
 
 
 def namespace(backend: str, workers: int, runs_per_s: float, steps: int = 1, lease_time: float = 10) -> Load:
