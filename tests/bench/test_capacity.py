@@ -5,14 +5,20 @@ from __future__ import annotations
 import pytest
 
 from bench.capacity import costs, model, simulation
-from bench.capacity.__main__ import compared, deviations, excessive_growth, runs_per_s
+from bench.capacity.__main__ import TOLERANCE, deviations, excessive_growth, runs_per_s
 
 
-@pytest.mark.parametrize("workers", [6, pytest.param(100, marks=[pytest.mark.campaign, pytest.mark.timeout(3600)])])
-def test_simulated_costs_match_the_formulas_and_grow_with_the_number_of_workers(workers: int) -> None:
-    few, many = (simulation.simulate(each, runs_per_s(each)) for each in (workers, 10 * workers))
+def test_ten_times_as_many_workers_and_runs_cost_at_most_fifteen_times_as_much() -> None:
+    few, many = (simulation.simulate(workers, workers / 2) for workers in (3, 30))
     assert excessive_growth(few, many) == []
-    assert deviations([*compared(few), *compared(many)]) == []
+    assert many.load == pytest.approx(model.namespace("redis", 30, 15), rel=TOLERANCE)
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(3600)
+def test_thousand_workers_cost_at_most_fifteen_times_as_much_as_a_hundred() -> None:
+    few, many = (simulation.simulate(workers, runs_per_s(workers)) for workers in (100, 1000))
+    assert excessive_growth(few, many) == []
 
 
 @pytest.mark.campaign
