@@ -69,13 +69,17 @@ def findings(job: JobStatus, now: float) -> list[Diagnosis]:
         _unreadable,
         _failed,
         _no_worker,
-        _overdue,
+        _clock_ahead,
+        _backlog,
+        _late_schedule,
         _no_slot,
         _outbox,
         _skipping,
         _in_doubt,
         _duplicates,
-        _too_long,
+        _saturated,
+        _hanging,
+        _stalled,
         _retrying,
     )
     for check in checks:
@@ -187,7 +191,11 @@ def _free_since(job: JobStatus, since: float) -> float:
     return since
 
 
-def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
+def _is_late(job: JobStatus, now: float, since: float, allowed_delay_s: float) -> bool:
+    return now - _free_since(job, since) > allowed_delay_s
+
+
+def _clock_ahead(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if job.next_ms is not None and job.about.owner is None and job.cursor.last_ms / 1000 - now > CURSOR_AHEAD_MAX_S:
         message = (
             f"A worker whose clock was ahead already ran the job for {run_id(job.cursor.last_ms)}, so it will not run "
@@ -195,14 +203,13 @@ def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         )
         yield Diagnosis("overdue", now, message)
 
-    def is_late(since: float, allowed_delay_s: float) -> bool:
-        return now - _free_since(job, since) > allowed_delay_s
 
+def _backlog(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     progress = [*(run.ended for run in job.history.runs), *(run.updated for run in job.open if run.owner is not None)]
     advancing = now - max(progress, default=0.0) <= OVERDUE_S
     queue_s = BACKLOG_S if advancing else OVERDUE_S
     if late := sorted(
-        (run for run in _unpaused(job) if is_late(_ready_since(job, run), queue_s)),
+        (run for run in _unpaused(job) if _is_late(job, now, _ready_since(job, run), queue_s)),
         key=lambda run: _ready_since(job, run),
     ):
         since = _ready_since(job, late[0])
@@ -210,19 +217,22 @@ def _overdue(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         why = "its workers are not keeping up" if advancing else "no worker is starting runs"
         message = f"{what}, but {why}. The oldest has waited for {now - since:.0f} s."
         yield Diagnosis("overdue", since, message, _count(job, late), late[0])
+
+
+def _late_schedule(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     # The next scheduled run cannot start until the current one ends, so allow for the job's usual duration.
     running = any(run.owner is not None or states.is_slowed_down(run) for run in job.open)
     allowed_delay_s = (
         OVERDUE_S + job.about.jitter_ms / 1000 + (SLOW_RUN_FACTOR * _usual_wait_s(job) if running else 0.0)
     )
-    if job.next_ms is not None and is_late(max(job.next_ms / 1000, _resumed_at(job)), allowed_delay_s):
+    if job.next_ms is not None and _is_late(job, now, max(job.next_ms / 1000, _resumed_at(job)), allowed_delay_s):
         blocked = ", because an earlier run is still in progress" if running else ""
         message = f"The run for {run_id(job.next_ms)} has not started{blocked}."
         if job.workers and not running:
             message += f" {_BLOCKED_HINT}"
         yield Diagnosis("overdue", job.next_ms / 1000, message)
     requested = job.requested and not job.control.request_is_paused
-    if requested and is_late(max(job.control.requested_ms / 1000, _resumed_at(job)), allowed_delay_s):
+    if requested and _is_late(job, now, max(job.control.requested_ms / 1000, _resumed_at(job)), allowed_delay_s):
         yield Diagnosis("overdue", job.control.requested_ms / 1000, "The run that was requested has not started.")
 
 
@@ -288,15 +298,16 @@ def _duplicates(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         yield Diagnosis("duplicate", job.duplicates[0].call.sent, message, len(job.duplicates))
 
 
-def _too_long(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    longest = longest_run_s(job)
-    limit = SLOW_RUN_DEFAULT_S if longest is None else max(SLOW_RUN_MIN_S, SLOW_RUN_FACTOR * longest)
+def _saturated(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     for worker in job.saturated:
         message = (
             f"{worker.node_id} no longer starts runs, because {worker.saturated[job.name]} calls that timed out or "
             "were cancelled are still hanging. Restart it, and add timeouts to the calls that the job's function makes."
         )
         yield Diagnosis("too_long", now, message, len(job.saturated))
+
+
+def _hanging(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     for id, calls in job.hanging.items():
         if job.about.resources or len(calls) >= HANGING_MAX:
             effect = "keeps the job's resources" if job.about.resources else "is not retried"
@@ -305,6 +316,11 @@ def _too_long(job: JobStatus, now: float) -> Iterator[Diagnosis]:
                 f"the run {effect}. Restart that process, or cancel the run."
             )
             yield Diagnosis("too_long", now - max(each.age for each in calls), message)
+
+
+def _stalled(job: JobStatus, now: float) -> Iterator[Diagnosis]:
+    longest = longest_run_s(job)
+    limit = SLOW_RUN_DEFAULT_S if longest is None else max(SLOW_RUN_MIN_S, SLOW_RUN_FACTOR * longest)
     running = [run for run in job.open if run.owner is not None]
     # A loop makes no progress while it waits for a slow item, which is reported itself.
     has_items = any(run.item is not None for run in running)
@@ -316,22 +332,16 @@ def _too_long(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         yield Diagnosis("too_long", since, message, _count(job, runs), runs[0])
 
 
+def _keeps_failing(job: JobStatus, run: StoredRun, now: float) -> bool:
+    if run.state not in ("ready", "running", "waiting") or run.work.failing_since is None or _is_paused(job, run):
+        return False
+    # Losing a worker once is normal, and the attempt that takes over may legitimately take a long time.
+    is_repeated = run.state == "waiting" or run.work.attempts + run.work.deaths > 2
+    return is_repeated and max(run.work.failing_since or now, _resumed_at(job)) < now - RETRYING_S
+
+
 def _retrying(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    failing = [
-        run for run in job.open if run.state in ("ready", "running", "waiting") and run.work.failing_since is not None
-    ]
-
-    def is_repeated(run: StoredRun) -> bool:
-        # Losing a worker once is normal, and the attempt that takes over may legitimately take a long time.
-        return run.state == "waiting" or run.work.attempts + run.work.deaths > 2
-
-    repeated = list(filter(is_repeated, failing))
-    since = now - RETRYING_S
-    if runs := [
-        run
-        for run in repeated
-        if max(run.work.failing_since or now, _resumed_at(job)) < since and not _is_paused(job, run)
-    ]:
+    if runs := [run for run in job.open if _keeps_failing(job, run, now)]:
         message = f"{_runs(job, runs, 'keeps failing', 'keep failing')}: {runs[0].error}"
         yield Diagnosis(
             "retrying", min(run.work.failing_since or now for run in runs), message, _count(job, runs), runs[0]
