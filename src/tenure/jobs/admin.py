@@ -122,16 +122,17 @@ class AsyncJobs:
         """
         if state is not None and state not in get_args(State):
             raise UsageError(f"state must be one of {', '.join(get_args(State))}, got {state!r}")
-        storage, runs = self._storage, list[StoredRun]()
+        job = "" if name is None else job_name(name)
         if state in ("done", "cancelled"):
-            for job in sorted(await storage.read_all(Registration)) if name is None else [job_name(name)]:
-                runs += [run for run in await listing.finished_runs(storage, job) if run.state == state]
+            runs = await self._finished_runs(job)
         else:
-            opened = await listing.open_runs(
-                storage, "" if name is None else job_name(name), only=[state] if state else ()
-            )
-            runs = [run for job in sorted(opened) for run in opened[job].runs if state in (None, run.state)]
-        return map(status.run_state, runs)
+            opened = await listing.open_runs(self._storage, job, only=[state] if state else ())
+            runs = [run for each in sorted(opened) for run in opened[each].runs]
+        return (status.run_state(run) for run in runs if state in (None, run.state))
+
+    async def _finished_runs(self, job: str) -> list[StoredRun]:
+        names = [job] if job else sorted(await self._storage.read_all(Registration))
+        return [run for name in names for run in await listing.finished_runs(self._storage, name)]
 
     async def failures(self, name: str) -> list[RunFailure]:
         """Return the last failed attempt of each run within the job's ``retention``, newest first.
@@ -201,10 +202,7 @@ class AsyncJobs:
             VersionConflictError: ``token`` does not match the current in-doubt call, or the call has already been
                 resolved differently.
         """
-        if arguments.flag(done, "done") and arguments.flag(new_key, "new_key"):
-            raise UsageError("a step that is done needs no new key", "pass done=False, or omit new_key")
-        if not done and result is not None:
-            raise UsageError("a step that is not done has no result", "pass done=True, or omit result")
+        _check_outcome(done, result, new_key)
         id, stored = id_text(id), pack(result, "the result", RESULT_MAX_BYTES)
         storage, run = self._storage, await self._open_run(name, id)
         supplies_result = done and token is None and (result is not None or step)
@@ -284,9 +282,18 @@ class AsyncJobs:
         Raises:
             UsageError: the run does not exist or has already finished.
         """
-        storage, id, cancel_requested = self._storage, id_text(id), False
-        run: StoredRun | None = await self._open_run(name, id, skip_loss_check=True)
-        key = run.key if run else ""
+        id = id_text(id)
+        run = await self._write_cancellation(name, await self._open_run(name, id, skip_loss_check=True))
+        await self._record_history(name)
+        if run is not None and run.state != "cancelled":
+            raise UsageError(f"run {id!r} of {name!r} is {run.state}", "it finished before it could be cancelled")
+        if run is not None and run.loop is not None:
+            await self._release_items(run)
+
+    async def _write_cancellation(self, name: str, found: StoredRun) -> StoredRun | None:
+        """Cancel the run unless it finishes first, and return it as it is then stored."""
+        storage, key, cancel_requested = self._storage, found.key, False
+        run: StoredRun | None = found
         try:
             while run is not None and not run.finished:
                 try:
@@ -300,11 +307,7 @@ class AsyncJobs:
         finally:
             if cancel_requested:
                 await storage.request_cancel(name, key, wanted=False)
-        await self._record_history(name)
-        if run is not None and run.state != "cancelled":
-            raise UsageError(f"run {id!r} of {name!r} is {run.state}", "it finished before it could be cancelled")
-        if run is not None and run.loop is not None:
-            await self._release_items(run)
+        return run
 
     async def _release_items(self, loop: StoredRun) -> None:
         """Cancel the items that a cancelled loop was executing, even if its worker has died or not noticed yet."""
@@ -477,6 +480,13 @@ class AsyncJobs:
             "it was never submitted, or its retention has passed; "
             "to look up an item of a loop, use jobs.item() or 'tenure jobs show JOB --item ITEM'"
         )
+
+
+def _check_outcome(done: bool, result: object, new_key: bool) -> None:
+    if arguments.flag(done, "done") and arguments.flag(new_key, "new_key"):
+        raise UsageError("a step that is done needs no new key", "pass done=False, or omit new_key")
+    if not done and result is not None:
+        raise UsageError("a step that is not done has no result", "pass done=True, or omit result")
 
 
 def _check_same_call(run: StoredRun, call: status.Doubt, step: str | None, token: int | None, *, done: bool) -> None:

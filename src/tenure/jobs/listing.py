@@ -115,6 +115,15 @@ async def _with_pending_changes(storage: JobStorage, runs: list[StoredRun]) -> l
 
     These changes are made in memory only. They are stored when a worker next claims the run.
     """
+    await _mark_suspects(storage, runs)
+    owners = {(run.owner.name, run.owner.token): run.owner for run in runs if run.owner is not None}
+    dead = {(owner.name, owner.token) for owner in await storage.unlisted(owners.values())}
+    return [
+        states.without_owner(run) if run.owner and (run.owner.name, run.owner.token) in dead else run for run in runs
+    ]
+
+
+async def _mark_suspects(storage: JobStorage, runs: list[StoredRun]) -> None:
     if read := [run for run in runs if run.revision and not run.finished]:
         # During the grace period after a failover, it is not yet known whether writes were lost.
         with contextlib.suppress(Unavailable):
@@ -122,11 +131,6 @@ async def _with_pending_changes(storage: JobStorage, runs: list[StoredRun]) -> l
             losses = await storage.losses()
             for run in read:
                 states.mark_suspect(run, losses)
-    owners = {(run.owner.name, run.owner.token): run.owner for run in runs if run.owner is not None}
-    dead = {(owner.name, owner.token) for owner in await storage.unlisted(owners.values())}
-    return [
-        states.without_owner(run) if run.owner and (run.owner.name, run.owner.token) in dead else run for run in runs
-    ]
 
 
 async def finished_runs(storage: JobStorage, job: str) -> list[StoredRun]:

@@ -517,6 +517,9 @@ class JobHistory(Stored):
         for older in [each for each in self.runs if each.error][HISTORY_LENGTH // 2 :]:
             # Keep error messages for only half of the history, because long ones could exceed the record size limit.
             older.error = None
+        self._update_streak(run)
+
+    def _update_streak(self, run: Summary) -> None:
         streak = self.failures
         if run.state == "failed":
             failure = Failure(run.ended, run.error or "", run.node_id, run.traceback)

@@ -275,18 +275,12 @@ async def read_status(storage: JobStorage, name: str | None = None, limit: float
     """
     problems: UnreadableRecords = []
 
-    async def read(kind: type[S]) -> dict[str, S]:
-        if name is None:
-            return await storage.read_all(kind, problems)
-        try:
-            found = await storage.read(kind, name)
-        except Unreadable as error:
-            problems.append((name_slot(name), error))
-            return {}
-        return {} if found is None else {name_slot(name): found}
-
-    jobs = {key: JobStatus(about) for key, about in (await read(Registration)).items()}
-    controls, cursors, histories = await read(Control), await read(Cursor), await read(JobHistory)
+    jobs = {key: JobStatus(about) for key, about in (await _read_each(storage, Registration, name, problems)).items()}
+    controls, cursors, histories = (
+        await _read_each(storage, Control, name, problems),
+        await _read_each(storage, Cursor, name, problems),
+        await _read_each(storage, JobHistory, name, problems),
+    )
     opened = await listing.open_runs(storage, "" if name is None else name_slot(name), limit=limit, problems=problems)
     duplicates = await storage.duplicates("" if name is None else name_slot(name))
     records, live = await storage.workers(), await storage.live_workers()
@@ -312,15 +306,33 @@ async def read_status(storage: JobStorage, name: str | None = None, limit: float
         job.duplicates = [each for each in duplicates if each.job == key]
         job.unreadable = next((error.detail for each, error in problems if each == key), None)
         await _add_newest_run(storage, job)
+    await _add_hanging_calls(storage, jobs)
+    await _find_competitors(storage, jobs.values(), name)
+    return sorted(jobs.values(), key=lambda job: job.name)
+
+
+async def _read_each(storage: JobStorage, kind: type[S], name: str | None, problems: UnreadableRecords) -> dict[str, S]:
+    if name is None:
+        return await storage.read_all(kind, problems)
+    try:
+        found = await storage.read(kind, name)
+    except Unreadable as error:
+        problems.append((name_slot(name), error))
+        return {}
+    return {} if found is None else {name_slot(name): found}
+
+
+async def _add_hanging_calls(storage: JobStorage, jobs: Mapping[str, JobStatus]) -> None:
     for lease in await storage.hanging_calls():
         if (key := keys.job_of(lease.name)) in jobs:
             jobs[key].hanging.setdefault(str(lease.metadata.get("id")), []).append(lease)
-    if name is None:
-        _add_competitors([job for job in jobs.values() if job.about.resources], storage.now())
-    elif sharing := [job for job in jobs.values() if job.about.resources]:
-        others = [job for job in await read_status(storage) if job.about.resources and job.name != name]
-        _add_competitors([*sharing, *others], storage.now())
-    return sorted(jobs.values(), key=lambda job: job.name)
+
+
+async def _find_competitors(storage: JobStorage, jobs: Iterable[JobStatus], name: str | None) -> None:
+    sharing = [job for job in jobs if job.about.resources]
+    if sharing and name is not None:
+        sharing += [job for job in await read_status(storage) if job.about.resources and job.name != name]
+    _add_competitors(sharing, storage.now())
 
 
 def _add_competitors(sharing: Sequence[JobStatus], now: float) -> None:
@@ -395,16 +407,9 @@ def _item_counts(loop: LoopProgress, items: Sequence[StoredRun]) -> ItemCounts:
 
 async def read_failures(storage: JobStorage, name: str) -> list[RunFailure]:
     """Return the last failure of each stored run, newest first. This reads all of the job's runs."""
-    found: dict[str, RunFailure] = {}
     # Celery beat and APScheduler entries have a history but no run records.
     history = await storage.read(JobHistory, name) or JobHistory()
-    for each in history.runs:
-        if each.state == "failed" and each.error:
-            last = history.failures and history.failures.last
-            traceback = last.traceback if last and last.at == each.ended else None
-            found[each.id] = RunFailure(
-                name, each.id, "failed", moment(each.ended), each.node_id, each.error, traceback
-            )
+    found = _failures_in(name, history)
     opened = [run for job in (await listing.open_runs(storage, name_slot(name))).values() for run in job.runs]
     for run in [*await listing.finished_runs(storage, name_slot(name)), *opened]:
         for failure in run.failures[-1:]:
@@ -412,6 +417,18 @@ async def read_failures(storage: JobStorage, name: str) -> list[RunFailure]:
                 name, run.id, run.state, moment(failure.at), failure.node_id, failure.error, run.traceback
             )
     return sorted(found.values(), key=lambda each: (each.at, each.id), reverse=True)
+
+
+def _failures_in(name: str, history: JobHistory) -> dict[str, RunFailure]:
+    found: dict[str, RunFailure] = {}
+    for each in history.runs:
+        if each.state == "failed" and each.error:
+            last = history.failures and history.failures.last
+            traceback = last.traceback if last and last.at == each.ended else None
+            found[each.id] = RunFailure(
+                name, each.id, "failed", moment(each.ended), each.node_id, each.error, traceback
+            )
+    return found
 
 
 def group_failures(failures: Iterable[RunFailure], utc_offset_s: float = 0.0) -> list[list[RunFailure]]:
@@ -472,6 +489,7 @@ async def read_run(storage: JobStorage, job: str, id: str, *, items: bool = True
 
 def job_state(job: JobStatus) -> JobState:
     about, failures = job.about, job.history.failures
+    scheduled = [*_open_scheduled_runs(job), *_finished_scheduled_runs(job)]
     return JobState(
         about.name,
         about.kind,
@@ -481,7 +499,7 @@ def job_state(job: JobStatus) -> JobState:
         job.control.below,
         job.requested,
         about.version,
-        tuple(sorted(_scheduled_runs(job), key=lambda run: (run.began, run.due), reverse=True)[:HISTORY_LENGTH]),
+        tuple(sorted(scheduled, key=lambda run: (run.began, run.due), reverse=True)[:HISTORY_LENGTH]),
         tuple(run_state(run, job.item_counts.get(run.id)) for run in job.open),
         next((run.error for run in reversed(job.open) if run.error), failures.last.error if failures else None),
         tuple(SkippedTimes(at(each.first_ms), at(each.last_ms), each.reason) for each in job.cursor.skipped),
@@ -489,7 +507,7 @@ def job_state(job: JobStatus) -> JobState:
     )
 
 
-def _scheduled_runs(job: JobStatus) -> Iterable[ScheduledRun]:
+def _open_scheduled_runs(job: JobStatus) -> Iterable[ScheduledRun]:
     for run in job.open:
         if run.origin.due_ms is not None and run.item is None:
             lost = run.origin.single_attempt and run.state == "ready" and run.work.attempts > 0
@@ -504,6 +522,9 @@ def _scheduled_runs(job: JobStatus) -> Iterable[ScheduledRun]:
                 run.error,
                 item_counts=job.item_counts.get(run.id),
             )
+
+
+def _finished_scheduled_runs(job: JobStatus) -> Iterable[ScheduledRun]:
     open_items = Counter(run.item.loop for run in job.open if run.item is not None)
     for each in job.history.runs:
         if each.due_ms is not None:
