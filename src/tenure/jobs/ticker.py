@@ -66,31 +66,43 @@ def gaps_of(control: Control, losses: Sequence[Loss]) -> list[Gap]:
 def decide(plan: Plan, last_ms: int, now_ms: int, gaps: Sequence[Gap], waiting_since_ms: int) -> Decision:
     """Choose the next scheduled time to run. With ``catch_up="none"``, it must be later than ``waiting_since_ms``."""
 
-    def gap_at(time_ms: int) -> Gap | None:
-        return next((gap for gap in gaps if gap.after_ms < time_ms <= gap.until_ms), None)
-
     first = plan.after(last_ms)
     if first > now_ms:
         return Decision(None, last_ms, [])
-    if plan.catch_up == "all":
-        due = first
-        while due <= now_ms and (gap := gap_at(due)):
-            due = plan.after(min(gap.until_ms, now_ms))
-    else:
-        due = plan.newest(now_ms)
-        while due > last_ms and (gap := gap_at(due)):
-            due = plan.newest(max(gap.after_ms, last_ms))
+    due = _candidate(plan, last_ms, now_ms, gaps)
     runs = last_ms < due <= now_ms and (plan.catch_up != "none" or due > waiting_since_ms)
     # Do not mark a time as missed immediately, because another worker may still be about to run it.
     grace_ms = plan.jitter_ms + MISSED_AFTER_MS if plan.catch_up == "none" else 0
     through_ms = due - 1 if runs else now_ms - grace_ms
+    skipped = _skips(plan, first, through_ms, gaps)
+    return Decision(due if runs else None, due if runs else skipped[-1].last_ms if skipped else last_ms, skipped)
+
+
+def _gap_at(gaps: Sequence[Gap], time_ms: int) -> Gap | None:
+    return next((gap for gap in gaps if gap.after_ms < time_ms <= gap.until_ms), None)
+
+
+def _candidate(plan: Plan, last_ms: int, now_ms: int, gaps: Sequence[Gap]) -> int:
+    """Return the time that ``catch_up`` selects outside the gaps. It is out of range if there is none."""
+    if plan.catch_up == "all":
+        due = plan.after(last_ms)
+        while due <= now_ms and (gap := _gap_at(gaps, due)):
+            due = plan.after(min(gap.until_ms, now_ms))
+    else:
+        due = plan.newest(now_ms)
+        while due > last_ms and (gap := _gap_at(gaps, due)):
+            due = plan.newest(max(gap.after_ms, last_ms))
+    return due
+
+
+def _skips(plan: Plan, first: int, through_ms: int, gaps: Sequence[Gap]) -> list[Skip]:
     skipped: list[Skip] = []
     while first <= through_ms:
-        gap = gap_at(first)
+        gap = _gap_at(gaps, first)
         ends = [gap.until_ms] if gap else [each.after_ms for each in gaps if each.after_ms >= first]
         skipped.append(Skip(first, plan.newest(min([through_ms, *ends])), gap.reason if gap else "missed"))
         first = plan.after(skipped[-1].last_ms)
-    return Decision(due if runs else None, due if runs else skipped[-1].last_ms if skipped else last_ms, skipped)
+    return skipped
 
 
 async def register(job: Definition, storage: JobStorage, *, first: bool) -> None:
@@ -102,22 +114,27 @@ async def register(job: Definition, storage: JobStorage, *, first: bool) -> None
         before = await storage.read(Registration, job.name)
         storage.shared.was_durable |= before is not None and before.was_durable
         wanted.was_durable = not storage.may_lose_writes() or storage.shared.was_durable
-        while (plan := job.plan) is not None:
-            # This request also gives a Raft client the server's time, which is needed below.
-            losses = await storage.losses()
-            found, now_ms = await storage.read(Cursor, job.name), ms_of(storage.now())
-            cursor = replace(found) if found else _new_cursor(job, losses)
-            changed = first and before is not None and before.times != wanted.times
-            if changed and found and (before is None or before.times is None or (found.next_ms or 0) > now_ms):
-                # Start the new schedule from now. Otherwise, a job moved from 2:00 to 3:00 could run twice on the same
-                # day. If a run was missed under the old schedule, the cursor is not moved, so that the job catches up.
-                cursor.last_ms = max(cursor.last_ms, now_ms)
-            cursor.next_ms = plan.after(cursor.last_ms)
-            if cursor == found or await storage.write(job.name, cursor):
-                _remember_cursor(job, cursor)
-                break
+        if job.plan is not None:
+            await _start_cursor(job, storage, job.plan, before if first else None)
         if before != wanted:
             await storage.register(wanted)
+
+
+async def _start_cursor(job: Definition, storage: JobStorage, plan: Plan, before: Registration | None) -> None:
+    """Create or update the cursor. ``before`` is the stored registration, if the job has just been started."""
+    while True:
+        # This request also gives a Raft client the server's time, which is needed below.
+        losses = await storage.losses()
+        found, now_ms = await storage.read(Cursor, job.name), ms_of(storage.now())
+        cursor = replace(found) if found else _new_cursor(job, losses)
+        if found and before and before.times != str(plan) and (before.times is None or (found.next_ms or 0) > now_ms):
+            # Start the new schedule from now. Otherwise, a job moved from 2:00 to 3:00 could run twice on the same
+            # day. If a run was missed under the old schedule, the cursor is not moved, so that the job catches up.
+            cursor.last_ms = max(cursor.last_ms, now_ms)
+        cursor.next_ms = plan.after(cursor.last_ms)
+        if cursor == found or await storage.write(job.name, cursor):
+            _remember_cursor(job, cursor)
+            return
 
 
 def _new_cursor(job: Definition, losses: Sequence[Loss]) -> Cursor:
@@ -190,11 +207,7 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
     found = await storage.read(Cursor, job.name)
     control, losses = storage.control(job.name), await storage.losses()
     cursor = found or _new_cursor(job, losses)
-    if await _newest_was_lost(job, cursor, cursor.last_ms, losses):
-        cursor.last_ms, cursor.newest = cursor.last_ms - 1, None
-    elif await _newest_was_lost(job, cursor, cursor.followed_ms, losses):
-        # Move back to before the ``run_now`` request, which can be 1 ms earlier than the time in its run's id.
-        cursor.followed_ms, cursor.newest = cursor.followed_ms - 2, None
+    await _rewind_if_lost(job, cursor, losses)
     _remember_cursor(job, cursor)
     decision, run = Decision(None, cursor.last_ms, []), None
     if not _is_paused(job):
@@ -212,6 +225,14 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
         run.origin.unverified = True
         states.mark_suspect(run, losses)
     return cursor, decision, run
+
+
+async def _rewind_if_lost(job: Definition, cursor: Cursor, losses: Sequence[Loss]) -> None:
+    if await _newest_was_lost(job, cursor, cursor.last_ms, losses):
+        cursor.last_ms, cursor.newest = cursor.last_ms - 1, None
+    elif await _newest_was_lost(job, cursor, cursor.followed_ms, losses):
+        # Move back to before the ``run_now`` request, which can be 1 ms earlier than the time in its run's id.
+        cursor.followed_ms, cursor.newest = cursor.followed_ms - 2, None
 
 
 async def _newest_was_lost(job: Definition, cursor: Cursor, due_ms: int, losses: Sequence[Loss]) -> bool:
@@ -263,15 +284,19 @@ async def _finish_previous(
     return None
 
 
+def _add_skip(plan: Plan, cursor: Cursor, skip: Skip) -> None:
+    last = cursor.skipped[-1] if cursor.skipped else None
+    if last is not None and last.reason == skip.reason and plan.after(last.last_ms) == skip.first_ms:
+        last.last_ms = skip.last_ms
+    else:
+        cursor.skipped = [*cursor.skipped, replace(skip)][-SKIPS_KEPT:]
+
+
 async def _advance(job: Definition, cursor: Cursor, decision: Decision, run: StoredRun | None) -> bool:
     """Advance the schedule's cursor. Return False if another worker changed it first."""
     assert job.plan is not None
     for skip in decision.skipped:
-        last = cursor.skipped[-1] if cursor.skipped else None
-        if last is not None and last.reason == skip.reason and job.plan.after(last.last_ms) == skip.first_ms:
-            last.last_ms = skip.last_ms
-        else:
-            cursor.skipped = [*cursor.skipped, replace(skip)][-SKIPS_KEPT:]
+        _add_skip(job.plan, cursor, skip)
     cursor.last_ms, cursor.next_ms = decision.last_ms, job.plan.after(decision.last_ms)
     if run is not None:
         cursor.newest = run.id
