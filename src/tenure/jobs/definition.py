@@ -241,6 +241,12 @@ class Definition:
             plan = Plan(given.every, given.cron, given.jitter, given.catch_up, zone)
             retention = seconds(JobSettings.retention)
             return replace(common, plan=plan, resources=(name,), retention=retention, single_attempt=True)
+        return cls._for_job(common, given)
+
+    @staticmethod
+    def _for_job(common: Definition, given: JobSettings) -> Definition:
+        """Add the options that only ``tenure.job`` has."""
+        name, zone = common.name, common.zone
         if given.each is not None and not callable(given.each):
             raise UsageError(
                 f"each must be a function, got {type(given.each).__name__}",

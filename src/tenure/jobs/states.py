@@ -347,10 +347,7 @@ def apply(run: StoredRun, transition: Transition, now: float) -> None:
         error = _note_failure(run, transition, error, round(now, 3))
     _count(run, transition)
     if event == "claimed":
-        execution = run.execution
-        execution.attempt_began = round(now, 6)
-        execution.began = execution.began or execution.attempt_began
-        execution.node_id = transition.node_id or execution.node_id
+        _note_claim(run.execution, transition, now)
     elif event == "retried":
         _reset_failures(run)
     run.state, run.error, run.wake_at, run.owner = transition.state, error, transition.wake_at, transition.owner
@@ -368,6 +365,12 @@ def _count(run: StoredRun, transition: Transition) -> None:
     elif event == "retried" or (event == "resolved" and not transition.attempts):
         work.deaths = 0
     work.attempts, work.interrupted = transition.attempts, event == "worker_lost"
+
+
+def _note_claim(execution: Execution, transition: Transition, now: float) -> None:
+    execution.attempt_began = round(now, 6)
+    execution.began = execution.began or execution.attempt_began
+    execution.node_id = transition.node_id or execution.node_id
 
 
 def _note_failure(run: StoredRun, transition: Transition, error: str, now: float) -> str:

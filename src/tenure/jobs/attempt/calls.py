@@ -94,6 +94,12 @@ async def _call_function(invocation: Invocation) -> EndAttempt | None:
         # A task group wraps EndAttempt and ClaimLost in an exception group. Any other BaseException propagates.
         if steps.ended is None or not hasattr(error, "exceptions"):
             raise
+    return await _outcome(steps)
+
+
+async def _outcome(steps: Steps) -> EndAttempt | None:
+    """Refuse further steps once the job's function has ended, and return why the run is not complete, if it is not."""
+    invocation = steps.invocation
     ended, steps.ended = (
         steps.ended,
         invocation.rejection("this attempt is over: run.step can only be called while the job's function is running"),

@@ -164,14 +164,7 @@ class Steps:
             raise self.ended
         invocation.in_step = True
         try:
-            options = self._checked(request)
-            step = invocation.run.work.steps.get(name)
-            if step is None or not step.done:
-                with invocation.observation.around_step(name):
-                    step = await self._finish(options)
-            if not step.result_missing:
-                return unpack(step.result)
-            return self._unstored.pop(name) if name in self._unstored else await self._fetch_again(step, options)
+            return await self._result(self._checked(request))
         except (EndAttempt, ClaimLost) as ended:
             self.ended = self.ended or ended
             raise
@@ -186,9 +179,35 @@ class Steps:
         finally:
             invocation.in_step = False
 
+    async def _result(self, options: _StepOptions) -> Any:
+        invocation, name = self.invocation, options.name
+        step = invocation.run.work.steps.get(name)
+        if step is None or not step.done:
+            with invocation.observation.around_step(name):
+                step = await self._finish(options)
+        if not step.result_missing:
+            return unpack(step.result)
+        return self._unstored.pop(name) if name in self._unstored else await self._fetch_again(step, options)
+
     def _checked(self, request: StepRequest) -> _StepOptions:
-        name, do, key_ttl, lookup, repeat_after, retry_on, connection = request
+        name, do, key_ttl, lookup, repeat_after, _, connection = request
         job, rejection = self.invocation.job, self.invocation.rejection
+        self._reach(name)
+        kinds = self._check_recovery(request)
+        try:
+            ttl = FOREVER_S if key_ttl == math.inf else seconds(key_ttl, "key_ttl")
+            repeat_after_s = None if repeat_after is None else seconds(repeat_after, "repeat_after")
+            database = None if connection is None else database_of(connection, blocks=job.storage.blocks)
+        except UsageError as error:
+            raise rejection(f"step {name!r}: {error}") from None
+        if database is not None:
+            self._check_database(name, database, recovers=bool(ttl) or lookup is not None)
+        elif not ttl and not job.accept_lost_writes:
+            self._require_durability(name)
+        return _StepOptions(name, do, ttl, lookup, repeat_after_s, kinds, database)
+
+    def _reach(self, name: Any) -> None:
+        rejection = self.invocation.rejection
         if not isinstance(name, str) or not 0 < len(name) <= STEP_NAME_MAX:
             raise rejection(
                 f"the name of a step must be a string of 1 to {STEP_NAME_MAX} characters, got {shown(name)}"
@@ -197,6 +216,11 @@ class Steps:
             raise rejection(f"step {name!r} was reached twice: each step needs its own name")
         self._reached.add(name)
         self.invocation.limit_waits.step_reached()
+
+    def _check_recovery(self, request: StepRequest) -> tuple[type[Exception], ...]:
+        """Validate the functions and how a failed call is handled, and return ``retry_on`` as a tuple."""
+        name, do, _, lookup, repeat_after, retry_on, _ = request
+        rejection = self.invocation.rejection
         if not _takes_key(do) or not (lookup is None or _takes_key(lookup)):
             raise rejection(
                 f"step {name!r}: do and lookup must be functions that take the key, such as lambda key: charge(key)"
@@ -211,19 +235,14 @@ class Steps:
                 f"step {name!r}: retry_on must be exception classes, such as (ConnectionRefusedError,), "
                 f"got {shown(retry_on)}"
             )
-        try:
-            ttl = FOREVER_S if key_ttl == math.inf else seconds(key_ttl, "key_ttl")
-            repeat_after_s = None if repeat_after is None else seconds(repeat_after, "repeat_after")
-            database = None if connection is None else database_of(connection, blocks=job.storage.blocks)
-        except UsageError as error:
-            raise rejection(f"step {name!r}: {error}") from None
-        if database is not None and (ttl or lookup is not None):
+        return kinds
+
+    def _check_database(self, name: str, database: Database, *, recovers: bool) -> None:
+        job, rejection = self.invocation.job, self.invocation.rejection
+        if recovers:
             raise rejection(f"step {name!r} has connection=, so it is never in doubt: remove key_ttl and lookup")
-        if database is not None and not database.is_async and not job.storage.blocks:
+        if not database.is_async and not job.storage.blocks:
             raise rejection(f"step {name!r} belongs to an asyncio job: pass an asyncio connection as connection=")
-        if not ttl and database is None and not job.accept_lost_writes:
-            self._require_durability(name)
-        return _StepOptions(name, do, ttl, lookup, repeat_after_s, kinds, database)
 
     def _require_durability(self, name: str) -> None:
         invocation, storage = self.invocation, self.invocation.storage

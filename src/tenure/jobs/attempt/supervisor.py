@@ -183,8 +183,11 @@ class CallSupervisor:
         await save()
         if exception is not None and ended.transition.failure:
             job.probe_failure(exception, ended.transition.state == "waiting")
-        if job.on_error is None or exception is None:
-            return
+        if job.on_error is not None and exception is not None:
+            await self._call_on_error(work, exception)
+
+    async def _call_on_error(self, work: Work, exception: BaseException) -> None:
+        job, run = self.claim.job, self.claim.run
         with contextlib.suppress(ClaimLost):
             if (failed := await self.call(work, error_handler(exception), "on_error", ON_ERROR_TIMEOUT_S)) is not None:
                 log.error(

@@ -244,15 +244,7 @@ class BackendAccess:
         retried = False
         for pause_s in itertools.chain(RETRY_PAUSES_S, [None]):
             try:
-                try:
-                    written: Record | None = await self._write(write)
-                except VersionConflictError:
-                    if not retried or (written := await self._get(write.key.decode())) is None:
-                        raise
-                    if written.value != write.value:
-                        raise
-                assert written is not None
-                return written.version
+                return (await self._write_once(write, retried=retried)).version
             except VersionConflictError:
                 raise
             except CoordinationError as error:
@@ -266,6 +258,15 @@ class BackendAccess:
                 retried = True
             await self.sleep(pause_s)
         raise AssertionError("the last error is always raised")
+
+    async def _write_once(self, write: Write, *, retried: bool) -> Record:
+        try:
+            written: Record = await self._write(write)
+        except VersionConflictError:
+            if not retried or (found := await self._get(write.key.decode())) is None or found.value != write.value:
+                raise
+            return found
+        return written
 
     async def _try_save(self, key: str, record: Stored, message: str = "", position: Position | None = None) -> bool:
         """Write a record. Return False if its version has changed since it was read."""
