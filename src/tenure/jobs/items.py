@@ -189,13 +189,7 @@ class Items:
         if (self._retries.streak if self._loop is None else self._loop.progress).misses:
             self._pace.width = 1.0
         try:
-            while not self._stopped or self._tasks:
-                wait_s = RETRY_POLL_S
-                if not self._stopped:
-                    with self._stopping_on_error():
-                        wait_s = await self._start_items()
-                if wait_s > 0 and (self._tasks or not self._stopped):
-                    await self._wait(wait_s)
+            await self._start_and_wait()
             with self._stopping_on_error():
                 await self._wrap_up()
         except BaseException as error:
@@ -208,6 +202,15 @@ class Items:
         if self._attempted:
             return Disposition("attempted")
         return Disposition("idle", again_in_s=self._retries.next_due_at - self._storage.now())
+
+    async def _start_and_wait(self) -> None:
+        while not self._stopped or self._tasks:
+            wait_s = RETRY_POLL_S
+            if not self._stopped:
+                with self._stopping_on_error():
+                    wait_s = await self._start_items()
+            if wait_s > 0 and (self._tasks or not self._stopped):
+                await self._wait(wait_s)
 
     @contextlib.contextmanager
     def _stopping_on_error(self) -> Iterator[None]:

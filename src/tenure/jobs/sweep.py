@@ -92,13 +92,17 @@ class _Sweep:
         await self._expire_items_of_loops()
         for shelf in ("identity", "retried"):
             await self._drain(shelf, self._expire_item, before=self._before - SEEN_RESOLUTION * job.retention)
-        for shelf in ("run", "retried") if storage.backend.limits_records else ():
-            await self._drain(shelf, self._shrink, count=await self._size(shelf) - DETAILS_KEPT)
-        if self._examples:
-            await self._drain("example", self._delete, count=await self._size("example") - EXAMPLES_KEPT)
+        await self._limit_details()
         for duplicate in await storage.duplicates(job.name):
             if duplicate.listed < self._before:
                 await storage.delete_duplicate(duplicate)
+
+    async def _limit_details(self) -> None:
+        shelf: queues.Shelf
+        for shelf in ("run", "retried") if self._storage.backend.limits_records else ():
+            await self._drain(shelf, self._shrink, count=await self._size(shelf) - DETAILS_KEPT)
+        if self._examples:
+            await self._drain("example", self._delete, count=await self._size("example") - EXAMPLES_KEPT)
 
     async def _drop_cancel_requests(self) -> None:
         """Remove the requests that an interrupted ``cancel`` has left, before they can hit a new run with that id."""

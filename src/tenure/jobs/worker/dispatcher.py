@@ -249,13 +249,16 @@ class JobDispatcher:
         registered = await membership.register()
         if await membership.advertise(worker):
             self._joined(worker)
+        self._update_jobs(registered)
+        return poll_s if all(served.registered for served in self._served) else min(poll_s, self._services.retry_s)
+
+    def _update_jobs(self, registered: Sequence[ServedJob]) -> None:
         for served in list(self._served):
             served.follow(self.storage.control(served.job.name))
             if served in registered or served.stopping:
                 served.reconsider()
         if registered:
             self._cleaner.sweeper.request()
-        return poll_s if all(served.registered for served in self._served) else min(poll_s, self._services.retry_s)
 
     def _joined(self, worker: Worker) -> None:
         self._ring.enter(worker.lease.name)

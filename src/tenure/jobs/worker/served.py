@@ -120,8 +120,10 @@ class ServedJob:
         while self._free() and (worker := self.host.worker) and self._start_one(worker):
             pass
         self.host.check_feeds(self.feeds)
-        if self._loop.closing or self.stopping:
-            return
+        if not self._loop.closing and not self.stopping:
+            self._start_timer()
+
+    def _start_timer(self) -> None:
         if self.job.waits_for_drain(direct=False):
             self._timer = self._loop.call_later(PAUSE_MIN_S, self.dispatch)
         elif self.schedule is not None and self.schedule.at < math.inf and self._free():
