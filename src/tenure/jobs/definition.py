@@ -232,11 +232,7 @@ class Definition:
         common = cls(storage, name, zone, None, arguments.lease_ms(given.lease_time) / 1000, on_error=given.on_error)
         if given.timeout is not None:
             common.timeout = arguments.duration_ms(given.timeout, "timeout", 1, YEARS_MS) / 1000
-        if given.on_error is not None and not callable(given.on_error):
-            raise UsageError(
-                f"on_error must be a function, got {type(given.on_error).__name__}",
-                "pass a function that takes (run, exception)",
-            )
+        _check_callable(given.on_error, "on_error", "(run, exception)")
         if isinstance(given, ScheduleSettings):
             plan = Plan(given.every, given.cron, given.jitter, given.catch_up, zone)
             retention = seconds(JobSettings.retention)
@@ -247,11 +243,7 @@ class Definition:
     def _for_job(common: Definition, given: JobSettings) -> Definition:
         """Add the options that only ``tenure.job`` has."""
         name, zone = common.name, common.zone
-        if given.each is not None and not callable(given.each):
-            raise UsageError(
-                f"each must be a function, got {type(given.each).__name__}",
-                "pass a function that takes (run, after) and returns the next page of items",
-            )
+        _check_callable(given.each, "each", "(run, after) and returns the next page of items")
         timed, shared = given.every is not None or given.cron is not None, _resources(given.resources)
         concurrency = _count(given.concurrency, "concurrency", CONCURRENCY_MAX)
         item_concurrency = _count(given.item_concurrency, "item_concurrency", ITEM_CONCURRENCY_MAX)
@@ -387,6 +379,13 @@ def _count(value: object, name: str, most: int | None = None) -> int:
     if most is not None and value > most:
         raise UsageError(f"{name} must be at most {most}, got {value}", "pass a smaller number")
     return value
+
+
+def _check_callable(value: object, name: str, takes: str) -> None:
+    if value is not None and not callable(value):
+        raise UsageError(
+            f"{name} must be a function, got {type(value).__name__}", f"pass a function that takes {takes}"
+        )
 
 
 def _once_per(given: JobSettings) -> OncePer:

@@ -13,7 +13,7 @@ from typing import Final, Literal, NamedTuple, get_args
 from tenure.core.problems import Problem, problem
 from tenure.core.values import moment
 from tenure.jobs import states
-from tenure.jobs.records import HANGING_MAX, StoredRun
+from tenure.jobs.records import HANGING_MAX, Skip, StoredRun
 from tenure.jobs.status import JobStatus
 from tenure.jobs.times import run_id
 
@@ -72,6 +72,7 @@ def findings(job: JobStatus, now: float) -> list[Diagnosis]:
         _clock_ahead,
         _backlog,
         _late_schedule,
+        _late_request,
         _no_slot,
         _outbox,
         _skipping,
@@ -219,20 +220,29 @@ def _backlog(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         yield Diagnosis("overdue", since, message, _count(job, late), late[0])
 
 
-def _late_schedule(job: JobStatus, now: float) -> Iterator[Diagnosis]:
+def _is_in_progress(job: JobStatus) -> bool:
+    return any(run.owner is not None or states.is_slowed_down(run) for run in job.open)
+
+
+def _allowed_delay_s(job: JobStatus) -> float:
     # The next scheduled run cannot start until the current one ends, so allow for the job's usual duration.
-    running = any(run.owner is not None or states.is_slowed_down(run) for run in job.open)
-    allowed_delay_s = (
-        OVERDUE_S + job.about.jitter_ms / 1000 + (SLOW_RUN_FACTOR * _usual_wait_s(job) if running else 0.0)
-    )
-    if job.next_ms is not None and _is_late(job, now, max(job.next_ms / 1000, _resumed_at(job)), allowed_delay_s):
+    wait_s = SLOW_RUN_FACTOR * _usual_wait_s(job) if _is_in_progress(job) else 0.0
+    return OVERDUE_S + job.about.jitter_ms / 1000 + wait_s
+
+
+def _late_schedule(job: JobStatus, now: float) -> Iterator[Diagnosis]:
+    running = _is_in_progress(job)
+    if job.next_ms is not None and _is_late(job, now, max(job.next_ms / 1000, _resumed_at(job)), _allowed_delay_s(job)):
         blocked = ", because an earlier run is still in progress" if running else ""
         message = f"The run for {run_id(job.next_ms)} has not started{blocked}."
         if job.workers and not running:
             message += f" {_BLOCKED_HINT}"
         yield Diagnosis("overdue", job.next_ms / 1000, message)
+
+
+def _late_request(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     requested = job.requested and not job.control.request_is_paused
-    if requested and _is_late(job, now, max(job.control.requested_ms / 1000, _resumed_at(job)), allowed_delay_s):
+    if requested and _is_late(job, now, max(job.control.requested_ms / 1000, _resumed_at(job)), _allowed_delay_s(job)):
         yield Diagnosis("overdue", job.control.requested_ms / 1000, "The run that was requested has not started.")
 
 
@@ -253,6 +263,15 @@ def _outbox(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         yield Diagnosis("overdue" if job.workers else "no_worker", since, message, count)
 
 
+def _lost_times_message(skip: Skip) -> str:
+    first, last = run_id(skip.first_ms), run_id(skip.last_ms)
+    times = last if skip.first_ms == skip.last_ms else f"{first} to {last}"
+    return (
+        f"The store may have lost writes, so the work scheduled for {times} may not have run or finished. "
+        "Check whether it was done. If not, 'tenure jobs run' starts a new run with new idempotency keys."
+    )
+
+
 def _skipping(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     """Report a schedule whose runs are being skipped instead of started.
 
@@ -263,16 +282,7 @@ def _skipping(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     skip = job.cursor.skipped[-1]
     since = max([skip.first_ms / 1000, *(run.ended for run in job.history.runs)])
     if skip.reason == "lost_writes" and since <= skip.last_ms / 1000:
-        times = (
-            run_id(skip.last_ms)
-            if skip.first_ms == skip.last_ms
-            else f"{run_id(skip.first_ms)} to {run_id(skip.last_ms)}"
-        )
-        message = (
-            f"The store may have lost writes, so the work scheduled for {times} may not have run or finished. "
-            "Check whether it was done. If not, 'tenure jobs run' starts a new run with new idempotency keys."
-        )
-        yield Diagnosis("overdue", skip.first_ms / 1000, message)
+        yield Diagnosis("overdue", skip.first_ms / 1000, _lost_times_message(skip))
     if skip.reason == "missed" and skip.last_ms == job.cursor.last_ms and skip.last_ms / 1000 - since > OVERDUE_S:
         message = (
             f"The runs scheduled from {run_id(skip.first_ms)} to {run_id(skip.last_ms)} were missed, and none has run "

@@ -274,14 +274,18 @@ class Items:
             return WAIT_SLICE_S if len(self._busy) >= int(self._pace.width) else min(wait_s, WAIT_SLICE_S)
         if not await self._storage.knows_losses():
             return WAIT_SLICE_S
-        if loop is not None and has_new and not (has_retries and self._prefers_retry):
+        await self._start_batch(count, loop if has_new else None, has_retries=has_retries)
+        return 0.0
+
+    async def _start_batch(self, count: int, loop: Loop | None, *, has_retries: bool) -> None:
+        """Start up to ``count`` retries, or new items of ``loop``."""
+        if loop is not None and not (has_retries and self._prefers_retry):
             runs, first = await loop.next_items(count), True
         else:
             runs, first = await self._retries.take(count), False
         # Alternate, so that neither kind can starve the other.
         self._prefers_retry = first
         await self._claim_all(runs, first=first)
-        return 0.0
 
     async def _stop_if_requested(self) -> None:
         job, loop = self._job, self._loop

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final
 
@@ -86,9 +86,12 @@ async def _read_queues(
             fronts = await _fronts(storage, prefix, limit)
             read.update({queue: QueueSize(len(entries), entries[0].time) for queue, entries in fronts.items()})
             found.update((entry.key, entry) for entries in fronts.values() for entry in entries)
-    kept = Counter(entry.queue for entry in found.values())
-    unread = Counter({queue: size.records - kept[queue] for queue, size in sizes.items() if size.records > limit})
-    return list(found.values()), +unread
+    return list(found.values()), _unread(sizes, found.values(), limit)
+
+
+def _unread(sizes: Mapping[str, QueueSize], found: Iterable[Indexed], limit: float) -> Counter[str]:
+    kept = Counter(entry.queue for entry in found)
+    return +Counter({queue: size.records - kept[queue] for queue, size in sizes.items() if size.records > limit})
 
 
 def _is_current(read: QueueSize | None, size: QueueSize, limit: float) -> bool:

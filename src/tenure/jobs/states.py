@@ -352,8 +352,12 @@ def apply(run: StoredRun, transition: Transition, now: float) -> None:
         _reset_failures(run)
     run.state, run.error, run.wake_at, run.owner = transition.state, error, transition.wake_at, transition.owner
     run.version = transition.version or run.version
-    if run.state in ("done", "cancelled") or (run.state == "failed" and run.origin.single_attempt):
+    if _is_final(run):
         _finish(run, event, now)
+
+
+def _is_final(run: StoredRun) -> bool:
+    return run.state in ("done", "cancelled") or (run.state == "failed" and run.origin.single_attempt)
 
 
 def _count(run: StoredRun, transition: Transition) -> None:

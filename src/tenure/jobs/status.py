@@ -281,10 +281,10 @@ async def read_status(storage: JobStorage, name: str | None = None, limit: float
         await _read_each(storage, Cursor, name, problems),
         await _read_each(storage, JobHistory, name, problems),
     )
-    opened = await listing.open_runs(storage, "" if name is None else name_slot(name), limit=limit, problems=problems)
-    duplicates = await storage.duplicates("" if name is None else name_slot(name))
-    records, live = await storage.workers(), await storage.live_workers()
-    workers = [worker for lease, worker in sorted(records.items()) if lease in live]
+    only = "" if name is None else name_slot(name)
+    opened = await listing.open_runs(storage, only, limit=limit, problems=problems)
+    duplicates = await storage.duplicates(only)
+    workers = await _live_workers(storage)
     in_grace_period = not workers and not await storage.grants_leases()
     outbox = storage.backend.outbox
     submitted = {} if outbox is None else await storage.call_outbox(outbox.backlog)
@@ -320,6 +320,11 @@ async def _read_each(storage: JobStorage, kind: type[S], name: str | None, probl
         problems.append((name_slot(name), error))
         return {}
     return {} if found is None else {name_slot(name): found}
+
+
+async def _live_workers(storage: JobStorage) -> list[WorkerRecord]:
+    records, live = await storage.workers(), await storage.live_workers()
+    return [worker for lease, worker in sorted(records.items()) if lease in live]
 
 
 async def _add_hanging_calls(storage: JobStorage, jobs: Mapping[str, JobStatus]) -> None:

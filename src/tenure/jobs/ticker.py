@@ -127,14 +127,21 @@ async def _start_cursor(job: Definition, storage: JobStorage, plan: Plan, before
         losses = await storage.losses()
         found, now_ms = await storage.read(Cursor, job.name), ms_of(storage.now())
         cursor = replace(found) if found else _new_cursor(job, losses)
-        if found and before and before.times != str(plan) and (before.times is None or (found.next_ms or 0) > now_ms):
-            # Start the new schedule from now. Otherwise, a job moved from 2:00 to 3:00 could run twice on the same
-            # day. If a run was missed under the old schedule, the cursor is not moved, so that the job catches up.
+        if found and before and _starts_anew(plan, before, found, now_ms):
             cursor.last_ms = max(cursor.last_ms, now_ms)
         cursor.next_ms = plan.after(cursor.last_ms)
         if cursor == found or await storage.write(job.name, cursor):
             _remember_cursor(job, cursor)
             return
+
+
+def _starts_anew(plan: Plan, before: Registration, cursor: Cursor, now_ms: int) -> bool:
+    """Return whether the schedule has changed and must start from now.
+
+    Otherwise, a job moved from 2:00 to 3:00 could run twice on the same day. If a run was missed under the old
+    schedule, the cursor is not moved, so that the job catches up.
+    """
+    return before.times != str(plan) and (before.times is None or (cursor.next_ms or 0) > now_ms)
 
 
 def _new_cursor(job: Definition, losses: Sequence[Loss]) -> Cursor:

@@ -64,6 +64,10 @@ def tagged(value: Any) -> Any:
             raise TypeError(f"a {type(value).__name__} would lose its attributes")
         entries = {key: tagged(each) for key, each in value.items()}
         return {_TAG: entries} if _TAG in entries else entries
+    return _tagged_scalar(value)
+
+
+def _tagged_scalar(value: Any) -> Any:
     if isinstance(value, datetime):
         zone = value.tzinfo.key if isinstance(value.tzinfo, ZoneInfo) else None
         return {_TAG: ["datetime", value.isoformat(), *([zone] if zone else [])]}

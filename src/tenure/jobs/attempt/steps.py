@@ -540,7 +540,7 @@ class _Call:
 
     def _was_late(self, outcome: Resolution | None) -> bool:
         """Return whether the call may have taken effect after its idempotency key expired."""
-        return (outcome is None or outcome.done) and self._storage.now() > self._key_expires_at
+        return _may_have_happened(outcome) and self._storage.now() > self._key_expires_at
 
     async def _retrying(self, outcome: Resolution | None, write: Callable[[], Awaitable[None]]) -> None:
         job, storage, call = self._invocation.job, self._storage, self._duplicate
@@ -562,11 +562,8 @@ class _Call:
     async def _report(self, outcome: Resolution | None, late: bool) -> None:
         storage, run, call = self._storage, self._invocation.run, self._duplicate
         late = late and (self._is_repeat or not await self._is_only_call())
-        if outcome is None:
-            effective = await storage.resolution(run, call.key, self._intent.token)
-        else:
-            effective = await storage.resolve(run, call.key, self._intent.token, outcome)
-        may_have_happened = outcome is None or outcome.done
+        effective = await self._effective(outcome)
+        may_have_happened = _may_have_happened(outcome)
         if late or (may_have_happened and effective is not None and not effective.done):
             await self._record_duplicate()
         elif effective is not None and effective.done and not may_have_happened:
@@ -575,6 +572,13 @@ class _Call:
             )
         if outcome is not None:
             await storage.wake_if_resolved(run.key)
+
+    async def _effective(self, outcome: Resolution | None) -> Resolution | None:
+        """Store a known outcome unless the call already has a resolution, and return the stored one."""
+        run, key, token = self._invocation.run, self._duplicate.key, self._intent.token
+        if outcome is None:
+            return await self._storage.resolution(run, key, token)
+        return await self._storage.resolve(run, key, token, outcome)
 
     async def _is_only_call(self) -> bool:
         """Return whether this is the step's only call with an unknown outcome."""
@@ -590,6 +594,10 @@ class _Call:
         log.error(
             "job.duplicate name=%s id=%s step=%s key=%s", call.job, call.id, call.step, call.key, extra=log_fields()
         )
+
+
+def _may_have_happened(outcome: Resolution | None) -> bool:
+    return outcome is None or outcome.done
 
 
 def _callers_of(frame: FrameType) -> list[FrameType]:

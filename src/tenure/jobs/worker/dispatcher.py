@@ -236,10 +236,7 @@ class JobDispatcher:
         notified = self.backend.receives_remote_messages() or not self.backend.carries_messages
         worker, poll_s = self.worker or await membership.join(), self._poll_s(notified=notified)
         membership.check_clocks()
-        # While notifications work, pause and cancel commands are read on every second poll, so attempts can use the
-        # cached copy.
-        worker.controls_age_s = 3 * poll_s if notified else poll_s
-        await self.storage.refresh_controls((1.5 if notified else 0.9) * poll_s)
+        await self._refresh_controls(worker, poll_s, notified=notified)
         await capacity.recheck(self.storage)
         if await membership.has_new_loss():
             self._rescuer.check()
@@ -251,6 +248,12 @@ class JobDispatcher:
             self._joined(worker)
         self._update_jobs(registered)
         return poll_s if all(served.registered for served in self._served) else min(poll_s, self._services.retry_s)
+
+    async def _refresh_controls(self, worker: Worker, poll_s: float, *, notified: bool) -> None:
+        # While notifications work, pause and cancel commands are read on every second poll, so attempts can use the
+        # cached copy.
+        worker.controls_age_s = 3 * poll_s if notified else poll_s
+        await self.storage.refresh_controls((1.5 if notified else 0.9) * poll_s)
 
     def _update_jobs(self, registered: Sequence[ServedJob]) -> None:
         for served in list(self._served):

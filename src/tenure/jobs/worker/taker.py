@@ -186,7 +186,7 @@ class Taker:
             self.woken(feed.name)
 
     async def _take(self) -> float:
-        storage, now = self._storage, self._storage.monotonic()
+        now = self._storage.monotonic()
         asked: list[tuple[Feed | None, Want]] = [(feed, want) for feed in self._active if (want := feed.want(now))]
         if self._joins_outbox:
             asked.append((None, Want(OUTBOX_LIST, (), 0, 0)))
@@ -201,8 +201,12 @@ class Taker:
             raise
         if asked:
             return 0.0
+        return self._idle_s(now)
+
+    def _idle_s(self, now: float) -> float:
+        """Forget the feeds that have nothing to ask, and return the seconds until one of the others may."""
         self._active = {feed: None for feed in self._active if feed.next_at(now) < math.inf}
-        return min((feed.next_at(now) for feed in self._active), default=math.inf) - storage.monotonic()
+        return min((feed.next_at(now) for feed in self._active), default=math.inf) - self._storage.monotonic()
 
     async def _send(self, asked: Sequence[tuple[Feed | None, Want]]) -> None:
         answers = await self._storage.take([want for _, want in asked])
