@@ -154,18 +154,24 @@ def _ready_since(job: JobStatus, run: StoredRun) -> float:
     return max(run.wake_at or 0.0, run.updated, _resumed_at(job))
 
 
+def _due(job: JobStatus, now: float) -> list[StoredRun]:
+    return [run for run in _unpaused(job) if run.state != "scheduled" or _ready_since(job, run) <= now]
+
+
+def _absent(job: JobStatus) -> str:
+    if job.in_grace_period:
+        return "Workers cannot take this job until the store's grace period ends"
+    return "No worker has this job"
+
+
 def _no_worker(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if job.about.owner is not None or job.saturated:
         return
     newest = max((worker.jobs.get(job.name, 0) for worker in job.workers), default=0)
     usable_version = newest if newest >= job.control.below else 0
-    absent = "No worker has this job"
-    if job.in_grace_period:
-        absent = "Workers cannot take this job until the store's grace period ends"
-    due = [run for run in _unpaused(job) if run.state != "scheduled" or _ready_since(job, run) <= now]
-    if runs := [run for run in due if run.version > usable_version]:
+    if runs := [run for run in _due(job, now) if run.version > usable_version]:
         needed = max(runs[0].version, job.control.below)
-        reason = f"The newest worker has version {newest}, but version {needed} is required" if newest else absent
+        reason = f"The newest worker has version {newest}, but version {needed} is required" if newest else _absent(job)
         since = min(now, *(run.updated for run in runs))
         yield Diagnosis(
             "no_worker",
@@ -175,9 +181,13 @@ def _no_worker(job: JobStatus, now: float) -> Iterator[Diagnosis]:
             runs[0],
         )
     elif not usable_version and (job.next_ms is not None or job.requested):
-        reason = f"All its workers are paused below version {job.control.below}" if newest else absent
-        since = max((run.ended for run in job.history.runs), default=job.cursor.last_ms / 1000)
-        yield Diagnosis("no_worker", min(since, now), f"{reason}, so its scheduled runs will not start.")
+        yield _schedule_without_worker(job, now, newest)
+
+
+def _schedule_without_worker(job: JobStatus, now: float, newest: int) -> Diagnosis:
+    reason = f"All its workers are paused below version {job.control.below}" if newest else _absent(job)
+    since = max((run.ended for run in job.history.runs), default=job.cursor.last_ms / 1000)
+    return Diagnosis("no_worker", min(since, now), f"{reason}, so its scheduled runs will not start.")
 
 
 def _free_since(job: JobStatus, since: float) -> float:

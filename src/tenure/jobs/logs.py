@@ -18,9 +18,15 @@ def call_of(run: StoredRun, work: Work, kind: CallKind = "attempt") -> JobCall:
     return JobCall(kind, run.job, id, item, max(1, work.attempt), None, run.origin.traceparent)
 
 
+def _is_logged(run: StoredRun, event: Event) -> bool:
+    if run.state == "done":
+        return log.isEnabledFor(logging.INFO) and (run.item is None or bool(run.failures))
+    return event not in ("claimed", "worker_lost")
+
+
 def log_transition(run: StoredRun, work: Work, event: Event, cause: BaseException | None) -> None:
     """Log a run's state change. ``work`` is passed separately because a finished run no longer contains it."""
-    if event in ("claimed", "worker_lost") or (run.state == "done" and not log.isEnabledFor(logging.INFO)):
+    if not _is_logged(run, event):
         return
     job, id, attempts, error = run.job, run.id, run.work.attempts, run.error
     extra = log_fields(call_of(run, work))
@@ -36,7 +42,7 @@ def log_transition(run: StoredRun, work: Work, event: Event, cause: BaseExceptio
         log.warning(
             "job.waiting name=%s id=%s attempts=%d error=%s", job, id, attempts, error, exc_info=cause, extra=extra
         )
-    elif run.state == "done" and (run.item is None or run.failures):
+    elif run.state == "done":
         log.info("job.done name=%s id=%s", job, id, extra=extra)
     elif run.state == "cancelled":
         log.info("job.cancelled name=%s id=%s", job, id, extra=extra)

@@ -286,13 +286,9 @@ async def read_status(storage: JobStorage, name: str | None = None, limit: float
     duplicates = await storage.duplicates(only)
     workers = await _live_workers(storage)
     in_grace_period = not workers and not await storage.grants_leases()
-    outbox = storage.backend.outbox
-    submitted = {} if outbox is None else await storage.call_outbox(outbox.backlog)
-    for key in {
-        *opened,
-        *(key for key in submitted if name in (None, key)),
-        *(key for key, _ in problems),
-    } - jobs.keys():
+    submitted = await _outbox_backlog(storage, name)
+    unreadable = {key: error.detail for key, error in reversed(problems)}
+    for key in {*opened, *submitted, *unreadable} - jobs.keys():
         jobs[key] = JobStatus(Registration(key, "job"))
     for key, job in jobs.items():
         job.control, job.cursor = controls.get(key, job.control), cursors.get(key, job.cursor)
@@ -304,7 +300,7 @@ async def read_status(storage: JobStorage, name: str | None = None, limit: float
         job.outbox = submitted.get(key)
         job.in_grace_period = in_grace_period
         job.duplicates = [each for each in duplicates if each.job == key]
-        job.unreadable = next((error.detail for each, error in problems if each == key), None)
+        job.unreadable = unreadable.get(key)
         await _add_newest_run(storage, job)
     await _add_hanging_calls(storage, jobs)
     await _find_competitors(storage, jobs.values(), name)
@@ -325,6 +321,12 @@ async def _read_each(storage: JobStorage, kind: type[S], name: str | None, probl
 async def _live_workers(storage: JobStorage) -> list[WorkerRecord]:
     records, live = await storage.workers(), await storage.live_workers()
     return [worker for lease, worker in sorted(records.items()) if lease in live]
+
+
+async def _outbox_backlog(storage: JobStorage, name: str | None) -> dict[str, tuple[int, float]]:
+    outbox = storage.backend.outbox
+    backlog = {} if outbox is None else await storage.call_outbox(outbox.backlog)
+    return {job: rows for job, rows in backlog.items() if name in (None, job)}
 
 
 async def _add_hanging_calls(storage: JobStorage, jobs: Mapping[str, JobStatus]) -> None:

@@ -226,12 +226,17 @@ class Loop:
             # The record is left over from an earlier loop with the same id.
             run.revision = found.revision
             return True
-        now, seen = self._storage.latest(), found.seen or found.ended
-        if per_item and seen is not None and now - seen > SEEN_RESOLUTION * self._job.retention:
-            await self._storage.save(replace(found, seen=round(now, 3)))
+        if per_item:
+            await self._note_seen(found)
         # An item that this loop continued for a cancelled one has that loop's instance.
         self._met[item] = not (is_own or (per_item and keys.loop_slot(found) == keys.loop_slot(run)))
         return False
+
+    async def _note_seen(self, found: StoredRun) -> None:
+        """Extend the retention of a finished item that this loop skips."""
+        now, seen = self._storage.latest(), found.seen or found.ended
+        if seen is not None and now - seen > SEEN_RESOLUTION * self._job.retention:
+            await self._storage.save(replace(found, seen=round(now, 3)))
 
     # Methods that move the cursor.
 
