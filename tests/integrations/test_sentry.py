@@ -136,7 +136,7 @@ def test_run_that_fails_because_worker_died_is_reported(tenure_local: tenure.Coo
         crash(job)
     assert job.run("a").state == "failed"
     (event,) = events
-    assert ("workers died" in event["exception"]["values"][0]["value"], tags(event)["state"]) == (True, "failed")
+    assert ("worker died" in event["exception"]["values"][0]["value"], tags(event)["state"]) == (True, "failed")
 
 
 def test_failure_outside_the_users_code_is_sent(tenure_local: tenure.Coordinator, events: list[Any]) -> None:

@@ -16,6 +16,7 @@ from tenure.cli.output import emit, emit_json, moment, printable
 from tenure.core.errors import UsageError
 from tenure.core.plain import plain
 from tenure.jobs import bulk, listing, status
+from tenure.jobs.records import State
 from tenure.jobs.status import RunState, group_failures
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.transactions.outbox import OutboxMover
@@ -107,7 +108,7 @@ def _selected(coordinator: Coordinator, args: argparse.Namespace, *flags: str) -
     if given == ["suspect"]:
         runs = coordinator.jobs.state(args.job).open
         return [run for run in runs if run.suspect_since is not None and run.state != "running"]
-    state = args.state if given == ["state"] else "failed" if given == ["failed"] else "in_doubt"
+    state: State = args.state if given == ["state"] else "failed" if given == ["failed"] else "in_doubt"
     found = list(coordinator.jobs.runs(args.job, state=state))
     if not found and args.job not in coordinator.jobs.names(args.job):
         raise not_registered(args.job)
