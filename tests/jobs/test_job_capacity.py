@@ -14,12 +14,14 @@ from tenure.core.limits import FULL_THRESHOLD, RECORD_VALUE_MAX_BYTES
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Job, Run, capacity, sweep
 from tenure.jobs.storage import JobStorage
+from tenure.jobs.worker import dispatcher
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import (
     DAY,
     open_keys,
     pages,
     states,
+    stored,
     stored_keys,
     sweep_now,
 )
@@ -189,3 +191,69 @@ def test_step_results_of_failing_runs_do_not_use_up_the_space_that_they_need_to_
         outage.is_over = True
         driver.advance(1500)
     assert (sorted(outage.sent), open_keys(tenure_fake)) == (list(range(150)), [])
+
+
+@pytest.mark.usefixtures("tiny_group")
+def test_retries_do_not_wait_for_a_loop_that_waits_for_their_space(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(capacity, "CHECK_S", 0.0)
+    monkeypatch.setattr(dispatcher, "POLL_S", 0.2)
+    outage = Outage("x" * 4000)
+    options: dict[str, Any] = {"each": pages(range(5), 5), "once_per": "item", "backoff": (3600, 3600)}
+    job = tenure.job(tenure_local, "job", **options)(outage)
+    job.run("first")
+    job.submit("second")
+    fill_to(tenure_local, FULL_THRESHOLD)
+    with pytest.raises(tenure.Unavailable):
+        job.submit("third")
+    outage.is_over = True
+    for number in range(5):
+        without_loop(make_due(tenure_local, f"first:{number}"))
+    with job:
+        eventually(lambda: not open_keys(tenure_local), 20)
+    assert sorted(outage.sent) == list(range(5))
+
+
+def fill_to(coordinator: tenure.Coordinator, fraction: float) -> None:
+    for number in itertools.takewhile(lambda _: used(coordinator) < fraction, itertools.count()):
+        coordinator.records.put(f"filler/{number}", bytes(4000))
+
+
+async def make_due(coordinator: tenure.Coordinator, id: str) -> None:
+    """End the backoff of a waiting run."""
+    run = stored(coordinator, id)
+    run.wake_at = run.created
+    await JobStorage(coordinator).save(run)
+
+
+@pytest.mark.shows("L16")
+@pytest.mark.usefixtures("tiny_group")
+@pytest.mark.parametrize("loop", [False, True], ids=["run", "loop"])
+def test_failing_schedule_leaves_room_for_other_jobs(tenure_fake: FakeCoordinator, loop: bool) -> None:
+    fill_to(tenure_fake, FULL_THRESHOLD - 0.15)
+    outage = Outage("x" * 4000)
+    each: dict[str, Any] = {"each": pages([0]), "once_per": "run"} if loop else {}
+    job = tenure.job(tenure_fake, "job", every=10, backoff=(600, 600), **each)(lambda run, *_: outage(run, 0))
+    with JobDriver(job, raise_errors=False) as driver:
+        driver.advance(290)
+        assert tenure.job(tenure_fake, "other")(lambda run: None).run("a").state == "done"
+        outage.is_over = True
+        driver.advance(500)
+        assert open_keys(tenure_fake) == []
+        outage.sent.clear()
+        driver.advance(10)
+    assert outage.sent == [0]
+
+
+@pytest.mark.usefixtures("tiny_group")
+def test_scheduled_loops_do_not_pile_up_behind_one_that_waits_for_space(tenure_fake: FakeCoordinator) -> None:
+    fill_to(tenure_fake, FULL_THRESHOLD)
+    job = tenure.job(tenure_fake, "job", every=10, each=pages([0]), once_per="run")(lambda run, item: None)
+    with JobDriver(job) as driver:
+        driver.advance(50)
+        assert len(open_keys(tenure_fake)) == 1
+        for number in range(10):
+            tenure_fake.records.delete(f"filler/{number}")
+        driver.advance(50)
+    assert open_keys(tenure_fake) == []

@@ -309,10 +309,15 @@ class Definition:
         control, scheduled = self.storage.control(self.name), self.plan is not None
         if self.version < control.below:
             return ()
-        is_held = kind == "run" and self.name in self.storage.shared.usage.held
+        is_held = kind == "run" and self.starts_only_retries
         return due_queues(
             self.name, kind, self.storage.clocks(), paused=control.paused, scheduled=scheduled, only_retries=is_held
         )
+
+    @property
+    def starts_only_retries(self) -> bool:
+        """Whether the job's failing runs use so much of the backend's capacity that its other runs must wait."""
+        return self.name in self.storage.shared.usage.held
 
     @property
     def is_hanging_on_resources(self) -> bool:

@@ -122,7 +122,9 @@ class _Retries:
         for state in ("waiting", "ready", "running"):
             queue = queues.of_state(state, self._job.name, "run")
             for first in await self._storage.index_page(queue, (queue, 0, ""), 1):
-                is_due = state != "waiting" or first.time <= queues.micros(now)
+                # A ready loop may itself be waiting for the space that the retries will free.
+                is_held = state == "ready" and self._job.starts_only_retries
+                is_due = first.time <= queues.micros(now) if state == "waiting" else not is_held
                 if is_due and any(may_claim(self._job, run) for run in readable_runs([(first.key, first.record)])):
                     self.next_due_at = now + RETRY_POLL_S
                     return True

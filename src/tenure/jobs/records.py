@@ -245,7 +245,7 @@ class LoopProgress(Part):
         items, skipped: the number of items up to ``after``, and how many of them an earlier loop had already taken.
         unfinished: the number of items whose first attempt did not complete them.
         misses, pauses: the number of consecutive such items, and how often the loop has paused because of them.
-        slowed: the loop is waiting in order to spare an external service, so it still counts as in progress.
+        slowed: the loop is waiting to spare an external service or for space, so it still counts as in progress.
         cleaned: the loop has finished, and the records of its items may have been deleted.
     """
 

@@ -261,6 +261,8 @@ async def _start(
     previous = None if cursor.newest is None else await storage.load(run_key(job.name, cursor.newest))
     if previous is not None and (outcome := await _finish_previous(job, worker, runner, resources, previous)):
         return outcome
+    if job.starts_only_retries:
+        return Disposition("not_now")
     created = await storage.create(run, wake=False)
     if not await _advance(job, cursor, decision, run):
         return Disposition("taken")

@@ -140,6 +140,7 @@ class Loop:
         try:
             await capacity.check_room(self._storage, self._job.name, ITEM_BYTES * len(batch))
         except Unavailable as error:
+            self.progress.slowed = True
             raise EndAttempt(states.postponed(self._run, error.detail, self._storage.now() + FULL_RETRY_S)) from None
         self.progress.pending += batch
         await self._save()
