@@ -11,9 +11,14 @@ import pytest
 
 import tenure
 from tenure.core.backend import Write
+from tenure.core.runtime.steps import without_loop
 from tenure.jobs import turns
+from tenure.jobs.attempt.claim import owner_of
 from tenure.jobs.executor import Disposition
+from tenure.jobs.records import WorkerRecord
+from tenure.jobs.storage import JobStorage, keys
 from tenure.jobs.storage.access import FIRST_PAGE, BackendAccess
+from tenure.jobs.storage.queues import RING_SIZE, ring_place
 from tenure.jobs.worker import dispatcher, served
 from tenure.testing import FakeCoordinator, JobDriver, eventually
 from tests.jobs.support_jobs import QUICK, crash, kill, open_keys
@@ -222,3 +227,22 @@ def test_job_acquires_two_busy_resources_and_can_close_while_waiting(
             eventually(lambda: coordinator.state("b").waiters, 20)
         holder.release()
         assert coordinator.jobs.run("both", "second").state == "ready"
+
+
+def test_dead_worker_with_a_long_lease_does_not_delay_the_rescue_of_other_runs(
+    tenure_local: tenure.Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatcher, "POLL_S", 0.1)
+    storage, names = JobStorage(tenure_local), [f"{keys.WORKER_LEASE}{number}" for number in range(20)]
+    # The dead worker has only a small part of the ring, which would include the periodic check if that did not move.
+    live, *_, dead = sorted(names, key=lambda name: (ring_place(name) - ring_place("rescue")) % RING_SIZE)
+    monkeypatch.setattr(JobStorage, "new_worker_name", lambda _: live)
+    lease = tenure_local.acquire(dead, lease_time=3600)
+    assert lease is not None
+    without_loop(storage.advertise(WorkerRecord(owner_of(lease), "dead")))
+    with tenure.job(tenure_local, "job")(lambda run: None) as job:
+        job.submit("first")
+        eventually(lambda: not open_keys(tenure_local), 20)
+        crash(tenure.job(tenure_local, "job")(kill))
+        eventually(lambda: not open_keys(tenure_local), 20)
+    lease.release()

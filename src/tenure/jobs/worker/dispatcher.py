@@ -74,7 +74,7 @@ class JobDispatcher:
         self._keeper, self._poller = services.add(self._keep_up), services.add(self._poll)
         self._watcher, self._mover = services.add(self._watch_messages), services.add(self._move_outbox)
         self._membership = WorkerMembership(self.storage, lease_time, self._served, self._wake, self._attempt_ended)
-        self._rescuer = Rescuer(services, lambda: self.worker, lambda: self.is_responsible("rescue"))
+        self._rescuer = Rescuer(services, lambda: self.worker, self._checks_running_runs)
         self._ring = Ring(services, lease_time, self._rescuer.died, self._record_lost)
         self._taker = Taker(services, self.is_responsible, self._mover.request)
         self._cleaner = Cleaner(services, self._served)
@@ -158,6 +158,10 @@ class JobDispatcher:
 
     def is_responsible(self, duty: str) -> bool:
         return self._ring.is_responsible(duty)
+
+    def _checks_running_runs(self) -> bool:
+        # The duty moves with each poll, because a dead worker keeps its part of the ring until its lease has ended.
+        return self.is_responsible(f"rescue {self.storage.now() // POLL_S}")
 
     def check_feeds(self, feeds: Sequence[Feed]) -> None:
         self._taker.check(feeds)
