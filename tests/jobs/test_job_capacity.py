@@ -94,6 +94,8 @@ def test_busy_worker_shrinks_runs_without_waiting_for_the_next_sweep(
     with tenure.job(tenure_local, "job")(lambda run: None) as job:
         for number in range(10):
             job.submit(str(number))
+            # Otherwise, the sweep could begin while the last runs are still in progress.
+            eventually(lambda: not open_keys(tenure_local), 20)
         eventually(lambda: len(details(tenure_local)) == 2, 20)
         assert not any(job.submit(str(number)) for number in range(10))
 
