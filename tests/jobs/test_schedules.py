@@ -138,10 +138,14 @@ def test_jitter_delays_the_start_of_a_run(tenure_fake: FakeCoordinator, monkeypa
     with times.periodic(jitter=10) as schedule:
         served = schedule._served
         assert served is not None
-        eventually(lambda: 0 < served._tick_at < math.inf, PATIENCE_S, "the worker waits for the next scheduled time")
+        eventually(
+            lambda: served.schedule and 0 < served.schedule.at < math.inf,
+            PATIENCE_S,
+            "the worker waits for the next scheduled time",
+        )
         # The clock is one second past a scheduled time.
         tenure_fake.clock.advance(PERIOD + 3.9)
-        assert (times.ran, served.busy) == ([], 0)
+        assert (times.ran, served.tasks) == ([], set())
         tenure_fake.clock.advance(0.2)
         eventually(lambda: times.ran == [1], PATIENCE_S)
 
