@@ -14,6 +14,8 @@ from bench.report import ROOT, argument_parser, print_line
 PAGE: Final = ROOT / "docs" / "capacity.md"
 TOLERANCE: Final = 0.25
 WORKERS: Final = (10, 30, 100, 300, 1000)
+# With fewer workers, often no run is in progress, and so nobody lists the workers' leases.
+CHECKED_FROM: Final = 100
 # Ten times as many workers and runs may cost at most this many times as much.
 GROWTH_MAX: Final = 15
 RUNS_PER_WORKER_AND_DAY: Final = 10_000
@@ -100,7 +102,7 @@ def simulations() -> tuple[dict[str, str], list[str]]:
     ]
     head = ["Workers", "Runs a day", "Requests/s", "Rows read/s", "Notifications/s"]
     draw(results)
-    problems = deviations(cost for result in results for cost in compared(result))
+    problems = deviations(cost for result in results if result.workers >= CHECKED_FROM for cost in compared(result))
     return {"simulation": rows(head, table)}, problems + excessive_growth(results[WORKERS.index(100)], results[-1])
 
 

@@ -46,4 +46,4 @@ def item(steps: int) -> float:
 def namespace(backend: str, workers: int, runs_per_s: float, steps: int = 1, lease_time: float = 10) -> Load:
     """Each run is read once and wakes one worker. The other rows are read to notice the deaths of workers."""
     requests = workers * idle_worker(backend, lease_time) + runs_per_s * run(steps)
-    return Load(requests, runs_per_s + workers / 2, runs_per_s)
+    return Load(requests, runs_per_s + 0.3 * workers, runs_per_s)
