@@ -8,6 +8,8 @@ from datetime import datetime, timezone
 import pytest
 
 import tenure
+from tenure.core.runtime.steps import without_loop
+from tenure.jobs import Run
 from tenure.jobs.records import HISTORY_LENGTH
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.worker.dispatcher import POLL_S
@@ -209,3 +211,25 @@ def test_foreign_record_is_refused_and_not_overwritten(tenure_fake: FakeCoordina
         with pytest.raises(tenure.UsageError, match=f"{key}.* not written by a job"):
             getattr(tenure_fake.jobs, command)("job")
     assert tenure_fake.records.get(key) == record
+
+
+def test_requested_run_that_a_later_pause_stops_is_no_longer_offered_to_workers(tenure_fake: FakeCoordinator) -> None:
+    attempts: list[int] = []
+
+    @tenure.job(tenure_fake, "job", cron="0 0 1 1 *", backoff=(10, 10))
+    def job(run: Run) -> None:
+        attempts.append(run.attempt)
+        if run.attempt == 1:
+            raise tenure.NotDone
+
+    with JobDriver(job) as driver:
+        for command in (tenure_fake.jobs.pause, tenure_fake.jobs.run_now):
+            command("job")
+            driver.advance(1)
+        tenure_fake.jobs.pause("job")
+        driver.advance(30)
+        assert attempts == [1]
+        assert list(without_loop(JobStorage(tenure_fake).queue_sizes("open/"))) == ["open/waiting/job/run/"]
+        tenure_fake.jobs.resume("job")
+        driver.advance(0)
+        assert attempts == [1, 2]

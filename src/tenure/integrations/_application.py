@@ -28,9 +28,16 @@ from tenure.electors.leader import Leader, leader_work
 from tenure.electors.options import ElectionOptions
 from tenure.integrations._environment import Settings, connect_as_configured, embeds_node, join_as_configured
 from tenure.jobs.decorators import AsyncJob, IsLoop_co, Job, decorator, definition_of, is_async
-from tenure.jobs.definition import DEFAULT_ZONE, Definition, JobSettings, LoopSettings, ScheduleSettings, takes
+from tenure.jobs.definition import (
+    DEFAULT_ZONE,
+    Definition,
+    JobSettings,
+    LoopSettings,
+    ScheduleSettings,
+    signature_of,
+    takes,
+)
 from tenure.jobs.signatures import typed_for_loops
-from tenure.jobs.submission import signature_of
 
 F = TypeVar("F", bound=Callable[..., object])
 CoroutineF = TypeVar("CoroutineF", bound=Callable[..., Coroutine[Any, Any, object]])

@@ -370,6 +370,18 @@ class Definition:
         return value
 
 
+def signature_of(function: Callable[..., object]) -> inspect.Signature | None:
+    """Return the parameters that ``function`` accepts, or None if Python cannot tell.
+
+    This does not look through decorators, because a decorator may supply or consume arguments.
+    """
+    try:
+        return inspect.signature(function, follow_wrapped=False)
+    except (TypeError, ValueError, NameError):
+        # Python 3.14 raises NameError for an annotation that is only imported for type checkers.
+        return None
+
+
 def seconds(value: object, field: str = "the duration") -> float:
     return arguments.duration_ms(value, field, 0, YEARS_MS) / 1000
 

@@ -73,6 +73,8 @@ async def check_claimable(job: Definition, worker: Worker, run: StoredRun) -> Di
     storage, due = job.io, states.ready_at(run)
     if due is None:
         return Disposition("taken")
+    if await _end_bypass(job, run):
+        return Disposition("taken")
     if due > (storage.earliest() if run.state == "scheduled" else storage.now()) or not may_claim(job, run):
         return Disposition("not_now")
     if (owner := run.owner) is not None:
@@ -82,6 +84,17 @@ async def check_claimable(job: Definition, worker: Worker, run: StoredRun) -> Di
         if not await rescue(storage, run, worker.lease.name):
             return Disposition("not_now")
     return await _verify_origin(job, run) if run.origin.unverified else None
+
+
+async def _end_bypass(job: Definition, run: StoredRun) -> bool:
+    """Return a run that bypassed an earlier pause to its usual queue, from which a paused job takes nothing."""
+    bypassed, paused_since = run.origin.bypassed_pause, job.io.control(job.name).paused_since_ms
+    if bypassed is None or run.owner is not None or (paused_since or 0) <= bypassed:
+        return False
+    run.origin.bypassed_pause = None
+    with contextlib.suppress(VersionConflictError):
+        await job.io.save(run)
+    return True
 
 
 def may_claim(job: Definition, run: StoredRun) -> bool:

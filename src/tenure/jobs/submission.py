@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from datetime import datetime
 from typing import Any, Final
@@ -15,7 +14,7 @@ from tenure.core.errors import CoordinationError, Indeterminate, UsageError
 from tenure.core.runtime.waiters import Awaited
 from tenure.jobs import capacity, states
 from tenure.jobs.codec import NewerFormat, encode
-from tenure.jobs.definition import YEARS_MS, Definition, seconds
+from tenure.jobs.definition import YEARS_MS, Definition, seconds, signature_of
 from tenure.jobs.records import Origin, Registration, StoredRun
 from tenure.jobs.storage import ID_MAX_CHARACTERS, JobStorage, key_of
 from tenure.jobs.transactions import outbox
@@ -64,18 +63,6 @@ def not_submittable(name: str) -> UsageError:
     return UsageError(
         f"{name!r} is a schedule, so runs cannot be submitted to it", "use coordinator.jobs.run_now to run it now"
     )
-
-
-def signature_of(function: Callable[..., object]) -> inspect.Signature | None:
-    """Return the parameters that ``function`` accepts, or None if Python cannot tell.
-
-    This does not look through decorators, because a decorator may supply or consume arguments.
-    """
-    try:
-        return inspect.signature(function, follow_wrapped=False)
-    except (TypeError, ValueError, NameError):
-        # Python 3.14 raises NameError for an annotation that is only imported for type checkers.
-        return None
 
 
 async def add_run(storage: JobStorage, run: StoredRun) -> bool:

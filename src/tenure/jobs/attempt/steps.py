@@ -6,7 +6,6 @@ A call with an unknown outcome is repeated only when that is known to be safe.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import math
 import sys
 import uuid
@@ -25,7 +24,7 @@ from tenure.jobs.attempt.claim import ClaimLost, EndAttempt
 from tenure.jobs.attempt.invocation import RESERVED_BYTES, Invocation, add_frames
 from tenure.jobs.attempt.placeholder import MissingResult, refuse_if_captured
 from tenure.jobs.codec import encode
-from tenure.jobs.definition import Definition, NeverRan, seconds
+from tenure.jobs.definition import Definition, NeverRan, seconds, signature_of
 from tenure.jobs.errors import NotDone
 from tenure.jobs.records import FOREVER_S, RESULT_MAX_BYTES, Duplicate, Intent, Resolution, Step, StoredRun, describe
 from tenure.jobs.times import ms_of, run_id
@@ -98,12 +97,7 @@ def _takes_key(function: object) -> bool:
     if not callable(function):
         return False
     # A decorator may supply some of the arguments, so the signature of the function that it wraps proves nothing.
-    if hasattr(function, "__signature__"):
-        return True
-    try:
-        signature = inspect.signature(function, follow_wrapped=False)
-    except (TypeError, ValueError):
-        # Many built-in functions have no signature.
+    if hasattr(function, "__signature__") or (signature := signature_of(function)) is None:
         return True
     try:
         signature.bind("key")

@@ -17,7 +17,7 @@ from tenure.core import arguments
 from tenure.core.backend import Backend, Page, Write
 from tenure.core.coordinator import AnyCoordinator, BaseCoordinator
 from tenure.core.errors import CoordinationError, VersionConflictError
-from tenure.core.index import TAKE_MAX, Indexed, Position, QueueSize, Taken, Want
+from tenure.core.index import TAKE_MAX, WANTS_MAX, Indexed, Position, QueueSize, Taken, Want
 from tenure.core.lease import AsyncLease
 from tenure.core.runtime import logs
 from tenure.core.runtime.call_loop import Call
@@ -200,8 +200,9 @@ class BackendAccess:
         return await self._all_pages(lambda backend, at, timeout_s: backend.records(prefix.encode(), at, timeout_s))
 
     async def take(self, wants: Sequence[Want]) -> list[Taken]:
-        """See ``Backend.take``."""
-        return await self._call(lambda backend, timeout_s: backend.take(wants, timeout_s))
+        """Like ``Backend.take``, for any number of ``wants``."""
+        answers = await self._call(lambda backend, timeout_s: backend.take(wants[:WANTS_MAX], timeout_s))
+        return answers if len(wants) <= WANTS_MAX else answers + await self.take(wants[WANTS_MAX:])
 
     async def queue_sizes(self, prefix: str) -> dict[str, QueueSize]:
         return await self._call(lambda backend, timeout_s: backend.queue_sizes(prefix, timeout_s))

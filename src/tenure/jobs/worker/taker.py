@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from tenure.core.backend import OUTBOX_LIST
-from tenure.core.index import RESERVATION_S, TAKE_MAX, WANTS_MAX, Taken, Want
+from tenure.core.index import RESERVATION_S, TAKE_MAX, Taken, Want
 from tenure.core.values import Record
 from tenure.jobs.definition import Definition
 from tenure.jobs.storage import queues
@@ -191,17 +191,16 @@ class Taker:
         if self._joins_outbox:
             asked.append((None, Want(OUTBOX_LIST, (), 0, 0)))
         self._joins_outbox = False
+        if not asked:
+            return self._idle_s(now)
         try:
-            for start in range(0, len(asked), WANTS_MAX):
-                await self._send(asked[start : start + WANTS_MAX])
+            await self._send(asked)
         except BaseException:
             for feed, _ in asked:
                 if feed is not None:
                     feed.nudge()
             raise
-        if asked:
-            return 0.0
-        return self._idle_s(now)
+        return 0.0
 
     def _idle_s(self, now: float) -> float:
         """Forget the feeds that have nothing to ask, and return the seconds until one of the others may."""
