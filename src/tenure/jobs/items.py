@@ -19,7 +19,7 @@ from tenure.core.index import Want
 from tenure.core.lease import release_all_soon
 from tenure.electors.context import AnyLease
 from tenure.jobs import states
-from tenure.jobs.attempt.claim import Claim, ClaimLost, EndAttempt, Worker
+from tenure.jobs.attempt.claim import LEASE_WAIT_S, Claim, ClaimLost, EndAttempt, Worker
 from tenure.jobs.attempt.loop import Loop, count_miss
 from tenure.jobs.attempt.runners import UNWIND_S, Runner
 from tenure.jobs.attempt.supervisor import CallSupervisor, wait_for
@@ -82,6 +82,7 @@ class _Retries:
 
     Attributes:
         next_at: when to read the queues again, as a Unix time.
+        lease_wait_s: how long the next attempt to acquire the lease for retries may wait.
         streak: the stored ``RetryPause`` once this worker may retry items, and the changes since.
     """
 
@@ -91,7 +92,7 @@ class _Retries:
         self._stored: RetryPause | None = None
         self._look_for_loop_at = 0.0 if gives_way else math.inf
         self.streak = RetryPause()
-        self.next_at = 0.0
+        self.next_at = self.lease_wait_s = 0.0
         self.next_due_at = math.inf
 
     async def take(self, limit: int) -> list[StoredRun]:
@@ -108,7 +109,8 @@ class _Retries:
     async def _may_take(self) -> bool:
         job, storage = self._job, self._storage
         if not self._allowed and (self._lease is None or self._lease.confidence == "lost"):
-            self._lease = await storage.acquire(keys.retries_lease_name(job.name), job.lease_time)
+            wait_s, self.lease_wait_s = self.lease_wait_s, 0.0
+            self._lease = await storage.acquire(keys.retries_lease_name(job.name), job.lease_time, wait_s)
             if self._lease is None:
                 return False
         await self.load()
@@ -170,6 +172,9 @@ class Items:
         self._changed = asyncio.Event() if loop is None else loop.claim.changed
         gives_way = loop is None and not resources and not worker.direct
         self._retries = _Retries(job, worker, allowed=loop is None or bool(resources), gives_way=gives_way)
+        if loop is not None and loop.claim.run.failures and not worker.direct:
+            # The items that were interrupted go first, and the worker that they have woken is about to give way.
+            self._retries.lease_wait_s = LEASE_WAIT_S
         width = job.item_concurrency if runner.can_abandon else 1
         self._pace = _Pace(job.item_rate, width, self._clock())
         # The attempts that have not ended, and those of them whose function has not succeeded yet.

@@ -65,6 +65,7 @@ class Links:
         self._pipes: set[Pipe] = set()
         self._handlers: set[asyncio.Task[None]] = set()
         self._servers: list[asyncio.Server] = []
+        self._writers: list[asyncio.StreamWriter] = []
         self._loop = asyncio.new_event_loop()
         self._changed = asyncio.Event()
         self._thread = threading.Thread(target=self._loop.run_forever, name="links", daemon=True)
@@ -160,6 +161,7 @@ class Links:
         self, target: str, port: int
     ) -> Callable[[asyncio.StreamReader, asyncio.StreamWriter], asyncio.Task[None]]:
         def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> asyncio.Task[None]:
+            self._writers.append(writer)
             task = self._loop.create_task(self._serve(target, port, reader, writer))
             self._handlers.add(task)
             task.add_done_callback(self._handlers.discard)
@@ -175,9 +177,7 @@ class Links:
         except (OSError, asyncio.IncompleteReadError):
             writer.transport.abort()
             return
-        except asyncio.CancelledError:
-            writer.transport.abort()
-            raise
+        self._writers.append(forth)
         pipe = Pipe(source, target, (writer, forth))
         self._pipes.add(pipe)
         forth.write(hello)
@@ -185,11 +185,6 @@ class Links:
         pipe.tasks = [self._loop.create_task(self._carry(pipe, *way)) for way in ways]
         try:
             await asyncio.wait(pipe.tasks, return_when=asyncio.FIRST_COMPLETED)
-        except asyncio.CancelledError:
-            # The loop is shutting down. Abort, because ``close`` would wait for a paused node to read its data.
-            for each in pipe.writers:
-                each.transport.abort()
-            raise
         finally:
             self._pipes.discard(pipe)
             for task in pipe.tasks:
@@ -250,12 +245,22 @@ class Links:
             await asyncio.gather(taking, return_exceptions=True)
 
     async def _shut(self) -> None:
+        # asyncio leaks a connection that it is still accepting when its server closes, so stop accepting first.
+        for listener in (each for server in self._servers for each in server.sockets):
+            self._loop.remove_reader(listener.fileno())
+        while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+            for task in self._handlers:
+                task.cancel()
+            await asyncio.wait(tasks, timeout=0.05)
+            # A connection that was just accepted gets its handler in a callback.
+            await asyncio.sleep(0)
+        # Abort, because ``close`` would wait for a paused node to read its data.
+        for writer in self._writers:
+            if writer.transport.get_write_buffer_size() or not writer.is_closing():
+                writer.transport.abort()
         for server in self._servers:
             server.close()
-        tasks = [*self._handlers]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await asyncio.sleep(0)
 
     # Calls from other threads.
 

@@ -207,7 +207,8 @@ class DemoStory:
 
     def _resumed_job(self, interrupted: service.ChargeRequest) -> str | None:
         following = self._calls[self._calls.index(interrupted) + 1 :]
-        call = next((each for each in following if each.worker != interrupted.worker), None)
+        by_others = (each for each in following if each.worker != interrupted.worker)
+        call = next((each for each in by_others if each.customer == interrupted.customer), None)
         if call is None:
             return None
         key = "the same" if call.key == interrupted.key else "another"
