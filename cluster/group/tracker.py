@@ -109,7 +109,9 @@ class Tracker:
         replica, looked_at = self._replica, float("-inf")
         while True:
             node = await replica.running()
-            turned_away = node.raft.leader is None and (node.net.refusals() or not replica.meta.joined)
+            refused, leaderless = bool(node.net.refusals()), node.raft.leader is None
+            # A node that has not joined never starts an election, so it may still name a leader that is long gone.
+            turned_away = refused and leaderless if replica.meta.joined else refused or leaderless
             interval_s = LEADER_LOOK_S if node.raft.is_leader else LOOK_AGAIN_S
             due = replica.view is None or self._env.clock() - looked_at >= interval_s
             if due and (replica.is_managed or replica.is_passive or turned_away):

@@ -12,6 +12,7 @@ import pytest
 import tenure
 from tenure._connect_raft import raft_of
 from tests.cli.test_any_address import run
+from tests.cluster.faults.support_group import status_of
 from tests.cluster.group.conftest import fleet
 from tests.cluster.group.support import WITHIN_S, Fleet
 from tests.support import eventually
@@ -185,6 +186,19 @@ def test_running_members_of_a_static_group_are_added_back(tmp_path: Path) -> Non
         lost[0].start()
         eventually(lambda: "replica.data_set_aside" in lost[0].log(), WITHIN_S)
         run(tmp_path, f"members add {lost[0].address} --connect {first.address}")
+
+
+def test_wiped_member_that_still_follows_the_old_leader_is_added_back(tmp_path: Path) -> None:
+    # With this timeout, the leader notices the loss of its quorum only after the wiped node has heard from it.
+    with NodeGroup(tmp_path, options=("--election-timeout", "2")) as group:
+        leader, (wiped, lost) = group.leader(), group.followers()
+        for node in (wiped, lost):
+            node.kill()
+        shutil.rmtree(wiped.data_dir)
+        wiped.start()
+        eventually(lambda: not any(status_of(each).has_quorum for each in (leader, wiped)), WITHIN_S)
+        eventually(lambda: wiped.address in run(tmp_path, f"recover --connect {leader.address}").split("\n\n")[0], 30)
+        assert f"{wiped.address} is a member again" in run(tmp_path, f"recover --connect {leader.address} --yes")
 
 
 def test_options_for_a_stopped_node_need_listen(tmp_path: Path) -> None:
