@@ -18,6 +18,7 @@ import pytest
 
 import pytest_tenure
 from tenure.core.runtime import logs
+from tests.support.fake_time import repeatable_fake_time as repeatable_fake_time
 from tests.support.orphans import adopt_orphans as adopt_orphans
 from tests.support.postgres import postgres as postgres
 from tests.support.seeds import first_seed

@@ -532,7 +532,8 @@ def test_id_is_forgotten_after_its_retention_unless_an_open_run_needs_it(tenure_
         sweep_now(job)
         assert job.submit("b")
         driver.advance(0)
-        driver.advance(110)
+        # An item that has failed before is kept a tenth longer.
+        driver.advance(111)
     left = {key.split("/")[1] for key in stored_keys(tenure_fake, "job/")}
     assert left <= {"about", "history", "notify", "swept", "worker"}
 

@@ -55,7 +55,7 @@ def submitted_without_a_worker(fake: FakeCoordinator, stack: ExitStack) -> None:
 
 
 def schedule_without_a_worker(fake: FakeCoordinator, stack: ExitStack) -> None:
-    with tenure.scheduled(fake, NAME, cron="0 0 1 1 *", timezone="Europe/Berlin")(print):
+    with tenure.scheduled(fake, NAME, cron="0 0 1 * *", timezone="Europe/Berlin")(print):
         eventually(lambda: fake.jobs.state(NAME).next_run, WITHIN_S)
 
 
