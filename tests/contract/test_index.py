@@ -284,4 +284,5 @@ def assert_not_woken(client: Client) -> None:
     client.take({"marker": NUMBER_MAX}, 1, name="marker")
     client.put("marker", "marker", 1, wakes="marker")
     client.wait_for("marker")
-    assert client.woken == ["marker"]
+    # A store's client repeats a wake-up that has had no effect.
+    assert set(client.woken) == {"marker"}

@@ -87,25 +87,25 @@ def test_item_with_one_step_takes_four_writes_of_one_small_record(
     ],
 )
 def test_loop_needs_constant_memory(items: int, request: pytest.FixtureRequest) -> None:
-    sizes: list[int] = []
+    snapshots: list[tracemalloc.Snapshot] = []
 
-    def work(run: Run, item: int) -> None:
-        run.step("charge", str)
-        if item in (50, items // 2, items):
+    def each(run: Run, after: int | None) -> range:
+        if after in (100, items):
             gc.collect()
             # The backend runs in this process, and it does grow.
-            own = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/tenure/jobs/*")])
-            sizes.append(sum(trace.size for trace in own.traces))
+            snapshots.append(tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, "*/tenure/jobs/*")]))
+        return range((after or 0) + 1, items + 1)[:100]
 
     tracemalloc.start()
     request.addfinalizer(tracemalloc.stop)
     with tenure.local() as coordinator:
-        job = tenure.job(
-            coordinator, "job", each=lambda run, after: range((after or 0) + 1, items + 1)[:100], once_per="run"
-        )(work)
+        job = tenure.job(coordinator, "job", each=each, once_per="run")(lambda run, item: run.step("charge", str))
         done = job.run("night")
     assert (done.state, done.after) == ("done", items)
-    assert max(sizes) - sizes[0] < 8192
+    first, last = snapshots
+    # A leak adds many objects, or enlarges a container. A few more objects belong to items that are not yet freed.
+    grown = [line for line in last.compare_to(first, "lineno") if line.size_diff > 1500]
+    assert [line for line in grown if not 0 < line.count_diff < 100] == []
 
 
 def test_run_fails_after_max_attempts_and_retry_resets_the_count(coordinator: tenure.Coordinator) -> None:

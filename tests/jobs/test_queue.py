@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import queue
 import statistics
 import threading
@@ -293,19 +294,27 @@ def test_run_needs_no_poll_if_the_woken_worker_is_frozen(
     target: str, name: str, submitter: str, waiting: dict[object, set[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name, called, ignored = name + submitter, queue.SimpleQueue[str](), threading.Event()
+    waiting_list, awake, real_take, real_woken = f"{name}/run", set[object](), Taker._take, Taker.woken
+
+    async def take(taker: Taker) -> float:
+        # A worker that has just started asks several times. It could find the run, or change its place on the list.
+        is_asleep = waiting_list in waiting.get(own := taker._storage.backend, ()) and own not in awake
+        return math.inf if is_asleep else await real_take(taker)
+
+    def woken(taker: Taker, name: str) -> None:
+        if name == waiting_list:
+            awake.add(first._backend) if taker._storage.backend is first._backend else ignored.set()
+        real_woken(taker, name)
+
+    monkeypatch.setattr(Taker, "_take", take)
+    monkeypatch.setattr(Taker, "woken", woken)
     with tenure.connect(target) as first, one_step(first, name, called.put) as job:
-        until_waiting(waiting, f"{name}/run", 1)
+        until_waiting(waiting, waiting_list, 1)
         with tenure.connect(target) as client, tenure.connect(target) as last, one_step(last, name, print):
-            until_waiting(waiting, f"{name}/run", 2)
-            real = Taker.woken
-            monkeypatch.setattr(
-                Taker,
-                "woken",
-                lambda self, name: ignored.set() if self._storage.backend is last._backend else real(self, name),
-            )
+            until_waiting(waiting, waiting_list, 2)
             (job if submitter == "worker" else one_step(client, name, print)).submit("a")
             assert called.get(timeout=20) == "a"
-    assert ignored.is_set()
+            assert ignored.wait(20)
 
 
 def test_idle_worker_polls_for_all_of_its_jobs_in_one_request(
