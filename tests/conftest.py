@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Generator
 from typing import Any
 
+import hypothesis
 import pytest
 
 import pytest_tenure
@@ -34,6 +35,10 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 if signal.getsignal(signal.SIGQUIT) is signal.SIG_IGN:
     signal.signal(signal.SIGQUIT, signal.SIG_DFL)
+
+# By default, Hypothesis fails a test if the machine stalls for a moment while it generates or runs an example.
+hypothesis.settings.register_profile("tenure", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
+hypothesis.settings.load_profile("tenure")
 
 
 @pytest.hookimpl(tryfirst=True)

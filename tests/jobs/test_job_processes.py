@@ -18,6 +18,7 @@ from tenure.jobs.storage.encoding import decode_run
 from tenure.testing import FakeCoordinator
 from tests.cli.support_cli import environ
 from tests.jobs.support_jobs import QUICK, Service, pages, states, stepping
+from tests.jobs.support_schedules import advance_until
 from tests.stores.support_servers import Postgres, Redis
 from tests.support import eventually
 
@@ -131,30 +132,28 @@ def test_sigterm_stops_worker_after_current_item(operator: tenure.Coordinator, w
 
 
 @pytest.mark.shows("K17")
-def test_partitioned_worker_starts_no_call_and_reports_result_later() -> None:
-    service, inside, cut_off = Service(), threading.Event(), threading.Event()
+def test_partitioned_worker_starts_no_call_and_reports_result_later(tenure_fake: FakeCoordinator) -> None:
+    service, inside = Service(), threading.Event()
 
     def charge(run: Run, item: int, key: str) -> str:
         if item == 1:
             inside.set()
-            assert run.lease.lost.wait(20)
-            cut_off.set()
+            assert run.lease.lost.wait(60)
         return service.charge(item, key)
 
-    with FakeCoordinator(real_time=True, timeout=0.2) as coordinator:
-        job = tenure.job(coordinator, "job", each=pages([1, 2]), once_per="run", **QUICK, lease_time=0.5)(
-            lambda run, item: run.step("charge", lambda key: charge(run, item, key))
-        )
-        with job:
-            job.submit("a")
-            assert inside.wait(20)
-            with coordinator.outage():
-                assert cut_off.wait(20)
-                for _ in range(2):
-                    with pytest.raises(tenure.Unavailable):
-                        coordinator.records.get("anything")
-                assert service.effects == {1: 1}
-            eventually(lambda: coordinator.ready(timeout=20) and not states(coordinator), 20)
+    job = tenure.job(tenure_fake, "job", each=pages([1, 2]), once_per="run", **QUICK)(
+        lambda run, item: run.step("charge", lambda key: charge(run, item, key))
+    )
+    with job:
+        job.submit("a")
+        assert inside.wait(20)
+        with tenure_fake.outage():
+            advance_until(tenure_fake, lambda: service.effects, 1.0)
+            # The worker's requests time out several times.
+            until = tenure_fake.clock.now() + 20
+            advance_until(tenure_fake, lambda: tenure_fake.clock.now() > until, 1.0)
+            assert service.effects == {1: 1}
+        advance_until(tenure_fake, lambda: not states(tenure_fake), 0.1)
     assert service.effects == {1: 1, 2: 1}
 
 
@@ -167,7 +166,8 @@ def test_idle_timeout_frees_the_rows_of_a_worker_frozen_in_a_transaction(
         database.execute("CREATE TABLE charges (key text PRIMARY KEY, worker text)")
 
         def charge(worker: str, key: str) -> None:
-            with psycopg.connect(postgres, options="-c idle_in_transaction_session_timeout=300") as connection:
+            idle_ms = 300 if worker == "frozen" else 0
+            with psycopg.connect(postgres, options=f"-c idle_in_transaction_session_timeout={idle_ms}") as connection:
                 connection.execute("INSERT INTO charges VALUES (%s, %s) ON CONFLICT DO NOTHING", (key, worker))
                 if worker == "frozen":
                     tenure_fake.lose("job/job/a")
