@@ -122,6 +122,7 @@ class Claim:
         changed: set when a call has returned or the run was cancelled.
         exhausted: the run has no attempts left, so this claim only records that its last one was interrupted.
         settled: the stored run is known to no longer refer to this claim.
+        unsaved: ``run`` has progress that no write has included yet. See ``Invocation.save_soon``.
         needs_check: see ``recheck``.
         cancellation: how the attempt must end, once an operator has cancelled the run or its loop.
         writes: the number of confirmed writes.
@@ -135,7 +136,7 @@ class Claim:
         self.lease_state = ViewState(run_lease_name(run), 0, [each._state for each in (worker.lease, *resources)])
         self.changed = asyncio.Event()
         self.exhausted = states.is_exhausted(run, job.retry)
-        self.settled = self.needs_check = False
+        self.settled = self.needs_check = self.unsaved = False
         self.cancellation: Transition | None = None
         self.writes = 0
         self._claimed_at = 0
@@ -208,6 +209,7 @@ class Claim:
                 # The conditional write succeeds only if the store still has all earlier writes made under this claim.
                 # That proves nothing about the items of a loop, so a loop checks them first.
                 self.rule_out_losses()
+            self.unsaved = False
             await write()
         except CoordinationError as error:
             self.withdraw(LossReason.NOT_HELD)

@@ -155,6 +155,18 @@ class Invocation:
             await self.claim.save(self.storage)
         self.check_not_withdrawn()
 
+    def save_soon(self) -> bool:
+        """Leave this call's progress to the run's next write, or return False if the attempt is ending.
+
+        If nothing else writes the run, the supervisor does within a second.
+        """
+        with self.claim.guard:
+            if self.withdrawn or self.finished or self.claim.cancellation is not None or self._states[0].over():
+                return False
+            self._publish()
+            self.claim.unsaved = True
+        return True
+
     @contextlib.contextmanager
     def shield(self) -> Iterator[None]:
         """Protect a write from cancellation. After the block, the caller must raise or call ``check_not_withdrawn``.

@@ -44,6 +44,8 @@ INTENTS_KEPT: Final = 3
 # How long a worker keeps trying to report a step's outcome, as a multiple of the job's ``lease_time``.
 REPORT_TIMEOUT_FACTOR: Final = 60
 LOOKUP_RETRY_MIN_S: Final = 1.0
+# If a step's idempotency key is valid for at least this much longer, its result is saved with the run's next write.
+LASTING_KEY_S: Final = 600.0
 # A run that has not finished this long after a shutdown began returns to the queue before its next step.
 HAND_BACK_AFTER_S: Final = 3.0
 # Never change this UUID, because it would change the idempotency keys of unfinished runs.
@@ -420,7 +422,8 @@ class Steps:
         invocation.job.probe("after", options.name)
         step.finish(resolution := self._done(options.name, value))
         states.progressed(invocation.run)
-        await call.record(resolution)
+        if not (call.is_safe_to_repeat() and invocation.save_soon()):
+            await call.record(resolution)
 
     async def _transact(self, step: Step, options: _StepOptions, database: Database) -> None:
         """Execute a step with ``connection=``.
@@ -512,6 +515,10 @@ class _Call:
         self._is_repeat = any(each.node_id for each in step.intents[:-1])
         self._key_expires_at = step.intents[0].sent + step.key_ttl if step.key_ttl else math.inf
         self._duplicate = Duplicate(invocation.run.job, invocation.run.id, name, step.key, intent)
+
+    def is_safe_to_repeat(self) -> bool:
+        """Return whether the call's key will outlast a takeover, so that a crash only makes the service reply again."""
+        return not self._is_repeat and LASTING_KEY_S <= self._key_expires_at - self._storage.now() < FOREVER_S / 2
 
     async def record(self, outcome: Resolution | None) -> None:
         """Save the outcome in the run's record. If the claim was lost, report the outcome separately and re-raise."""

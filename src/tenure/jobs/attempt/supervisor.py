@@ -102,6 +102,9 @@ class CallSupervisor:
     async def _supervise(self, invocation: Invocation, started: _Started, call: UserCall) -> None:
         try:
             while not started.returned and self.runner.alive and (left_s := self._time_left(invocation)) > 0:
+                if self.claim.unsaved:
+                    with contextlib.suppress(ClaimLost):
+                        await self.claim.save(self.claim.storage)
                 await self.wait(left_s)
         except BaseException as error:
             # The attempt is treated as if the process had crashed. A coroutine that is being closed must not await.
