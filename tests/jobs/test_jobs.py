@@ -15,7 +15,21 @@ import pytest
 
 import tenure
 from tenure.jobs import AsyncRun, Run
-from tests.jobs.support_jobs import DAY, QUICK, Service, before_write, only, open_keys, pages, states
+from tenure.jobs.attempt import supervisor
+from tenure.testing import FakeCoordinator
+from tests.jobs.support_jobs import (
+    DAY,
+    QUICK,
+    Service,
+    before_write,
+    only,
+    open_keys,
+    pages,
+    record_writes,
+    states,
+    stepping,
+    stored,
+)
 from tests.support import eventually
 
 pytestmark = pytest.mark.quick
@@ -293,3 +307,23 @@ def test_bad_argument_is_refused(tenure_local: tenure.Coordinator, mistake: Any)
 def test_unknown_option_is_refused_with_the_list_of_options(tenure_local: tenure.Coordinator, decorator: Any) -> None:
     with pytest.raises(tenure.UsageError, match=r"no option retries=.*max_attempts, on_error"):
         decorator(tenure_local, "job", retries=1)
+
+
+@pytest.mark.parametrize(("key_ttl", "writes"), [(0, 4), (590, 4), (3600, 3)])
+def test_result_shares_the_last_write_only_if_its_key_lasts(
+    tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, key_ttl: float, writes: int
+) -> None:
+    job, written = stepping(tenure_fake, str, key_ttl=key_ttl), record_writes(monkeypatch)
+    # Without this, a stalled machine would save the result early.
+    monkeypatch.setattr(supervisor, "WAIT_MAX_S", 60.0)
+    assert job.run("a").state == "done"
+    assert written.count(stored(tenure_fake).key) == writes
+
+
+def test_result_with_a_lasting_key_is_saved_while_the_function_goes_on(coordinator: tenure.Coordinator) -> None:
+    @tenure.job(coordinator, "job", max_attempts=1)
+    def job(run: Run) -> None:
+        run.step("charge", str, key_ttl=3600)
+        eventually(lambda: stored(coordinator).work.steps["charge"].done, 20)
+
+    assert job.run("a").state == "done"

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 from tenure.core.index import Want
 from tenure.electors.context import AnyLease
-from tenure.jobs.attempt.claim import LEASE_WAIT_S, Claim, Worker
+from tenure.jobs import states
+from tenure.jobs.attempt.claim import LEASE_WAIT_S, Claim, ClaimLost, Worker
 from tenure.jobs.attempt.runners import Runner
 from tenure.jobs.definition import Definition
-from tenure.jobs.executor import Disposition, check_claimable, claim_run, execute, holding
+from tenure.jobs.executor import Disposition, check_claimable, claim_run, execute, holding, may_claim
 from tenure.jobs.items import run_items, run_loop
-from tenure.jobs.records import StoredRun
+from tenure.jobs.records import Execution, StoredRun
+from tenure.jobs.slots import Slot
 from tenure.jobs.storage import keys, queues, readable_runs
 
 # How often a turn that waits for its leases checks whether it still has a run to execute.
@@ -25,21 +28,39 @@ async def attempt(
     runner: Runner,
     run: StoredRun,
     resources: Sequence[AnyLease] = (),
-    succeeded: Callable[[], object] = lambda: None,
+    slot: Slot | None = None,
 ) -> Disposition:
     """Make one attempt of a run that is new or has just been read, if this worker can claim it.
 
-    Raises CoordinationError if the backend cannot be reached to check that. See ``execute`` for ``succeeded``.
+    Raises CoordinationError if the backend cannot be reached to check that. ``slot`` is freed as soon as the function
+    has succeeded. Only a first attempt is claimed before its slot is granted.
     """
+    if slot is not None and run.work.attempt and not await slot.wait():
+        return Disposition("not_now")
     if run.revision and (refusal := await check_claimable(job, worker, await job.io.checked(run))) is not None:
         return refusal
     if not isinstance(claim := await claim_run(job, worker, run, resources), Claim):
         return claim
     try:
-        await execute(claim, runner, succeeded, run_loop)
+        if slot is not None and not slot.granted and not (await slot.wait() and _may_still_start(claim)):
+            await _unclaim(claim)
+            return Disposition("taken")
+        await execute(claim, runner, (lambda: None) if slot is None else slot.free, run_loop)
     finally:
         claim.close()
     return Disposition("attempted")
+
+
+def _may_still_start(claim: Claim) -> bool:
+    return claim.worker.accepts_work(claim.job) and may_claim(claim.job, claim.run) and not claim.needs_check
+
+
+async def _unclaim(claim: Claim) -> None:
+    """Return a run that has never started to its place in the queue."""
+    run = claim.run
+    run.work.attempt, run.execution = 0, Execution(token=run.execution.token)
+    with contextlib.suppress(ClaimLost):
+        await claim.end(states.handed_back(run))
 
 
 async def take_turn(job: Definition, worker: Worker, runner: Runner, kind: queues.RunKind) -> Disposition:

@@ -17,6 +17,7 @@ from tenure.jobs.codec import encode
 from tenure.jobs.definition import Definition
 from tenure.jobs.executor import Disposition
 from tenure.jobs.records import Control
+from tenure.jobs.slots import Slot, Slots
 from tenure.jobs.storage import readable_runs
 from tenure.jobs.ticker import tick
 from tenure.jobs.turns import attempt, take_turn
@@ -63,8 +64,7 @@ class ServedJob:
         self.tasks: set[asyncio.Task[Any]] = set()
         self.feeds = [Feed(job, kind, self._free, self.dispatch) for kind in job.run_kinds]
         self.schedule: ScheduleTimer | None = None
-        # The tasks that occupy a slot. A run gives its slot back before its final write.
-        self._slots: set[object] = set()
+        self._slots = Slots(job.concurrency, self.dispatch)
         self._control = Control()
         self._timer: Timer | None = None
 
@@ -81,7 +81,9 @@ class ServedJob:
         worker = self.host.worker
         if worker is None or self.registered is None or self.stopping or not worker.accepts_work(self.job):
             return None
-        return self.job.concurrency - len(self._slots)
+        # A run that needs leases is claimed by their holder, and a loop is not short.
+        is_short = not self.job.resources and self.job.each is None and self.feeds[0].ahead(self._loop.clock())
+        return max(0, self.job.concurrency * (2 if is_short else 1) - len(self._slots.line))
 
     # Methods that react to changes, such as a pause or a shutdown.
 
@@ -154,28 +156,22 @@ class ServedJob:
             )
         elif (found := feed.pop(self._loop.clock())) is not None:
             self._execute(
-                lambda free_slot: self._attempt(worker, found, free_slot),
+                lambda slot: self._attempt(worker, found, slot),
                 lambda outcome: self._run_ended(feed, outcome),
             )
         else:
             return False
         return True
 
-    async def _attempt(self, worker: Worker, found: tuple[str, Record], free_slot: Callable[[], object]) -> Disposition:
+    async def _attempt(self, worker: Worker, found: tuple[str, Record], slot: Slot) -> Disposition:
         # An unreadable run is skipped, so that it does not block the others. The health check reports it.
         for run in readable_runs([found]):
-            return await attempt(self.job, worker, self.runner, run, (), free_slot)
+            return await attempt(self.job, worker, self.runner, run, (), slot)
         return Disposition("not_now")
 
-    def _execute(
-        self, work: Callable[[Callable[[], object]], Coroutine[Any, Any, T]], done: Callable[[T | None], object]
-    ) -> None:
+    def _execute(self, work: Callable[[Slot], Coroutine[Any, Any, T]], done: Callable[[T | None], object]) -> None:
         """Run ``work`` in a slot, which it may free early. ``done`` gets its result, or None if it raised."""
-        slot = object()
-
-        def free_slot() -> None:
-            self._slots.discard(slot)
-            self.dispatch()
+        slot = Slot(self._slots)
 
         def ended(task: asyncio.Task[T]) -> None:
             self.tasks.discard(task)
@@ -185,11 +181,11 @@ class ServedJob:
             if error is not None and not self.stopping:
                 log_retry(self.job.io, self.job.name, error)
             done(None if task.cancelled() or error is not None else task.result())
-            if slot in self._slots or self.stopping:
-                free_slot()
+            slot.free()
+            if self.stopping:
+                self.dispatch()
 
-        self._slots.add(slot)
-        self.tasks.add(task := spawn(work(free_slot)))
+        self.tasks.add(task := spawn(work(slot)))
         task.add_done_callback(ended)
 
     def _run_ended(self, feed: Feed, outcome: Disposition | None) -> None:

@@ -15,7 +15,7 @@ from tenure.jobs.storage import queues
 from tenure.jobs.worker.service import Services
 
 # A worker reserves as many runs in advance as it has started within this time, so that a free slot need not wait for a
-# request. They are not claimed until they start.
+# request. Only some of them are claimed in advance. See ``slots.py``.
 AHEAD_S: Final = 0.1
 AHEAD_MAX: Final = 64
 # The minimum and maximum backoff after an error, or while another worker holds the job's leases.
@@ -98,12 +98,16 @@ class Feed:
         if self.needs_lease:
             # Ask even without a free slot, or a schedule that is always due would get every slot first.
             return None if self.is_due else 0
+        ahead = self.ahead(now)
+        room = free + ahead - len(self._reserved)
+        return min(room, TAKE_MAX) if room > 0 and len(self._reserved) <= ahead // 2 else None
+
+    def ahead(self, now: float) -> int:
+        """Return how many runs to reserve in advance, which is 0 unless they are short."""
         while self._started and self._started[0] < now - AHEAD_S:
             self._started.popleft()
         # Runs that merely filled the slots say nothing about how quickly they end.
-        ahead = len(self._started) if len(self._started) > self.job.concurrency else 0
-        room = free + ahead - len(self._reserved)
-        return min(room, TAKE_MAX) if room > 0 and len(self._reserved) <= ahead // 2 else None
+        return len(self._started) if len(self._started) > self.job.concurrency else 0
 
     def leave(self) -> Want | None:
         """Return the request that leaves the waiting list and passes any due runs on to another worker."""
