@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Callable
 from datetime import datetime
@@ -38,7 +39,9 @@ def jobs(tenure_group: NodeGroup, capfd: pytest.CaptureFixture[str], monkeypatch
     return command
 
 
-def test_schedule_is_paused_run_and_resumed(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
+def test_schedule_is_paused_run_and_resumed(
+    tenure_coordinator: tenure.Coordinator, jobs: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
     due: list[datetime] = []
     with tenure.scheduled(tenure_coordinator, "cli-report", every=86_400)(due.append):
         assert jobs("pause cli-report").startswith("cli-report is paused\nschedule: every 86400 s; next run: -\n")
@@ -56,6 +59,7 @@ def test_schedule_is_paused_run_and_resumed(tenure_coordinator: tenure.Coordinat
     assert f"completed  {tenure_coordinator.node_id}" in jobs("show cli-report")
     assert "no job is registered as 'cli-typo'" in jobs("pause cli-typo", 2)
     assert "no job is registered as 'cli-typo'" in jobs("list cli-typo", 2)
+    monkeypatch.setattr("tenure.jobs.health.NO_WORKER_S", -math.inf)
     assert "no_worker" in jobs("list cli-report", 1)
     assert jobs("forget cli-report --json") == {"forgotten": "cli-report"}
     assert "cli-report" not in tenure_coordinator.jobs.names()

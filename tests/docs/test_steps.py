@@ -93,7 +93,7 @@ def test_documented_unit_test_passes_without_server(tmp_path: Path) -> None:
 
 @pytest.mark.quick
 def test_docs_list_every_state_and_problem_kind() -> None:
-    page, diagram = read("docs/jobs.md") + read("docs/jobs/failed-runs.md"), read("docs/images/run-states.svg")
+    page, diagram = read("docs/jobs.md") + read("docs/monitoring.md"), read("docs/images/run-states.svg")
     assert [
         name for name in (*get_args(State), *PROBLEM_KINDS) if not re.search(rf"^\| [^|]*`{name}`", page, re.M)
     ] == []

@@ -34,7 +34,16 @@ ITEM = r.StoredRun(
     state="in_doubt",
     wake_at=9.5,
     seen=11.5,
-    work=r.Work(STEPS, attempts=2, attempt=3, deaths=1, interrupted=True, failing_since=4.5, steps_done=["charge"]),
+    work=r.Work(
+        STEPS,
+        attempts=2,
+        attempt=3,
+        deaths=1,
+        interrupted=True,
+        failing_since=4.5,
+        no_slot_since=5.5,
+        steps_done=["charge"],
+    ),
     item=r.LoopItem(4, "night", "run", 1.25, released=True),
     job="billing",
 )
@@ -69,17 +78,29 @@ RUN = r.StoredRun(
 )
 # A real run never has all of these fields at once.
 RUN = replace(RUN, wake_at=ITEM.wake_at, seen=ITEM.seen, work=ITEM.work, item=ITEM.item)
-SUMMARY = r.Summary("night", "failed", 10.5, 2.5, 3.0, 1000, "host:1", 7, 4, "ValueError: why", 2, 1)
+SUMMARY = r.Summary("night", "failed", 10.5, 2.5, 1000, "host:1", 7, 4, "ValueError: why", 2, 1)
 SAMPLES: list[Stored] = [
     RUN,
     r.Resolution(True, "operator", 8.5, {"id": 1}, result_missing=True, new_key=True, run="job/run/billing/night"),
     r.Duplicate("billing", "night:4", "mail", "k2", INTENT, 11.5),
     r.Registration(
-        "billing", "job", "@daily Asia/Seoul", 1000, "@daily", "Asia/Seoul", 500, 2, "beat", ["invoices"], True
+        "billing",
+        "job",
+        "@daily Asia/Seoul",
+        1000,
+        "@daily",
+        "Asia/Seoul",
+        500,
+        2,
+        "beat",
+        ["invoices"],
+        True,
+        90.0,
+        30.0,
     ),
     r.Control([r.Pause(100, 200), r.Pause(900)], 2, 3000, ["night"]),
     r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused")]),
-    r.JobHistory([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True)),
+    r.JobHistory([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True), 11.5),
     r.Swept(12.5),
     r.RetryPause(12.5, 10, 1),
     r.WorkerRecord(OWNER, "host:1", {"billing": 2}, 77, {"mail": 20}),

@@ -16,6 +16,7 @@ from tenure.core.problems import Problem
 from tenure.core.runtime.steps import without_loop
 from tenure.health import check
 from tenure.health.backend import backend_problems
+from tenure.jobs.health import NO_WORKER_S
 from tenure.testing import FakeCoordinator
 from tenure.types import Promises
 
@@ -25,7 +26,7 @@ pytestmark = pytest.mark.quick
 def test_the_problems_of_jobs_are_included(tenure_fake: FakeCoordinator) -> None:
     assert tenure_fake.problems() == []
     tenure.job(tenure_fake, "mail")(lambda run: None).submit("a")
-    tenure_fake.clock.advance(1)
+    tenure_fake.clock.advance(NO_WORKER_S + 1)
     (found,) = tenure_fake.problems()
     assert (found.id, found.area, found.subject, found.kind) == ("mail:no_worker", "job", "mail", "no_worker")
     assert asyncio.run(tenure_fake.aio.problems()) == tenure_fake.jobs.problems() == [found]
@@ -40,7 +41,7 @@ def test_a_simulated_outage_is_reported_without_advancing_the_clock(tenure_fake:
     tenure.job(tenure_fake, "mail")(lambda run: None).submit("a")
     with tenure_fake.outage():
         assert [each.id for each in tenure_fake.problems()] == ["backend/local:unreachable"]
-    tenure_fake.clock.advance(1)
+    tenure_fake.clock.advance(NO_WORKER_S + 1)
     assert [each.id for each in tenure_fake.problems()] == ["mail:no_worker"]
 
 

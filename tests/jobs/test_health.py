@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 from collections.abc import Callable, Iterator
-from datetime import datetime
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -15,16 +16,21 @@ from tenure.core.backend import Write
 from tenure.core.index import Position
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Run, health
-from tenure.jobs.health import OVERDUE_S, RETRYING_S, SLOW_RUN_DEFAULT_S, SLOW_RUN_MIN_S
-from tenure.jobs.records import Duplicate, Intent
+from tenure.jobs.health import NO_WORKER_S
+from tenure.jobs.logs import FAILURE_ERROR_EVERY_S
+from tenure.jobs.records import LATE_AFTER_S, Duplicate, Intent
 from tenure.jobs.status import read_status
 from tenure.jobs.storage import JobStorage, queues
+from tenure.jobs.storage.access import BackendAccess
 from tenure.testing import Crash, FakeCoordinator, JobDriver
-from tests.jobs.support_jobs import DAY, pages, states, stepping
+from tests.jobs.support_jobs import DAY, crash, kill, pages, states, stepping
 from tests.jobs.support_schedules import KINDS, NEVER, PATIENCE_S, PERIOD, Timeline, periodic, problem_ids
 from tests.support import eventually
 
-pytestmark = pytest.mark.quick
+pytestmark = [pytest.mark.quick, pytest.mark.shows("L19")]
+
+LATE_S = 30
+"""A short ``late_after``, because advancing the fake clock is slow while a schedule runs."""
 
 
 def ids_after(coordinator: tenure.Coordinator, seconds: float) -> list[str]:
@@ -110,19 +116,42 @@ def test_run_in_doubt_is_a_problem_until_it_is_resolved(tenure_fake: FakeCoordin
         assert problem_ids(tenure_fake) == []
 
 
-def test_retrying_becomes_a_problem_after_a_minute(tenure_fake: FakeCoordinator) -> None:
+def test_run_that_keeps_failing_is_a_problem_until_it_succeeds(tenure_fake: FakeCoordinator) -> None:
     divisor = [0]
     with JobDriver(
-        tenure.job(tenure_fake, "job", backoff=(20, 20))(lambda run: 1 / divisor[0]), raise_errors=False
+        tenure.job(tenure_fake, "job", backoff=(20, 20), late_after=60)(lambda run: 1 / divisor[0]), raise_errors=False
     ) as driver:
         driver.run("a")
-        driver.advance(RETRYING_S - 1)
+        driver.advance(59)
         assert problem_ids(tenure_fake) == []
         driver.advance(2)
         assert "Run a keeps failing: ZeroDivisionError" in stable_problem(tenure_fake, driver.advance, "job:retrying")
         divisor[0] = 1
         driver.advance(20)
         assert problem_ids(tenure_fake) == []
+
+
+def test_items_that_keep_failing_are_a_problem_until_the_service_returns(tenure_fake: FakeCoordinator) -> None:
+    divisor = [0]
+    job = tenure.job(tenure_fake, "job", each=pages(range(12), 12), once_per="item", late_after=LATE_S)
+    with JobDriver(job(lambda run, item: 1 / divisor[0]), raise_errors=False) as driver:
+        driver.run("a")
+        driver.advance(LATE_S + 1)
+        assert "job:retrying" in problem_ids(tenure_fake)
+        divisor[0] = 1
+        driver.advance(120)
+        assert (problem_ids(tenure_fake), states(tenure_fake)) == ([], {})
+
+
+def test_run_that_keeps_killing_its_worker_is_a_problem(tenure_fake: FakeCoordinator) -> None:
+    job = tenure.job(tenure_fake, "job", late_after=LATE_S)
+    for _ in range(2):
+        crash(job(kill))
+    with JobDriver(job(lambda run: None)) as driver:
+        driver.advance(LATE_S + 1)
+        assert "2 workers were lost" in stable_problem(tenure_fake, driver.advance, "job:retrying")
+        driver.advance(128)
+        assert (problem_ids(tenure_fake), states(tenure_fake)) == ([], {})
 
 
 def test_possible_duplicate_is_a_problem_until_it_is_dismissed(tenure_fake: FakeCoordinator) -> None:
@@ -141,6 +170,7 @@ def test_unreadable_record_is_reported_alongside_other_problems(
     tenure_fake: FakeCoordinator, key: str, value: bytes
 ) -> None:
     tenure.job(tenure_fake, "other")(print).submit("a")
+    tenure_fake.clock.advance(NO_WORKER_S + 1)
     tenure_fake.records.put(key, value)
     assert problem_ids(tenure_fake) == ["job:unreadable", "other:no_worker"]
     tenure_fake.records.delete(key)
@@ -167,6 +197,9 @@ def test_schedule_without_worker_is_reported_before_it_is_due(
     with JobDriver(job):
         assert problem_ids(tenure_fake) == []
     tenure_fake.clock.advance(0)
+    tenure_fake.clock.advance(NO_WORKER_S - 1)
+    assert problem_ids(tenure_fake) == []
+    tenure_fake.clock.advance(2)
     assert "No worker has this job" in stable_problem(tenure_fake, tenure_fake.clock.advance, "job:no_worker")
     with JobDriver(job) as driver:
         driver.advance(0)
@@ -176,8 +209,11 @@ def test_schedule_without_worker_is_reported_before_it_is_due(
 def test_job_without_a_worker_is_a_problem_only_while_it_has_runs(tenure_fake: FakeCoordinator) -> None:
     job = stepping(tenure_fake, str)
     job.run("a")
+    tenure_fake.clock.advance(DAY)
     assert problem_ids(tenure_fake) == []
     job.submit("b")
+    assert ids_after(tenure_fake, NO_WORKER_S - 1) == []
+    tenure_fake.clock.advance(NO_WORKER_S + 1)
     assert (
         stable_problem(tenure_fake, tenure_fake.clock.advance, "job:no_worker")
         == "Run b is waiting. No worker has this job."
@@ -185,9 +221,28 @@ def test_job_without_a_worker_is_a_problem_only_while_it_has_runs(tenure_fake: F
     tenure_fake.jobs.pause("job")
     assert ids_after(tenure_fake, DAY) == []
     tenure_fake.jobs.resume("job")
-    assert ids_after(tenure_fake, OVERDUE_S + 1) == ["job:no_worker", "job:overdue"]
+    assert ids_after(tenure_fake, LATE_AFTER_S + 1) == ["job:no_worker", "job:overdue"]
     job.run("b")
-    assert problem_ids(tenure_fake) == []
+    assert ids_after(tenure_fake, DAY) == []
+
+
+def test_delayed_runs_without_a_worker_are_a_problem_before_they_are_due(tenure_fake: FakeCoordinator) -> None:
+    job = stepping(tenure_fake, str)
+    job.submit_many([(number,) for number in range(600)], delay=DAY)
+    tenure_fake.clock.advance(NO_WORKER_S + 1)
+    assert stable_problem(tenure_fake, tenure_fake.clock.advance, "job:no_worker").startswith("600 runs are waiting")
+    with JobDriver(job):
+        assert problem_ids(tenure_fake) == []
+
+
+def test_departure_of_a_worker_is_recorded(coordinator: tenure.Coordinator) -> None:
+    storage = JobStorage(coordinator)
+    with stepping(coordinator, str) as job:
+        job.submit("a", delay=DAY)
+        eventually(lambda: coordinator.jobs.state("job").workers, PATIENCE_S)
+        before = storage.now()
+    eventually(lambda: not coordinator.jobs.state("job").workers, PATIENCE_S)
+    assert without_loop(read_status(storage))[0].worker_left > before - 0.01
 
 
 @pytest.mark.parametrize("cause", ["newer run", "pause below"])
@@ -196,6 +251,7 @@ def test_workers_with_too_low_a_version_are_ignored(tenure_fake: FakeCoordinator
         if cause == "pause below":
             tenure_fake.jobs.pause("job", below=2)
         stepping(tenure_fake, str, version=2 if cause == "newer run" else 1).submit("a")
+        driver.advance(NO_WORKER_S + 1)
         assert "has version 1, but version 2 is required" in stable_problem(
             tenure_fake, driver.advance, "job:no_worker"
         )
@@ -208,7 +264,7 @@ def test_workers_with_too_low_a_version_are_ignored(tenure_fake: FakeCoordinator
 def test_work_that_a_live_worker_does_not_start_is_overdue(tenure_fake: FakeCoordinator, work: str) -> None:
     times = Timeline(tenure_fake)
     timing = {"submitted run": {}, "scheduled time": {"every": PERIOD}, "request": {"cron": NEVER}}[work]
-    job = tenure.job(tenure_fake, "job", **timing)(str)  # type: ignore[arg-type]  # the options differ in type
+    job = tenure.job(tenure_fake, "job", late_after=LATE_S, **timing)(str)  # type: ignore[arg-type]  # the options differ in type
     with JobDriver(job) as driver:
         # While only the clock is advanced, the driver keeps its lease but executes nothing.
         tenure_fake.clock.advance(times.every - 1)
@@ -216,7 +272,7 @@ def test_work_that_a_live_worker_does_not_start_is_overdue(tenure_fake: FakeCoor
             job.submit("a")
         elif work == "request":
             tenure_fake.jobs.run_now("job")
-        tenure_fake.clock.advance(OVERDUE_S - 1)
+        tenure_fake.clock.advance(LATE_S - 1)
         assert problem_ids(tenure_fake) == []
         tenure_fake.clock.advance(2)
         assert "start" in stable_problem(tenure_fake, tenure_fake.clock.advance, "job:overdue")
@@ -227,7 +283,7 @@ def test_work_that_a_live_worker_does_not_start_is_overdue(tenure_fake: FakeCoor
 @pytest.mark.parametrize("catch_up", ["latest", "all", "none"])
 def test_schedule_whose_lease_is_held_elsewhere_is_a_problem(tenure_fake: FakeCoordinator, catch_up: str) -> None:
     times = Timeline(tenure_fake)
-    with JobDriver(times.periodic(catch_up=catch_up)) as driver:
+    with JobDriver(times.periodic(catch_up=catch_up, late_after=LATE_S)) as driver:
         held = tenure_fake.acquire("job", lease_time=3600)
         assert held is not None
         driver.advance(PERIOD)
@@ -239,12 +295,6 @@ def test_schedule_whose_lease_is_held_elsewhere_is_a_problem(tenure_fake: FakeCo
         assert (times.ran[-1], problem_ids(tenure_fake)) == (5, [])
 
 
-def test_jitter_is_not_reported_as_overdue(tenure_fake: FakeCoordinator) -> None:
-    with JobDriver(Timeline(tenure_fake).periodic(jitter=600)):
-        assert ids_after(tenure_fake, PERIOD + 600 + OVERDUE_S - 2) == []
-        assert ids_after(tenure_fake, PERIOD + 600 + OVERDUE_S) == ["job:overdue"]
-
-
 @pytest.mark.full
 @pytest.mark.parametrize("count", [1, 20])
 def test_hung_runs_are_reported_as_too_long(tenure_local: tenure.Coordinator, count: int) -> None:
@@ -253,73 +303,114 @@ def test_hung_runs_are_reported_as_too_long(tenure_local: tenure.Coordinator, co
             job.submit(str(number))
         eventually(lambda: len(began) == count, PATIENCE_S)
         assert problem_ids(tenure_local) == []
-        eventually(lambda: ids_after(tenure_local, SLOW_RUN_DEFAULT_S + 1) == ["job:too_long"], PATIENCE_S)
+        eventually(lambda: ids_after(tenure_local, LATE_AFTER_S + 1) == ["job:too_long"], PATIENCE_S)
     assert ids_after(tenure_local, DAY) == []
 
 
-def test_runs_behind_a_hung_run_are_overdue(tenure_local: tenure.Coordinator) -> None:
-    with hanging(tenure.job(tenure_local, "job", concurrency=1)) as (job, began):
-        job.submit("a")
-        eventually(lambda: began, PATIENCE_S)
-        job.submit("b")
-        assert ids_after(tenure_local, OVERDUE_S + 1) == ["job:overdue"]
-
-
-@KINDS
-@pytest.mark.parametrize(
-    ("times", "expected"),
-    [({"cron": NEVER}, ["job:too_long"]), ({"every": 1}, ["job:overdue", "job:too_long"])],
-    ids=str,
-)
-def test_hung_scheduled_run_is_compared_with_earlier_runs(
-    tenure_local: tenure.Coordinator, kind: str, times: dict[str, Any], expected: list[str]
-) -> None:
-    ran: list[datetime] = []
-    with periodic(tenure_local, kind, ran.append, **times):
-        tenure_local.jobs.run_now("job")
-        eventually(lambda: ran, PATIENCE_S)
-    with hanging(lambda hang: periodic(tenure_local, kind, hang, **times)) as (_, began):
-        tenure_local.jobs.run_now("job")
-        eventually(lambda: began, PATIENCE_S)
-        assert problem_ids(tenure_local) == []
-        assert ids_after(tenure_local, SLOW_RUN_MIN_S + 1) == expected
+def test_runs_behind_full_slots_are_healthy_until_they_are_late(tenure_local: tenure.Coordinator) -> None:
+    with hanging(tenure.job(tenure_local, "job", concurrency=4, timeout=DAY)) as (job, began):
+        job.submit_many([(number,) for number in range(5)])
+        eventually(lambda: len(began) == 4 and tenure_local.jobs.state("job").workers, PATIENCE_S)
+        assert ids_after(tenure_local, LATE_AFTER_S / 2) == []
+        assert ids_after(tenure_local, LATE_AFTER_S + 1) == ["job:overdue"]
 
 
 def test_long_loop_with_progress_is_healthy(tenure_fake: FakeCoordinator) -> None:
     seen: list[str] = []
 
-    @tenure.job(tenure_fake, "job", each=pages(range(4)), once_per="run")
+    @tenure.job(tenure_fake, "job", each=pages(range(4)), once_per="run", late_after=LATE_S, lease_time=3600)
     def job(run: Run, item: int) -> None:
-        if run.id == "long":
-            run.step("work", lambda key: tenure_fake.clock.advance(SLOW_RUN_MIN_S / 2))
-            seen.extend(problem_ids(tenure_fake))
+        run.step("work", lambda key: tenure_fake.clock.advance(LATE_S / 2))
+        seen.extend(problem_ids(tenure_fake))
 
     with JobDriver(job) as driver:
-        assert [driver.run(id).state for id in ("short", "long")] == ["done", "done"]
+        assert driver.run("a").state == "done"
     assert seen == []
 
 
-def test_waiting_for_shared_resource_is_healthy(tenure_local: tenure.Coordinator) -> None:
+@pytest.mark.parametrize("value", [0, -1, None, "10m"])
+def test_late_after_must_be_a_positive_duration(tenure_fake: FakeCoordinator, value: Any) -> None:
+    with pytest.raises(tenure.UsageError, match="late_after"):
+        tenure.scheduled(tenure_fake, "job", every=1, late_after=value)
+
+
+# Failures reach people promptly.
+
+
+def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [each.getMessage() for each in caplog.records if each.levelno >= logging.ERROR]
+
+
+@pytest.mark.shows("L24")
+def test_first_failure_is_logged_as_an_error_and_an_outage_causes_no_flood(
+    tenure_fake: FakeCoordinator, caplog: pytest.LogCaptureFixture
+) -> None:
+    job = tenure.job(tenure_fake, "job", backoff=(100, 100))(lambda run: {"bug": 1}[run.id] / 0)
+    with JobDriver(job, raise_errors=False) as driver:
+        driver.run("a")
+        assert errors(caplog) == ["job.failing name=job id=a attempts=1 error=KeyError: 'a'"]
+        assert caplog.records[-1].exc_info
+        job.submit_many([(number,) for number in range(10)])
+        driver.advance(FAILURE_ERROR_EVERY_S - 1)
+        assert len(errors(caplog)) == 1
+        driver.run("bug")
+        assert "ZeroDivisionError" in errors(caplog)[1]
+        driver.advance(101)
+        assert [each.split()[0] for each in errors(caplog)] == ["job.failing"] * 3
+
+
+@pytest.mark.shows("L24")
+@pytest.mark.parametrize("cause", ["TimeoutError: no answer", "its worker died"])
+def test_doubt_names_its_cause(tenure_fake: FakeCoordinator, caplog: pytest.LogCaptureFixture, cause: str) -> None:
+    def send(key: str) -> None:
+        raise TimeoutError("no answer")
+
+    @tenure.job(tenure_fake, "job")
+    def job(run: Run) -> None:
+        if run.attempt in (1, 3):
+            raise ConnectionRefusedError
+        run.step("send", send)
+
+    with JobDriver(job, Crash("before") if "died" in cause else None, raise_errors=False) as driver:
+        driver.run("a")
+        driver.advance(60)
+    (problem,) = tenure_fake.jobs.problems()
+    for text in (problem.message, tenure_fake.jobs.run("job", "a").error, errors(caplog)[-1]):
+        assert f"'send' may or may not have happened. Cause: {cause}" in str(text)
+
+
+@pytest.mark.shows("L25")
+@pytest.mark.full
+def test_outage_leaves_few_doubts_in_a_loop(tenure_fake: FakeCoordinator) -> None:
+    until, sent = tenure_fake.clock.now() + 60, list[int]()
+
+    def send(item: int) -> None:
+        if tenure_fake.clock.now() < until:
+            raise ConnectionRefusedError
+        sent.append(item)
+
+    job = tenure.job(tenure_fake, "job", each=pages(range(300), 100), once_per="run")
+    with JobDriver(job(lambda run, item: run.step("send", lambda key: send(item))), raise_errors=False) as driver:
+        driver.run("a")
+        driver.advance(121)
+        doubts = list(states(tenure_fake).values())
+        assert (set(doubts), problem_ids(tenure_fake)) == ({"in_doubt"}, ["job:in_doubt"])
+        assert 10 <= len(doubts) <= 20
+        for id in states(tenure_fake):
+            tenure_fake.jobs.resolve("job", id, done=False)
+        driver.advance(61)
+        assert (sorted(sent), problem_ids(tenure_fake)) == (list(range(300)), [])
+
+
+@pytest.mark.shows("L25")
+@pytest.mark.full
+def test_driver_needs_only_a_few_requests_for_each_failing_item(tenure_fake: FakeCoordinator) -> None:
+    job = tenure.job(tenure_fake, "job", each=pages(range(300), 100), once_per="run", max_attempts=1)
     with (
-        hanging(tenure.job(tenure_local, "first", resources=["invoices"])) as (first, began),
-        tenure.job(tenure_local, "second", resources=["invoices"])(print) as second,
+        JobDriver(job(lambda run, item: 1 / 0), raise_errors=False) as driver,
+        mock.patch.object(BackendAccess, "_call", autospec=True, side_effect=BackendAccess._call) as requests,
     ):
-        first.submit("a")
-        eventually(lambda: began, PATIENCE_S)
-        second.submit("a")
-        eventually(lambda: tenure_local.jobs.state("second").workers, PATIENCE_S)
-        assert ids_after(tenure_local, 2 * OVERDUE_S) == []
-        assert ids_after(tenure_local, 2 * SLOW_RUN_DEFAULT_S) == ["first:too_long"]
-
-
-def test_backlog_is_reported_only_when_stalled_or_very_old(tenure_fake: FakeCoordinator) -> None:
-    job = stepping(tenure_fake, str)
-    with JobDriver(job):
-        job.submit("last")
-        tenure_fake.clock.advance(2 * OVERDUE_S)
-        assert problem_ids(tenure_fake) == ["job:overdue"]
-        job.run("a")
-        assert problem_ids(tenure_fake) == []
-        tenure_fake.clock.advance(health.BACKLOG_S)
-        job.run("b")
-        assert "not keeping up" in tenure_fake.jobs.problems()[0].message
+        driver.run("a")
+        driver.advance(3600)
+    assert list(states(tenure_fake).values()) == ["failed"] * 300
+    assert 300 < requests.call_count < 300 * 10

@@ -164,6 +164,7 @@ def test_outage_takes_no_new_space_and_leaves_room_for_other_jobs(tenure_local: 
     with pytest.raises(tenure.Unavailable, match="other jobs can work"):
         all(job.submit(number, number) for number in numbers)
     count, before = next(numbers) - 1, used(tenure_local)
+    assert "storage_nearly_full" in [each.kind for each in tenure_local.problems()]
     with job, tenure.job(tenure_local, "other")(lambda run: None) as other:
         eventually(lambda: len(outage.tried) == count, 60)
         assert used(tenure_local) < before + 0.02
@@ -255,7 +256,9 @@ def test_scheduled_loops_do_not_pile_up_behind_one_that_waits_for_space(tenure_f
     with JobDriver(job) as driver:
         driver.advance(50)
         assert len(open_keys(tenure_fake)) == 1
-        for number in range(10):
+        assert [each.kind for each in tenure_fake.problems()] == ["storage_nearly_full"]
+        for number in range(20):
             tenure_fake.records.delete(f"filler/{number}")
         driver.advance(50)
+        assert tenure_fake.problems() == []
     assert open_keys(tenure_fake) == []

@@ -43,12 +43,6 @@ def test_delay_outlasts_retention_leases_and_a_deployment(tenure_fake: FakeCoord
     assert calls == [2]
 
 
-def test_delayed_run_that_is_due_without_a_worker_is_a_problem(tenure_fake: FakeCoordinator) -> None:
-    tenure.job(tenure_fake, "job")(print).submit("a", delay=DAY)
-    tenure_fake.clock.advance(DAY + 1)
-    assert [each.kind for each in tenure_fake.jobs.problems()] == ["no_worker"]
-
-
 def test_retry_starts_a_delayed_run_and_cancel_ends_it(tenure_local: tenure.Coordinator) -> None:
     job = tenure.job(tenure_local, "job")(lambda run: None)
     for id in "ab":

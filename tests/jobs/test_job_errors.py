@@ -58,7 +58,9 @@ def test_rejected_call_is_logged_without_traceback_if_retried(
         once_per="run" if loop else None,
         max_attempts=max_attempts,
     )(lambda run, *item: run.step("call", raising(error), key_ttl=DAY, retry_on=(ConnectionRefusedError,))).run("a")
-    logged = [each for each in caplog.records if each.getMessage().startswith(("job.waiting", "job.failed"))]
+    logged = [
+        each for each in caplog.records if each.getMessage().startswith(("job.failing", "job.waiting", "job.failed"))
+    ]
     assert {bool(each.exc_info) for each in logged} == {has_traceback}
 
 

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from typing import Any
 
 import pytest
 
 import tenure
 from tenure.jobs import Run
-from tenure.jobs.health import OVERDUE_S, findings
 from tenure.jobs.items import TURN_S
-from tenure.jobs.records import Registration, StoredRun
-from tenure.jobs.status import JobStatus
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, pages, states
 from tests.jobs.support_schedules import NEVER
@@ -94,22 +90,6 @@ def test_always_due_schedule_does_not_starve_queued_runs(tenure_fake: FakeCoordi
     assert order[:7] == ["tick", *["queued"] * 5, "tick"]
 
 
-@pytest.mark.parametrize(
-    ("competitors", "late"),
-    [
-        ([[(0, 100)], [(101, math.inf)]], False),
-        ([[(0, 100)], [(101 + OVERDUE_S, math.inf)]], True),
-        ([[(0, 50), (50, 100), (100, math.inf)]], True),
-    ],
-    ids=["queued", "the resource was free", "starved"],
-)
-def test_waiting_behind_other_jobs_is_not_overdue(competitors: Any, late: bool) -> None:
-    job = JobStatus(
-        Registration("job", "job"), open=[StoredRun("a", "a", 1.0, 1, updated=1.0)], competitors=competitors
-    )
-    assert ("overdue" in [each.kind for each in findings(job, 200.0)]) == late
-
-
 @pytest.mark.parametrize("cause", ["rollback", "pause"])
 def test_waiting_loop_that_cannot_continue_does_not_block_later_runs(tenure_fake: FakeCoordinator, cause: str) -> None:
     ran: list[str] = []
@@ -135,19 +115,6 @@ def test_waiting_loop_that_cannot_continue_does_not_block_later_runs(tenure_fake
         assert cause == "rollback" or tenure_fake.jobs.problems() == []
 
 
-def test_schedule_with_usually_slow_loop_is_healthy(tenure_fake: FakeCoordinator) -> None:
-    @tenure.job(tenure_fake, "job", every=10, each=pages(range(6)), once_per="run")
-    def job(run: Run, item: int) -> None:
-        if run.attempt == 1:
-            raise tenure.NotDone(retry_after=11)
-
-    with JobDriver(job) as driver:
-        driver.advance(80)
-        for _ in range(8):
-            driver.advance(10)
-            assert tenure_fake.jobs.problems() == []
-
-
 @pytest.mark.parametrize("command", ["pause", "cancel"])
 @pytest.mark.parametrize("coordinator", ["local", "memory"], indirect=True)
 def test_paused_or_cancelled_run_stops_waiting_for_resources(coordinator: tenure.Coordinator, command: str) -> None:
@@ -160,20 +127,3 @@ def test_paused_or_cancelled_run_stops_waiting_for_resources(coordinator: tenure
         lease = coordinator.acquire("a", wait_time=30)
         assert lease is not None
         lease.release()
-
-
-@pytest.mark.parametrize("both_waits", [True, False])
-def test_unrelated_resource_excuses_delay_only_via_job_waiting_for_both(
-    tenure_fake: FakeCoordinator, both_waits: bool
-) -> None:
-    late: list[str] = []
-    tenure.job(tenure_fake, "a", resources=["a"])(print).submit("run")
-    both = tenure.job(tenure_fake, "both", resources=["a", "b"])(lambda run: None)
-    both.submit("run") if both_waits else both.run("run")
-
-    @tenure.job(tenure_fake, "b", resources=["b"], lease_time=3600)
-    def b(run: Run) -> None:
-        tenure_fake.clock.advance(2 * OVERDUE_S)
-        late.extend(each.id for each in tenure_fake.jobs.problems() if each.kind == "overdue")
-
-    assert (b.run("run").state, late) == ("done", [] if both_waits else ["a:overdue"])

@@ -15,7 +15,7 @@ import pytest
 
 import tenure
 from tenure.core.runtime.steps import without_loop
-from tenure.jobs import Run, health
+from tenure.jobs import Run
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
 from tests.cli.support_cli import environ
@@ -121,8 +121,7 @@ def test_failing_backlog_on_an_embedded_group_costs_no_lease_blocks_no_job_and_d
 
 @pytest.mark.shows("L17")
 @pytest.mark.timeout(180)
-def test_transactions_that_fill_a_shared_pool_are_named_as_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(health, "RETRYING_S", 0.0)
+def test_transactions_that_fill_a_shared_pool_are_named_as_the_cause() -> None:
     both_began = threading.Barrier(2)
     with (
         Postgres().running() as server,
@@ -131,7 +130,7 @@ def test_transactions_that_fill_a_shared_pool_are_named_as_the_cause(monkeypatch
         tenure.connect(f"{server.url}?grace=0") as operator,
     ):
 
-        @tenure.job(coordinator, "job", lease_time=2, accept_lost_writes=True, backoff=(600, 600))
+        @tenure.job(coordinator, "job", lease_time=2, accept_lost_writes=True, backoff=(600, 600), late_after=0.001)
         def job(run: Run) -> None:
             def outlast_the_lease(key: str) -> None:
                 if run.attempt <= 2:
@@ -145,9 +144,10 @@ def test_transactions_that_fill_a_shared_pool_are_named_as_the_cause(monkeypatch
         with job:
             job.submit_many([("a",), ("b",)])
             eventually(lambda: states(operator) == {"a": "waiting", "b": "waiting"}, 90)
-            (problem,) = [each for each in operator.jobs.problems() if each.subject == "job"]
+            (problem,) = eventually(lambda: [each for each in operator.jobs.problems() if each.kind == "retrying"], 60)
             for text in (problem.message, operator.jobs.run("job", "a").error):
                 assert "give tenure a direct URL or its own pool" in str(text)
             for id in "ab":
                 operator.jobs.retry("job", id)
             eventually(lambda: not states(operator), 60)
+            assert not [each for each in operator.jobs.problems() if each.subject == "job"]

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import tenure
-from tenure.jobs.health import NO_SLOT_ATTEMPTS
+from tenure.jobs.records import LATE_AFTER_S
 from tenure.recipes import Limit
 from tenure.testing import FakeCoordinator, JobDriver
 from tests.support import eventually
@@ -82,7 +82,7 @@ def test_run_that_never_gets_a_slot_backs_off_and_is_reported(tenure_fake: FakeC
     assert blocker is not None
     job = tenure.job(tenure_fake, "job", max_attempts=1)(Limit(tenure_fake, "api", 1, wait_time=0)(lambda run: None))
     with JobDriver(job):
-        for _ in range(NO_SLOT_ATTEMPTS):
+        for _ in range(round(LATE_AFTER_S / 30) + 1):
             assert not tenure_fake.jobs.problems()
             tenure_fake.clock.advance(30)
             due = job.run("a").due

@@ -215,8 +215,8 @@ def test_unreadable_outbox_row_is_reported_and_does_not_block_others(
     job = crediting(shop, store)
     submit(shop, job, "of a later release")
     shop.query("""UPDATE tenure_outbox SET written = now() - interval '1 hour', value = '{"format": 99}'""")
-    (problem,) = store.jobs.problems()
-    assert (problem.id, "tenure_outbox" in problem.message) == ("job:no_worker", True)
+    found = [(each.id, "tenure_outbox" in each.message) for each in store.jobs.problems()]
+    assert found == [("job:no_worker", True), ("job:overdue", True)]
     submit(shop, job, "a")
     move(store)
     assert [run.id for run in store.jobs.runs("job")] == ["a"]

@@ -10,6 +10,7 @@ import pytest
 
 import tenure
 from tenure.jobs import AsyncRun, Run
+from tenure.jobs.health import NO_WORKER_S
 from tenure.testing import Crash, FakeCoordinator, JobDriver
 from tests.jobs.support_jobs import DAY, QUICK, before_write, only, states, stepping
 
@@ -105,7 +106,7 @@ def problems(fake: FakeCoordinator) -> list[str]:
 
 def test_waiting_run_of_a_version_that_was_rolled_back_is_a_problem(tenure_fake: FakeCoordinator) -> None:
     assert tenure.job(tenure_fake, "job", version=2)(lambda run: 1 / 0).run("a").state == "waiting"
-    JobDriver(stepping(tenure_fake, str)).advance(2)
+    JobDriver(stepping(tenure_fake, str)).advance(NO_WORKER_S + 1)
     assert problems(tenure_fake) == ["job:no_worker"]
 
 
@@ -115,7 +116,9 @@ def test_run_that_a_removed_canary_leaves_behind_is_a_problem(tenure_fake: FakeC
         new.submit("a")
         old.advance(1)
         assert problems(tenure_fake) == []
-    old.advance(1)
+    old.advance(NO_WORKER_S - 1)
+    assert problems(tenure_fake) == []
+    old.advance(2)
     assert problems(tenure_fake) == ["job:no_worker"]
 
 

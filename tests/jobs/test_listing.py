@@ -12,6 +12,7 @@ from tenure.core.index import TAKE_MAX, Indexed
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import ItemCounts, NonRetryableError, Run, status, sweep
 from tenure.jobs import states as machine
+from tenure.jobs.health import NO_WORKER_S
 from tenure.jobs.records import Owner
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.storage.access import BackendAccess
@@ -42,6 +43,7 @@ def test_health_check_counts_a_backlog_without_reading_it(tenure_fake: FakeCoord
     costs = []
     for count in (200, 1000):
         submit(tenure_fake, "job", count)
+        tenure_fake.clock.advance(NO_WORKER_S + 1)
         page_sizes.clear()
         assert tenure_fake.jobs.problems()[0].message.startswith(f"{count} runs are waiting, such as 0000")
         costs.append(list(page_sizes))

@@ -112,7 +112,6 @@ def test_run_of_a_killed_process_is_unknown_until_another_worker_records_its_fai
         assert victim.wait() == -signal.SIGKILL
     with tenure.connect(url) as coordinator:
         eventually(lambda: outcomes(coordinator) == ["unknown"], PATIENCE_S)
-        assert problem_ids(coordinator) == ["job:no_worker"]
         with periodic(coordinator, "schedule", ran.append, cron=NEVER):
             eventually(lambda: problem_ids(coordinator) == ["job:failed"], PATIENCE_S)
             (run,) = coordinator.jobs.state("job").runs

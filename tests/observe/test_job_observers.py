@@ -233,7 +233,7 @@ def test_tenure_log_records_identify_run_without_filter(
     assert [
         (each["msg"].split()[0], each["tenure_job"], each["tenure_run_id"], each["tenure_attempt"]) for each in records
     ] == [
-        ("job.waiting", "job", "a", 1),
+        ("job.failing", "job", "a", 1),
         ("job.result_not_stored", "job", "a", 2),
         ("job.done", "job", "a", 2),
     ]

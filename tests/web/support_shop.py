@@ -46,7 +46,7 @@ def past(
     without_loop(storage.register(replace(about, jitter_ms=3_600_000)))
     for back in reversed(range(HISTORY_LENGTH)):
         began, took, node = newest - back * apart_s, takes_s * rng.uniform(0.6, 1.4), rng.choice(NODES)
-        run = Summary(run_id(began * 1000), "done", began + took, began, took, began * 1000, node, 1)
+        run = Summary(run_id(began * 1000), "done", began + took, began, began * 1000, node, 1)
         run.items = 120 if about.kind == "job" else 0
         history.add(replace(run, state="failed", error=describe(ConnectionError(BANK))) if back in failed else run)
     earlier_ms = (newest - 30 * apart_s) * 1000

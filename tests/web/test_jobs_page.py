@@ -85,7 +85,7 @@ def test_next_run_that_is_not_late_is_shown_as_due(browser: Browser, own: tuple[
     for name, jitter_ms in (("due", 3_600_000), ("late", 0)):
         about = Registration(name, "celery", "freq: 5.00 seconds", jitter_ms=jitter_ms, owner="beat")
         without_loop(storage.register(about))
-        without_loop(storage.write(name, Cursor(next_ms=round((time.time() - 120) * 1000))))
+        without_loop(storage.write(name, Cursor(next_ms=round((time.time() - 720) * 1000))))
     browser.open(url, VIEWER)
     browser.sees(f"{row('late')} [data-label='Next run']", "min ago")
     assert browser.text(f"{row('due')} [data-label='Next run']") == "due"
@@ -169,7 +169,7 @@ def test_admin_commands_ask_for_confirmation_and_explain_their_effect(
     browser.type(ESCAPE)
     assert [mail.run(id, False).state for id in "xy"] == ["failed"] * 2
     confirm("Cancel all", "work is abandoned", "Cancel all permanently", "2 runs cancelled", "Failed")
-    browser.sees("#job-title", "No worker")
+    assert not list(coordinator.jobs.runs("mail"))
 
 
 def test_admin_clears_a_suspect_run_and_dismisses_a_duplicate(

@@ -20,8 +20,8 @@ from tenure.cli import jobs as command
 from tenure.cli import main
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import status as job_status
-from tenure.jobs.health import PROBLEM_KINDS
-from tenure.jobs.records import Duplicate, Intent, Registration
+from tenure.jobs.health import NO_WORKER_S, PROBLEM_KINDS
+from tenure.jobs.records import LATE_AFTER_S, Duplicate, Intent, Registration
 from tenure.jobs.storage import JobStorage
 from tenure.testing import FakeCoordinator
 from tests.support import eventually
@@ -52,11 +52,14 @@ def paused_without_a_worker(fake: FakeCoordinator, stack: ExitStack) -> None:
 
 def submitted_without_a_worker(fake: FakeCoordinator, stack: ExitStack) -> None:
     tenure.job(fake, NAME)(print).submit("a")
+    fake.clock.advance(NO_WORKER_S + 1)
 
 
 def schedule_without_a_worker(fake: FakeCoordinator, stack: ExitStack) -> None:
     with tenure.scheduled(fake, NAME, cron="0 0 1 * *", timezone="Europe/Berlin")(print):
         eventually(lambda: fake.jobs.state(NAME).next_run, WITHIN_S)
+    eventually(lambda: not fake.jobs.state(NAME).workers, WITHIN_S)
+    fake.clock.advance(NO_WORKER_S + 1)
 
 
 def unknown_time_zone(fake: FakeCoordinator, stack: ExitStack) -> None:
@@ -67,7 +70,7 @@ def unknown_time_zone(fake: FakeCoordinator, stack: ExitStack) -> None:
     without_loop(storage.register(replace(about, zone="Mars/Olympus_Mons")))
     next_run = fake.jobs.state(NAME).next_run
     assert next_run is not None
-    fake.clock.advance(next_run.timestamp() - storage.now() + 60)
+    fake.clock.advance(next_run.timestamp() - storage.now() + LATE_AFTER_S + 1)
 
 
 def failed_run(fake: FakeCoordinator, stack: ExitStack) -> None:
@@ -101,7 +104,7 @@ def hung_runs(count: int, fake: FakeCoordinator, stack: ExitStack) -> None:
     healthy(fake, stack)
     over, begun = threading.Event(), list[str]()
 
-    @tenure.job(fake, NAME, concurrency=20, lease_time=LEASE_S)
+    @tenure.job(fake, NAME, concurrency=20, late_after=60, lease_time=LEASE_S)
     def job(run: Any) -> None:
         begun.append(run.id)
         over.wait()
@@ -117,7 +120,7 @@ def hung_runs(count: int, fake: FakeCoordinator, stack: ExitStack) -> None:
 def backlog_behind_a_slow_run(fake: FakeCoordinator, stack: ExitStack) -> None:
     over, begun = threading.Event(), threading.Event()
 
-    @tenure.job(fake, NAME, concurrency=1, lease_time=LEASE_S)
+    @tenure.job(fake, NAME, concurrency=1, late_after=30, timeout=3600, lease_time=LEASE_S)
     def job(run: Any) -> None:
         begun.set()
         over.wait()
@@ -131,7 +134,7 @@ def backlog_behind_a_slow_run(fake: FakeCoordinator, stack: ExitStack) -> None:
 
 
 def run_that_keeps_failing(fake: FakeCoordinator, stack: ExitStack) -> None:
-    job = stack.enter_context(tenure.job(fake, NAME, backoff=(1000, 1000), lease_time=LEASE_S)(fail))
+    job = stack.enter_context(tenure.job(fake, NAME, backoff=(1000, 1000), late_after=60, lease_time=LEASE_S)(fail))
     job.submit("a")
     eventually(lambda: fake.jobs.run(NAME, "a").state == "waiting", WITHIN_S)
     fake.clock.advance(70)
@@ -244,7 +247,7 @@ def test_all_viewers_and_pages_share_one_read_of_the_jobs_and_the_elections(
 
 def test_the_problems_do_not_lag_behind_the_list_of_jobs(tenure_fake: FakeCoordinator, dashboard: Any) -> None:
     assert dashboard.get("/api/problems").json()["found"] == 0
-    tenure.job(tenure_fake, NAME)(print).submit("a")
+    tenure.job(tenure_fake, NAME, late_after=0.5)(print).submit("a")
     tenure_fake.clock.advance(1)
     assert dashboard.get("/api/jobs").json()["problems_found"] == 1
     assert dashboard.get("/api/problems").json()["found"] == 1

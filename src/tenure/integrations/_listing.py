@@ -96,7 +96,7 @@ class SchedulerListing:
         """Queue a run to be added to the entry's history."""
         began, end = due.timestamp(), ended.timestamp()
         due_ms = ms_of(began)
-        run = Summary(run_id(due_ms), success if error is None else "failed", end, began, max(0.0, end - began), due_ms)
+        run = Summary(run_id(due_ms), success if error is None else "failed", end, began, due_ms)
         if error is not None:
             run.error, run.traceback = describe(error), traceback_of(error)
         self._pending_runs.append((self._prefix + name, run))

@@ -83,6 +83,8 @@ def job(coordinator: AnyCoordinator, name: str, settings: JobSettings) -> Blocki
             attempt fails with ``TimeoutError``, and an async function is cancelled. A thread cannot be killed, so a
             blocking function may overlap with the next attempt, unless the job has ``resources``. It loses its leases
             and cannot start another step. Because of that overlap, there is no timeout by default.
+        late_after: the health check reports work that has been due, has kept failing or has made no progress for this
+            long. A call may also use its whole ``timeout``, if that is longer. This does not affect execution.
         on_error: a callback that is called as ``on_error(run, exception)`` after each failed attempt. It cannot run
             steps, and exceptions that it raises are logged.
         resources: lease names that each run holds while it executes. Jobs that share a resource never run at the same
@@ -155,7 +157,7 @@ def scheduled(coordinator: AnyCoordinator, name: str, settings: ScheduleSettings
             the previous run took too long. ``"latest"`` executes only the most recent one, ``"all"`` executes all of
             them, oldest first, and ``"none"`` skips them.
         jitter: each process waits for a random time of up to this long before starting a run. At most one day.
-        lease_time, timeout, on_error: as for ``tenure.job``.
+        lease_time, timeout, late_after, on_error: as for ``tenure.job``.
 
     Raises:
         UsageError: an argument is invalid.

@@ -19,7 +19,7 @@ from tenure.core.errors import UsageError
 from tenure.core.limits import RENEWED_LEASE_S
 from tenure.core.runtime.forks import exit_forked_child
 from tenure.electors.callables import check_returned
-from tenure.jobs.records import OncePer, Origin, Registration, StoredRun
+from tenure.jobs.records import LATE_AFTER_S, OncePer, Origin, Registration, StoredRun
 from tenure.jobs.states import RetryPolicy
 from tenure.jobs.storage import JobStorage, job_name
 from tenure.jobs.storage.queues import RunKind, due_queues
@@ -59,6 +59,7 @@ class Timing:
     catch_up: CatchUp = "latest"
     lease_time: Seconds = RENEWED_LEASE_S
     timeout: Seconds | None = None
+    late_after: Seconds = LATE_AFTER_S
     on_error: Callable[[Any, Any], object] | None = None
 
 
@@ -207,6 +208,7 @@ class Definition:
     item_rate: float | None = None
     slow_down_s: float = 0.0
     timeout: float | None = None
+    late_after: float = LATE_AFTER_S
     on_error: Callable[..., object] | None = None
     accept_lost_writes: bool = False
     single_attempt: bool = False
@@ -232,6 +234,7 @@ class Definition:
         common = cls(storage, name, zone, None, arguments.lease_ms(given.lease_time) / 1000, on_error=given.on_error)
         if given.timeout is not None:
             common.timeout = arguments.duration_ms(given.timeout, "timeout", 1, YEARS_MS) / 1000
+        common.late_after = arguments.duration_ms(given.late_after, "late_after", 1, YEARS_MS) / 1000
         _check_callable(given.on_error, "on_error", "(run, exception)")
         if isinstance(given, ScheduleSettings):
             plan = Plan(given.every, given.cron, given.jitter, given.catch_up, zone)
@@ -294,6 +297,7 @@ class Definition:
     def registration(self) -> Registration:
         found = Registration(self.name, "schedule" if self.single_attempt else "job")
         found.version = None if self.single_attempt else self.version
+        found.late_after, found.timeout = self.late_after, self.timeout
         found.resources = list(self.resources) if self.shares_resources else []
         if (plan := self.plan) is not None:
             found.times, found.every_ms, found.cron = str(plan), plan.every_ms, plan.cron

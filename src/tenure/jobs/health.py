@@ -1,7 +1,7 @@
 """Health checks that decide whether a job needs an operator's attention.
 
-The dashboard, the metrics, the alerts and the CLI's exit status all use these checks. They look at the age of the
-oldest unfinished work, regardless of what else is running. This module does no I/O.
+The dashboard, the metrics, the alerts and the CLI's exit status all use these checks. Each one compares a stored time
+with the job's ``late_after``, or reports a state that only a person can end. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,24 +21,10 @@ ProblemKind = Literal["unreadable", "failed", "no_worker", "overdue", "in_doubt"
 PROBLEM_KINDS: Final[tuple[ProblemKind, ...]] = get_args(ProblemKind)
 """All problem kinds, most urgent first."""
 
-# How long a run may wait after it is due before it is reported as overdue. This is long enough to cover a failover.
-OVERDUE_S: Final = 30.0
-# The longer limit that applies to a backlog while the workers are still making progress.
-BACKLOG_S: Final = 10 * 60.0
-# A run that has been failing for this long is reported even though it is still being retried.
-RETRYING_S: Final = 60.0
-# A run that is still waiting for a slot of a ``Limit`` after this many attempts is reported as overdue.
-NO_SLOT_ATTEMPTS: Final = 20
-# A run is reported as too slow when it makes no progress for this multiple of the slowest recent run's duration, and
-# for at least ``SLOW_RUN_MIN_S``.
-SLOW_RUN_FACTOR: Final = 3
-SLOW_RUN_MIN_S: Final = 60.0
-SLOW_RUN_DEFAULT_S: Final = 15 * 60.0
-# How many times each other job may take a shared resource before the job waiting for it is reported as overdue.
-COMPETITOR_TURNS: Final = 2
+# A job may be without a worker for this long, for example during a deployment.
+NO_WORKER_S: Final = 120.0
 # If a schedule's saved position is further in the future than this, a worker with a wrong clock must have written it.
 CURSOR_AHEAD_MAX_S: Final = 60.0
-_BLOCKED_HINT: Final = "Check whether another process holds the lease on the job's name or one of its resources."
 
 
 class Diagnosis(NamedTuple):
@@ -70,12 +56,13 @@ def findings(job: JobStatus, now: float) -> list[Diagnosis]:
         _failed,
         _no_worker,
         _clock_ahead,
-        _backlog,
+        _late_runs,
         _late_schedule,
+        _skipping,
         _late_request,
         _no_slot,
-        _outbox,
-        _skipping,
+        _late_outbox,
+        _lost_times,
         _in_doubt,
         _duplicates,
         _saturated,
@@ -89,17 +76,6 @@ def findings(job: JobStatus, now: float) -> list[Diagnosis]:
     return list(first.values())
 
 
-def longest_run_s(job: JobStatus) -> float | None:
-    """Return the duration of the slowest recent successful run, or None if there is none."""
-    return max((run.took for run in job.history.runs if run.state == "done" and run.took is not None), default=None)
-
-
-def _usual_wait_s(job: JobStatus) -> float:
-    """Return the longest time that a recent run blocked the next one. For a loop, this spans all its attempts."""
-    loops = [run.ended - run.began for run in job.history.runs if run.state == "done" and run.items and run.began]
-    return max([longest_run_s(job) or 0.0, *loops])
-
-
 def _resumed_at(job: JobStatus) -> float:
     return max((pause.end_ms or 0 for pause in job.control.pauses), default=0) / 1000
 
@@ -108,15 +84,14 @@ def _is_paused(job: JobStatus, run: StoredRun) -> bool:
     return job.control.paused_since_ms not in (None, run.origin.bypassed_pause)
 
 
-def _count(job: JobStatus, runs: Sequence[StoredRun]) -> int:
+def _count(job: JobStatus, runs: Sequence[StoredRun], *, delayed: bool = False) -> int:
     """Return the number of affected runs. If all that were read in a state are affected, assume that the rest are too.
 
-    That does not hold for delayed runs, because the rest may not be due for a long time.
+    Further delayed runs may not be due for a long time, so they only count with ``delayed``.
     """
     affected, read = Counter(run.state for run in runs), Counter(run.state for run in job.open)
-    return len(runs) + sum(
-        job.unread[state] for state in affected.keys() - {"scheduled"} if affected[state] == read[state]
-    )
+    complete = (state for state in affected if affected[state] == read[state] and (delayed or state != "scheduled"))
+    return len(runs) + sum(job.unread[state] for state in complete)
 
 
 def _runs(job: JobStatus, runs: Sequence[StoredRun], singular: str, plural: str) -> str:
@@ -143,67 +118,77 @@ def _failed(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         yield Diagnosis("failed", streak.first.at, f"{what} failed: {streak.last.error}", streak.count)
 
 
-def _unpaused(job: JobStatus) -> list[StoredRun]:
-    """Return the unclaimed runs that a worker should pick up when they are due."""
+def _unclaimed(job: JobStatus) -> list[StoredRun]:
+    """Return the runs that a worker should pick up when they are due."""
     return [
         run for run in job.open if run.owner is None and states.ready_at(run) is not None and not _is_paused(job, run)
     ]
 
 
-def _ready_since(job: JobStatus, run: StoredRun) -> float:
-    return max(run.wake_at or 0.0, run.updated, _resumed_at(job))
-
-
-def _due(job: JobStatus, now: float) -> list[StoredRun]:
-    return [run for run in _unpaused(job) if run.state != "scheduled" or _ready_since(job, run) <= now]
-
-
-def _absent(job: JobStatus) -> str:
+def _missing_worker(job: JobStatus, version: int = 1) -> str | None:
+    """Return why no worker can execute the job's runs of this version, or None if one can."""
+    newest = max((worker.jobs.get(job.name, 0) for worker in job.workers), default=0)
+    if job.about.owner is not None or newest >= (needed := max(version, job.control.below, 1)):
+        return None
+    if job.saturated:
+        return "Its workers have stopped, because too many calls hang."
     if job.in_grace_period:
-        return "Workers cannot take this job until the store's grace period ends"
-    return "No worker has this job"
+        return "Workers cannot take this job until the store's grace period ends."
+    if newest:
+        return f"The newest worker has version {newest}, but version {needed} is required."
+    return "No worker has this job."
+
+
+def _needs_worker(job: JobStatus) -> Iterator[Diagnosis]:
+    """Yield the work for which the job has no worker, each with the time since which that work has existed."""
+    if runs := [run for run in _unclaimed(job) if _missing_worker(job, run.version)]:
+        count = _count(job, runs, delayed=True)
+        what = f"Run {runs[0].id} is waiting" if count == 1 else f"{count} runs are waiting, such as {runs[0].id}"
+        message = f"{what}. {_missing_worker(job, runs[0].version)}"
+        yield Diagnosis("no_worker", runs[0].created, message, count, runs[0])
+    if (why := _missing_worker(job)) is None:
+        return
+    if job.outbox is not None and not job.control.paused:
+        yield Diagnosis("no_worker", job.outbox[1], f"{_in_outbox(job.outbox[0])}. {why}", job.outbox[0])
+    if job.next_ms is not None:
+        yield Diagnosis("no_worker", job.cursor.last_ms / 1000, f"Its scheduled runs will not start. {why}")
+    if _is_requested(job):
+        yield Diagnosis("no_worker", job.control.requested_ms / 1000, f"The requested run will not start. {why}")
 
 
 def _no_worker(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    if job.about.owner is not None or job.saturated:
-        return
-    newest = max((worker.jobs.get(job.name, 0) for worker in job.workers), default=0)
-    usable_version = newest if newest >= job.control.below else 0
-    if runs := [run for run in _due(job, now) if run.version > usable_version]:
-        needed = max(runs[0].version, job.control.below)
-        reason = f"The newest worker has version {newest}, but version {needed} is required" if newest else _absent(job)
-        since = min(now, *(run.updated for run in runs))
-        yield Diagnosis(
-            "no_worker",
-            since,
-            f"{_runs(job, runs, 'is waiting', 'are waiting')}. {reason}.",
-            _count(job, runs),
-            runs[0],
-        )
-    elif not usable_version and (job.next_ms is not None or job.requested):
-        yield _schedule_without_worker(job, now, newest)
+    # Saturated workers are a problem of their own, and a grace period ends by itself.
+    for need in () if job.saturated or job.in_grace_period else _needs_worker(job):
+        if now - (since := max(need.since, job.worker_left, _resumed_at(job))) > NO_WORKER_S:
+            yield need._replace(since=since)
 
 
-def _schedule_without_worker(job: JobStatus, now: float, newest: int) -> Diagnosis:
-    reason = f"All its workers are paused below version {job.control.below}" if newest else _absent(job)
-    since = max((run.ended for run in job.history.runs), default=job.cursor.last_ms / 1000)
-    return Diagnosis("no_worker", min(since, now), f"{reason}, so its scheduled runs will not start.")
+def _is_late(job: JobStatus, now: float, due: float) -> bool:
+    return now - max(due, _resumed_at(job)) > job.about.late_after
 
 
-def _free_since(job: JobStatus, since: float) -> float:
-    """Return ``since``, moved forward past the time during which other jobs held this job's shared resources.
-
-    Waiting for other jobs is expected. If one of them hangs, that job is reported instead.
-    """
-    turns = [[each for each in times if each[1] > since][:COMPETITOR_TURNS] for times in job.competitors]
-    for began, ended in sorted(each for times in turns for each in times):
-        if began <= since + OVERDUE_S:
-            since = max(since, ended)
-    return since
+def _has_tried_too_long(job: JobStatus, run: StoredRun, now: float, since: float | None) -> bool:
+    """Return whether attempts have been in vain for too long. One in progress may succeed, so it does not count."""
+    if since is None or run.state not in ("ready", "running", "waiting") or _is_paused(job, run):
+        return False
+    return _is_late(job, now if run.owner is None else run.execution.attempt_began or now, since)
 
 
-def _is_late(job: JobStatus, now: float, since: float, allowed_delay_s: float) -> bool:
-    return now - _free_since(job, since) > allowed_delay_s
+def _why_late(job: JobStatus, run: StoredRun | None = None) -> str:
+    """Explain why a run has not started, or without ``run``, a scheduled or requested one."""
+    if why := _missing_worker(job, run.version if run else 1):
+        return why
+    if job.about.owner is not None:
+        return "Check that its scheduler is running."
+    if run is not None and run.item is not None and run.work.failing_since is not None:
+        return "Retries are slowed down while items keep failing or a loop is busy."
+    if any(each.owner is not None or states.is_slowed_down(each) for each in job.open):
+        if job.about.times is not None or job.about.resources:
+            return "An earlier run is still in progress. If that is normal, increase late_after."
+        return "All slots are busy. Add workers, or increase concurrency or late_after."
+    if job.about.times is not None or job.about.resources:
+        return "Check whether another job or process holds the lease on the job's name or one of its resources."
+    return "Its workers are not starting runs. Check their logs."
 
 
 def _clock_ahead(job: JobStatus, now: float) -> Iterator[Diagnosis]:
@@ -215,62 +200,61 @@ def _clock_ahead(job: JobStatus, now: float) -> Iterator[Diagnosis]:
         yield Diagnosis("overdue", now, message)
 
 
-def _backlog(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    progress = [*(run.ended for run in job.history.runs), *(run.updated for run in job.open if run.owner is not None)]
-    advancing = now - max(progress, default=0.0) <= OVERDUE_S
-    queue_s = BACKLOG_S if advancing else OVERDUE_S
-    if late := sorted(
-        (run for run in _unpaused(job) if _is_late(job, now, _ready_since(job, run), queue_s)),
-        key=lambda run: _ready_since(job, run),
-    ):
-        since = _ready_since(job, late[0])
-        what = _runs(job, late, "is ready", "are ready")
-        why = "its workers are not keeping up" if advancing else "no worker is starting runs"
-        message = f"{what}, but {why}. The oldest has waited for {now - since:.0f} s."
-        yield Diagnosis("overdue", since, message, _count(job, late), late[0])
+def _ready_since(run: StoredRun) -> float:
+    return max(run.wake_at or 0.0, run.updated)
 
 
-def _is_in_progress(job: JobStatus) -> bool:
-    return any(run.owner is not None or states.is_slowed_down(run) for run in job.open)
-
-
-def _allowed_delay_s(job: JobStatus) -> float:
-    # The next scheduled run cannot start until the current one ends, so allow for the job's usual duration.
-    wait_s = SLOW_RUN_FACTOR * _usual_wait_s(job) if _is_in_progress(job) else 0.0
-    return OVERDUE_S + job.about.jitter_ms / 1000 + wait_s
+def _late_runs(job: JobStatus, now: float) -> Iterator[Diagnosis]:
+    if runs := sorted((run for run in _unclaimed(job) if _is_late(job, now, _ready_since(run))), key=_ready_since):
+        since = _ready_since(runs[0])
+        what = _runs(job, runs, "is late", "are late")
+        message = f"{what}. It has been due for {now - since:.0f} s. {_why_late(job, runs[0])}"
+        yield Diagnosis("overdue", since, message, _count(job, runs), runs[0])
 
 
 def _late_schedule(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    running = _is_in_progress(job)
-    if job.next_ms is not None and _is_late(job, now, max(job.next_ms / 1000, _resumed_at(job)), _allowed_delay_s(job)):
-        blocked = ", because an earlier run is still in progress" if running else ""
-        message = f"The run for {run_id(job.next_ms)} has not started{blocked}."
-        if job.workers and not running:
-            message += f" {_BLOCKED_HINT}"
+    if job.next_ms is not None and _is_late(job, now, (job.next_ms + job.about.jitter_ms) / 1000):
+        message = f"The run for {run_id(job.next_ms)} has not started. {_why_late(job)}"
         yield Diagnosis("overdue", job.next_ms / 1000, message)
 
 
+def _skipping(job: JobStatus, now: float) -> Iterator[Diagnosis]:
+    """Report a schedule with ``catch_up="none"`` whose times have all been missed for longer than ``late_after``."""
+    if job.next_ms is None or not job.cursor.skipped:
+        return
+    skip = job.cursor.skipped[-1]
+    since = max([skip.first_ms / 1000, *(run.ended for run in job.history.runs if run.due_ms is not None)])
+    if skip.reason == "missed" and skip.last_ms == job.cursor.last_ms and _is_late(job, skip.last_ms / 1000, since):
+        message = f"The runs scheduled from {run_id(skip.first_ms)} to {run_id(skip.last_ms)} were all skipped."
+        yield Diagnosis("overdue", since, f"{message} {_why_late(job)}")
+
+
+def _is_requested(job: JobStatus) -> bool:
+    return job.requested and not job.control.request_is_paused
+
+
 def _late_request(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    requested = job.requested and not job.control.request_is_paused
-    if requested and _is_late(job, now, max(job.control.requested_ms / 1000, _resumed_at(job)), _allowed_delay_s(job)):
-        yield Diagnosis("overdue", job.control.requested_ms / 1000, "The run that was requested has not started.")
+    if _is_requested(job) and _is_late(job, now, since := job.control.requested_ms / 1000):
+        yield Diagnosis("overdue", since, f"The requested run has not started. {_why_late(job)}")
 
 
 def _no_slot(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    waiting = [run for run in job.open if run.error == states.NO_SLOT and not _is_paused(job, run)]
-    if runs := [run for run in waiting if run.work.attempt >= NO_SLOT_ATTEMPTS]:
-        what = "repeatedly found no free slot of a Limit"
-        message = f"{_runs(job, runs, f'has {what}', f'have {what}')}. Check who holds the slots, or raise the limit."
-        yield Diagnosis("overdue", min(run.execution.began or now for run in runs), message, _count(job, runs), runs[0])
+    if runs := [run for run in job.open if _has_tried_too_long(job, run, now, run.work.no_slot_since)]:
+        what = _runs(job, runs, "keeps finding no free slot of a Limit", "keep finding no free slot of a Limit")
+        since = min(run.work.no_slot_since or now for run in runs)
+        message = f"{what}. Check who holds the slots, or raise the limit."
+        yield Diagnosis("overdue", since, message, _count(job, runs), runs[0])
 
 
-def _outbox(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    if job.outbox is not None and now - job.outbox[1] > OVERDUE_S:
+def _in_outbox(count: int) -> str:
+    return f"{'A submitted run is' if count == 1 else f'{count} submitted runs are'} still in the table tenure_outbox"
+
+
+def _late_outbox(job: JobStatus, now: float) -> Iterator[Diagnosis]:
+    if job.outbox is not None and not job.control.paused and _is_late(job, now, job.outbox[1]):
         count, since = job.outbox
-        what = "A submitted run is" if count == 1 else f"{count} submitted runs are"
-        reason = "Its workers are behind, or run an older release." if job.workers else "No worker has this job."
-        message = f"{what} still in the table tenure_outbox, the oldest for {now - since:.0f} s. {reason}"
-        yield Diagnosis("overdue" if job.workers else "no_worker", since, message, count)
+        why = _missing_worker(job) or "Its workers are behind, or run an older release."
+        yield Diagnosis("overdue", since, f"{_in_outbox(count)}, the oldest for {now - since:.0f} s. {why}", count)
 
 
 def _lost_times_message(skip: Skip) -> str:
@@ -282,23 +266,12 @@ def _lost_times_message(skip: Skip) -> str:
     )
 
 
-def _skipping(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    """Report a schedule whose runs are being skipped instead of started.
-
-    This happens after the store loses writes, or with ``catch_up="none"`` when a resource is never released.
-    """
+def _lost_times(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if job.next_ms is None or not job.cursor.skipped or any(run.owner is not None for run in job.open):
         return
     skip = job.cursor.skipped[-1]
-    since = max([skip.first_ms / 1000, *(run.ended for run in job.history.runs)])
-    if skip.reason == "lost_writes" and since <= skip.last_ms / 1000:
+    if skip.reason == "lost_writes" and all(run.ended <= skip.last_ms / 1000 for run in job.history.runs):
         yield Diagnosis("overdue", skip.first_ms / 1000, _lost_times_message(skip))
-    if skip.reason == "missed" and skip.last_ms == job.cursor.last_ms and skip.last_ms / 1000 - since > OVERDUE_S:
-        message = (
-            f"The runs scheduled from {run_id(skip.first_ms)} to {run_id(skip.last_ms)} were missed, and none has run "
-            "since."
-        )
-        yield Diagnosis("overdue", since, f"{message} {_BLOCKED_HINT}")
 
 
 def _in_doubt(job: JobStatus, now: float) -> Iterator[Diagnosis]:
@@ -339,8 +312,8 @@ def _hanging(job: JobStatus, now: float) -> Iterator[Diagnosis]:
 
 
 def _stalled(job: JobStatus, now: float) -> Iterator[Diagnosis]:
-    longest = longest_run_s(job)
-    limit = SLOW_RUN_DEFAULT_S if longest is None else max(SLOW_RUN_MIN_S, SLOW_RUN_FACTOR * longest)
+    # A timeout alone is no limit, because it is suspended while a call waits for a ``Limit``.
+    limit = max(job.about.late_after, job.about.timeout or 0.0)
     running = [run for run in job.open if run.owner is not None]
     # A loop makes no progress while it waits for a slow item, which is reported itself.
     has_items = any(run.item is not None for run in running)
@@ -348,16 +321,17 @@ def _stalled(job: JobStatus, now: float) -> Iterator[Diagnosis]:
     if runs := sorted(stalled, key=lambda run: run.updated):
         since = runs[0].updated
         what = _runs(job, runs, "is running", "are running")
-        message = f"{what}, but it has made no progress for {now - since:.0f} s."
+        message = (
+            f"{what}, but it has made no progress for {now - since:.0f} s. If it hangs, cancel it and set a timeout. "
+            "If that is normal, increase late_after."
+        )
         yield Diagnosis("too_long", since, message, _count(job, runs), runs[0])
 
 
 def _keeps_failing(job: JobStatus, run: StoredRun, now: float) -> bool:
-    if run.state not in ("ready", "running", "waiting") or run.work.failing_since is None or _is_paused(job, run):
-        return False
-    # Losing a worker once is normal, and the attempt that takes over may legitimately take a long time.
+    # Losing a worker once is normal.
     is_repeated = run.state == "waiting" or run.work.attempts + run.work.deaths > 2
-    return is_repeated and max(run.work.failing_since or now, _resumed_at(job)) < now - RETRYING_S
+    return is_repeated and _has_tried_too_long(job, run, now, run.work.failing_since)
 
 
 def _retrying(job: JobStatus, now: float) -> Iterator[Diagnosis]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from typing import Final
 
 from tenure.core.runtime import logs
 from tenure.jobs.records import StoredRun, Work
@@ -11,6 +12,23 @@ from tenure.jobs.values import item_text
 from tenure.observe.jobs import FAILURE_FIELD, CallKind, JobCall, log_fields
 
 log = logs.Logger(__name__)
+
+# A process logs each kind of failure of a job as an error at most this often, and otherwise as a warning.
+FAILURE_ERROR_EVERY_S: Final = 600.0
+
+
+class RecentFailures:
+    """Remembers which failures were logged as errors, so that an outage does not cause an error for every attempt."""
+
+    def __init__(self) -> None:
+        self._logged_at: dict[tuple[str, str], float] = {}
+
+    def add(self, run: StoredRun) -> bool:
+        """Note a run's latest failure, and return whether its job has had none of that exception type recently."""
+        kind, now = (run.job, str(run.error).partition(":")[0]), run.updated
+        recent = {each: at for each, at in self._logged_at.items() if abs(now - at) < FAILURE_ERROR_EVERY_S}
+        self._logged_at = {kind: now, **recent}
+        return kind not in recent
 
 
 def call_of(run: StoredRun, work: Work, kind: CallKind = "attempt") -> JobCall:
@@ -24,7 +42,9 @@ def _is_logged(run: StoredRun, event: Event) -> bool:
     return event not in ("claimed", "worker_lost")
 
 
-def log_transition(run: StoredRun, work: Work, event: Event, cause: BaseException | None) -> None:
+def log_transition(
+    run: StoredRun, work: Work, event: Event, cause: BaseException | None, recent: RecentFailures
+) -> None:
     """Log a run's state change. ``work`` is passed separately because a finished run no longer contains it."""
     if not _is_logged(run, event):
         return
@@ -38,6 +58,10 @@ def log_transition(run: StoredRun, work: Work, event: Event, cause: BaseExceptio
         )
     elif run.state == "in_doubt":
         log.error("job.in_doubt name=%s id=%s error=%s", job, id, error, exc_info=cause, extra=extra)
+    elif run.state == "waiting" and event in FAILURES and recent.add(run):
+        log.error(
+            "job.failing name=%s id=%s attempts=%d error=%s", job, id, attempts, error, exc_info=cause, extra=extra
+        )
     elif run.state == "waiting":
         log.warning(
             "job.waiting name=%s id=%s attempts=%d error=%s", job, id, attempts, error, exc_info=cause, extra=extra

@@ -31,6 +31,7 @@ SKIPS_KEPT: Final = 50
 PAUSES_KEPT: Final = 50
 # A run is not retried while this many of its abandoned calls still hang.
 HANGING_MAX: Final = 2
+LATE_AFTER_S: Final = 600.0
 _INTERNAL_MODULES: Final = ("tenure.jobs.", "tenure.integrations.", "tenure.core.runtime.")
 
 _PASSWORD: Final = re.compile(
@@ -180,6 +181,7 @@ class Work(Group):
         deaths: how many workers have died during an attempt since the last progress.
         interrupted: the latest attempt ended with the death of its worker, and no other worker has reacted yet.
         failing_since: the time of the first failed attempt since the last progress.
+        no_slot_since: since when the attempts have ended because they got no slot of a ``Limit``.
         steps_done: the names of the first few completed steps, which replace ``steps`` when the run has finished.
     """
 
@@ -189,6 +191,7 @@ class Work(Group):
     deaths: int = 0
     interrupted: bool = False
     failing_since: float | None = None
+    no_slot_since: float | None = None
     steps_done: list[str] = field(default_factory=list)
 
     @property
@@ -394,6 +397,8 @@ class Registration(Stored):
     owner: str | None = None
     resources: list[str] = field(default_factory=list)
     was_durable: bool = False
+    late_after: float = LATE_AFTER_S
+    timeout: float | None = None
 
 
 @dataclass
@@ -479,7 +484,6 @@ class Summary(Part):
     state: Literal["done", "cancelled", "failed", "sent"]
     ended: float
     began: float | None = None
-    took: float | None = None
     due_ms: int | None = None
     node_id: str | None = None
     token: int = 0
@@ -502,10 +506,15 @@ class Streak(Part):
 
 @dataclass
 class JobHistory(Stored):
-    """A job's most recent finished runs, newest first, and its latest failures. Used only for monitoring."""
+    """A job's most recent finished runs, newest first, and its latest failures. Used only for monitoring.
+
+    Attributes:
+        worker_left: when a worker last stopped executing the job, or was found dead.
+    """
 
     runs: list[Summary] = field(default_factory=list)
     failures: Streak | None = None
+    worker_left: float = 0.0
 
     def add(self, run: Summary) -> None:
         same = [each for each in self.runs if (each.id, each.began) == (run.id, run.began)]

@@ -250,7 +250,16 @@ def rejected(run: StoredRun, error: str, traceback: str | None = None) -> Transi
 
 def marked_in_doubt(run: StoredRun, error: str, lookup_at: float | None = None) -> Transition:
     """The run is in doubt, because a call may or may not have taken effect and is not safe to repeat."""
-    return Transition("marked_in_doubt", "in_doubt", _not_counted(run), error, lookup_at)
+    return Transition("marked_in_doubt", "in_doubt", _not_counted(run), error + _cause_of_doubt(run), lookup_at)
+
+
+def _cause_of_doubt(run: StoredRun) -> str:
+    """Return a sentence about the failure that interrupted the run's pending call, or an empty string."""
+    if (found := run.work.open_step()) is None or not (call := found[1].intents[-1]).node_id or not run.failures:
+        return ""
+    # Later attempts may have failed for other reasons before they reached the step.
+    cause = next((each for each in run.failures if each.at >= round(call.sent, 3)), run.failures[-1])
+    return f". Cause: {cause.error}"
 
 
 def postponed(run: StoredRun, reason: str, until: float) -> Transition:
@@ -346,6 +355,10 @@ def apply(run: StoredRun, transition: Transition, now: float) -> None:
     if transition.failure and error:
         error = _note_failure(run, transition, error, round(now, 3))
     _count(run, transition)
+    if event == "postponed" and error == NO_SLOT:
+        run.work.no_slot_since = run.work.no_slot_since or round(now, 3)
+    elif event != "claimed":
+        run.work.no_slot_since = None
     if event == "claimed":
         _note_claim(run.execution, transition, now)
     elif event == "retried":
@@ -424,7 +437,6 @@ def summary(run: StoredRun) -> Summary:
         run.state,
         run.ended,
         execution.began,
-        None if execution.attempt_began is None else max(0.0, run.ended - execution.attempt_began),
         run.origin.due_ms,
         execution.node_id,
         execution.token,
@@ -447,7 +459,8 @@ def without_owner(run: StoredRun) -> StoredRun:
 def progressed(run: StoredRun) -> None:
     """Record that a step has completed, or that a loop has started another item."""
     work = run.work
-    run.state, work.attempts, work.deaths, work.failing_since = "running", 1, 0, None
+    run.state, work.attempts, work.deaths = "running", 1, 0
+    work.failing_since = work.no_slot_since = None
 
 
 def call_begins(run: StoredRun) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -36,6 +35,8 @@ from tenure.jobs.values import Item
 RECORDS_READ: Final = 100
 # To count the outcomes of a job's items, at most this many are read from each queue.
 ITEMS_READ: Final = 5000
+# To find out since when a job has had no worker, the leases of at most this many dead workers are read.
+DEAD_WORKERS_READ: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,8 +225,7 @@ class JobStatus:
         item_counts: the outcomes of the items of each loop, by its id, once the caller has used ``count_items``.
         saturated: the live workers that have stopped executing the job because too many of its calls hang.
         hanging: the leases of the abandoned calls that are still running, by the id of their run.
-        competitors: for each job that shares a resource with this one, the start and end times of its recent attempts,
-            oldest first.
+        worker_left: when a worker last stopped executing the job or died, or 0 if that is unknown.
         outbox: the number of this job's submissions in the outbox, and when the oldest was inserted.
         unreadable: the error message, if some of the job's records could not be decoded.
         in_grace_period: the store grants no leases after a crash or failover, so workers cannot register yet.
@@ -242,7 +242,7 @@ class JobStatus:
     saturated: list[WorkerRecord] = field(default_factory=list)
     hanging: dict[str, list[LeaseInfo]] = field(default_factory=dict)
     duplicates: list[Duplicate] = field(default_factory=list)
-    competitors: list[list[tuple[float, float]]] = field(default_factory=list)
+    worker_left: float = 0.0
     outbox: tuple[int, float] | None = None
     unreadable: str | None = None
     in_grace_period: bool = False
@@ -274,7 +274,8 @@ async def read_status(storage: JobStorage, name: str | None = None, limit: float
     To save requests, each type of record is listed once for all jobs. ``limit`` applies to each queue of open runs.
     """
     problems: UnreadableRecords = []
-
+    # A worker that leaves writes the histories before it deletes its record, so read them in the opposite order.
+    workers, deaths = await _read_workers(storage)
     jobs = {key: JobStatus(about) for key, about in (await _read_each(storage, Registration, name, problems)).items()}
     controls, cursors, histories = (
         await _read_each(storage, Control, name, problems),
@@ -284,7 +285,6 @@ async def read_status(storage: JobStorage, name: str | None = None, limit: float
     only = "" if name is None else name_slot(name)
     opened = await listing.open_runs(storage, only, limit=limit, problems=problems)
     duplicates = await storage.duplicates(only)
-    workers = await _live_workers(storage)
     in_grace_period = not workers and not await storage.grants_leases()
     submitted = await _outbox_backlog(storage, name)
     unreadable = {key: error.detail for key, error in reversed(problems)}
@@ -296,6 +296,7 @@ async def read_status(storage: JobStorage, name: str | None = None, limit: float
         if key in opened:
             job.open, job.unread = opened[key].runs, opened[key].unread
         job.workers = [worker for worker in workers if key in worker.jobs]
+        job.worker_left = max(job.history.worker_left, deaths.get(key, 0.0))
         job.saturated = [worker for worker in workers if key in worker.saturated]
         job.outbox = submitted.get(key)
         job.in_grace_period = in_grace_period
@@ -303,7 +304,6 @@ async def read_status(storage: JobStorage, name: str | None = None, limit: float
         job.unreadable = unreadable.get(key)
         await _add_newest_run(storage, job)
     await _add_hanging_calls(storage, jobs)
-    await _find_competitors(storage, jobs.values(), name)
     return sorted(jobs.values(), key=lambda job: job.name)
 
 
@@ -318,9 +318,17 @@ async def _read_each(storage: JobStorage, kind: type[S], name: str | None, probl
     return {} if found is None else {name_slot(name): found}
 
 
-async def _live_workers(storage: JobStorage) -> list[WorkerRecord]:
+async def _read_workers(storage: JobStorage) -> tuple[list[WorkerRecord], dict[str, float]]:
+    """Return the live workers, and by job the time of the latest death that no other worker has dealt with."""
     records, live = await storage.workers(), await storage.live_workers()
-    return [worker for lease, worker in sorted(records.items()) if lease in live]
+    workers = [worker for lease, worker in sorted(records.items()) if lease in live]
+    served = {job for worker in workers for job in worker.jobs.items()}
+    missed = [worker for worker in records.values() if worker.jobs.items() - served]
+    deaths: dict[str, float] = {}
+    for worker in sorted(missed, key=lambda each: each.revision)[-DEAD_WORKERS_READ:]:
+        ended = await storage.lease_ended_at(worker.lease)
+        deaths.update({job: max(ended, deaths.get(job, 0.0)) for job in worker.jobs})
+    return workers, deaths
 
 
 async def _outbox_backlog(storage: JobStorage, name: str | None) -> dict[str, tuple[int, float]]:
@@ -333,37 +341,6 @@ async def _add_hanging_calls(storage: JobStorage, jobs: Mapping[str, JobStatus])
     for lease in await storage.hanging_calls():
         if (key := keys.job_of(lease.name)) in jobs:
             jobs[key].hanging.setdefault(str(lease.metadata.get("id")), []).append(lease)
-
-
-async def _find_competitors(storage: JobStorage, jobs: Iterable[JobStatus], name: str | None) -> None:
-    sharing = [job for job in jobs if job.about.resources]
-    if sharing and name is not None:
-        sharing += [job for job in await read_status(storage) if job.about.resources and job.name != name]
-    _add_competitors(sharing, storage.now())
-
-
-def _add_competitors(sharing: Sequence[JobStatus], now: float) -> None:
-    waiting = [job for job in sharing if _has_due_work(job, now)]
-    for job in sharing:
-        # A job that is waiting for one resource can block its other resources too, so also count the jobs that it is
-        # waiting for.
-        own = set(job.about.resources)
-        wanted = own | {name for each in waiting if own & set(each.about.resources) for name in each.about.resources}
-        job.competitors = [
-            _busy_times(each) for each in sharing if each is not job and wanted & set(each.about.resources)
-        ]
-
-
-def _has_due_work(job: JobStatus, now: float) -> bool:
-    """Return whether the job has work that is due. This includes runs in progress, which may have waited earlier."""
-    times = [states.ready_at(run) for run in job.open if run.owner is not None or not job.control.paused]
-    times += [None if job.next_ms is None else job.next_ms / 1000, 0.0 if job.requested else None]
-    return any(each is not None and each <= now for each in times)
-
-
-def _busy_times(job: JobStatus) -> list[tuple[float, float]]:
-    running = [(run.execution.attempt_began or 0.0, math.inf) for run in job.open if run.owner is not None]
-    return sorted([*running, *((run.ended - (run.took or 0.0), run.ended) for run in job.history.runs)])
 
 
 async def _add_newest_run(storage: JobStorage, job: JobStatus) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final
 from weakref import WeakSet
@@ -258,7 +259,5 @@ class Submitter:
         with contextlib.suppress(NewerFormat):
             # Omit the schedule, because it only takes effect once a worker starts the job.
             if await storage.read(Registration, job.name) is None:
-                await storage.write(
-                    job.name, Registration(job.name, "job", version=job.version, resources=job.registration.resources)
-                )
+                await storage.write(job.name, replace(job.registration, times=None, every_ms=None, cron=None))
         self._registered_on.add(storage.backend)

@@ -2,7 +2,7 @@
 
 After the last fault, the observer also acts as the only operator. It resumes paused jobs, and otherwise only reacts to
 what ``problems()`` reports. The exception is a hanging call in a job without a timeout: that run is cancelled
-immediately, because the health check would take minutes to report it.
+immediately, to keep the simulation short.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ import tenure
 from tenure.core.errors import CoordinationError, UsageError
 from tenure.core.problems import Problem
 from tenure.jobs.admin import job_problems
-from tenure.jobs.health import OVERDUE_S
 from tenure.jobs.status import RunState
 from tenure.jobs.storage import JobStorage, run_key
 from tenure.jobs.storage.encoding import decode_run
@@ -25,7 +24,7 @@ from tenure.jobs.times import ms_of, run_id
 from tests.simulation.jobs.clients import resolve_truthfully
 from tests.simulation.jobs.processes import START
 from tests.simulation.jobs.service import Effect
-from tests.simulation.jobs.workload import LEASE_S, MAY_NEED_OPERATOR
+from tests.simulation.jobs.workload import LATE_AFTER_S, LEASE_S, MAY_NEED_OPERATOR
 
 if TYPE_CHECKING:
     from tests.simulation.jobs.world import World
@@ -35,7 +34,7 @@ FINISH_S = 90.0
 # Runs that share a resource execute sequentially, so each one extends the deadline by its maximum duration.
 TURN_S = 3.0
 # A job with pending work that has been inactive for this long must be reported by ``problems()``.
-STUCK_S = OVERDUE_S + 2 * LEASE_S + 8.0
+STUCK_S = LATE_AFTER_S + 2 * LEASE_S + 8.0
 POLL_S = 4.7
 NOT_STORED = "its result could not be stored"
 DEATHS = "workers died during its attempts"

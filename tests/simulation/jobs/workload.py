@@ -17,6 +17,7 @@ from tests.simulation.jobs.processes import Timeline
 from tests.simulation.jobs.service import Call, CallFaults, Effect, Service, TooManyRequests
 
 LEASE_S = 6.0
+LATE_AFTER_S = 30.0
 DAY_S = 86_400.0
 PAGE = 3
 LARGE_BYTES = 2000
@@ -160,7 +161,8 @@ class Application:
             if process.random.random() < self._service.failure_rate:
                 raise TimeoutError("no answer")
 
-        return tenure.aio.scheduled(coordinator, name, lease_time=LEASE_S, **self.specs[name].options)(function)
+        options = self.specs[name].options
+        return tenure.aio.scheduled(coordinator, name, lease_time=LEASE_S, late_after=LATE_AFTER_S, **options)(function)
 
     def _job(self, coordinator: tenure.aio.Coordinator, name: str, version: int) -> AsyncJob:
         spec = self.specs[name]
@@ -182,6 +184,7 @@ class Application:
         options: dict[str, Any] = {
             "max_attempts": 100,
             "backoff": (1, 8),
+            "late_after": LATE_AFTER_S,
             "retention": self.retention_s,
             **spec.options,
         }

@@ -52,6 +52,7 @@ REDUCED_LIMITS = {
     "sweep.HISTORY_LENGTH": 3,
     "attempt.loop.PAUSE_AFTER_MISSES": (2, 4),
     "items.TURN_S": 4.0,
+    "health.NO_WORKER_S": 0.0,
 }
 
 Program = Callable[["World", tenure.aio.Coordinator], Awaitable[None]]

@@ -13,12 +13,13 @@ from weakref import WeakKeyDictionary
 import tenure.jobs.storage.keys as keys
 import tenure.jobs.storage.queues as queues
 from tenure.core.backend import Backend, Loss, Write
+from tenure.core.coordinator import run_steps
 from tenure.core.errors import CoordinationError, Unavailable, VersionConflictError
 from tenure.core.index import TAKE_MAX, Position
-from tenure.core.values import LeaseInfo, Record
+from tenure.core.values import LeaseInfo, LeasePeriod, Record
 from tenure.jobs import states
 from tenure.jobs.codec import S, Unreadable, decode
-from tenure.jobs.logs import log_transition
+from tenure.jobs.logs import RecentFailures, log_transition
 from tenure.jobs.records import (
     HISTORY_LENGTH,
     Control,
@@ -44,6 +45,8 @@ from tenure.jobs.storage.messages import Message
 NOTIFY_KEYS: Final = 64
 DECLARED_KEPT: Final = 16
 CANCELLING_KEPT: Final = 100
+# Workers that leave within this time of each other share one write of ``JobHistory.worker_left``.
+DEPARTURE_RESOLUTION_S: Final = 5.0
 
 
 @dataclass
@@ -95,6 +98,7 @@ class SharedState:
     was_durable: bool = False
     notify_key: int = 0
     retry_logged_at: dict[str, float] = field(default_factory=dict)
+    failures_logged: RecentFailures = field(default_factory=RecentFailures)
     unrecorded: defaultdict[str, deque[Summary]] = field(
         default_factory=lambda: defaultdict(lambda: deque(maxlen=HISTORY_LENGTH))
     )
@@ -193,7 +197,7 @@ class JobStorage(BackendAccess):
             run.stub = self.backend.limits_records and queues.shelf_of(run) in ("item", "identity")
         await self.save(run, persist, Message("cancel", run.key) if interrupts else None)
         self.note_for_history(run)
-        log_transition(run, work, transition.event, cause)
+        log_transition(run, work, transition.event, cause, self.shared.failures_logged)
 
     def note_for_history(self, run: StoredRun) -> None:
         """If the run has finished, queue it for the next ``record_history`` call, which ignores duplicates."""
@@ -434,6 +438,31 @@ class JobStorage(BackendAccess):
             found = await self._get(key)
             worker.revision = found.version if found else 0
         await self._notify_after_write(message)
+
+    async def note_departure(self, jobs: Collection[str]) -> None:
+        """Record that a worker no longer executes these jobs. Call this before its record is changed or deleted."""
+
+        async def note(job: str) -> None:
+            # This only serves the health check, so a full store must not keep a worker from leaving.
+            with contextlib.suppress(CoordinationError):
+                while True:
+                    history, now = await self.read(JobHistory, job) or JobHistory(), round(self.now(), 3)
+                    is_forgotten = not history.revision and await self.read(Registration, job) is None
+                    is_current = abs(now - history.worker_left) < DEPARTURE_RESOLUTION_S
+                    if is_forgotten or is_current or await self.write(job, replace(history, worker_left=now)):
+                        return
+
+        await self.for_each(sorted(jobs), note)
+
+    async def lease_ended_at(self, owner: Owner) -> float:
+        """Return when a worker's lease ended, or 0 if the backend does not know."""
+        if not self.backend.promises.watches:
+            return 0.0
+        name = owner.name.encode()
+        periods: list[LeasePeriod] = await run_steps(
+            self.coordinator, "lease_history", lambda backend, timeout_s: backend.lease_history(name, timeout_s)
+        )
+        return max((each.until.timestamp() for each in periods if each.token == owner.token and each.until), default=0)
 
     async def remove_worker(self, name: str, fingerprint: int = 0) -> None:
         """Delete the record of a worker that has stopped, and notify the other workers."""

@@ -139,6 +139,7 @@ class JobDispatcher:
             await self._taker.remove([feed for served in leaving for feed in served.feeds])
             for served in leaving:
                 await self.storage.record_history(served.job.name)
+            await self.storage.note_departure({each.job.name for each in leaving if each.registered is not None})
             if is_last:
                 await self._membership.leave(has_claims=self._rescuer.has_unsettled)
             elif (worker := self.worker) is not None:

@@ -83,6 +83,7 @@ class Ring:
         # rescue is repeated if this worker dies too.
         if (record := await storage.worker(name)) is not None:
             await self._died(name)
+            await storage.note_departure(record.jobs)
             await storage.remove_worker(name, record.fingerprint)
         self._next = ""
         self.refresher.request()
