@@ -147,7 +147,7 @@ async def serve(url: str, version: int) -> None:
     logging.basicConfig(level=logging.CRITICAL)
     stopped = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopped.set)
-    async with tenure.connect(url).aio as coordinator:
+    async with await tenure.aio.connect(url) as coordinator:
         jobs = define(coordinator, version, random.Random()).values()
         for job in jobs:
             job.start()
@@ -169,7 +169,7 @@ async def measure(url: str, minutes: float, seed: int) -> HealthyWork:
         return stop
 
     try:
-        async with tenure.connect(url).aio as coordinator:
+        async with await tenure.aio.connect(url) as coordinator:
             await (trial := HealthyWork(coordinator, start_worker, seed)).run(60 * minutes)
     finally:
         for process in processes:

@@ -94,8 +94,9 @@ def test_operator_lists_and_resolves_in_doubt_runs(tenure_coordinator: tenure.Co
 
 
 def test_run_from_newer_version_needs_operator_after_rollback(
-    tenure_coordinator: tenure.Coordinator, jobs: Command
+    tenure_coordinator: tenure.Coordinator, jobs: Command, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("tenure.jobs.health.NO_WORKER_S", -math.inf)
     tenure.job(tenure_coordinator, "cli-rollback", version=2)(print).submit("a")
     with tenure.job(tenure_coordinator, "cli-rollback")(lambda run: None):
         eventually(lambda: "version 2 is required" in jobs("list cli-rollback", 1), 20)
@@ -307,7 +308,7 @@ def test_list_clears_the_error_of_a_schedule_after_a_later_run_has_succeeded(tmp
         assert "ZeroDivisionError" in jobs("list", 1, url).splitlines()[1]
         with tenure.scheduled(coordinator, "report", cron="@yearly")(lambda due: 1 / divisors.pop()):
             run_until("completed")
-        assert "ZeroDivisionError" not in jobs("list", 1, url)
+            assert "ZeroDivisionError" not in jobs("list", 0, url)
         assert "ZeroDivisionError" in str(coordinator.jobs.state("report").error)
 
 

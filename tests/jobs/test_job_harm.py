@@ -21,6 +21,7 @@ from tenure.jobs.storage import JobStorage
 from tests.cli.support_cli import environ
 from tests.jobs.support_embedded import Group
 from tests.jobs.support_jobs import states
+from tests.jobs.support_schedules import problem_ids
 from tests.stores.support_servers import PgBouncer, Postgres
 from tests.support import eventually
 
@@ -144,7 +145,8 @@ def test_transactions_that_fill_a_shared_pool_are_named_as_the_cause() -> None:
         with job:
             job.submit_many([("a",), ("b",)])
             eventually(lambda: states(operator) == {"a": "waiting", "b": "waiting"}, 90)
-            (problem,) = eventually(lambda: [each for each in operator.jobs.problems() if each.kind == "retrying"], 60)
+            eventually(lambda: "job:retrying" in problem_ids(operator), 60)
+            (problem,) = [each for each in operator.jobs.problems() if each.kind == "retrying"]
             for text in (problem.message, operator.jobs.run("job", "a").error):
                 assert "give tenure a direct URL or its own pool" in str(text)
             for id in "ab":
