@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import io
 import json
 import math
 import re
+import sys
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
@@ -18,7 +20,8 @@ from tenure.cli import main
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs.records import Duplicate, Intent
 from tenure.jobs.storage import JobStorage
-from tests.jobs.support_jobs import pages
+from tests.jobs.support_jobs import Service, pages
+from tests.jobs.support_schedules import NEVER
 from tests.support import eventually
 from tests.support.nodes import NodeGroup
 
@@ -45,7 +48,7 @@ def test_schedule_is_paused_run_and_resumed(
     due: list[datetime] = []
     with tenure.scheduled(tenure_coordinator, "cli-report", every=86_400)(due.append):
         assert jobs("pause cli-report").startswith("cli-report is paused\nschedule: every 86400 s; next run: -\n")
-        jobs("run cli-report")
+        jobs("run cli-report --yes")
         eventually(lambda: due, 20)
     state = jobs("resume cli-report --json")
     (ran,) = state["runs"]
@@ -82,7 +85,8 @@ def test_operator_lists_and_resolves_in_doubt_runs(tenure_coordinator: tenure.Co
     assert "either --done or --not-done" in jobs("resolve cli-bill night:1", 2)
     assert "'night' is not in doubt" in jobs("resolve cli-bill night:1 night --done", 2)
     jobs('resolve cli-bill night:1 --done --result "sent"')
-    assert tenure_coordinator.node_id in jobs("resolve cli-bill night:2 --not-done")
+    assert "will happen twice" in jobs("resolve cli-bill night:2 --not-done", 2)
+    assert tenure_coordinator.node_id in jobs("resolve cli-bill night:2 --not-done --yes")
     assert jobs("cancel cli-bill night:3 --json") == {"cancelled": ["night:3"], "errors": {}}
     assert "The run is cancelled, so the call will not be repeated" in jobs("show cli-bill night:3")
     with tenure.job(tenure_coordinator, "cli-bill", each=pages([1, 2, 3]), once_per="run")(
@@ -158,31 +162,62 @@ def test_run_in_restored_copy_is_suspect_until_cleared(tmp_path: Path, jobs: Com
         assert job.run("a").state == "done"
 
 
-def test_run_refuses_to_repeat_the_items_of_a_half_finished_loop(tmp_path: Path, jobs: Any) -> None:
-    url = f"sqlite:///{tmp_path}/loop.db"
-    with tenure.connect(url) as coordinator:
-        job = tenure.job(
-            coordinator, "billing", cron="@yearly", each=lambda run, after: [1 // (not after)], once_per="run"
-        )(print)
-        with job:
-            job.submit("a")
-            eventually(lambda: coordinator.jobs.run("billing", "a").state == "waiting", 20)
-        assert "--force" in jobs("run billing", 2, url)
-        assert not coordinator.jobs.state("billing").requested
-        assert jobs("run billing --force", 0, url).startswith("a run of billing was requested, but no worker is")
-        assert coordinator.jobs.state("billing").requested
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True
 
 
-def test_run_does_not_refuse_a_loop_that_runs_once_per_item(tmp_path: Path, jobs: Command) -> None:
+@pytest.mark.shows("L12")
+@pytest.mark.parametrize("line", ["run billing", "submit billing night:17"])
+def test_command_that_repeats_a_loop_asks_first(
+    tmp_path: Path, jobs: Command, monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
     url = f"sqlite:///{tmp_path}/loop.db"
     with tenure.connect(url) as coordinator:
-        declare = tenure.job(
-            coordinator, "billing", cron="@yearly", each=lambda run, after: [1 // (not after)], once_per="item"
+        with tenure.job(coordinator, "billing", cron=NEVER, each=pages([1]), once_per="run")(print):
+            eventually(coordinator.jobs.names, 60)
+
+        def has_work() -> bool:
+            state = coordinator.jobs.state("billing")
+            return state.requested or bool(state.open)
+
+        assert re.search("'tenure jobs rerun billing ID'.*pass --yes", jobs(line, 2, url))
+        monkeypatch.setattr(sys, "stdin", Terminal("\ny\n"))
+        assert "you did not confirm" in jobs(line, 2, url)
+        assert not has_work()
+        assert "Continue? [y/N]" in jobs(line, 0, url)
+        assert has_work()
+
+
+def test_run_does_not_ask_for_a_loop_that_runs_once_per_item(tmp_path: Path, jobs: Command) -> None:
+    url = f"sqlite:///{tmp_path}/loop.db"
+    with tenure.connect(url) as coordinator:
+        with tenure.job(coordinator, "billing", cron=NEVER, each=pages([1]), once_per="item")(print):
+            eventually(coordinator.jobs.names, 60)
+        assert jobs("run billing", 0, url).startswith("a run of billing was requested")
+        assert "the schedule has not passed it yet" in jobs("run billing --due 2996-02-29T00:00:00Z", 2, url)
+
+
+@pytest.mark.shows("L12", "L13")
+def test_operator_learns_why_a_customer_was_not_billed_and_bills_only_them(tmp_path: Path, jobs: Command) -> None:
+    url, customers, bank = f"sqlite:///{tmp_path}/loop.db", [1, 3], Service()
+    with tenure.connect(url) as coordinator:
+        job = tenure.job(coordinator, "billing", each=pages(customers), once_per="run")(
+            lambda run, customer: run.step("charge", lambda key: bank.charge(customer, key))
         )
-        with declare(print) as job:
-            job.submit("a")
-            eventually(lambda: coordinator.jobs.run("billing", "a").state == "waiting", 20)
-    assert "was requested" in jobs("run billing", 0, url)
+        job.run("night", "EUR\x1b\ud800")
+        assert "run night never saw item 2, because each= did not return it" in jobs("show billing --item 2", 2, url)
+        customers.insert(1, 2)
+        assert jobs("rerun billing night", 0, url).startswith("night will process the items that it missed, but no")
+        assert job.run("night").state == "done"
+        assert bank.effects == {1: 1, 2: 1, 3: 1}
+        assert re.search(
+            r'"EUR\\u001b\\ud800"\n.*\ncharge +done +\S+ +"charge-2"', jobs("show billing --item 2", 0, url), re.S
+        )
+        first = jobs("list billing --loop night --limit 2", 0, url)
+        rest = jobs(f"list billing --loop night --after {first.split()[-1]} --json", 0, url)
+        assert ("night:2 " in first, [run["id"] for run in rest["runs"]], rest["next"]) == (True, ["night:3"], None)
+        assert [run["id"] for run in jobs("list --prefix nig --json", 0, url)["runs"]] == ["night"]
 
 
 def test_resolve_all_applies_only_to_given_step(tenure_coordinator: tenure.Coordinator, jobs: Command) -> None:
@@ -190,7 +225,9 @@ def test_resolve_all_applies_only_to_given_step(tenure_coordinator: tenure.Coord
         lambda run, step: run.step(step, lambda key: 1 / 0)
     )
     assert {job.run(id, step).state for id, step in (("a", "mail"), ("b", "charge"), ("c", "mail"))} == {"in_doubt"}
-    assert jobs("show cli-doubts a --json")["steps_begun"] == [[None, "mail", "unknown"]]
+    assert [(step["name"], step["outcome"]) for step in jobs("show cli-doubts a --json")["steps"]] == [
+        ("mail", "unknown")
+    ]
     assert "either run ids or --all" in jobs("resolve cli-doubts --done", 2)
     assert "step 'mail' of run 'b' is not in doubt" in jobs("resolve cli-doubts --step mail --done b", 2)
     assert jobs("resolve cli-doubts --all --step mail --done --json") == {"resolved": ["a", "c"], "errors": {}}
@@ -258,9 +295,9 @@ def test_run_that_is_retrying_a_cached_error_gets_a_new_key(
     assert job.run("a").state == "waiting"
     assert keys[0] in jobs("show cli-cached a")
     assert "no runs match" in jobs("resolve cli-cached --all --not-done --new-key")
-    assert "may have made another call" in jobs("resolve cli-cached a --not-done --new-key", 2)
+    assert "may have made another call" in jobs("resolve cli-cached a --not-done --new-key --yes", 2)
     (call,) = jobs("show cli-cached a --json")["unknown_calls"]
-    assert "will be retried" in jobs(f"resolve cli-cached a --not-done --new-key --token {call['token']}")
+    assert "will be retried" in jobs(f"resolve cli-cached a --not-done --new-key --yes --token {call['token']}")
     assert (job.run("a").state, len(keys)) == ("done", 2)
 
 

@@ -42,7 +42,6 @@ ITEM = r.StoredRun(
         interrupted=True,
         failing_since=4.5,
         no_slot_since=5.5,
-        steps_done=["charge"],
     ),
     item=r.LoopItem(4, "night", "run", 1.25, released=True),
     job="billing",
@@ -60,7 +59,7 @@ RUN = r.StoredRun(
     error="ValueError: why",
     traceback=FAILURE.traceback,
     failures=[FAILURE],
-    origin=r.Origin(True, True, 1000, True, 900, True, 1.25, f"00-{1:032x}-{2:016x}-01"),
+    origin=r.Origin(True, True, 1000, True, 900, True, 1.25, f"00-{1:032x}-{2:016x}-01", True),
     execution=r.Execution(2.5, 7.5, "host:1", 7, has_hung=True),
     loss=r.LossCheck(3, 2.0, 3.5, copied=True),
     loop=r.LoopProgress(
@@ -74,7 +73,10 @@ RUN = r.StoredRun(
         pauses=1,
         slowed=True,
         cleaned=True,
+        oldest_skipped=0.5,
+        rerun_at=11.25,
     ),
+    trimmed=True,
 )
 # A real run never has all of these fields at once.
 RUN = replace(RUN, wake_at=ITEM.wake_at, seen=ITEM.seen, work=ITEM.work, item=ITEM.item)
@@ -97,11 +99,12 @@ SAMPLES: list[Stored] = [
         True,
         90.0,
         30.0,
+        "item",
     ),
-    r.Control([r.Pause(100, 200), r.Pause(900)], 2, 3000, ["night"]),
+    r.Control([r.Pause(100, 200), r.Pause(900)], 2, 3000, ["night"], [100]),
     r.Cursor(1000, 2000, 3000, "night", [r.Skip(100, 200, "paused")]),
     r.JobHistory([SUMMARY], r.Streak(2, FAILURE, r.Failure(10.5, "again"), over=True), 11.5),
-    r.Swept(12.5),
+    r.Swept(12.5, 2.5),
     r.RetryPause(12.5, 10, 1),
     r.WorkerRecord(OWNER, "host:1", {"billing": 2}, 77, {"mail": 20}),
     r.DeclaredLosses([r.DeclaredLoss(1.5, 2.5, copy=True, first_version=3)]),

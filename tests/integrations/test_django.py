@@ -360,7 +360,7 @@ def test_development_setup_uses_project_database_and_time_zone(project: Path) ->
         assert not (project / "db.sqlite3-tenure").exists(), "management commands must not start tenure"
         worker = servers.start(typed("docs/integrations/django.md", "tenure work"))
         assert servers.leaders() == {worker.pid}
-        servers.run("python manage.py tenure jobs run reorder")
+        servers.run("python manage.py tenure jobs run reorder --yes")
         servers.wait_for("Subject: Order for stock 1")
         with tenure.connect(f"sqlite:///{project}/db.sqlite3-tenure", namespace="shop") as coordinator:
             next_run = coordinator.jobs.state("reorder").next_run

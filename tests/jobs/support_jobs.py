@@ -15,7 +15,8 @@ from tenure.core.runtime.io_thread import on_io_thread
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs import Doubt, Job, RunState
 from tenure.jobs.decorators import definition_of
-from tenure.jobs.records import StoredRun
+from tenure.jobs.definition import Definition
+from tenure.jobs.records import StoredRun, Swept
 from tenure.jobs.storage import JobStorage, queues
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.sweep import sweep
@@ -158,4 +159,9 @@ def stored(coordinator: tenure.Coordinator, id: str = "a") -> StoredRun:
 
 def sweep_now(job: Job) -> None:
     definition = definition_of(job)
-    without_loop(sweep(definition, definition.storage))
+    without_loop(sweep_unconditionally(definition, definition.storage))
+
+
+async def sweep_unconditionally(job: Definition, storage: JobStorage) -> None:
+    while not await sweep(job, storage, await storage.read(Swept, job.name) or Swept(0.0)):
+        pass

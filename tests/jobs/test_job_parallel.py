@@ -216,7 +216,7 @@ def test_cancelled_loop_keeps_steps_of_unfinished_items(
 
     @tenure.job(tenure_local, "job", each=pages(range(4)), once_per="run", item_concurrency=2)
     def job(run: Run, item: int) -> None:
-        run.step("charge", lambda key: "secret")
+        run.step("charge", lambda key: "ch_1")
         if charged.wait(20):
             tenure_local.jobs.cancel("job", "a")
             cancelled.set()
@@ -226,4 +226,4 @@ def test_cancelled_loop_keeps_steps_of_unfinished_items(
     assert job.run("a").state == "cancelled"
     left = [stored(tenure_local, f"a:{item}") for item in range(2)]
     assert [(item.state, item.work.steps["charge"].done) for item in left] == [("cancelled", True)] * 2
-    assert [item.work.steps["charge"].result for item in left] == [None, None]
+    assert [item.work.steps["charge"].result for item in left] == ["ch_1", "ch_1"]

@@ -158,13 +158,6 @@ def test_finished_step_counts_as_progress() -> None:
     assert (run.state, run.work.attempts, run.work.deaths, run.work.failing_since) == ("running", 1, 0, None)
 
 
-def test_finished_run_keeps_neither_arguments_nor_results() -> None:
-    run = run_in("running", args=["secret"])
-    run.work.steps["charge"] = Step("key", 1, done=True, result="secret")
-    assert "secret" not in repr(after(run, "completed"))
-    assert run.work.steps_done == ["charge"]
-
-
 def test_loss_marks_only_runs_that_were_open_or_due_and_never_moves_the_mark() -> None:
     first, second = Loss(100.0, 200.0, 50), Loss(300.0, 400.0, 60)
     runs = [

@@ -15,12 +15,11 @@ import pytest
 
 import tenure
 from tenure.core.runtime.steps import without_loop
-from tenure.jobs import sweep
 from tenure.jobs.decorators import definition_of
 from tenure.jobs.storage import JobStorage
 from tenure.jobs.transactions import databases, step_table
 from tenure.testing import Crash, FakeCoordinator, JobDriver, every_crash
-from tests.jobs.support_jobs import QUICK, Killed, crash, kill, pages, stored
+from tests.jobs.support_jobs import QUICK, Killed, crash, kill, pages, stored, sweep_unconditionally
 from tests.jobs.support_transactions import POSTGRESQL, SQLITE, Shop, awaited
 from tests.support.postgres import running_postgres
 
@@ -379,7 +378,7 @@ def test_id_runs_again_after_its_retention(shop: Shop, fake: FakeCoordinator) ->
     fake.jobs.declare_restore()
     assert job.run("a").state == "done"
     fake.clock.advance(61)
-    without_loop(sweep.sweep(definition_of(job), JobStorage(fake)))
+    without_loop(sweep_unconditionally(definition_of(job), JobStorage(fake)))
     assert job.run("a").state == "done"
     assert shop.credits == ["a", "a"]
 

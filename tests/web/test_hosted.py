@@ -51,11 +51,12 @@ from django.core.management import call_command
 from tenure.integrations.django import coordinator, job
 
 call_command("migrate", verbosity=0, skip_checks=True)
-ada, bob = User.objects.create_user("ada", password="secret", is_staff=True), User.objects.create_user("bob")
-job("mail")(lambda run: None).submit("a")
+ada, bob = User.objects.create_superuser("ada", password="secret"), User.objects.create_user("bob")
+eve = User.objects.create_user("eve", is_staff=True)
+job("mail")(lambda run, address: None).submit("a", "ada@example.com")
 """,
     "visit.py": """
-from prepare import ada, bob, coordinator
+from prepare import ada, bob, coordinator, eve
 from django.test import Client
 
 client = Client(enforce_csrf_checks=True)
@@ -69,7 +70,11 @@ assert client.get("/tenure/api/jobs").status_code == 403
 client.force_login(bob)
 token = {"X-CSRFToken": client.cookies["csrftoken"].value}
 assert [client.get("/tenure/").status_code, client.get("/tenure/api/jobs").status_code, pause(**token)] == [403] * 3
+client.force_login(eve)
+token = dict([client.get("/tenure/api/overview").json()["csrf"]])
+assert (pause(**token), client.get("/tenure/api/job?name=mail&run=a").json()["run"]["args"]) == (403, [None])
 client.force_login(ada)
+assert b"ada@example.com" in client.get("/tenure/api/job?name=mail&run=a").content
 assert b"<title>tenure</title>" in client.get("/tenure/").content
 token = dict([client.get("/tenure/api/overview").json()["csrf"]])
 assert [pause(), pause(Origin="http://evil.example", **token)] == [403, 403]
@@ -168,20 +173,21 @@ def test_flask_session_guards_the_dashboard(url: str, monkeypatch: pytest.Monkey
 
 
 RESTRICTED = """
-from prepare import ada, coordinator
+from prepare import eve
 from django.contrib.auth.models import Permission
 from django.test import Client
 
 client = Client(headers={"X-Tenure": "1"})
-client.force_login(ada)
+client.force_login(eve)
 for status, paused in ((403, False), (200, True)):
     response = client.post("/tenure/api/job", {"command": "pause", "name": "mail"}, "application/json")
     assert (response.status_code, client.get("/tenure/api/job?name=mail").json()["paused"]) == (status, paused)
-    ada.user_permissions.add(Permission.objects.get(codename="change_user"))
+    eve.user_permissions.add(Permission.objects.get(codename="change_user"))
 """
 
 
-def test_django_dashboard_is_read_only_without_the_permission(tmp_path: Path) -> None:
+@pytest.mark.shows("L23")
+def test_django_staff_user_with_the_named_permission_runs_commands(tmp_path: Path) -> None:
     pytest.importorskip("django")
     urls = DJANGO["urls.py"].replace('django.urls")', 'django.urls"), {"permission": "auth.change_user"}')
     files = {**DJANGO, "urls.py": urls, "visit.py": RESTRICTED}
@@ -189,7 +195,8 @@ def test_django_dashboard_is_read_only_without_the_permission(tmp_path: Path) ->
         servers.run("python visit.py")
 
 
-def test_django_admits_only_staff_and_checks_the_csrf_token(tmp_path: Path) -> None:
+@pytest.mark.shows("L23")
+def test_django_lets_staff_look_and_superusers_act_with_the_csrf_token(tmp_path: Path) -> None:
     pytest.importorskip("django")
     with Servers(tmp_path, DJANGO, DJANGO_SETTINGS_MODULE="settings") as servers:
         printed = servers.run("python visit.py")
@@ -211,7 +218,7 @@ def serves(url: str) -> bool:
     ],
     ids=["wsgi", "asgi"],
 )
-def test_staff_user_logs_in_to_django_and_presses_a_button(browser: Browser, tmp_path: Path, server: str) -> None:
+def test_superuser_logs_in_to_django_and_presses_a_button(browser: Browser, tmp_path: Path, server: str) -> None:
     pytest.importorskip("django")
     port = free_ports(1)[0]
     with Servers(tmp_path, DJANGO, DJANGO_SETTINGS_MODULE="settings") as servers:

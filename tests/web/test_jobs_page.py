@@ -161,7 +161,7 @@ def test_admin_commands_ask_for_confirmation_and_explain_their_effect(
     confirm("Pause", "are skipped", "Pause job", "mail is paused")
     confirm("Run now", "an extra run", "Start run", "Requested a run of mail")
     assert (coordinator.jobs.state("mail").paused, coordinator.jobs.state("mail").requested) == (True, True)
-    confirm("Resume", "are not made up", "Resume job", "Resumed mail")
+    confirm("Resume", "you can make them up", "Resume job", "Resumed mail")
     browser.press(hostile)
     confirm("Cancel run", "work is abandoned", "Cancel permanently", "is cancelled")
     browser.sees("#details", "Cancelled")

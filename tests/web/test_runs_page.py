@@ -14,7 +14,7 @@ import tenure
 from tenure.core.runtime.steps import without_loop
 from tenure.jobs.records import Failure, StoredRun
 from tenure.jobs.storage import JobStorage
-from tests.jobs.support_jobs import pages
+from tests.jobs.support_jobs import Service, pages
 from tests.support import eventually
 from tests.web.support import ADMIN, VIEWER, serving
 from tests.web.support_browser import Browser
@@ -172,3 +172,69 @@ def test_loop_with_failed_items_is_not_shown_as_done(browser: Browser, site: Sit
     browser.press("Cancel run")
     browser.press("Cancel permanently")
     browser.sees("#recent", "27 done, 2 failed, 1 cancelled")
+
+
+HOSTILE = ["<img src=x onerror=alert(1)>", "</code><script>alert(2)</script>", "\u202eevil\ud800", "w" * 3000]
+
+
+@pytest.mark.shows("L23")
+def test_only_an_admin_sees_arguments_and_results_and_only_as_text(browser: Browser, site: Site) -> None:
+    coordinator, url = site
+    job = tenure.job(coordinator, "echo")(lambda run, *args: run.step(HOSTILE[0], lambda key: {HOSTILE[1]: 2**63 + 1}))
+    assert job.run(HOSTILE[0], *HOSTILE).state == "done"
+    for user, values in (
+        (ADMIN, [*HOSTILE[:2], r"\u202eevil\ud800", "9223372036854775809"]),
+        (VIEWER, ["Only admins can see"]),
+    ):
+        browser.driver.get("about:blank")
+        browser.open(url + "#/runs", user)
+        browser.sees("#run-list", "echo")
+        browser.type("/")
+        browser.type("<img")
+        browser.press(HOSTILE[0])
+        browser.sees("#details", "Arguments", *values)
+        assert browser.run("return document.querySelectorAll('body img, body script').length") == 0
+        assert browser.run("const body = get('details-body'); return body.scrollWidth <= body.clientWidth")
+        browser.screenshot(f"hostile-{user[0]}")
+    assert "alert(2)" not in browser.driver.page_source
+
+
+@pytest.mark.shows("L12", "L13")
+def test_customer_that_a_loop_never_saw_is_explained_and_billed_by_a_rerun(browser: Browser, site: Site) -> None:
+    coordinator, url = site
+    customers, bank = [number for number in range(1, 62) if number != 5], Service()
+    job = tenure.job(coordinator, "billing", each=pages(customers, 100), once_per="run")(
+        lambda run, customer: run.step("charge", lambda key: bank.charge(customer, key))
+    )
+    job.run("monday")
+    browser.open(url, ADMIN)
+    browser.press("billing")
+    browser.press("Find a run")
+    browser.press("60 items")
+    browser.sees("#run-pages", "Page 1")
+    browser.press("Next")
+    browser.sees("#run-pages", "Page 2")
+    assert browser.run("return get('found-runs').children.length") == 10
+    browser.type("/")
+    browser.type("5")
+    browser.sees("#remark", "Run monday never saw item 5, because each= did not return it")
+    browser.screenshots("find")
+    customers.insert(4, 5)
+    browser.press("← billing")
+    browser.press("monday")
+    browser.press("Rerun")
+    browser.press("Process missing items")
+    browser.sees("#news", "will process the items that it missed")
+    assert (job.run("monday").items, bank.effects) == (61, dict.fromkeys(range(1, 62), 1))
+
+
+def test_skipped_time_is_made_up(browser: Browser, site: Site) -> None:
+    coordinator, url = site
+    past(coordinator, timed("rates", "schedule", 900), 900, 1.8, failed=(5,))
+    browser.open(url + "#/jobs/rates", ADMIN)
+    browser.press("Make up")
+    browser.sees("#confirm", "A scheduled time, up to")
+    browser.screenshot("make-up")
+    browser.press("Start run")
+    browser.sees("#news", "Requested the run of rates")
+    assert coordinator.jobs.state("rates").requested

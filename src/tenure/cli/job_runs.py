@@ -1,4 +1,4 @@
-"""The ``tenure jobs`` commands that submit, resolve, retry and cancel runs, and that list failures."""
+"""The ``tenure jobs`` commands that start, resolve, retry and cancel runs, and that list failures."""
 
 from __future__ import annotations
 
@@ -15,10 +15,12 @@ from tenure._coordinator import Coordinator
 from tenure.cli.output import emit, emit_json, moment, printable
 from tenure.core.errors import UsageError
 from tenure.core.plain import plain
+from tenure.core.runtime.steps import without_loop
 from tenure.jobs import bulk, listing, status
-from tenure.jobs.records import State
+from tenure.jobs.records import Registration, State
 from tenure.jobs.status import RunState, group_failures
-from tenure.jobs.storage import JobStorage
+from tenure.jobs.storage import JobStorage, run_key
+from tenure.jobs.times import ms_of, run_id
 from tenure.jobs.transactions.outbox import OutboxMover
 
 EXIT_PARTLY_DONE: Final = 1
@@ -78,10 +80,69 @@ def failures(coordinator: Coordinator, args: argparse.Namespace) -> int:
     return 0
 
 
+def _confirm(args: argparse.Namespace, effect: str, alternative: str) -> None:
+    """Ask before a command repeats side effects. Raises UsageError unless the operator agrees or has passed --yes."""
+    if args.yes:
+        return
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise UsageError(f"nothing was changed, because {effect}", f"{alternative}; to continue anyway, pass --yes")
+    sys.stderr.write(f"Warning: {printable(effect)}.\nSafer: {printable(alternative)}.\nContinue? [y/N] ")
+    sys.stderr.flush()
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise UsageError("nothing was changed, because you did not confirm", alternative)
+
+
+def _registration(coordinator: Coordinator, name: str) -> Registration | None:
+    return without_loop(JobStorage(coordinator).read(Registration, name))
+
+
+def _rerun_advice(name: str) -> str:
+    return f"'tenure jobs rerun {name} ID' processes only the items that a finished run missed"
+
+
+def _report_request(coordinator: Coordinator, args: argparse.Namespace, text: str, *, bypasses_pause: bool) -> int:
+    job = coordinator.jobs.state(args.job)
+    if args.json:
+        emit_json(plain(job))
+        return 0
+    if job.paused and not bypasses_pause:
+        text += ", but it waits until you resume the job"
+    elif not job.workers and job.kind in ("job", "schedule"):
+        text += ", but no worker is running yet"
+    emit(printable(f"{text}. 'tenure jobs show {job.name}' shows its progress.") + "\n")
+    return 0
+
+
+def run_now(coordinator: Coordinator, args: argparse.Namespace) -> int:
+    name, due = args.job, None if args.due is None else aware_time(args.due, "--due")
+    about = _registration(coordinator, name)
+    if due is None and about is not None and about.times is not None and about.once_per != "item":
+        advice = [_rerun_advice(name)] * (about.once_per == "run")
+        advice += ["'retry' finishes a failed run"] * (about.kind == "job")
+        advice += ["--due TIME makes up a skipped time"] * (about.owner is None)
+        _confirm(
+            args,
+            f"an extra run of {name!r} repeats the side effects of its earlier runs",
+            ", and ".join(advice) or "wait for its next scheduled time",
+        )
+    coordinator.jobs.run_now(name, due)
+    which = "a run" if due is None else f"the run {run_id(ms_of(due.timestamp()))}"
+    return _report_request(coordinator, args, f"{which} of {name} was requested", bypasses_pause=due is None)
+
+
+def rerun(coordinator: Coordinator, args: argparse.Namespace) -> int:
+    coordinator.jobs.rerun(args.job, args.id)
+    return _report_request(coordinator, args, f"{args.id} will process the items that it missed", bypasses_pause=False)
+
+
 def submit(coordinator: Coordinator, args: argparse.Namespace) -> int:
     values = [_from_json(text, "the argument") for text in args.arguments]
     at = None if args.at is None else aware_time(args.at, "--at")
     delay = None if args.delay is None else _delay_s(args.delay)
+    about = _registration(coordinator, args.job)
+    if about and about.once_per == "run" and not without_loop(JobStorage(coordinator).peek(run_key(args.job, args.id))):
+        effect = f"a new run of {args.job!r} processes every item, including those that earlier runs have processed"
+        _confirm(args, effect, _rerun_advice(args.job))
     created = coordinator.jobs.submit(args.job, args.id, *values, at=at, delay=delay)
     run = coordinator.jobs.run(args.job, args.id)
     if args.json:
@@ -171,6 +232,14 @@ def resolve(coordinator: Coordinator, args: argparse.Namespace) -> int:
             step = "" if args.step is None else f"step {args.step!r} of "
             hint = "nothing was changed; to supply a missing result, pass --step, --done and --result"
             raise UsageError(f"{step}run {run.id!r} is not in doubt", hint)
+
+    if args.not_done and runs:
+        count = f"{len(runs)} call{'s' * (len(runs) != 1)}"
+        _confirm(
+            args,
+            f"{count} will be made again, and any that did take effect will happen twice",
+            "stop the worker, look up the key that 'tenure jobs show' reports, and pass --done if it took effect",
+        )
 
     def command(run: RunState) -> Awaitable[None]:
         token = run.doubt.token if run.doubt and run.id in calls and args.token is None else args.token

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
-import json
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, get_args
 
 from tenure._coordinator import Coordinator
@@ -16,16 +14,15 @@ from tenure._options import CLIENT, JSON, Parser, open_coordinator
 from tenure.cli import job_runs
 from tenure.cli.action import Action
 from tenure.cli.output import duration, emit, emit_json, moment, printable, table
-from tenure.core import values
 from tenure.core.errors import UsageError
 from tenure.core.plain import plain
 from tenure.core.problems import Problem
 from tenure.core.runtime.steps import without_loop
-from tenure.jobs import health, listing, status
+from tenure.jobs import health, listing, search, status
 from tenure.jobs.records import State, StoredRun
-from tenure.jobs.status import Doubt, ItemCounts, JobState, JobStatus, RunState, ScheduledRun
+from tenure.jobs.status import Doubt, ItemCounts, JobState, JobStatus, RunPage, RunState, ScheduledRun
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.values import Item, item_text
+from tenure.jobs.values import Item, item_text, value_text
 
 EXIT_PROBLEMS = 1
 # Secondary tables are truncated to this many rows.
@@ -91,7 +88,15 @@ ARGUMENTS: dict[str, tuple[str, dict[str, Any]]] = {
         "--since",
         {"metavar": "TIME", "help": "when the backup was taken, such as 2026-01-01T02:00:00Z (default: unknown)"},
     ),
-    "--force": _flag("--force", "start a new run even though a loop is unfinished, which repeats its items"),
+    "--yes": _flag("--yes", "do not ask before repeating side effects"),
+    "--due": ("--due", {"metavar": "TIME", "help": "make up this skipped time, such as 2026-01-01T02:00:00Z"}),
+    "--prefix": ("--prefix", {"metavar": "TEXT", "help": "list the runs and items whose id or item starts with this"}),
+    "--loop": ("--loop", {"metavar": "ID", "help": "list the items of this run"}),
+    "--limit": (
+        "--limit",
+        {"type": int, "metavar": "N", "help": f"list at most this many runs (default: {search.PAGE_SIZE})"},
+    ),
+    "--after": ("--after", {"metavar": "PAGE", "help": "continue where the previous page ended"}),
     "--copy": _flag(
         "--copy", "the original database is still in use, so do not resume open runs here until you retry them"
     ),
@@ -137,7 +142,7 @@ def _runs_table(runs: Sequence[RunState], limit: int | None = None, unread: int 
         for run in runs[:limit]
     ]
     left = len(runs) + unread - len(rows)
-    more = f"... and {left} more. 'tenure jobs list JOB' lists them all.\n" * (left > 0)
+    more = f"... and {left} more. 'tenure jobs list JOB' lists them.\n" * (left > 0)
     return table(("job", "run", "state", "version", "attempts", "items", "last item", "due", "error"), rows) + more
 
 
@@ -246,25 +251,37 @@ def _read(coordinator: Coordinator, name: str | None, *, every_run: bool) -> tup
     return jobs, health.problems(jobs, now)
 
 
+def _more_text(page: RunPage) -> str:
+    more = "" if page.next is None else f"\nThere may be more. For the next page, add --after {page.next}\n"
+    return more + "\nOnly some of the ids with this prefix were searched. Use a longer one.\n" * (not page.complete)
+
+
 def _list(coordinator: Coordinator, args: argparse.Namespace) -> int:
-    overview = args.job is None and args.state is None
-    jobs, problems = _read(coordinator, args.job, every_run=args.json or not (overview or args.state))
+    filters = {name: getattr(args, name) for name in ("state", "prefix", "loop", "limit", "after")}
+    filters = {name: value for name, value in filters.items() if value is not None}
+    overview = args.job is None and not filters
+    jobs, problems = _read(coordinator, args.job, every_run=args.json and overview)
     duplicates = [status.duplicate_call(each) for job in jobs for each in job.duplicates]
-    states = ("failed", "in_doubt") if overview else STATES
-    if args.state is None:
-        runs = [run for job in jobs for run in status.job_state(job).open if run.state in states]
+    states = ("failed", "in_doubt")
+    if overview:
+        page = RunPage(
+            tuple(run for job in jobs for run in status.job_state(job).open if run.state in states), None, True
+        )
     else:
-        runs = list(coordinator.jobs.runs(args.job, state=args.state))
+        page = coordinator.jobs.find(args.job, **filters)
+    runs = page.runs
     if args.json:
         shown = [status.job_state(job) for job in jobs]
-        emit_json(plain({"jobs": shown, "problems": problems, "runs": runs, "duplicates": duplicates}))
+        emit_json({**plain({"jobs": shown, "problems": problems, "duplicates": duplicates}), **plain(page)})
     else:
         if overview:
             emit(_jobs_table(jobs))
-        elif args.state is None and jobs[0].about.kind != "job":
+        elif not filters and jobs[0].about.kind != "job":
             emit(_describe_job(jobs[0]))
         else:
-            emit(_runs_table(runs))
+            counts = {(job.name, id): each for job in jobs for id, each in job.item_counts.items()}
+            emit(_runs_table([replace(run, item_counts=counts.get((run.job, run.id))) for run in runs]))
+            emit(_more_text(page))
         if not coordinator.ready():
             emit("\nThe backend is not granting leases at the moment, so runs may wait. 'tenure health' shows why.\n")
         unread = sum(job.unread[state] for job in jobs for state in states)
@@ -290,48 +307,58 @@ def _show_job(coordinator: Coordinator, args: argparse.Namespace) -> int:
     return 0
 
 
-def _find_item(coordinator: Coordinator, args: argparse.Namespace) -> RunState:
-    item = args.item
-    with contextlib.suppress(ValueError):
-        # A tuple is written as a JSON array, with any spacing.
-        item = tuple(json.loads(item)) if item.startswith("[") else item
-    if (run := coordinator.jobs.item(args.job, item, args.id)) is None:
+def _find_item(coordinator: Coordinator, args: argparse.Namespace) -> tuple[RunState, str | None]:
+    """Return the outcome of an item, and a remark if the job's latest loop has none for it."""
+    storage, item = JobStorage(coordinator), search.typed_item(args.item)
+    run = coordinator.jobs.item(args.job, item, args.id)
+    why = without_loop(search.remark_on_item(storage, args.job, item, args.id))
+    if run is None:
         _read(coordinator, args.job, every_run=False)
-        where = f"job {args.job!r}" if args.id is None else f"run {args.id!r} of {args.job!r}"
-        hint = "no loop has reached it, or its retention has passed" if args.id is None else "omit the id of the run"
-        raise UsageError(f"{where} has no outcome for item {args.item!r}", hint)
-    return run
+        raise UsageError(
+            f"job {args.job!r} has no outcome for item {args.item!r}", why or "only a job with each= has items"
+        )
+    return run, why
+
+
+def _show_details(run: RunState) -> None:
+    if run.ended is not None:
+        emit(f"\nIt ended at {moment(run.ended)}.\n")
+    if run.kept != "all":
+        emit(f"\n{status.NOT_KEPT[run.kept]}\n")
+    if (counts := run.item_counts) and counts.retrying + counts.failed + counts.in_doubt:
+        emit(f"\n'tenure jobs list {run.job} --loop {printable(run.id)}' lists its items.\n")
+    _section("Arguments", run.args and "".join(value_text(each) + "\n" for each in run.args))
+    steps = [
+        (each.name, each.outcome.replace("_", " "), each.key, value_text(each.result) if each.has_result else None)
+        for each in run.steps
+    ]
+    _section("Steps that have started", steps and table(("step", "outcome", "key", "result"), steps))
+    earlier = [(moment(each.at), each.node_id, each.error) for each in run.failures[:-1]]
+    _section("Earlier failed attempts", earlier and table(("at", "worker", "error"), earlier))
+    for last in run.failures[-1:]:
+        _section(f"Last failed attempt, at {moment(last.at)}", job_runs.traceback_text(last.traceback, last.error))
+        if earlier and any(step.outcome == "unknown" for step in run.steps):
+            emit("This error may come from a later attempt than the call whose outcome is unknown.\n")
 
 
 def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
     if args.id is None and args.item is None:
         return _show_job(coordinator, args)
-    run = coordinator.jobs.run(args.job, args.id) if args.item is None else _find_item(coordinator, args)
+    run, remark = (
+        (coordinator.jobs.run(args.job, args.id), None) if args.item is None else _find_item(coordinator, args)
+    )
     record = without_loop(listing.read_record(JobStorage(coordinator), args.job, run.id)) or StoredRun(run.id, "", 0, 0)
     items = [] if record.loop is None else record.loop.pending
-    missing = [name for name, step in record.work.steps.items() if step.result_missing]
+    missing = [name for name, step in record.work.steps.items() if step.result_missing and not record.finished]
     call = status.open_call(record) if run.doubt is not None or run.state == "waiting" else None
     calls = [] if call is None else [call]
-    item = record.item and item_text(record.item.value)
-    begun = [(item, name, "done") for name in record.work.steps_done] + [
-        (item, name, "done" if step.done else "unknown" if step.intents else "not done")
-        for name, step in record.work.steps.items()
-    ]
     if args.json:
-        details = {"items_in_progress": items, "steps_begun": begun, "missing_results": missing, "unknown_calls": calls}
+        details = {"items_in_progress": items, "missing_results": missing, "unknown_calls": calls, "remark": remark}
         emit_json({**plain(run), **plain(details)})
         return 0
+    emit(f"This outcome is from an earlier run: {printable(remark)}.\n\n" if remark else "")
     emit(_runs_table([run]))
-    if record.ended is not None and not record.stub:
-        emit(f"\nIt ended at {moment(values.moment(record.ended))}.\n")
-    if (counts := run.item_counts) and counts.retrying + counts.failed + counts.in_doubt:
-        emit(f"\n'tenure jobs list {printable(run.job)}' shows the items that are still unfinished.\n")
-    _section("Steps that have started", begun and table(("item", "step", "outcome"), begun))
-    for failure in record.failures[-1:]:
-        title = f"Last failed attempt, at {moment(values.moment(failure.at))}"
-        _section(title, job_runs.traceback_text(record.traceback, failure.error))
-        if record.work.open_step() and len(record.failures) > 1:
-            emit("This error may come from a later attempt than the call whose outcome is unknown.\n")
+    _show_details(run)
     for name in missing:
         emit(f"\nStep {printable(name)} is done, but its result could not be stored. If the run needs it, supply it ")
         emit(f"with 'tenure jobs resolve JOB ID --step {printable(name)} --done --result JSON'.\n")
@@ -350,29 +377,6 @@ def _show(coordinator: Coordinator, args: argparse.Namespace) -> int:
 
 
 # Commands that modify jobs.
-
-
-def _run_now(coordinator: Coordinator, args: argparse.Namespace) -> int:
-    # With ``once_per="item"``, a new run skips the items that already have an outcome.
-    loops = [
-        (run, run.loop) for job in _read(coordinator, args.job, every_run=False)[0] for run in job.open if run.loop
-    ]
-    stopped = [(run.id, loop.after) for run, loop in loops if loop.once_per == "run" and loop.items and not run.owner]
-    if stopped and not args.force:
-        raise UsageError(
-            f"run {stopped[0][0]} stopped after item {_item(stopped[0][1])}, and a new run would repeat its items "
-            "with new idempotency keys",
-            "use 'resume' or 'retry' to finish that run, or pass --force",
-        )
-    coordinator.jobs.run_now(args.job)
-    if args.json:
-        return _show_job(coordinator, args)
-    job = coordinator.jobs.state(args.job)
-    note = "" if job.workers or job.kind not in ("job", "schedule") else ", but no worker is running yet"
-    emit(
-        printable(f"a run of {job.name} was requested{note}. 'tenure jobs show {job.name}' shows its progress.") + "\n"
-    )
-    return 0
 
 
 def _dismiss(coordinator: Coordinator, args: argparse.Namespace) -> int:
@@ -412,10 +416,11 @@ def _then_show(command: Callable[[Coordinator, argparse.Namespace], None]) -> Wo
 
 ACTIONS = {
     "list": _action(
-        "[JOB] --state",
+        "[JOB] --state --prefix --loop --limit --after",
         "list jobs or runs, and their problems",
-        "List all jobs and schedules with their problems. With JOB or --state, list runs instead of jobs. The exit "
-        "status is 1 if any of the jobs has a problem. The dashboard and the metrics report the same problems.",
+        "List all jobs and schedules with their problems. With JOB or a filter, list a page of open and finished runs "
+        "instead. The exit status is 1 if any of the jobs has a problem. The dashboard and the metrics report the same "
+        "problems.",
         "list billing --state in_doubt",
         _list,
     ),
@@ -423,7 +428,7 @@ ACTIONS = {
         "JOB [ID] --item",
         "show one job, run or item",
         "Show a job's schedule, its workers, its 20 most recent scheduled runs and any skipped times. With ID, show "
-        "that run, the traceback of its last failure, and any call whose outcome is unknown. With --item, show "
+        "that run with its arguments, steps, results and failed attempts. With --item, show "
         "the newest outcome of that item of a loop.",
         "show billing --item 17",
         _show,
@@ -437,14 +442,14 @@ ACTIONS = {
         job_runs.failures,
     ),
     "submit": _action(
-        "JOB ID [JSON...] --at --delay",
+        "JOB ID [JSON...] --at --delay --yes",
         "submit a run",
         "Submit a run of a job that a worker has registered. If a run with this id exists, nothing changes.",
         "submit welcome user-17 17 '\"ada@example.com\"' --delay 3d",
         job_runs.submit,
     ),
     "resolve": _action(
-        "JOB [ID...] --all --step --done --result --not-done --new-key --token",
+        "JOB [ID...] --all --step --done --result --not-done --new-key --token --yes",
         "record whether an in-doubt step took effect",
         "Record whether an in-doubt step took effect, so that the run can continue. This also works for a failed run "
         "whose last call has an unknown outcome. Before you pass --not-done, stop the worker that 'show' reports, "
@@ -461,6 +466,14 @@ ACTIONS = {
         "checked the external services that the run calls, because otherwise a call can happen twice.",
         "retry billing 2026-01-01T02:00:00Z:17",
         job_runs.retry,
+    ),
+    "rerun": _action(
+        "JOB ID",
+        "process the items that a finished loop missed",
+        "Make a finished loop read its items again, and process only those that have no outcome. It keeps its id, "
+        "arguments and idempotency keys, so nothing is repeated. This is refused if any outcome may have expired.",
+        "rerun billing 2026-01-01T02:00:00Z",
+        job_runs.rerun,
     ),
     "cancel": _action(
         "JOB [ID...] --failed --open-state",
@@ -480,18 +493,18 @@ ACTIONS = {
     "resume": _action(
         "JOB",
         "resume a paused job",
-        "Resume a paused job or schedule. Runs that were skipped during the pause are not backfilled.",
+        "Resume a paused job or schedule. To backfill a time that was skipped, use 'run --due'.",
         "resume billing",
         _then_show(lambda coordinator, args: coordinator.jobs.resume(args.job)),
     ),
     "run": _action(
-        "JOB --force",
-        "run a scheduled job now",
+        "JOB --due --yes",
+        "run a scheduled job now, or make up a skipped time",
         "Request an extra run of a scheduled job, even if it is paused. The run uses new idempotency keys, so it "
-        "repeats all side effects, unless it is a loop with once_per='item'. To finish a failed run, use "
-        "'retry' instead.",
-        "run billing",
-        _run_now,
+        "repeats all side effects and asks first, unless it is a loop with once_per='item'. With --due, make up a "
+        "skipped time under its own id instead, which repeats nothing. See also 'retry' and 'rerun'.",
+        "run billing --due 2026-01-01T02:00:00Z",
+        job_runs.run_now,
     ),
     "dismiss": _action(
         "JOB",

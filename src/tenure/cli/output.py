@@ -111,7 +111,8 @@ def emit(text: str) -> None:
 
 def emit_json(value: Any) -> None:
     """Write one JSON object and a newline to stdout."""
-    emit(json.dumps(value, ensure_ascii=False, default=str) + "\n")
+    # UTF-8 cannot encode a surrogate, and its escape sequence is also valid in JSON.
+    emit(json.dumps(value, ensure_ascii=False, default=str).encode(errors="backslashreplace").decode() + "\n")
 
 
 class _Text(logging.Formatter):

@@ -5,7 +5,17 @@ from tenure.jobs.admin import AsyncJobs, Jobs
 from tenure.jobs.attempt.handles import AsyncRun, Run
 from tenure.jobs.decorators import AsyncJob, Job, job, scheduled
 from tenure.jobs.errors import NonRetryableError, NotDone
-from tenure.jobs.status import Doubt, ItemCounts, JobState, RunFailure, RunState, ScheduledRun, SkippedTimes
+from tenure.jobs.status import (
+    Doubt,
+    ItemCounts,
+    JobState,
+    RunFailure,
+    RunPage,
+    RunState,
+    ScheduledRun,
+    SkippedTimes,
+    StepState,
+)
 
 __all__ = [
     "AsyncJob",
@@ -21,9 +31,11 @@ __all__ = [
     "Problem",
     "Run",
     "RunFailure",
+    "RunPage",
     "RunState",
     "ScheduledRun",
     "SkippedTimes",
+    "StepState",
     "job",
     "scheduled",
 ]

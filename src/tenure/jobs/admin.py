@@ -17,7 +17,7 @@ from tenure.core.errors import CoordinationError, Unavailable, UsageError, Versi
 from tenure.core.problems import Problem
 from tenure.core.runtime.steps import without_loop
 from tenure.health.check import find_problems
-from tenure.jobs import health, listing, states, status
+from tenure.jobs import health, listing, reruns, search, states, status
 from tenure.jobs.definition import version_of
 from tenure.jobs.records import (
     PAUSES_KEPT,
@@ -33,7 +33,7 @@ from tenure.jobs.records import (
     StoredRun,
 )
 from tenure.jobs.rescue import has_ended, rescue
-from tenure.jobs.status import Doubt, JobState, RunFailure, RunState
+from tenure.jobs.status import Doubt, JobState, RunFailure, RunPage, RunState
 from tenure.jobs.storage import JobStorage, job_name, queues, slot
 from tenure.jobs.submission import add_run, new_run, not_submittable, start_time
 from tenure.jobs.times import ms_of
@@ -97,7 +97,9 @@ class AsyncJobs:
         """
         found = await status.read_run(self._storage, job_name(name), id_text(id))
         if found is None:
-            raise UsageError(f"job {name!r} has no run {id!r}", await self._why_missing(name))
+            raise UsageError(
+                f"job {name!r} has no run {id!r}", await search.why_no_run(self._storage, name, id_text(id))
+            )
         return found
 
     async def item(self, name: str, item: Item, run: RunId | None = None) -> RunState | None:
@@ -113,6 +115,32 @@ class AsyncJobs:
         found = await listing.read_item(self._storage, job_name(name), text, None if run is None else id_text(run))
         return None if found is None else status.run_state(found)
 
+    async def find(
+        self,
+        name: str | None = None,
+        *,
+        prefix: str = "",
+        state: State | None = None,
+        loop: RunId | None = None,
+        limit: int = search.PAGE_SIZE,
+        after: str | None = None,
+    ) -> RunPage:
+        """Return one page of the open and finished runs of the named job, or of all jobs.
+
+        With ``prefix``, the order is that of the ids. Otherwise, open runs come first, and the runs of each state are
+        oldest first. A run that changes between two pages can be missed or repeated.
+
+        Args:
+            prefix: return only the runs whose id starts with this text, and the items that do.
+            loop: return only the items of the loop with this id. Without ``loop`` or ``prefix``, the items that
+                succeeded at their first attempt are left out.
+            limit: the most runs to return, from 1 to 1,000.
+            after: the ``next`` of the previous page, which must have had the same filters.
+        """
+        query = search.RunQuery(prefix, _checked_state(state), None if loop is None else id_text(loop))
+        found = await search.find(self._storage, name, query, limit, after)
+        return RunPage(tuple(map(status.run_state, found.runs)), found.next, found.complete)
+
     async def runs(self, name: str | None = None, *, state: State | None = None) -> Iterator[RunState]:
         """Return the open (unfinished) runs of the named job, or of all jobs, oldest first within each job.
 
@@ -120,10 +148,8 @@ class AsyncJobs:
             state: return only runs in this state. ``"done"`` and ``"cancelled"`` select the finished runs whose details
                 are still stored.
         """
-        if state is not None and state not in get_args(State):
-            raise UsageError(f"state must be one of {', '.join(get_args(State))}, got {state!r}")
         job = "" if name is None else job_name(name)
-        if state in ("done", "cancelled"):
+        if _checked_state(state) in ("done", "cancelled"):
             runs = await self._finished_runs(job)
         else:
             opened = await listing.open_runs(self._storage, job, only=[state] if state else ())
@@ -162,7 +188,8 @@ class AsyncJobs:
 
         This works like ``Job.submit``, except that any version of the job may execute the run, and that the
         arguments are not checked against the function. It also raises UsageError if the job is not registered. A job is
-        registered when its first worker starts.
+        registered when its first worker starts. A new run of a loop with ``once_per="run"`` repeats every item, whereas
+        ``rerun`` processes only those that a loop missed.
         """
         run = new_run(self._storage, job_name(name), id, args, start_time(self._storage, at, delay))
         if (await self._registration(name)).kind != "job":
@@ -188,7 +215,7 @@ class AsyncJobs:
 
         Args:
             done: True if the call took effect, in which case the step returns ``result``. If False, the step is
-                retried.
+                retried, so a call that did take effect happens twice.
             new_key: retry with a new idempotency key. Use this if the external service has cached an error under the
                 current key.
             token: the ``Doubt.token`` of the call that you checked. Passing it ensures that you do not accidentally
@@ -256,6 +283,17 @@ class AsyncJobs:
                     return await storage.apply(run, states.retried(run, wanted))
             await storage.sleep(pause_s)
         raise Unavailable(f"run {id!r} of {name!r} is running", "wait until this attempt has ended, or pause the job")
+
+    async def rerun(self, name: str, id: RunId) -> None:
+        """Make a finished loop call ``each`` again from the start, and process only the items that have no outcome.
+
+        The loop keeps its id, ``due``, arguments and idempotency keys, so nothing is repeated. Failed and in-doubt
+        items stay as they are: use ``retry`` and ``resolve`` for those. If the job is paused, the loop waits.
+
+        Raises:
+            UsageError: the run is not a finished loop, or the outcomes of some of its items may no longer be stored.
+        """
+        await reruns.rerun(self._storage, job_name(name), id_text(id))
 
     async def _end_retry_pause(self, name: str) -> None:
         while (pause := await self._storage.read(RetryPause, name)) is not None and pause.until:
@@ -393,18 +431,27 @@ class AsyncJobs:
 
         await self._storage.change_control(name, change)
 
-    async def run_now(self, name: str) -> None:
-        """Request an extra run of a scheduled job. It has new idempotency keys, except with ``once_per="item"``.
+    async def run_now(self, name: str, due: datetime | None = None) -> None:
+        """Request an extra run of a scheduled job, or with ``due``, the run of a time that was skipped.
 
-        The run starts even if the job is paused, unless ``pause`` is called again after the request. If another run is
-        in progress, the new one starts after it. If no worker is running the job, the request waits for one. Several
+        An extra run has new idempotency keys, so it repeats every side effect, except with ``once_per="item"``. To
+        process only the items that a loop missed, use ``rerun``.
+
+        It starts even if the job is paused, unless ``pause`` is called again after the request. If another run is in
+        progress, the new one starts after it. If no worker is running the job, the request waits for one. Several
         requests made before the run starts produce a single run.
 
+        Args:
+            due: one of the times in ``JobState.skipped``, with a time zone. The run gets the id, ``due`` and keys that
+                it would have had, and is only created once. It waits while the job is paused.
+
         Raises:
-            UsageError: the job is not registered or has no schedule.
+            UsageError: the job is not registered or has no schedule, or ``due`` is not known to have been skipped.
         """
-        if (await self._registration(name)).times is None:
+        if (about := await self._registration(name)).times is None:
             raise UsageError(f"job {name!r} has no schedule", "submit a run with an id instead")
+        if due is not None:
+            return await reruns.make_up(self._storage, about, due)
         followed_ms = (await self._storage.read(Cursor, name) or Cursor()).followed_ms
 
         def change(control: Control) -> None:
@@ -412,7 +459,7 @@ class AsyncJobs:
                 # The run id is derived from this timestamp, plus 1 ms if it coincides with a scheduled time.
                 control.requested_ms = max(ms_of(self._storage.now()), followed_ms + 2, control.paused_since_ms or 0)
 
-        await self._storage.change_control(name, change)
+        return await self._storage.change_control(name, change)
 
     async def forget(self, name: str) -> None:
         """Unregister a job that is no longer used, and delete its schedule position, history and pause state.
@@ -472,14 +519,11 @@ class AsyncJobs:
             raise UsageError(f"job {name!r} has no open run {id!r}", hint)
         return run if skip_loss_check else await storage.checked(run)
 
-    async def _why_missing(self, name: str) -> str:
-        outbox = self._storage.backend.outbox
-        if outbox is not None and name in await self._storage.call_outbox(outbox.backlog):
-            return "it may still be in the outbox table, where submitted runs wait until a worker picks them up"
-        return (
-            "it was never submitted, or its retention has passed; "
-            "to look up an item of a loop, use jobs.item() or 'tenure jobs show JOB --item ITEM'"
-        )
+
+def _checked_state(state: State | None) -> State | None:
+    if state is not None and state not in get_args(State):
+        raise UsageError(f"state must be one of {', '.join(get_args(State))}, got {state!r}")
+    return state
 
 
 def _check_outcome(done: bool, result: object, new_key: bool) -> None:
@@ -546,12 +590,14 @@ class Jobs:
     problems = _blocking(AsyncJobs.problems)
     run = _blocking(AsyncJobs.run)
     item = _blocking(AsyncJobs.item)
+    find = _blocking(AsyncJobs.find)
     runs = _blocking(AsyncJobs.runs)
     failures = _blocking(AsyncJobs.failures)
     duplicates = _blocking(AsyncJobs.duplicates)
     submit = _blocking(AsyncJobs.submit)
     resolve = _blocking(AsyncJobs.resolve)
     retry = _blocking(AsyncJobs.retry)
+    rerun = _blocking(AsyncJobs.rerun)
     cancel = _blocking(AsyncJobs.cancel)
     dismiss_duplicates = _blocking(AsyncJobs.dismiss_duplicates)
     pause = _blocking(AsyncJobs.pause)

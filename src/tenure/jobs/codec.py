@@ -53,7 +53,7 @@ def encode(record: Stored) -> bytes:
 
 
 def size_of(item: Item) -> int:
-    """Return the serialized size of a loop item in bytes."""
+    """Return the serialized size of a loop item, or of a tuple of stored values, in bytes."""
     return len(_bytes_of(item))
 
 

@@ -299,6 +299,7 @@ class Definition:
         found.version = None if self.single_attempt else self.version
         found.late_after, found.timeout = self.late_after, self.timeout
         found.resources = list(self.resources) if self.shares_resources else []
+        found.once_per = None if self.each is None else self.once_per
         if (plan := self.plan) is not None:
             found.times, found.every_ms, found.cron = str(plan), plan.every_ms, plan.cron
             found.zone, found.jitter_ms = str(plan.zone), plan.jitter_ms
@@ -310,7 +311,9 @@ class Definition:
 
     def due_queues(self, kind: RunKind) -> tuple[tuple[str, int], ...]:
         """Return the queues from which this process may take the job's runs or items, given its pause state."""
-        control, scheduled = self.storage.control(self.name), self.plan is not None
+        control = self.storage.control(self.name)
+        # A run that has bypassed a pause must also finish in a release that no longer has the schedule.
+        scheduled = self.plan is not None or bool(control.pauses)
         if self.version < control.below:
             return ()
         is_held = kind == "run" and self.starts_only_retries

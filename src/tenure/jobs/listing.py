@@ -58,7 +58,7 @@ async def open_runs(
         entries, unread = await _read_queues(storage, is_wanted, prefix_of, limit)
     runs = list(readable_runs(((each.key, each.record) for each in entries if is_wanted(each.queue)), problems))
     found: defaultdict[str, OpenRuns] = defaultdict(OpenRuns)
-    for run in sorted(await _with_pending_changes(storage, runs), key=lambda run: (run.created, run.id)):
+    for run in sorted(await with_pending_changes(storage, runs), key=lambda run: (run.created, run.id)):
         found[run.job].runs.append(run)
     for queue, count in unread.items():
         _, state, name, _ = queue.split("/", 3)
@@ -113,7 +113,7 @@ async def _fronts(storage: JobStorage, prefix: str, limit: float) -> Mapping[str
         after = last[:3] if len(fronts[last.queue]) < limit else (last.queue, NUMBER_MAX, "")
 
 
-async def _with_pending_changes(storage: JobStorage, runs: list[StoredRun]) -> list[StoredRun]:
+async def with_pending_changes(storage: JobStorage, runs: list[StoredRun]) -> list[StoredRun]:
     """Update runs for display: flag those whose writes may have been lost, and clear the claims of dead workers.
 
     These changes are made in memory only. They are stored when a worker next claims the run.
@@ -182,11 +182,11 @@ async def read_item(storage: JobStorage, job: str, item: str, loop: str | None) 
 
 
 async def _loop_of_stub(storage: JobStorage, stub: StoredRun, guess: str | None) -> str:
-    """Return the id of the loop that created an item, or its hash if the id is long and the loop is gone."""
+    """Return the id of the loop that created an item, or only its start if it was hashed and the loop is gone."""
     if guess and keys.slot(guess) == keys.loop_slot(stub):
         return guess
     loop = await storage.peek(keys.loop_key(stub))
-    return (loop and loop.id) or keys.loop_slot(stub)
+    return (loop and loop.id) or keys.text_of(keys.loop_slot(stub))
 
 
 async def for_display(storage: JobStorage, run: StoredRun) -> StoredRun:
@@ -197,4 +197,4 @@ async def for_display(storage: JobStorage, run: StoredRun) -> StoredRun:
             if (resolution := await storage.resolution(run, step.key, intent.token)) is not None:
                 step.intents = [] if resolution.done else [each for each in step.intents if each != intent]
                 step.done |= resolution.done
-    return (await _with_pending_changes(storage, [run]))[0]
+    return (await with_pending_changes(storage, [run]))[0]

@@ -29,6 +29,7 @@ _OMITTED: Final = "  ... {} frames omitted ...\n"
 HISTORY_LENGTH: Final = 20
 SKIPS_KEPT: Final = 50
 PAUSES_KEPT: Final = 50
+MAKE_UP_MAX: Final = 100
 # A run is not retried while this many of its abandoned calls still hang.
 HANGING_MAX: Final = 2
 LATE_AFTER_S: Final = 600.0
@@ -153,7 +154,7 @@ class Origin(Group):
         loop: whether the job had ``each`` when the run was submitted. If None, the next worker decides.
         single_attempt: the run belongs to a ``tenure.scheduled`` function.
         due_ms: the scheduled time, for a scheduled run.
-        requested: the run was created by ``run_now``.
+        requested, made_up: the run was created by ``run_now``, as an extra run or for a time that was skipped.
         bypassed_pause: the start time of the pause that this ``run_now`` run ignores.
         unverified: the run was created by a schedule, and no worker has checked yet whether it is a stale duplicate of
             a run that has already finished.
@@ -169,6 +170,7 @@ class Origin(Group):
     unverified: bool = False
     outbox_written: float | None = None
     traceparent: str | None = None
+    made_up: bool = False
 
 
 @dataclass
@@ -182,7 +184,6 @@ class Work(Group):
         interrupted: the latest attempt ended with the death of its worker, and no other worker has reacted yet.
         failing_since: the time of the first failed attempt since the last progress.
         no_slot_since: since when the attempts have ended because they got no slot of a ``Limit``.
-        steps_done: the names of the first few completed steps, which replace ``steps`` when the run has finished.
     """
 
     steps: dict[str, Step] = field(default_factory=dict)
@@ -192,7 +193,6 @@ class Work(Group):
     interrupted: bool = False
     failing_since: float | None = None
     no_slot_since: float | None = None
-    steps_done: list[str] = field(default_factory=list)
 
     @property
     def has_missing_result(self) -> bool:
@@ -250,6 +250,8 @@ class LoopProgress(Part):
         misses, pauses: the number of consecutive such items, and how often the loop has paused because of them.
         slowed: the loop is waiting to spare an external service or for space, so it still counts as in progress.
         cleaned: the loop has finished, and the records of its items may have been deleted.
+        oldest_skipped: the earliest time at which the retention of an item that the loop skipped had begun.
+        rerun_at: when an operator last made the finished loop start again.
     """
 
     once_per: OncePer
@@ -262,6 +264,8 @@ class LoopProgress(Part):
     pauses: int = 0
     slowed: bool = False
     cleaned: bool = False
+    oldest_skipped: float | None = None
+    rerun_at: float | None = None
 
 
 @dataclass
@@ -294,7 +298,7 @@ class StoredRun(Stored):
         ended: when the run finished.
         seen: when a later loop last skipped this finished item.
         failures: the most recent failed attempts, oldest first.
-        work: a cancelled run keeps the steps that it had started, without their results.
+        trimmed: the run has finished, and its arguments and step results were dropped to save space.
         loop, item: set for a loop that has started, and for one of its items.
         key: the key of the record, or an empty string until it is first needed.
         stub: only the run's identity and outcome are stored, to save space.
@@ -324,6 +328,7 @@ class StoredRun(Stored):
     loss: LossCheck = field(default_factory=LossCheck)
     loop: LoopProgress | None = None
     item: LoopItem | None = None
+    trimmed: bool = False
     job: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
     key: str = field(default="", kw_only=True, compare=False, metadata=NOT_STORED)
     stub: bool = field(default=False, kw_only=True, compare=False, metadata=NOT_STORED)
@@ -399,6 +404,7 @@ class Registration(Stored):
     was_durable: bool = False
     late_after: float = LATE_AFTER_S
     timeout: float | None = None
+    once_per: OncePer | None = None
 
 
 @dataclass
@@ -416,7 +422,8 @@ class Control(Stored):
     Attributes:
         pauses: the most recent pauses, oldest first.
         below: workers with a job version lower than this are paused.
-        requested_ms: when ``run_now`` was last called.
+        requested_ms: when ``run_now`` was last called for an extra run.
+        make_up_ms: the times that ``run_now`` was asked to make up. Only those that are still skipped count.
         cancelling: the keys of runs that their workers should cancel, because the operator's own write kept conflicting
             with the worker's.
     """
@@ -425,6 +432,7 @@ class Control(Stored):
     below: int = 0
     requested_ms: int = 0
     cancelling: list[str] = field(default_factory=list)
+    make_up_ms: list[int] = field(default_factory=list)
 
     @property
     def paused_since_ms(self) -> int | None:
@@ -462,7 +470,7 @@ class Cursor(Stored):
         next_ms: the next scheduled time, stored so that readers do not need to evaluate the schedule.
         followed_ms: the ``Control.requested_ms`` of the last ``run_now`` request for which a run was created.
         newest: the id of the most recently created run.
-        skipped: the most recent ranges of skipped times, oldest first.
+        skipped: the most recent ranges of skipped times, oldest first. A time leaves them when it is made up.
     """
 
     last_ms: int = 0
@@ -473,7 +481,15 @@ class Cursor(Stored):
 
     def has_passed(self, origin: Origin) -> bool:
         """Return whether the cursor has been advanced to the scheduled or requested run with this origin."""
+        if origin.made_up:
+            return self.skip_of(origin.due_ms or 0) is None
         return (origin.due_ms or 0) <= (self.followed_ms if origin.requested else self.last_ms)
+
+    def skip_of(self, due_ms: int) -> Skip | None:
+        return next((each for each in self.skipped if each.first_ms <= due_ms <= each.last_ms), None)
+
+    def to_make_up(self, control: Control) -> list[int]:
+        return [due_ms for due_ms in control.make_up_ms if self.skip_of(due_ms) is not None]
 
 
 @dataclass
@@ -518,7 +534,8 @@ class JobHistory(Stored):
 
     def add(self, run: Summary) -> None:
         same = [each for each in self.runs if (each.id, each.began) == (run.id, run.began)]
-        if same and (same[0].state, run.state) != ("failed", "done"):
+        # A loop ends a second time after a rerun, and a schedule's function can succeed after its run was failed.
+        if same and run.ended <= same[0].ended and (same[0].state, run.state) != ("failed", "done"):
             return
         self.runs = sorted([run, *(each for each in self.runs if each not in same)], key=lambda each: -each.ended)[
             :HISTORY_LENGTH
@@ -542,9 +559,20 @@ class JobHistory(Stored):
 
 @dataclass
 class Swept(Stored):
-    """The start time of a job's last periodic cleanup."""
+    """The start time of a job's last periodic cleanup. The record is written before the cleanup deletes anything.
+
+    Attributes:
+        expired_before: an item with ``once_per="item"`` may have been deleted if its retention began before this time.
+    """
 
     at: float
+    expired_before: float = 0.0
+
+    def may_have_deleted_items_of(self, loop: StoredRun) -> bool:
+        """Return whether the outcome of an item that the loop has started or skipped may be gone."""
+        assert loop.loop is not None
+        oldest = min(loop.created, loop.loop.oldest_skipped or loop.created)
+        return loop.loop.cleaned or (loop.loop.once_per == "item" and oldest < self.expired_before)
 
 
 @dataclass

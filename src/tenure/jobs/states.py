@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Literal, NamedTuple
 
 from tenure.core.backend import Loss
+from tenure.jobs.codec import size_of
 from tenure.jobs.records import (
     HANGING_MAX,
     Execution,
@@ -80,7 +81,9 @@ DEATHS_MAX: Final = 5
 FAILURES_KEPT: Final = 10
 FAILURES_MAX_BYTES: Final = 2048
 BRIEF_ERROR_MAX_CHARACTERS: Final = 80
-STEP_NAMES_KEPT: Final = 10
+# On a backend with limited capacity, a finished run keeps its arguments and step results only up to this size.
+VALUES_KEPT_BYTES: Final = 512
+STEPS_KEPT: Final = 10
 NO_SLOT: Final = "waiting for a free slot of a Limit"
 WORKER_LOST: Final = (
     "its worker died or lost its lease (in an outage, or because C code held the GIL; if so, increase lease_time)"
@@ -405,7 +408,7 @@ def _note_failure(run: StoredRun, transition: Transition, error: str, now: float
 def _reset_failures(run: StoredRun) -> None:
     """Reset the run's failure state when an operator retries it."""
     run.work.failing_since, run.loss.copied = None, run.loss.copied and run.state != "failed"
-    has_items = run.loop is not None and (run.loop.after is not None or bool(run.loop.pending))
+    has_items = run.loop is not None and (run.loop.after is not None or run.loop.pending or run.loop.rerun_at)
     if run.item is None and not has_items and not run.work.steps:
         run.origin.loop = run.loop = None
 
@@ -413,18 +416,36 @@ def _reset_failures(run: StoredRun) -> None:
 def _finish(run: StoredRun, event: Event, now: float) -> None:
     """Mark the run as finished, and drop everything that is not needed for deduplication or display."""
     steps = run.work.steps
-    run.ended, run.args, run.origin = now, [], replace(run.origin, traceparent=None)
+    run.ended, run.origin = now, replace(run.origin, traceparent=None)
     if event == "released" and run.item is not None and run.item.once_per == "item":
         run.work, run.item = Work(steps, attempt=run.work.attempt), replace(run.item, released=True)
         return
-    if run.state == "cancelled":
-        # Keep the started steps, because an operator may need to complete or undo them manually.
-        run.work = Work({name: replace(step, result=None, result_missing=False) for name, step in steps.items()})
-    else:
-        run.work = Work(steps_done=[name for name, step in steps.items() if step.done][:STEP_NAMES_KEPT])
+    # A cancelled run also keeps its unfinished steps, because an operator may need to complete or undo them manually.
+    run.work = Work(steps if run.state == "cancelled" else {name: step for name, step in steps.items() if step.done})
     run.loss = LossCheck()
     if run.loop is not None:
         run.loop = replace(run.loop, pending=[], misses=0, pauses=0, slowed=False)
+
+
+def trim(run: StoredRun) -> None:
+    """Drop the arguments and results of a finished run if they are large, unless a later loop may need them."""
+    steps = run.work.steps
+    if run.loop is not None or (run.item is not None and run.item.released):
+        return
+    if len(steps) > STEPS_KEPT or size_of((run.args, [step.result for step in steps.values()])) > VALUES_KEPT_BYTES:
+        kept = list(steps) if run.state == "cancelled" else list(steps)[:STEPS_KEPT]
+        run.args, run.trimmed = [], True
+        run.work = Work({name: replace(steps[name], result=None) for name in kept})
+
+
+def reopen(run: StoredRun, now: float) -> None:
+    """Make a finished loop start again from its first item. It keeps its identity, and so do its items."""
+    loop = run.loop
+    assert loop is not None
+    assert run.finished
+    run.state, run.ended, run.error, run.work = "ready", None, None, Work()
+    run.origin = replace(run.origin, bypassed_pause=None)
+    run.loop = replace(loop, after=None, rerun_at=round(now, 6))
 
 
 def summary(run: StoredRun) -> Summary:

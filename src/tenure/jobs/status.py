@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from tenure.core.values import LeaseInfo, moment
 from tenure.jobs import listing, states
@@ -29,7 +29,7 @@ from tenure.jobs.records import (
 )
 from tenure.jobs.storage import JobStorage, UnreadableRecords, keys, name_slot, run_key
 from tenure.jobs.times import at
-from tenure.jobs.values import Item
+from tenure.jobs.values import Item, unpack
 
 # The health check, the metrics and the dashboard read this many runs from the front of each queue, and count the rest.
 RECORDS_READ: Final = 100
@@ -37,6 +37,12 @@ RECORDS_READ: Final = 100
 ITEMS_READ: Final = 5000
 # To find out since when a job has had no worker, the leases of at most this many dead workers are read.
 DEAD_WORKERS_READ: Final = 8
+
+Kept = Literal["all", "summary", "outcome"]
+NOT_KEPT: Final[dict[Kept, str]] = {
+    "summary": "To save space, the Raft group has not kept the arguments and results of this run.",
+    "outcome": "To save space, the Raft group has kept only the outcome of this run, without its steps and attempts.",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +90,24 @@ class ItemCounts:
 
 
 @dataclass(frozen=True, slots=True)
+class StepState:
+    """A step that a run has started.
+
+    Attributes:
+        outcome: ``"unknown"`` while its call is in progress or in doubt.
+        key: its idempotency key.
+        result: what it returned. None if it is not done, or if ``has_result`` is false.
+        has_result: the result is stored. It may have been too large, or dropped when the run finished.
+    """
+
+    name: str
+    outcome: Literal["done", "not_done", "unknown"]
+    key: str
+    has_result: bool
+    result: Any = field(repr=False, hash=False)
+
+
+@dataclass(frozen=True, slots=True)
 class RunState:
     """A snapshot of the stored state of one run.
 
@@ -100,7 +124,13 @@ class RunState:
         traceback: the files, lines and functions of the last failed attempt. It is kept even if a later attempt
             succeeds.
         items: for a loop, the number of items that it has started or skipped, whatever their outcome.
-        item_counts: for a loop, the outcomes of those items. ``Jobs.runs`` leaves this None.
+        item_counts: for a loop, the outcomes of those items. Listings leave this None.
+        args: the arguments with which the run, or the loop of an item, was submitted. None if they are no longer kept.
+        steps: the steps that the run has started, in order.
+        failures: up to ten of the latest failed attempts, oldest first. Only the last has a traceback.
+        ended: when the run finished.
+        kept: ``"all"``, unless a Raft group has saved space. ``"summary"`` lacks the arguments, the results and all but
+            ten steps. ``"outcome"`` has only the id and the state.
     """
 
     job: str
@@ -117,11 +147,30 @@ class RunState:
     traceback: str | None = None
     items: int = 0
     item_counts: ItemCounts | None = None
+    args: tuple[Any, ...] | None = field(default=None, repr=False, hash=False)
+    steps: tuple[StepState, ...] = ()
+    failures: tuple[RunFailure, ...] = ()
+    ended: datetime | None = None
+    kept: Kept = "all"
+
+
+@dataclass(frozen=True, slots=True)
+class RunPage:
+    """One page of the results of ``Jobs.find``.
+
+    Attributes:
+        next: pass this as ``after`` to get the next page. None on the last page. An earlier page can be empty.
+        complete: false if so many ids start with the prefix that only some of them were searched.
+    """
+
+    runs: tuple[RunState, ...]
+    next: str | None
+    complete: bool
 
 
 @dataclass(frozen=True, slots=True)
 class RunFailure:
-    """The last failed attempt of a run.
+    """A failed attempt of a run.
 
     Attributes:
         state: the run's current state, which is ``"done"`` if a later attempt succeeded.
@@ -396,10 +445,7 @@ async def read_failures(storage: JobStorage, name: str) -> list[RunFailure]:
     found = _failures_in(name, history)
     opened = [run for job in (await listing.open_runs(storage, name_slot(name))).values() for run in job.runs]
     for run in [*await listing.finished_runs(storage, name_slot(name)), *opened]:
-        for failure in run.failures[-1:]:
-            found[run.id] = RunFailure(
-                name, run.id, run.state, moment(failure.at), failure.node_id, failure.error, run.traceback
-            )
+        found.update((run.id, last) for last in _failures_of(run)[-1:])
     return sorted(found.values(), key=lambda each: (each.at, each.id), reverse=True)
 
 
@@ -441,6 +487,30 @@ def duplicate_call(duplicate: Duplicate) -> Doubt:
     return _doubt(duplicate.job, duplicate.id, duplicate.step, duplicate.key, duplicate.call)
 
 
+def kept_of(run: StoredRun) -> Kept:
+    return "outcome" if run.stub else "summary" if run.trimmed else "all"
+
+
+def steps_of(run: StoredRun) -> tuple[StepState, ...]:
+    return tuple(
+        StepState(
+            name,
+            "done" if step.done else "unknown" if step.intents else "not_done",
+            step.key,
+            step.done and not step.result_missing and not run.trimmed,
+            unpack(step.result),
+        )
+        for name, step in run.work.steps.items()
+    )
+
+
+def _failures_of(run: StoredRun) -> tuple[RunFailure, ...]:
+    found = [
+        RunFailure(run.job, run.id, run.state, moment(each.at), each.node_id, each.error, None) for each in run.failures
+    ]
+    return (*found[:-1], *(replace(last, traceback=run.traceback) for last in found[-1:]))
+
+
 def run_state(run: StoredRun, item_counts: ItemCounts | None = None) -> RunState:
     return RunState(
         run.job,
@@ -457,6 +527,11 @@ def run_state(run: StoredRun, item_counts: ItemCounts | None = None) -> RunState
         run.traceback,
         run.loop.items if run.loop else 0,
         item_counts if run.loop else None,
+        args=tuple(unpack(run.args)) if kept_of(run) == "all" else None,
+        steps=steps_of(run),
+        failures=_failures_of(run),
+        ended=None if run.ended is None or run.stub else moment(run.ended),
+        kept=kept_of(run),
     )
 
 
@@ -481,7 +556,7 @@ def job_state(job: JobStatus) -> JobState:
         None if job.next_ms is None else moment(job.next_ms / 1000),
         job.control.paused,
         job.control.below,
-        job.requested,
+        job.requested or bool(job.cursor.to_make_up(job.control)),
         about.version,
         tuple(sorted(scheduled, key=lambda run: (run.began, run.due), reverse=True)[:HISTORY_LENGTH]),
         tuple(run_state(run, job.item_counts.get(run.id)) for run in job.open),

@@ -57,20 +57,25 @@ async def sweep_if_due(job: Definition, storage: JobStorage) -> None:
     early, job.attempts_since_sweep = needs_early_sweep(job), 0
     last, now = await storage.read(Swept, job.name) or Swept(0.0), storage.earliest()
     if abs(now - last.at) >= (SWEEP_MIN_S if early else 0.99 * interval(job)):
-        last.at = now
-        if await storage.write(job.name, last):
-            await sweep(job, storage)
+        await sweep(job, storage, replace(last, at=now))
 
 
-async def sweep(job: Definition, storage: JobStorage) -> None:
-    """Delete a job's expired records. A record must be expired by both the local and the server's time."""
-    await _Sweep(job, storage).run()
+async def sweep(job: Definition, storage: JobStorage, swept: Swept) -> bool:
+    """Write ``swept`` and delete a job's expired records, or return False if another process has written it first.
+
+    A record must be expired by both the local and the server's time.
+    """
+    before = storage.earliest() - job.retention
+    items_before = before - SEEN_RESOLUTION * job.retention
+    if written := await storage.write(job.name, replace(swept, expired_before=max(swept.expired_before, items_before))):
+        await _Sweep(job, storage, before, items_before).run()
+    return written
 
 
 class _Sweep:
-    def __init__(self, job: Definition, storage: JobStorage) -> None:
+    def __init__(self, job: Definition, storage: JobStorage, before: float, items_before: float) -> None:
         self._job, self._storage = job, storage
-        self._before = storage.earliest() - job.retention
+        self._before, self._items_before = before, items_before
         self._loops: dict[tuple[str, str], StoredRun | None] = {}
         self._examples: set[str] = set()
         self._needed: set[str] = set()
@@ -87,11 +92,11 @@ class _Sweep:
             await self._drain(shelf, self._delete, before=self._before)
         await storage.wake_resolved(queues.resolved(job.name))
         await self._drain("resolution", self._expire_resolution, before=self._before)
-        # Loops go before their items, because ``rescue`` relies on that order.
+        # Loops go before their items, because ``rescue`` and ``rerun`` rely on that order.
         await self._expire_scheduled()
         await self._expire_items_of_loops()
         for shelf in ("identity", "retried"):
-            await self._drain(shelf, self._expire_item, before=self._before - SEEN_RESOLUTION * job.retention)
+            await self._drain(shelf, self._expire_item, before=self._items_before)
         await self._limit_details()
         for duplicate in await storage.duplicates(job.name):
             if duplicate.listed < self._before:

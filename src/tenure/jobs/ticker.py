@@ -22,7 +22,7 @@ from tenure.jobs.attempt.runners import Runner
 from tenure.jobs.codec import NewerFormat
 from tenure.jobs.definition import Definition
 from tenure.jobs.executor import Disposition, holding, may_claim
-from tenure.jobs.records import SKIPS_KEPT, Control, Cursor, Registration, Skip, SkipReason, StoredRun
+from tenure.jobs.records import MAKE_UP_MAX, SKIPS_KEPT, Control, Cursor, Registration, Skip, SkipReason, StoredRun
 from tenure.jobs.storage import JobStorage, run_key
 from tenure.jobs.times import Plan, ms_of, run_id
 from tenure.jobs.turns import attempt
@@ -228,6 +228,9 @@ async def _decide(job: Definition, waiting_since_ms: int) -> tuple[Cursor, Decis
         due_ms = control.requested_ms + (plan.newest(control.requested_ms) == control.requested_ms)
         run = job.new_run(run_id(due_ms))
         run.origin.due_ms, run.origin.requested, run.origin.bypassed_pause = due_ms, True, control.paused_since_ms
+    elif (wanted := cursor.to_make_up(control)) and not _is_paused(job):
+        run = job.new_run(run_id(wanted[0]))
+        run.origin.due_ms, run.origin.made_up = wanted[0], True
     if run is not None:
         run.origin.unverified = True
         states.mark_suspect(run, losses)
@@ -301,6 +304,16 @@ def _add_skip(plan: Plan, cursor: Cursor, skip: Skip) -> None:
         cursor.skipped = [*cursor.skipped, replace(skip)][-SKIPS_KEPT:]
 
 
+def _remove_skipped_time(plan: Plan, cursor: Cursor, due_ms: int) -> None:
+    ranges = []
+    for each in cursor.skipped:
+        earlier, later = min(each.last_ms, plan.newest(due_ms - 1)), max(each.first_ms, plan.after(due_ms))
+        is_hit = each.first_ms <= due_ms <= each.last_ms
+        ranges += [replace(each, last_ms=earlier), replace(each, first_ms=later)] if is_hit else [each]
+    # Leave room for the ranges that the other requested times will split.
+    cursor.skipped = [each for each in ranges if each.first_ms <= each.last_ms][-SKIPS_KEPT - MAKE_UP_MAX :]
+
+
 async def _advance(job: Definition, cursor: Cursor, decision: Decision, run: StoredRun | None) -> bool:
     """Advance the schedule's cursor. Return False if another worker changed it first."""
     assert job.plan is not None
@@ -310,6 +323,8 @@ async def _advance(job: Definition, cursor: Cursor, decision: Decision, run: Sto
     if run is not None:
         cursor.newest = run.id
         cursor.followed_ms = (run.origin.due_ms or 0) if run.origin.requested else cursor.followed_ms
+        if run.origin.made_up:
+            _remove_skipped_time(job.plan, cursor, run.origin.due_ms or 0)
     if not await job.io.write(job.name, cursor):
         return False
     _remember_cursor(job, cursor)

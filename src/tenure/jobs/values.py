@@ -90,6 +90,13 @@ def unpack(stored: Any) -> Any:
     return _PARSERS[inner[0]](*inner[1:])
 
 
+def value_text(value: object) -> str:
+    """Format an argument or a step's result as JSON for display. Types that JSON lacks are shown as strings."""
+    text = json.dumps(value, ensure_ascii=False, default=item_key)
+    # Escape surrogates, and control characters that could disguise the text or change a terminal.
+    return "".join(each if each.isprintable() else json.dumps(each)[1:-1] for each in text)
+
+
 def _datetime(text: str, zone: str | None = None) -> datetime:
     value = datetime.fromisoformat(text)
     if zone is not None:

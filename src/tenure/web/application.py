@@ -10,7 +10,7 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from importlib.resources import files
-from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, get_args
 
 from tenure._coordinator import AsyncCoordinator, Coordinator
 from tenure.core import arguments
@@ -20,14 +20,15 @@ from tenure.core.runtime import logs
 from tenure.core.runtime.extras import extra
 from tenure.electors.status import forget_election, request_step_down
 from tenure.health.metrics import problem_gauges
+from tenure.jobs import search
 from tenure.jobs.codec import Unreadable
 from tenure.jobs.listing import open_runs, read_record
-from tenure.jobs.records import error_text
+from tenure.jobs.records import State, error_text
 from tenure.jobs.status import count_items
-from tenure.jobs.storage import name_slot
-from tenure.web import commands, elections
+from tenure.jobs.storage import keys, name_slot
+from tenure.web import commands, confidential, elections
 from tenure.web.holders import backend_gauges
-from tenure.web.jobs import from_record
+from tenure.web.jobs import from_record, with_values
 from tenure.web.responses import details, failure_groups, gauges, overview, problem_list, selection
 from tenure.web.snapshots import Cache, Snapshots
 
@@ -48,8 +49,8 @@ HOST_SESSION: Final = "tenure.session"
 ROWS_MAX: Final = 200
 TIMEOUT_S: Final = 2.0
 _SCRIPTS: Final = (
-    "page.kit.js", "page.jobs.js", "page.runs.js", "page.leases.js", "page.history.js", "page.elections.js",
-    "page.backend.js", "page.home.js", "page.js",
+    "page.kit.js", "page.jobs.js", "page.runs.js", "page.find.js", "page.leases.js", "page.history.js",
+    "page.elections.js", "page.backend.js", "page.home.js", "page.js",
 )  # fmt: skip
 _PAGE: Final = {"": "text/html", "page.css": "text/css", **dict.fromkeys(_SCRIPTS, "text/javascript")}
 _HEADERS: Final = {
@@ -69,7 +70,7 @@ class DashboardUser:
 
     Attributes:
         name: the user's name, which is logged with each command that they run.
-        admin: whether the user may run commands, such as retrying a run. Otherwise their access is read-only.
+        admin: whether the user may run commands, and see the arguments and results of runs.
     """
 
     name: str
@@ -98,8 +99,8 @@ def app(
     Args:
         coordinator: must be opened with ``role="admin"`` if you want to revoke leases or transfer Raft leadership.
         viewer_password: grants read-only access. If it is None, only the admin can log in.
-        admin_password: also allows commands for elections and jobs, revoking leases and transferring Raft leadership.
-            If it is None, these are disabled.
+        admin_password: also allows all commands, and shows the arguments and results of runs. If it is None, nobody
+            can do that.
         insecure: allow read-only access without a password.
         metrics_names: the lease names whose holders are exported in ``/metrics``.
 
@@ -154,6 +155,7 @@ class _Application:
             Route("/api/overview", viewer(self._overview)),
             Route("/api/leases", viewer(self._leases)),
             Route("/api/name", viewer(self._name)),
+            Route("/api/runs", viewer(self._runs)),
             Route("/api/failures", viewer(self._failures)),
             Route("/api/selection", admin(self._selection)),
             Route("/api/step-down", admin(self._step_down), methods=["POST"]),
@@ -191,7 +193,8 @@ class _Application:
                 if _is_cross_site(request):
                     raise HTTPException(403, "cross-site requests are not allowed")
                 user = self._user(request)
-                if user is None or (required_role == "admin" and not user.admin):
+                needs_admin = required_role == "admin" or request.method not in ("GET", "HEAD")
+                if user is None or (needs_admin and not user.admin):
                     if HOST_SESSION in request.scope:
                         return _json({"error": "You are not logged in, or do not have permission for this."}, 403)
                     raise HTTPException(
@@ -201,7 +204,11 @@ class _Application:
                     # CSRF protection: another site can make the browser send credentials, but not a custom header.
                     raise HTTPException(403, "the header X-Tenure: 1 is missing")
                 request.state.user = user
-                response = await handler(request)
+                token = confidential.for_admin.set(user.admin)
+                try:
+                    response = await handler(request)
+                finally:
+                    confidential.for_admin.reset(token)
                 response.headers.update(_HEADERS)
                 return response
 
@@ -278,7 +285,7 @@ class _Application:
         name = request.query_params.get("name", "")
         if (job := next((each for each in jobs if each.name == name), None)) is None:
             return _json({"error": f"No job is registered as “{name}”."}, 404)
-        storage, run = self._snapshots.storage, None
+        storage, run, missing = self._snapshots.storage, None, None
         cache = self._snapshots.item_counts(name)
         counts = await cache.get() if job.status.loops and not _wants_last_read(request) else cache.last or {}
         if (id := request.query_params.get("run")) and not _wants_last_read(request):
@@ -288,8 +295,28 @@ class _Application:
                 if record is not None:
                     if record.loop is not None and id not in counts:
                         counts = {**counts, **await count_items(storage, name, [record])}
-                    run = replace(from_record(record, storage.now()), item_counts=counts.get(id))
-        return _json({"at": now, "age": self._snapshots.jobs.age_s(), **details(job, now, run, counts)})
+                    run = replace(with_values(record, storage.now()), item_counts=counts.get(id))
+                else:
+                    missing = await search.why_no_run(storage, name_slot(name), id)
+        found = details(job, now, run, counts)
+        return _json({"at": now, "age": self._snapshots.jobs.age_s(), **found, "missing": missing})
+
+    async def _runs(self, request: Request) -> Response:
+        """Return a page of runs, with the parameters of ``Jobs.find``. ``remark`` is about ``prefix`` as an item."""
+        params, storage = (
+            {name: value for name, value in request.query_params.items() if value},
+            self._snapshots.storage,
+        )
+        state: Any = params.get("state")
+        if state not in (None, *get_args(State)):
+            raise HTTPException(400, f"state must be one of {', '.join(get_args(State))}")
+        name, item = params.get("name"), search.typed_item(params.get("prefix", ""))
+        query = search.RunQuery(item, state, params.get("loop"))
+        found = await search.find(storage, name, query, search.PAGE_SIZE, params.get("after"))
+        means_item = item and all(keys.is_item(run.key) for run in found.runs)
+        remark = await search.remark_on_item(storage, name, item, query.loop) if name and means_item else None
+        runs = [{"job": run.job, **plain(from_record(run, storage.now()))} for run in found.runs]
+        return _json({"runs": runs, "next": found.next, "complete": found.complete, "remark": remark})
 
     async def _failures(self, request: Request) -> Response:
         """Return a job's failures, grouped by day in the user's time zone (``utc_offset``, in minutes)."""
@@ -458,8 +485,7 @@ async def _body(request: Request, **fields: type) -> dict[str, Any]:
 
 
 def _json(value: object, status: int = 200) -> Response:
-    """Return ASCII-only JSON, because errors and run ids may contain surrogates that UTF-8 cannot encode."""
-    return Response(json.dumps(value, separators=(",", ":")), status, dict(_HEADERS), "application/json")
+    return Response(confidential.dumps(value), status, dict(_HEADERS), "application/json")
 
 
 async def _alive(request: Request) -> Response:

@@ -11,6 +11,7 @@ from tenure.jobs import bulk
 from tenure.jobs.admin import AsyncJobs
 from tenure.jobs.records import error_text
 from tenure.jobs.storage import JobStorage
+from tenure.jobs.times import at
 
 BATCH_MAX: Final = 100
 _FOR_RUNS: Final = ("retry", "cancel", "resolve", "supply")
@@ -24,10 +25,16 @@ async def execute(coordinator: AsyncCoordinator, params: dict[str, Any]) -> dict
     jobs, command, name = coordinator.jobs, params["command"], params["name"]
     if command in ("pause", "resume", "run_now"):
         await getattr(jobs, command)(name)
+    elif command == "make_up":
+        await jobs.run_now(name, at(_field(params, "due_ms", int)))
+    elif command == "rerun":
+        await jobs.rerun(name, _field(params, "id", str))
     elif command == "dismiss":
         await jobs.dismiss_duplicates(name)
     elif command not in _FOR_RUNS:
-        raise UsageError(f"command must be one of pause, resume, run_now, dismiss, {', '.join(_FOR_RUNS)}")
+        raise UsageError(
+            f"command must be one of pause, resume, run_now, make_up, rerun, dismiss, {', '.join(_FOR_RUNS)}"
+        )
     elif "runs" not in params:
         await _for_run(jobs, params)
     else:

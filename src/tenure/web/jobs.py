@@ -13,8 +13,9 @@ from typing import Any, Final
 
 from tenure.jobs import health
 from tenure.jobs.records import HISTORY_LENGTH, Failure, StoredRun, Summary
-from tenure.jobs.status import ItemCounts, JobStatus
+from tenure.jobs.status import NOT_KEPT, ItemCounts, JobStatus, kept_of, run_state
 from tenure.jobs.values import item_text
+from tenure.web.confidential import Confidential
 
 # The order in which open runs are listed.
 OPEN_STATES: Final = ("in_doubt", "failed", "retrying", "running", "waiting", "ready", "scheduled")
@@ -34,6 +35,8 @@ class RunView:
         items: for a loop, the number of items that it has started or skipped.
         steps: one dict per step, with ``name``, ``done`` and ``result_missing``. A step whose outcome is
             unknown also has ``key``, ``token``, ``node_id`` and ``sent``.
+        not_kept: a sentence about the details that the backend has dropped.
+        args: one entry per argument. Like the ``result`` of a step, it is only added by ``with_values``.
     """
 
     id: str
@@ -56,6 +59,8 @@ class RunView:
     suspect_since: float | None = None
     failures: Sequence[Failure] = ()
     steps: Sequence[dict[str, Any]] = ()
+    not_kept: str | None = None
+    args: Sequence[Confidential] = ()
 
     @property
     def took(self) -> float | None:
@@ -70,7 +75,7 @@ def shown_state(run: StoredRun, now: float) -> str:
 
 
 def from_record(run: StoredRun, now: float) -> RunView:
-    steps: list[dict[str, Any]] = [{"name": name, "done": True} for name in run.work.steps_done]
+    steps: list[dict[str, Any]] = []
     for name, step in run.work.steps.items():
         steps.append({"name": name, "done": step.done, "result_missing": step.result_missing})
         for call in step.intents[-1:]:
@@ -84,9 +89,9 @@ def from_record(run: StoredRun, now: float) -> RunView:
         run.error,
         run.traceback,
         running_for=max(0.0, now - (run.execution.attempt_began or now)) if run.state == "running" else None,
-        created=run.created,
+        created=None if run.stub else run.created,
         wake_at=run.wake_at,
-        version=run.version,
+        version=run.version or None,
         attempts=run.work.attempts,
         item=item_text(run.item.value) if run.item else None,
         items=run.loop.items if run.loop else None,
@@ -94,7 +99,18 @@ def from_record(run: StoredRun, now: float) -> RunView:
         suspect_since=None if run.finished else run.loss.suspect_since,
         failures=run.failures,
         steps=steps,
+        not_kept=NOT_KEPT.get(kept_of(run)),
     )
+
+
+def with_values(run: StoredRun, now: float) -> RunView:
+    """Like ``from_record``, with the arguments and results, which are too large for a list of runs."""
+    view, state = from_record(run, now), run_state(run)
+    steps = [
+        {**shown, "result": Confidential(step.result)} if step.has_result else shown
+        for shown, step in zip(view.steps, state.steps, strict=True)
+    ]
+    return replace(view, args=[*map(Confidential, state.args or ())], steps=steps)
 
 
 def _from_summary(run: Summary) -> RunView:

@@ -51,6 +51,11 @@ function itemsText({ items, item_counts: counts }) {
 
 const RETRY_MESSAGE = "The run is retried now, and its attempt count is reset. Completed steps are not repeated, but code outside a step runs again.";
 const CANCEL_MESSAGE = "The run's remaining work is abandoned, and you cannot retry it. Completed steps are not undone. A loop's items that are waiting for a retry or for you are not cancelled.";
+const EXTRA_RUN = {
+  item: "It skips the items that earlier runs have processed.",
+  run: "It repeats the side effects of every item. To process only the items that a run missed, open that run and choose Rerun instead.",
+  none: "It repeats all side effects. To finish a failed run or make up a skipped time, use Retry or Make up instead.",
+};
 
 function jobCommand(question, body, done) {
   return () => confirmThen(question, async () => { await callApi("api/job", typeof body === "function" ? body() : body); return done; });
@@ -60,8 +65,8 @@ function jobActions(job) {
   const { name } = job;
   const begun = job.kind === "job" ? "Submitted runs wait, and a loop stops after its current item." : "A run that has already started continues.";
   const pause = { title: `Pause ${name}?`, confirmLabel: "Pause job", message: `No new runs will start, and scheduled times during the pause are skipped. ${begun}` };
-  const resume = { title: `Resume ${name}?`, confirmLabel: "Resume job", message: "The job runs again from its next scheduled time. Times that were skipped during the pause are not made up." };
-  const now = { title: `Run ${name} now?`, confirmLabel: "Start run", message: "This starts an extra run, even if the job is paused. It repeats all side effects, except those of a loop that runs once per item. It waits for any run in progress to finish, and for a worker to be available." };
+  const resume = { title: `Resume ${name}?`, confirmLabel: "Resume job", message: "The job runs again from its next scheduled time. Times that were skipped during the pause are listed, so that you can make them up." };
+  const now = { title: `Run ${name} now?`, confirmLabel: "Start run", danger: job.once_per !== "item", message: `This starts an extra run, even if the job is paused. ${EXTRA_RUN[job.once_per ?? "none"]} It waits for any run in progress to finish, and for a worker to be available.` };
   return app.admin && [
     given(job.written) && button("Run now", jobCommand(now, { command: "run_now", name }, `Requested a run of ${name}.`)),
     job.paused || job.below
@@ -117,8 +122,14 @@ function resolveActions(job, run) {
   ];
 }
 
+function rerunAction({ name }, { id }) {
+  const question = { title: `Rerun ${id}?`, confirmLabel: "Process missing items", message: "The loop reads its items again, and processes only those that have no outcome. Nothing is repeated, and failed items are not retried." };
+  return button("Rerun", jobCommand(question, { command: "rerun", name, id }, `Run ${id} will process the items that it missed.`));
+}
+
 function runActions(job, run, all) {
-  if (!app.admin || !isOpen(run)) return [];
+  if (!app.admin) return [];
+  if (!isOpen(run)) return [all && given(run.items) && rerunAction(job, run)];
   const body = { name: job.name, id: run.id };
   const stranded = run.state === "ready" && given(job.version) && run.version > job.version;
   const version = stranded ? ` The run moves from version ${run.version} to version ${job.version} of the job.` : "";
@@ -261,7 +272,7 @@ async function jobsTab() {
   return { main: [
     jobsHeadline(answer),
     problemList(problems.map((each) => jobProblem(each.job, each)), true, answer.problems_found),
-    h("div.bar", { id: "job-bar" }, filterButtons(FILTERS, listing.filter, counts, choose), searchField("job-search", "Search jobs")),
+    h("div.bar", { id: "job-bar" }, filterButtons(FILTERS, listing.filter, counts, choose), h("div.actions", h("a.button", { href: link("runs") }, "Find a run"), searchField("job-search", "Search jobs"))),
     h("div.card", { id: "job-list" }, found
       ? jobsTable(jobs)
       : empty("No job matches", "Change the search or the filter.")),
@@ -287,14 +298,16 @@ function runsTable(job, id, runs) {
   return h("div.card.runs", table(id, ["Run", "Status", "Started", "Duration", "Worker", "Details"], runs.map((run) => runRow(job, run))));
 }
 
+const valueBox = (text) => (given(text) ? h("code.value", text) : h("small", "Only admins can see this value."));
+
 function runSheet(job, run) {
   const attempts = run.failures.map((failure) => h("li", badge(BADGES.failed), h("div", h("code.error", failure.error), h("small", `${date(failure.at)} · ${failure.node_id}`))));
-  if (["done", "running"].includes(run.state) && job.kind === "job") {
+  if (["done", "running"].includes(run.state) && job.kind === "job" && run.node_id) {
     attempts.push(h("li", badge(badgeFor(run.state)), h("div", h("small", `${run.ended ? date(run.ended) : "now"} · ${run.node_id}`))));
   }
   const steps = run.steps.map((step) => h("li",
     badge(step.done ? BADGES.done : !step.key ? ["Not done", "calm", "dash"] : run.state === "running" ? BADGES.running : isOpen(run) ? BADGES.in_doubt : ["Unknown", "warn", "question"]),
-    h("div", h("strong", step.name),
+    h("div", h("strong", step.name), "result" in step && valueBox(step.result),
       step.result_missing && h("small", "Its result could not be stored."), step.key && [h("small", step.node_id ? `Called by ${step.node_id}, ${date(step.sent)}` : `May have been called since ${date(step.sent)}`), h("small", "Idempotency key ", h("code", step.key))])));
   return [
     h("p.soft", job.name), h("h2", { id: "details-title" }, run.id),
@@ -305,11 +318,13 @@ function runSheet(job, run) {
     given(run.suspect_since) && h("p", { id: "suspect" }, `This run is suspect: the store may have lost writes about it since ${date(run.suspect_since)}.`),
     run.state === "running" && progress(job, run),
     facts([
-      ["Started", run.began && date(run.began)], ["Ended", run.ended && date(run.ended)], ["Duration", given(took(run)) && duration(took(run))],
+      ["Started", run.began && date(run.began)], ["Ended", run.ended && given(run.created ?? run.began) && date(run.ended)], ["Duration", given(took(run)) && duration(took(run))],
       ["Worker", run.node_id], ["Attempts without progress", run.attempts || null], [run.state === "scheduled" ? "Due" : "Next attempt", given(run.wake_at) && [relative(run.wake_at), h("small", date(run.wake_at))]], ["Version", run.version],
-      ["Item", run.item], ["Items", given(run.items) && itemsText(run)],
+      ["Item", run.item], ["Items", given(run.items) && h("a", { href: link("runs", job.name, run.id) }, itemsText(run))],
       ["Loop", run.parent && h("a", { href: link("jobs", job.name, run.parent) }, run.parent)],
     ]),
+    run.not_kept && h("p.soft", { id: "not-kept" }, run.not_kept),
+    run.args.length > 0 && [h("h3", "Arguments"), h("div", { id: "arguments" }, (app.admin ? run.args : [null]).map(valueBox))],
     steps.length > 0 && [h("h3", "Steps"), h("ol.events", { id: "steps" }, steps)],
     attempts.length > 0 && [h("h3", "Recent attempts"), h("ol.events", { id: "attempts" }, attempts.reverse())],
     run.traceback && [h("h3", "Traceback of the last failed attempt"), traceback(run.traceback, run.failures.at(-1)?.error)],
@@ -332,9 +347,25 @@ function duplicatesSection(job) {
     h("div.card.wrapped", table("duplicates", ["Run", "Step", "Idempotency key", "Worker", "Called"], rows)));
 }
 
-function skippedSection({ skipped }) {
+function makeUpAction(name, { first, last }) {
+  const iso = (at) => new Date(at * 1000).toISOString().replace(".000Z", "Z");
+  const question = {
+    title: `Make up a skipped time of ${name}?`,
+    confirmLabel: "Start run",
+    message: "The run gets the id and the idempotency keys that it would have had, and is only created once. It waits while the job is paused.",
+    more: h("label.field", first === last ? "The scheduled time" : `A scheduled time, up to ${iso(last)}`, h("input", { id: "due", value: iso(first), autocomplete: "off", onkeydown: (event) => event.key !== "Enter" })),
+  };
+  const body = () => {
+    const text = get("due").value.trim();
+    if (!/(Z|[+-]\d\d:\d\d)$/.test(text) || Number.isNaN(Date.parse(text))) throw new Error(`Nothing was changed: enter a time such as ${iso(first)}.`);
+    return { command: "make_up", name, due_ms: Date.parse(text) };
+  };
+  return button("Make up", jobCommand(question, body, `Requested the run of ${name}.`));
+}
+
+function skippedSection({ name, skipped }) {
   const rows = skipped.map(({ first, last, reason }) => h("tr", { "data-key": first },
-    h("td", first === last ? date(first) : `${date(first)} to ${date(last)}`), h("td", SKIPS[reason] ?? reason)));
+    h("td", first === last ? date(first) : `${date(first)} to ${date(last)}`), h("td", h("div.bar", SKIPS[reason] ?? reason, app.admin && reason !== "lost_writes" && makeUpAction(name, { first, last })))));
   return rows.length > 0 && h("section", { id: "skipped-times" }, h("h2", "Skipped times"), h("div.card.wrapped", table("skipped", ["Scheduled for", "Reason"], rows)));
 }
 
@@ -354,7 +385,7 @@ async function jobTab(name, id) {
   const good = job.history.find((each) => ["done", "sent"].includes(each.state) && runBadge(each) === badgeFor(each.state));
   const main = [
     back,
-    h("div.bar.title", { id: "job-title" }, h("div", h("h1", job.name, badge(badgeFor(job.status))), h("p.soft", { title: job.written }, job.times)), h("div.actions", h("a.button", { href: link("failures", name) }, "Failures"), jobActions(job))),
+    h("div.bar.title", { id: "job-title" }, h("div", h("h1", job.name, badge(badgeFor(job.status))), h("p.soft", { title: job.written }, job.times)), h("div.actions", ["job", "schedule"].includes(job.kind) && h("a.button", { href: link("runs", name) }, "Find a run"), h("a.button", { href: link("failures", name) }, "Failures"), jobActions(job))),
     problemList(job.problems.map((each) => jobProblem(job, each)), false),
     h("div.card.padded.large", { id: "job-facts" }, facts([
       ["Next run", nextRun(job)], ["Last success", relative(good?.began)], ["Usual duration", duration(job.usual)],
@@ -371,6 +402,6 @@ async function jobTab(name, id) {
     h("section", { id: "recent-runs" }, h("h2", "Recent runs"), ended.length ? runsTable(job, "recent", ended) : h("div.card", empty("No finished runs yet", "The 20 most recent runs will be listed here."))),
     skippedSection(job),
   ];
-  const gone = [h("h2", { id: "details-title" }, id), empty("No such run", "It was never submitted, or its details are no longer kept.")];
+  const gone = [h("h2", { id: "details-title" }, id), empty("No such run", sentence(job.missing ?? "its details are no longer kept"))];
   return { main, sheet: id && (run ? runSheet(job, run) : gone), closed: link("jobs", name) };
 }

@@ -6,6 +6,7 @@ const PAGES = {
   elections: (name) => (name ? electionTab(name) : electionsTab()),
   jobs: (name, id) => (name ? jobTab(name, id) : jobsTab()),
   failures: failuresTab,
+  runs: runsTab,
   leases: leasesTab,
   store: storeTab,
 };
@@ -34,7 +35,7 @@ function setText(id, text) {
 
 function showHeader() {
   const { overview, health, failed } = app;
-  const current = route()[0].replace("failures", "jobs");
+  const current = route()[0].replace(/^(failures|runs)$/, "jobs");
   const count = (found) => found > 0 && h("span.count", number(found));
   // Hide the tab of a feature that this application is known not to use.
   const feature = (tab, label, area) => (tab === current || (health && health.totals[tab] !== 0)) && [label, count(health?.areas[area])];
@@ -71,7 +72,7 @@ function unreadablePage() {
 // A page that describes an outage itself is `live`. Any other page is marked as out of date during one.
 function showTab({ main, sheet, closed, live }) {
   app.live = live;
-  const place = route().slice(0, route()[0] === "leases" ? 1 : 2).join("/");
+  const place = route().slice(0, { leases: 1, runs: 3 }[route()[0]] ?? 2).join("/");
   if (app.place !== place) {
     get("main").replaceChildren();
     if (given(app.place)) { scrollTo(0, 0); get("main").focus({ preventScroll: true }); }

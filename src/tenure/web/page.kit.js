@@ -71,6 +71,7 @@ const button = (label, work, kind) => h(kind ? `button.${kind}` : "button", { on
 const empty = (title, ...text) => h("div.empty", h("strong", title), h("p", text));
 const number = (count) => count.toLocaleString("en");
 const plural = (count, one, many = `${one}s`) => `${number(count)} ${count === 1 ? one : many}`;
+const sentence = (text) => `${text[0].toUpperCase()}${text.slice(1)}.`;
 const link = (...parts) => `#/${parts.map((part) => encodeURIComponent(String(part).toWellFormed?.() ?? part)).join("/")}`;
 const facts = (pairs) => h("dl.facts", pairs.filter(([, value]) => given(value)).map(([name, value]) => h("div", h("dt", name), h("dd", value))));
 

@@ -14,7 +14,7 @@ from tenure.jobs.attempt.handles import AsyncRun
 from tenure.jobs.decorators import AsyncJob, definition_of
 from tenure.jobs.records import StoredRun
 from tenure.jobs.storage import JobStorage
-from tenure.jobs.sweep import sweep
+from tests.jobs.support_jobs import sweep_unconditionally
 from tests.simulation.jobs.backends import SimulatedStore
 from tests.simulation.jobs.processes import Process
 from tests.simulation.jobs.workload import LEASE_S
@@ -182,7 +182,7 @@ def cleanup_meets_a_loop_whose_item_was_not_requeued_yet(seed: int) -> None:
         assert (stage.state("a"), stage.calls) == ("done", [])
         stage.wait(2 * RETENTION_S)
         definition = definition_of(stage.job)
-        finish(stage.operator, sweep(definition, definition.io))
+        finish(stage.operator, sweep_unconditionally(definition, definition.io))
         stage.start_worker()
         stage.check()
 

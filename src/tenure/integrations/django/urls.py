@@ -1,6 +1,7 @@
 """URLs that serve the dashboard to staff users: ``path("tenure/", include("tenure.integrations.django.urls"))``.
 
-To make it read-only for users who lack a permission, pass ``{"permission": "app.codename"}`` to ``path`` as well.
+Only superusers can run commands and see arguments and results. To allow that for the staff who have a permission,
+pass ``{"permission": "app.codename"}`` to ``path`` as well.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ def _dashboard_view(request: HttpRequest, path: str = "", permission: str | None
     if not user.is_authenticated and not path:
         return _redirect_to_login(request)
     is_staff = user.is_active and getattr(user, "is_staff", False)
-    is_admin = is_staff and (permission is None or user.has_perm(permission))
+    is_admin = is_staff and bool(getattr(user, "is_superuser", False) or (permission and user.has_perm(permission)))
     csrf = settings.CSRF_HEADER_NAME.removeprefix("HTTP_").replace("_", "-"), get_token(request)
     query = request.GET.urlencode().encode()
     # Only read JSON bodies, because the CSRF check has already consumed the body of a form submission.

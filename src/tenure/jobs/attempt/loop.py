@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from tenure.core.errors import Unavailable, VersionConflictError
 from tenure.jobs import capacity, states
@@ -21,7 +21,7 @@ from tenure.jobs.attempt.claim import EndAttempt
 from tenure.jobs.attempt.supervisor import CallSupervisor
 from tenure.jobs.codec import size_of
 from tenure.jobs.definition import Definition
-from tenure.jobs.records import LoopProgress, RetryPause, StoredRun
+from tenure.jobs.records import LoopProgress, RetryPause, StoredRun, Swept
 from tenure.jobs.storage import ID_MAX_CHARACTERS, key_of, keys
 from tenure.jobs.sweep import SEEN_RESOLUTION
 from tenure.jobs.values import Item, as_item, item_text
@@ -38,6 +38,10 @@ FULL_RETRY_S: Final = 30.0
 PAUSE_AFTER_MISSES: Final = (10, 20, 40, 80, 160)
 PAUSE_EVERY_MISSES: Final = 100
 PAUSE_MAX_S: Final = 60.0
+OUTCOMES_EXPIRED: Final = "the rerun has stopped, because the retention of the loop's items has passed: cancel it"
+
+Meeting = Literal["started", "skipped", "counted"]
+"""What a loop did with an item. In a rerun, an item that already has a run was ``"counted"`` by the first pass."""
 
 
 def pauses_after(misses: int, leaves_doubt: bool) -> bool:
@@ -70,13 +74,13 @@ class Loop:
         self.progress = self._run.loop = self._run.loop or LoopProgress(self._job.once_per)
         self.progress.slowed = self.exhausted = False
         self._page: deque[Any] = deque()
-        # The pending items move from the first of these to the second, and then to the third, which says whether each
-        # was skipped.
+        # The pending items move from the first of these to the second, and then to the third, which says what the
+        # loop did with each.
         self._unread = list(self.progress.pending)
         self._to_create: deque[StoredRun] = deque()
-        self._met: dict[Item, bool] = {}
+        self._met: dict[Item, Meeting] = {}
         self._resumed = set(self._unread)
-        self._reads_first = self.progress.once_per == "item"
+        self._reads_first = self.progress.once_per == "item" or self.progress.rerun_at is not None
         self._epoch = self._current_epoch()
         self._batch_began, self._batch_size = supervisor.clock(), 0
 
@@ -95,7 +99,7 @@ class Loop:
 
     def created(self, run: StoredRun) -> None:
         assert run.item is not None
-        self._met[run.item.value] = False
+        self._met[run.item.value] = "started"
         states.progressed(self._run)
 
     def conflicted(self, run: StoredRun) -> None:
@@ -211,6 +215,11 @@ class Loop:
                     return
 
         await self._storage.for_each(items, read)
+        if wanted and self.progress.rerun_at is not None:
+            # The cleanup writes this record before it deletes, so it has not deleted the items that were just missing.
+            swept = await self._storage.read(Swept, self._job.name)
+            if swept is not None and swept.may_have_deleted_items_of(self._run):
+                raise self._rejection(OUTCOMES_EXPIRED)
         self._to_create.extend(wanted[item] for item in items if item in wanted)
 
     async def _needs_run(self, item: Item, run: StoredRun, found: StoredRun | None) -> bool:
@@ -230,7 +239,12 @@ class Loop:
         if per_item:
             await self._note_seen(found)
         # An item that this loop continued for a cancelled one has that loop's instance.
-        self._met[item] = not (is_own or (per_item and keys.loop_slot(found) == keys.loop_slot(run)))
+        is_own = is_own or (per_item and keys.loop_slot(found) == keys.loop_slot(run))
+        rerun_at = self.progress.rerun_at
+        if rerun_at is None or (is_own and item in self._resumed and found.created >= rerun_at):
+            self._met[item] = "started" if is_own else "skipped"
+        else:
+            self._met[item] = "counted"
         return False
 
     async def _note_seen(self, found: StoredRun) -> None:
@@ -238,6 +252,9 @@ class Loop:
         now, seen = self._storage.latest(), found.seen or found.ended
         if seen is not None and now - seen > SEEN_RESOLUTION * self._job.retention:
             await self._storage.save(replace(found, seen=round(now, 3)))
+        elif seen is not None:
+            # A stub rounds its time up to a second.
+            self.progress.oldest_skipped = min(seen - 1, self.progress.oldest_skipped or seen)
 
     # Methods that move the cursor.
 
@@ -250,7 +267,9 @@ class Loop:
         progress = self.progress
         while progress.pending and progress.pending[0] in self._met:
             progress.after = progress.pending.pop(0)
-            progress.items, progress.skipped = progress.items + 1, progress.skipped + self._met.pop(progress.after)
+            meeting = self._met.pop(progress.after)
+            progress.items += meeting != "counted"
+            progress.skipped += meeting == "skipped"
 
     def _current_epoch(self) -> object:
         backend = self._storage.backend

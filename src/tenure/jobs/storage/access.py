@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import math
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar
@@ -186,18 +187,22 @@ class BackendAccess:
         """See ``Backend.call_outbox``."""
         return await self._call(lambda backend, timeout_s: backend.call_outbox(call, timeout_s))
 
-    async def _all_pages(self, make: Callable[[Backend, Any, float], Call[Page[T]]]) -> list[T]:
-        """Read all pages of a listing."""
+    async def _all_pages(
+        self, make: Callable[[Backend, Any, float], Call[Page[T]]], limit: float = math.inf
+    ) -> list[T]:
+        """Read the pages of a listing until it ends, or has at least ``limit`` entries."""
         found: list[T] = []
         cursor = None
         while True:
             items, cursor = await self._call(lambda backend, timeout_s, at=cursor: make(backend, at, timeout_s))  # type: ignore[misc]  # mypy cannot infer a default
             found += items
-            if cursor is None:
+            if cursor is None or len(found) >= limit:
                 return found
 
-    async def _records(self, prefix: str) -> list[tuple[str, Record]]:
-        return await self._all_pages(lambda backend, at, timeout_s: backend.records(prefix.encode(), at, timeout_s))
+    async def _records(self, prefix: str, limit: float = math.inf) -> list[tuple[str, Record]]:
+        return await self._all_pages(
+            lambda backend, at, timeout_s: backend.records(prefix.encode(), at, timeout_s), limit
+        )
 
     async def take(self, wants: Sequence[Want]) -> list[Taken]:
         """Like ``Backend.take``, for any number of ``wants``."""

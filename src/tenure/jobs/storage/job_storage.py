@@ -194,7 +194,10 @@ class JobStorage(BackendAccess):
         states.apply(run, transition, self.now())
         if run.finished:
             run.ended = round(self.latest(), 3)
-            run.stub = self.backend.limits_records and queues.shelf_of(run) in ("item", "identity")
+            if self.backend.limits_records:
+                run.stub = queues.shelf_of(run) in ("item", "identity")
+                if not run.stub:
+                    states.trim(run)
         await self.save(run, persist, Message("cancel", run.key) if interrupts else None)
         self.note_for_history(run)
         log_transition(run, work, transition.event, cause, self.shared.failures_logged)
@@ -217,6 +220,11 @@ class JobStorage(BackendAccess):
     async def item_runs(self, job: str, item: str) -> list[StoredRun]:
         """Return the stored runs of the item with this ``item_text``."""
         return [decode_run(key, record) for key, record in await self._records(keys.item_prefix(job, item))]
+
+    async def runs_by_key(self, prefix: str, limit: int) -> tuple[list[StoredRun], bool]:
+        """Return the runs whose keys have this prefix, and False if the listing stopped after about ``limit``."""
+        records = await self._records(prefix, limit)
+        return list(readable_runs(records)), len(records) < limit
 
     async def keep_example(self, run: StoredRun) -> None:
         """Keep a copy of a run with a failed attempt, unless there is one of a similar run."""

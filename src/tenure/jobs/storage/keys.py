@@ -34,13 +34,18 @@ from tenure.jobs.values import item_text
 ID_MAX_CHARACTERS: Final = 255
 
 NOTIFY: Final = "job/notify/"
+RUNS: Final = "job/run/"
 ITEMS: Final = "job/item/"
 CONTROL: Final = "job/control/"
 DECLARED: Final = CONTROL + ".losses"
 WORKER_LEASE: Final = "job/.worker/"
 HANGING_LEASE: Final = "job/.hanging/"
 _is_job_name: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_\-:.]{0,99}").fullmatch
-# A plain id is shorter than a SHA-256 hex digest, so it can never collide with the hash of another id.
+# Any other id becomes this many of its first characters, so that it can be found by a prefix, followed by a hash.
+HEAD_CHARACTERS: Final = 24
+HASHED_CHARACTERS: Final = 64
+_not_in_head: Final = re.compile(r"[^A-Za-z0-9_\-:.]")
+# A plain id is shorter than a hashed one, so the two can never collide.
 _is_plain_id: Final = re.compile(r"[A-Za-z0-9_\-:./]{1,63}").fullmatch
 
 FOLDERS: Final[dict[type, str]] = {
@@ -64,7 +69,26 @@ def slot(id: object) -> str:
     """Return the key segment for a run id. Ids that are long or contain special characters are hashed."""
     if not isinstance(id, str) or not id:
         raise UsageError(f"run id must be a non-empty string, got {arguments.shown(id)}", 'for example, "order-17"')
-    return id if _is_plain_id(id) else _hashed(id)
+    return id if _is_plain_id(id) else _hashed_slot(id)
+
+
+def head(text: str) -> str:
+    """Return how the key segment of a hashed id or item begins if that starts with ``text``."""
+    return _not_in_head.sub("_", text[:HEAD_CHARACTERS])
+
+
+def _hashed_slot(text: str) -> str:
+    return (head(text).ljust(HEAD_CHARACTERS, "_") + _hashed(text))[:HASHED_CHARACTERS]
+
+
+def text_of(segment: str) -> str:
+    """Return the id or item that a key segment stands for. If it was hashed, return its start and an ellipsis."""
+    return segment if len(segment) < HASHED_CHARACTERS else segment[:HEAD_CHARACTERS].rstrip("_") + "…"
+
+
+def search_prefixes(folder: str, text: str) -> list[str]:
+    """Return prefixes that cover the keys in ``folder`` of all ids or items that start with ``text``."""
+    return sorted({folder + head(text), *([folder + text] if _is_plain_id(text) else [])})
 
 
 def name_slot(name: str) -> str:
@@ -77,12 +101,12 @@ def _hashed(text: str) -> str:
 
 
 def run_key(job: str, id: str) -> str:
-    return f"job/run/{job}/{slot(id)}"
+    return f"{RUNS}{job}/{slot(id)}"
 
 
 def item_prefix(job: str, item: str) -> str:
     """Return the prefix of all runs of the item with this ``item_text``."""
-    return f"{ITEMS}{job}/{item if _is_plain_id(item) and '/' not in item else _hashed(item)}/"
+    return f"{ITEMS}{job}/{item if _is_plain_id(item) and '/' not in item else _hashed_slot(item)}/"
 
 
 def key_of(run: StoredRun) -> str:
@@ -116,7 +140,7 @@ def loop_slot(item: StoredRun) -> str:
 
 
 def loop_key(item: StoredRun) -> str:
-    return f"job/run/{item.job}/{loop_slot(item)}"
+    return f"{RUNS}{item.job}/{loop_slot(item)}"
 
 
 def job_of(key: str) -> str:

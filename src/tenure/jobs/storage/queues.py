@@ -80,7 +80,9 @@ def shelf_of(run: StoredRun) -> Shelf:
 def _kept_since(run: StoredRun, shelf: Shelf) -> float:
     if shelf == "item" and run.item is not None:
         return run.item.loop_created
-    return (run.origin.due_ms or 0) / 1000 if shelf == "scheduled" else run.seen or run.ended or 0.0
+    if shelf == "scheduled":
+        return run.created if run.origin.made_up else (run.origin.due_ms or 0) / 1000
+    return run.seen or run.ended or 0.0
 
 
 def position_of(run: StoredRun, now: float) -> Position:

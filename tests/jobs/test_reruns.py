@@ -1,0 +1,269 @@
+"""Tests for rerunning a finished loop, making up a skipped time, and retiring a job."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import datetime, timedelta
+from typing import Any
+
+import pytest
+
+import tenure
+from tenure.core.runtime.steps import without_loop
+from tenure.jobs import ItemCounts, Job, NonRetryableError, Run, sweep
+from tenure.jobs import states as machine
+from tenure.jobs.decorators import definition_of
+from tenure.jobs.records import HISTORY_LENGTH
+from tenure.jobs.storage import JobStorage
+from tenure.jobs.times import ms_of, run_id
+from tenure.testing import FakeCoordinator, JobDriver, every_crash
+from tests.jobs.support_jobs import QUICK, Service, before_write, pages, stored, stored_keys, sweep_now
+from tests.jobs.support_schedules import periodic
+from tests.jobs.test_sweep import EXPIRED, RETENTION, both_identities
+from tests.jobs.test_sweep import fake as fake
+
+pytestmark = pytest.mark.quick
+
+HOUR = 3600
+
+
+def billing(coordinator: tenure.Coordinator, customers: list[int], bank: Service, once_per: Any, **more: Any) -> Job:
+    def charge(run: Run, customer: int) -> None:
+        if customer == 13:
+            raise NonRetryableError("the card was declined")
+        run.step("charge", lambda key: bank.charge((*run.args, customer), key), key_ttl=HOUR)
+
+    def each(run: Run, after: int | None) -> list[int]:
+        return pages(sorted(customers))(run, after)
+
+    options = {"retention": RETENTION, **QUICK, **more}
+    return tenure.job(coordinator, "job", each=each, once_per=once_per, **options)(charge)
+
+
+@pytest.mark.shows("L12")
+@both_identities
+def test_rerun_processes_only_the_missing_items(fake: FakeCoordinator, once_per: str) -> None:
+    customers, bank = [1, 3, 5, 13], Service()
+    job = billing(fake, customers, bank, once_per)
+    job.run("night", "EUR" * 200)
+    customers[:] = [0, 3, 4, 13, 20]
+    for _ in range(2):
+        fake.clock.advance(5)
+        asyncio.run(fake.aio.jobs.rerun("job", "night"))
+        assert job.run("night").item_counts == ItemCounts(done=6, failed=1)
+        assert bank.effects == {("EUR" * 200, customer): 1 for customer in (0, 1, 3, 4, 5, 20)}
+
+
+@both_identities
+def test_rerun_of_a_scheduled_loop_survives_every_crash(once_per: str) -> None:
+    for crash in every_crash():
+        customers, bank = list[int](), Service(knows_keys=True)
+        with (
+            FakeCoordinator() as fake,
+            JobDriver(billing(fake, customers, bank, once_per, every=HOUR), crash) as driver,
+        ):
+            driver.advance(HOUR - driver.now().timestamp() % HOUR + 1)
+            (first,) = fake.jobs.state("job").runs
+            for more in ([2], [1, 3]):
+                customers += more
+                fake.jobs.rerun("job", run_id(ms_of(first.due.timestamp())))
+                driver.advance(60)
+            (last,) = fake.jobs.state("job").runs
+            assert (last.due, last.outcome, last.item_counts) == (first.due, "completed", ItemCounts(done=3))
+            assert bank.effects == {(1,): 1, (2,): 1, (3,): 1}
+
+
+def test_rerun_refuses_what_is_not_a_finished_loop(fake: FakeCoordinator) -> None:
+    billing(fake, [1], Service(), "run").submit("open")
+    tenure.job(fake, "plain")(print).run("a")
+    for name, id, reason in [("job", "open", "is ready"), ("job", "b", "not stored"), ("plain", "a", "only a loop")]:
+        with pytest.raises(tenure.UsageError, match=reason):
+            fake.jobs.rerun(name, id)
+
+
+def test_rerun_refuses_a_loop_that_has_shrunk(tenure_fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sweep, "DETAILS_KEPT", 0)
+    (job := billing(tenure_fake, [1], Service(), "run")).run("night")
+    sweep_now(job)
+    with pytest.raises(tenure.UsageError, match="kept only its outcome"):
+        tenure_fake.jobs.rerun("job", "night")
+
+
+def test_rerun_refuses_after_a_restore(fake: FakeCoordinator) -> None:
+    billing(fake, [1], Service(), "run").run("night")
+    fake.clock.advance(1)
+    fake.jobs.declare_restore()
+    with pytest.raises(tenure.UsageError, match="may have lost writes"):
+        fake.jobs.rerun("job", "night")
+
+
+def finished_loop(fake: FakeCoordinator, bank: Service, once_per: str, *, scheduled: bool) -> tuple[Job, str]:
+    """Return a job and the id of its loop, which has missed customer 2 and is due for deletion."""
+    customers = [1, 3]
+    job = billing(fake, customers, bank, once_per, **({"cron": "0 0 29 2 *"} if scheduled else {}))
+    with JobDriver(job) as driver:
+        driver.advance(0)
+        fake.jobs.run_now("job") if scheduled else driver.submit("night")
+        driver.advance(0)
+    customers.append(2)
+    fake.clock.advance(EXPIRED)
+    return job, fake.jobs.find("job").runs[0].id
+
+
+@both_identities
+@pytest.mark.parametrize("scheduled", [False, True])
+def test_rerun_refuses_if_the_cleanup_overtakes_it(
+    fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, once_per: str, scheduled: bool
+) -> None:
+    job, id = finished_loop(fake, Service(), once_per, scheduled=scheduled)
+    before_write(monkeypatch, lambda key, value: b"rerun_at" in value, lambda: sweep_now(job))
+    with pytest.raises(tenure.UsageError, match="retention of its items has passed" if scheduled else "has expired"):
+        fake.jobs.rerun("job", id)
+    assert stored_keys(fake, "job/item/") == []
+
+
+@both_identities
+@pytest.mark.parametrize("scheduled", [False, True])
+def test_cleanup_that_a_rerun_overtakes_repeats_nothing(
+    fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, once_per: str, scheduled: bool
+) -> None:
+    job, id = finished_loop(fake, bank := Service(), once_per, scheduled=scheduled)
+    reopened = stored(fake, id)
+    machine.reopen(reopened, JobStorage(fake).now())
+    # The operator has passed all checks before the cleanup began.
+    write = lambda: without_loop(JobStorage(fake).save(reopened))  # noqa: E731
+    before_write(monkeypatch, lambda key, value: key.startswith("job/run/"), write)
+    sweep_now(job)
+    assert len(stored_keys(fake, "job/item/")) == 2
+    expected = ("done", [(1,), (3,), (2,)]) if once_per == "run" else ("failed", [(1,), (3,)])
+    assert (job.run(id).state, list(bank.effects.elements())) == expected
+
+
+def test_rerun_does_not_repeat_an_expired_item_of_an_earlier_loop(fake: FakeCoordinator) -> None:
+    job = billing(fake, [1], bank := Service(), "item")
+    job.run("first")
+    assert job.run("waits").item_counts == ItemCounts(skipped=1)
+    fake.jobs.rerun("job", "waits")
+    fake.clock.advance(EXPIRED)
+    sweep_now(job)
+    assert stored_keys(fake, "job/item/") == []
+    assert ("retention of the loop's items has passed" in str(job.run("waits").error), bank.effects) == (
+        True,
+        {(1,): 1},
+    )
+
+
+def test_rerun_knows_that_a_skipped_item_expires_before_the_loop(fake: FakeCoordinator) -> None:
+    job = billing(fake, [1], Service(), "item", retention=10 * RETENTION)
+    job.run("first")
+    fake.clock.advance(0.9 * RETENTION)
+    job.run("second")
+    fake.clock.advance(0.3 * RETENTION)
+    sweep_now(billing(fake, [1], Service(), "item"))
+    assert stored_keys(fake, "job/item/") == []
+    with pytest.raises(tenure.UsageError, match="retention of its items has passed"):
+        fake.jobs.rerun("job", "second")
+
+
+def skip_hours(driver: JobDriver, count: int) -> list[datetime]:
+    """Pause an hourly job for ``count`` scheduled times, and return them."""
+    jobs = driver.coordinator.jobs
+    driver.advance(0)
+    jobs.pause("job")
+    driver.advance(count * HOUR)
+    jobs.resume("job")
+    driver.advance(0)
+    (skipped,) = jobs.state("job").skipped
+    return [skipped.first + timedelta(hours=hours) for hours in range(count)]
+
+
+@pytest.mark.parametrize("kind", ["job", "schedule"])
+def test_skipped_time_is_made_up_once_under_its_own_id(fake: FakeCoordinator, kind: str) -> None:
+    ran: list[datetime] = []
+    with JobDriver(job := periodic(fake, kind, ran.append, every=HOUR)) as driver:
+        times = skip_hours(driver, 4)
+        for due in (times[1], times[3], times[1]):
+            fake.jobs.run_now("job", due)
+        assert fake.jobs.state("job").requested
+        driver.advance(0)
+        state = fake.jobs.state("job")
+        assert (ran, state.requested) == ([times[1], times[3]], False)
+        assert [(each.first, each.last) for each in state.skipped] == [(times[0],) * 2, (times[2],) * 2]
+        assert fake.jobs.run("job", run_id(ms_of(times[1].timestamp()))).state == "done"
+        with pytest.raises(tenure.UsageError, match="its run exists"):
+            fake.jobs.run_now("job", times[1])
+        driver.advance((HISTORY_LENGTH + 1) * HOUR)
+        sweep_now(job)
+        with pytest.raises(tenure.UsageError, match="not recorded as skipped, so it may have run"):
+            fake.jobs.run_now("job", times[1])
+        fake.jobs.run_now("job", times[0])
+        driver.advance(HOUR)
+        sweep_now(job)
+        assert fake.jobs.run("job", run_id(ms_of(times[0].timestamp()))).state == "done", "it counts as a recent run"
+    assert len(ran) == len(set(ran)) == 3 + HISTORY_LENGTH + 2
+
+
+def test_time_is_not_made_up_unless_it_is_known_to_be_skipped(fake: FakeCoordinator) -> None:
+    with JobDriver(periodic(fake, "job", print, every=HOUR)) as driver:
+        times = skip_hours(driver, 2)
+    refusals = {
+        times[0].replace(tzinfo=None): "with a time zone",
+        times[0] + timedelta(minutes=1): "not in the schedule",
+        times[0] - timedelta(hours=1): "not recorded as skipped",
+        times[1] + timedelta(hours=1): "has not passed it yet",
+        times[1]: "may have lost",
+    }
+    fake.jobs.declare_restore()
+    for due, reason in refusals.items():
+        with pytest.raises(tenure.UsageError, match=reason):
+            fake.jobs.run_now("job", due)
+    assert not fake.jobs.state("job").requested
+
+
+def test_run_that_a_stale_worker_makes_up_again_is_discarded(fake: FakeCoordinator) -> None:
+    ran: list[datetime] = []
+    with JobDriver(job := periodic(fake, "job", ran.append, every=HOUR)) as driver:
+        (due,) = skip_hours(driver, 1)
+        fake.jobs.run_now("job", due)
+        driver.advance((HISTORY_LENGTH + 1) * HOUR)
+        sweep_now(job)
+        stale = definition_of(job).new_run(run_id(ms_of(due.timestamp())))
+        stale.origin.due_ms, stale.origin.made_up, stale.origin.unverified = ms_of(due.timestamp()), True, True
+        assert without_loop(JobStorage(fake).create(stale))
+        driver.advance(60)
+    assert (ran.count(due), list(fake.jobs.runs("job"))) == (1, [])
+
+
+def test_job_is_retired_as_the_docs_describe(tenure_fake: FakeCoordinator) -> None:
+    jobs, outage, bank = tenure_fake.jobs, [True], Service()
+
+    def release(**schedule: Any) -> Job:
+        def renamed(run: Run, customer: int) -> None:
+            if outage:
+                raise OSError("no route")
+            run.step("charge", lambda key: bank.charge(customer, key))
+
+        return tenure.job(tenure_fake, "job", each=pages([1, 2]), once_per="run", **schedule)(renamed)
+
+    with JobDriver(release(cron="0 0 29 2 *"), raise_errors=False) as driver:
+        driver.advance(0)
+        jobs.pause("job")
+        jobs.run_now("job")
+        driver.advance(0)
+        jobs.resume("job")
+    outage.clear()
+    with pytest.raises(tenure.UsageError, match="2 open runs"):
+        jobs.forget("job")
+    with JobDriver(release()) as driver:
+        driver.advance(60)
+    jobs.forget("job")
+    assert (bank.effects, jobs.names(), jobs.problems()) == ({1: 1, 2: 1}, [], [])
+
+
+def test_items_that_outlive_each_can_be_cancelled(tenure_fake: FakeCoordinator) -> None:
+    tenure.job(tenure_fake, "job", each=pages([1]), once_per="run")(lambda run, item: 1 / 0).run("a")
+    with JobDriver(tenure.job(tenure_fake, "job")(print)) as driver:
+        driver.advance(60)
+    (item,) = tenure_fake.jobs.find("job", state="waiting").runs
+    tenure_fake.jobs.cancel("job", item.id)
+    tenure_fake.jobs.forget("job")
