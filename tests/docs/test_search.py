@@ -36,7 +36,9 @@ PAGES = {
     "leader election": "electors",
     "embedded": "embedded",
     "autoscaling": "embedded",
+    "discovery": "embedded",
     "rollout": "embedded",
+    "upgrade": "deployment",
 }
 FIRST_RESULT = "return document.querySelector('ul.search li a')?.href"
 
