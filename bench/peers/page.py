@@ -12,6 +12,8 @@ from bench.report import ROOT
 PAGE = ROOT / "docs" / "performance.md"
 IMAGES = ROOT / "docs" / "images"
 BUSY_LOAD = 0.7
+# The limits of the servers without the Python client matter only to those who work on the Raft node.
+PRINTED_ONLY = ("servers",)
 
 Figures = dict[str, float]
 Results = dict[str, dict[str, list[Figures | None]]]
@@ -222,8 +224,8 @@ def other_sections(results: Results, about: About) -> dict[str, str]:
         "load": busy(max(float(found["load"]) for found in about.values())),
         "others": store_table(ON_OTHERS, results) + "\n\n" + store_ratios(ON_OTHERS[:3], results),
         "python": "\n\n".join(table(group, results) for group in PYTHON),
-        "servers": "\n\n".join(table(group, results) for group in THIN),
-        "surroundings": rows(["", ""], [*surroundings, ["client", shares(results)]])
+        "servers": "\n\n".join([*(table(group, results) for group in THIN), shares(results)]),
+        "surroundings": rows(["", ""], surroundings)
         + "\n\n"
         + rows(["part", "rounds", "initial load", "fdatasync of 4 KiB"], runs),
     }
@@ -249,6 +251,8 @@ def shares(results: Results) -> str:
 def fill(text: str, parts: dict[str, str]) -> str:
     """Return the page's text with the generated sections replaced."""
     for name, part in parts.items():
+        if name in PRINTED_ONLY:
+            continue
         before, mark, rest = text.partition(f"<!-- measured: {name} -->\n")
         _, end, after = rest.partition("\n<!-- end -->")
         assert end, f"{PAGE} has no marker comments for {name}"
@@ -259,7 +263,7 @@ def fill(text: str, parts: dict[str, str]) -> str:
 def write(parts: dict[str, str], results: Results) -> None:
     """Write the results into the page and draw its plots."""
     PAGE.write_text(fill(PAGE.read_text(), parts))
-    for section, groups in {"python": PYTHON, "servers": THIN, "stores": NEAR[:2]}.items():
+    for section, groups in {"python": PYTHON, "stores": NEAR[:2]}.items():
         if section in parts:
             draw(f"performance-{section}.svg", groups, results)
 

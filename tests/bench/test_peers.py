@@ -48,7 +48,7 @@ def test_a_new_measurement_replaces_the_last_one_on_the_page() -> None:
     assert page.fill(only_stores, {"stores": ""}) == page.fill(before, {"stores": ""}), "nothing else may change"
     filled = page.fill(before, page.parts(results, {"threads": about}))
     # One figure for each system in each group.
-    rates = sum(len(group.names) for group in (*page.PYTHON, *page.THIN)) + 2 * len(page.OTHERS)
+    rates = sum(len(group.names) for group in page.PYTHON) + 2 * len(page.OTHERS)
     assert filled.count(" 12,345 ") == rates
     assert "a machine of this test" in filled
     assert "(load up to 3)" in filled

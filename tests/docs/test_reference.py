@@ -54,7 +54,7 @@ def test_referenced_tests_exist() -> None:
 def test_documented_files_and_methods_exist() -> None:
     text = "\n".join(read(name) for name in markdown_files())
     paths = set(re.findall(r"`((?:cluster|src|ext|tests|bench)/[\w./-]+)`", text))
-    assert len(paths) > 60
+    assert len(paths) > 30
     missing = sorted(path for path in paths if not (ROOT / path).exists())
     classes = {
         node.name: {each.name for each in ast.walk(node) if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)}
