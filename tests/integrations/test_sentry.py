@@ -152,16 +152,19 @@ def test_worker_sends_the_failure_of_a_schedule(tenure_local: tenure.Coordinator
     assert [(raised(each)[0], tags(each)["job"]) for each in events] == [("ZeroDivisionError", "report")]
 
 
-def test_without_the_integration_the_error_log_has_the_final_failure(
+def test_without_the_integration_the_error_log_has_the_first_and_the_final_failure(
     tenure_local: tenure.Coordinator, form: Form
 ) -> None:
     async def job(run: Any) -> None:
         raise OSError("no route")
 
     events = start()
-    assert [form.run(tenure_local, job, max_attempts=2).state for _ in range(2)] == ["waiting", "failed"]
-    ((kind, frames),) = map(raised, events)
-    assert (kind, frames[-1], events[0]["extra"]["tenure_run_id"]) == ("OSError", "job", "a")
+    assert [form.run(tenure_local, job, max_attempts=3).state for _ in range(3)] == ["waiting", "waiting", "failed"]
+    assert [(each["extra"]["tenure_run_id"], each["extra"]["tenure_attempt"]) for each in events] == [
+        ("a", 1),
+        ("a", 3),
+    ]
+    assert [(kind, frames[-1]) for kind, frames in map(raised, events)] == [("OSError", "job")] * 2
 
 
 @pytest.mark.full
