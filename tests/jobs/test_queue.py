@@ -16,7 +16,7 @@ import tenure
 from tenure.core.backend import Write
 from tenure.core.index import Want
 from tenure.core.runtime.steps import without_loop
-from tenure.jobs import Run
+from tenure.jobs import Run, slots
 from tenure.jobs.storage.access import BackendAccess
 from tenure.jobs.worker import dispatcher, ring, taker
 from tenure.jobs.worker.cleaner import Cleaner
@@ -274,7 +274,11 @@ def test_busy_worker_leaves_new_runs_to_an_idle_one(target: str, name: str) -> N
 
 
 @pytest.mark.usefixtures("no_polls")
-def test_multi_page_backlog_runs_in_order_without_blocking_other_job(targets: Callable[[], str], name: str) -> None:
+def test_multi_page_backlog_runs_in_order_without_blocking_other_job(
+    targets: Callable[[], str], name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # After a stall, a run that was claimed ahead would return to the queue, and start after the reserved ones.
+    monkeypatch.setattr(slots, "AHEAD_WAIT_S", 60.0)
     target, done = targets(), []
     with tenure.connect(target) as client:
         job = tenure.job(client, name, concurrency=1)(lambda run: done.append(int(run.id)))
