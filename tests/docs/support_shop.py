@@ -14,7 +14,7 @@ from tests.support.nodes import NodeGroup
 from tests.support.services import CONFIGURE_STRIPE, MailServer, StripeServer, running_stripe, stripe_variables
 
 SHOP = """
-import signal
+import threading
 from pathlib import Path
 
 MAIL_SERVER = os.environ["MAIL_SERVER"]
@@ -30,8 +30,8 @@ def mark_paid(invoice):
     Path(f"{invoice}.paid").touch()
 
 def email_of(customer):
-    if customer == os.environ.get("DIES_BEFORE_RECEIPT"):
-        os.kill(os.getpid(), signal.SIGKILL)
+    if customer == os.environ.get("HANGS_BEFORE_RECEIPT"):
+        threading.Event().wait()
     return f"{customer}@example.com"
 """
 

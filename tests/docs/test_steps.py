@@ -33,9 +33,15 @@ def test_receipt_has_payment_id_after_kill_between_steps(program: str, repeated:
     assert len(program.splitlines()) < 20
     with open_shop(tmp_path, program, customers=15) as shop:
         shop.mail.start()
-        first = shop.start_worker("DIES_BEFORE_RECEIPT=cus_012")
+        first = shop.start_worker("HANGS_BEFORE_RECEIPT=cus_012")
         shop.coordinator.jobs.run_now("billing")
-        assert first.process.wait(60) == -signal.SIGKILL
+
+        def is_charge_saved() -> bool:
+            item = shop.coordinator.jobs.item("billing", "january-012")
+            return item is not None and [step.outcome for step in item.steps] == ["done"]
+
+        eventually(is_charge_saved, 60)
+        first.end(signal.SIGKILL)
         shop.start_worker()
         shop.wait_until_billed(shop.customers)
         assert sorted(shop.stripe.requests) == sorted(shop.customers + repeated)
