@@ -178,7 +178,7 @@ FROM pg_stat_user_tables WHERE relname = 'tenure_documents'
 
 
 @pytest.mark.parametrize("count", [30_000, pytest.param(1_000_000, marks=pytest.mark.campaign)])
-def test_finding_a_run_on_postgresql_reads_a_bounded_number_of_rows(count: int, record_property: Any) -> None:
+def test_finding_a_run_on_postgresql_reads_a_bounded_number_of_rows(count: int) -> None:
     def rows_read() -> int:
         # A session reports its statistics before it disappears from the list.
         eventually(lambda: not server.execute(OTHERS), 60)
@@ -208,5 +208,4 @@ def test_finding_a_run_on_postgresql_reads_a_bounded_number_of_rows(count: int, 
                 assert finds(coordinator.jobs)
             totals.append(rows_read())
     costs = [after - before for before, after in itertools.pairwise(totals)]
-    record_property("rows_read", costs)
     assert all(0 < cost <= limit for cost, (_, limit) in zip(costs, searches, strict=True)), costs
