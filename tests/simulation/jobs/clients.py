@@ -65,6 +65,8 @@ async def give_commands(world: World, coordinator: tenure.aio.Coordinator) -> No
     while not world.calm:
         with contextlib.suppress(CoordinationError):
             await _command(world, coordinator)
+        with contextlib.suppress(CoordinationError):
+            await _catch_up(world, coordinator)
         await asyncio.sleep(process.random.uniform(0.0, 4.0))
 
 
@@ -92,6 +94,25 @@ async def _command(world: World, coordinator: tenure.aio.Coordinator) -> None:
         else:
             world.application.limits.due.pop((run.job, run.id), None)
         await getattr(jobs, command)(run.job, run.id)
+
+
+async def _catch_up(world: World, coordinator: tenure.aio.Coordinator) -> None:
+    """Sometimes rerun a finished loop, or make up a time that was skipped earlier. Neither may repeat anything."""
+    process: Any = asyncio.get_running_loop()
+    jobs, draw = coordinator.jobs, process.random
+    name = draw.choice(list(world.application.specs))
+    spec = world.application.specs[name]
+    if spec.items and draw.random() < 0.5:
+        if loops := [run.id for run in (await jobs.find(name, state="done")).runs if run.items]:
+            await jobs.rerun(name, id := draw.choice(loops))
+            world.timeline.note(f"{process.name}: rerun {name} {id}")
+    elif spec.every and draw.random() < 0.5:
+        # The times are remembered, so that some are requested again after they were made up.
+        known = world.skipped.setdefault(name, set())
+        known.update(time for each in (await jobs.state(name)).skipped for time in (each.first, each.last))
+        if known:
+            await jobs.run_now(name, due := draw.choice(sorted(known)))
+            world.timeline.note(f"{process.name}: make up {name} {due}")
 
 
 async def resolve_truthfully(world: World, coordinator: tenure.aio.Coordinator, run: RunState) -> None:

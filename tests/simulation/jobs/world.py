@@ -20,6 +20,7 @@ import itertools
 import logging
 import traceback
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from datetime import datetime
 from typing import Any
 from unittest import mock
 
@@ -99,6 +100,7 @@ class World:
         self.submitted: dict[Run, float] = {}
         self.due: dict[Run, float] = {}
         self.cancelled: set[Run] = set()
+        self.skipped: dict[str, set[datetime]] = {}
         self.forgotten: set[Run] = set()
         self.lost_items: set[tuple[str, int]] = set()
         self.erased: set[str] = set()
